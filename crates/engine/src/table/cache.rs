@@ -797,11 +797,11 @@ impl BlockCache {
         shard.read().prefetch_admission(tag);
     }
 
-    /// Whether a block that was not found should be kept, as the page says.
+    /// Whether a block of so many bytes that was not found should be kept, as the page says.
     #[inline]
-    pub(crate) fn admits(&self, file: FileId, offset: u64, image: &[u8]) -> bool {
+    pub(crate) fn admits(&self, file: FileId, offset: u64, bytes: usize) -> bool {
         let (shard, tag) = self.shard(Key { file, offset }.hash());
-        let weight = (image.len() + WEIGHT_BESIDE) as u64;
+        let weight = (bytes + WEIGHT_BESIDE) as u64;
         shard.read().admits(tag, weight) && shard.write().makes_way(tag, weight)
     }
 
@@ -1150,7 +1150,7 @@ mod tests {
             let block = block(1000);
             let hint = Hint::default();
             let found = cache.get(file, offset, &hint).is_some();
-            if !found && cache.admits(file, offset, block.image()) {
+            if !found && cache.admits(file, offset, block.image().len()) {
                 cache.insert(file, offset, &hint, block);
             }
             found
@@ -1187,7 +1187,7 @@ mod tests {
             let (file, offset) = (FileId(1), ((random >> 33) % 15_000) << 10);
             let hint = Hint::default();
             let is_here = cache.get(file, offset, &hint).is_some();
-            let is_kept = !is_here && cache.admits(file, offset, block.image());
+            let is_kept = !is_here && cache.admits(file, offset, block.image().len());
             if is_kept {
                 cache.insert(file, offset, &hint, block.clone());
             }

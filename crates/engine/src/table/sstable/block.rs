@@ -39,7 +39,10 @@
 //! layout (see `Layout::put`), 36 bytes | the block | index: count x u64
 //! ```
 //!
-//! [`BlockBuf`] makes images, in a buffer that serves again and again; [`View`] reads them.
+//! [`BlockBuf`] makes images, in a buffer that serves again and again; [`View`] reads them. A block that is
+//! searched once gets none: see `skim`.
+
+mod skim;
 
 use std::cmp::Ordering;
 
@@ -296,8 +299,10 @@ fn wide_length(bytes: &[u8], column: usize, width: u8, i: usize) -> usize {
 }
 
 impl Layout {
-    /// Reads what comes before the columns, and checks that there is room for these.
-    fn read(bytes: &[u8]) -> Result<Self, &'static str> {
+    /// Reads what comes before the columns from the first bytes of a block of `block_len` bytes, and checks that
+    /// there is room for the columns.
+    #[inline]
+    fn read(bytes: &[u8], block_len: usize) -> Result<Self, &'static str> {
         const SHORT: &str = "the block is too short";
         let mut at = 0;
         let mut number = || {
@@ -314,7 +319,7 @@ impl Layout {
         if count == 0 || restart_interval == 0 {
             return Err("the block says that it has no entries or no restart points");
         }
-        if count as usize > bytes.len() / MIN_ENTRY_BYTES || bytes.len() > MAX_BLOCK_BYTES {
+        if count as usize > block_len / MIN_ENTRY_BYTES || block_len > MAX_BLOCK_BYTES {
             return Err("the block is too short for its number of entries, or too long");
         }
         let (key_width, value_width, seqno_width) = (widths & 3, widths >> 2 & 3, widths >> 4);
@@ -323,28 +328,34 @@ impl Layout {
         }
         let each = (2 << key_width) + (1 << value_width) + 1 + usize::from(seqno_width);
         let bodies = columns + count as usize * each;
-        if bodies > bytes.len() {
+        if bodies > block_len {
             return Err("the block is too short for its number of entries");
         }
-        let layout = Self {
+        Ok(Self {
             count,
             restart_interval,
             common,
             // Below `MAX_BLOCK_BYTES`, all three.
-            len: bytes.len() as u32,
+            len: block_len as u32,
             columns: columns as u32,
             bodies: bodies as u32,
             key_width,
             value_width,
             seqno_width,
             seqno,
-        };
-        let highest = seqno.saturating_add((1 << (8 * seqno_width)) - 1);
-        let is_valid = |i| layout.seqno_above(bytes, i) <= SeqNo::MAX.0 - seqno;
-        if seqno > SeqNo::MAX.0 || highest > SeqNo::MAX.0 && !(0..count as usize).all(is_valid) {
+        })
+    }
+
+    /// Checks the column of sequence numbers.
+    #[inline]
+    fn check_seqnos(&self, bytes: &[u8]) -> Result<(), &'static str> {
+        let least = self.seqno;
+        let highest = least.saturating_add((1 << (8 * self.seqno_width)) - 1);
+        let is_valid = |i| self.seqno_above(bytes, i) <= SeqNo::MAX.0 - least;
+        if least > SeqNo::MAX.0 || highest > SeqNo::MAX.0 && !(0..self.count()).all(is_valid) {
             return Err("a sequence number is too large");
         }
-        Ok(layout)
+        Ok(())
     }
 
     /// Writes it to the start of an image.
@@ -537,18 +548,24 @@ impl BlockBuf {
     /// block.
     pub(crate) fn unpack(&mut self, payload: &[u8], compression: u8) -> Result<(), Bad> {
         self.len = 0;
+        let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
+        stored::unpack_into(payload, compression, self.room_for(len))?;
+        self.build(len).map_err(Bad::Damaged)
+    }
+
+    /// Forgets the block, and returns the place of the next one, which has `len` bytes.
+    #[inline]
+    fn room_for(&mut self, len: usize) -> &mut [u8] {
+        self.len = 0;
         if self.bytes.len() > KEPT_BYTES {
             self.bytes = Vec::new();
         }
-        let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
         let end = IMAGE_HEADER_BYTES + len;
         if self.bytes.len() < end {
             // With room for the index of a usual block.
             self.bytes.resize(end + end / 4, 0);
         }
-        let out = &mut self.bytes[IMAGE_HEADER_BYTES..end];
-        stored::unpack_into(payload, compression, out)?;
-        self.build(len).map_err(Bad::Damaged)
+        &mut self.bytes[IMAGE_HEADER_BYTES..end]
     }
 
     /// The image; empty if there is none.
@@ -576,7 +593,9 @@ impl BlockBuf {
     /// Checks the block of `len` bytes that lies behind the header, and makes the image complete.
     fn build(&mut self, len: usize) -> Result<(), &'static str> {
         let block_end = IMAGE_HEADER_BYTES + len;
-        let layout = Layout::read(&self.bytes[IMAGE_HEADER_BYTES..block_end])?;
+        let block = &self.bytes[IMAGE_HEADER_BYTES..block_end];
+        let layout = Layout::read(block, len)?;
+        layout.check_seqnos(block)?;
         let image_end = block_end + 8 * layout.count();
         if self.bytes.len() < image_end {
             self.bytes.resize(image_end, 0);
@@ -907,6 +926,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::base::options::Compression;
 
     type Entries = Vec<(Vec<u8>, u64, Vec<u8>)>;
 
@@ -928,6 +948,31 @@ mod tests {
         let mut key = Vec::new();
         block.key_into(i, &block.entry(i), &mut key);
         key
+    }
+
+    /// The payloads that a block can have, with their compression.
+    fn payloads(bytes: &[u8]) -> [(Vec<u8>, u8); 2] {
+        let compressed = lz4_flex::block::compress_prepend_size(bytes);
+        [
+            (bytes.to_vec(), Compression::None as u8),
+            (compressed, Compression::Lz4 as u8),
+        ]
+    }
+
+    #[test]
+    fn a_skim_decompresses_no_further_than_its_entry() {
+        let entries: Entries = (0..40).map(|i| (vec![i], 0x0101, vec![i; 100])).collect();
+        let bytes = build(&entries, 16);
+        let [_, (payload, lz4)] = payloads(&bytes);
+        let mut buf = BlockBuf::default();
+        let (found, read) = buf.skim((&payload, lz4), &[10], u64::MAX).unwrap();
+        assert!(matches!(found, Found::Entry(e) if read[e.value..e.end] == [10; 100]));
+        assert!(read.len() < bytes.len() / 2, "{}", read.len());
+        // What an earlier block left in the buffer does not stand in for what this one lacks.
+        buf.unpack(&payload, lz4).unwrap();
+        let mut short = payload[..4].to_vec();
+        short.extend(lz4_flex::block::compress(&bytes[..bytes.len() - 50]));
+        assert!(buf.skim((&short, lz4), &[39], u64::MAX).is_err());
     }
 
     #[test]
@@ -1043,10 +1088,22 @@ mod tests {
                 [(k.clone(), *t), (k.clone(), t + 1), (k.clone(), t.saturating_sub(1)), (k.clone(), u64::MAX),
                  (longer, 5), (shorter, 5)]
             });
+            let (payloads, mut other) = (payloads(&build(&entries, interval)), BlockBuf::default());
             for (key, trailer) in around.chain(probes) {
                 let wanted = (&key, std::cmp::Reverse(&trailer));
                 let before = entries.partition_point(|(k, t, _)| (k, std::cmp::Reverse(t)) < wanted);
                 prop_assert_eq!(block.lower_bound(&key, trailer), before);
+                for (payload, compression) in &payloads {
+                    let (found, bytes) = other.skim((payload, *compression), &key, trailer).unwrap();
+                    match (found, entries.get(before)) {
+                        (Found::PastEnd, None) => {}
+                        (Found::Nothing, Some((k, ..))) => prop_assert_ne!(k, &key),
+                        (Found::Entry(e), Some((k, t, value))) => {
+                            prop_assert_eq!((&key, e.trailer, &bytes[e.value..e.end]), (k, *t, &value[..]));
+                        }
+                        wrong => prop_assert!(false, "{:?}", wrong),
+                    }
+                }
                 let found = block.get(&key, trailer);
                 match entries.get(before) {
                     None => {
@@ -1081,6 +1138,14 @@ mod tests {
     }
 
     fn check_decodes_safely(bytes: Vec<u8>) {
+        for (payload, compression) in payloads(&bytes) {
+            for key in [&b""[..], b"ab", b"abc", b"b", b"\xff"] {
+                let mut buf = BlockBuf::default();
+                if let Ok((Found::Entry(entry), read)) = buf.skim((&payload, compression), key, 8) {
+                    assert_eq!(read[entry.value..entry.end], bytes[entry.value..entry.end]);
+                }
+            }
+        }
         let Ok(buf) = BlockBuf::decode(&bytes) else {
             return;
         };

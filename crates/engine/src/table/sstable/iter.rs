@@ -241,7 +241,7 @@ impl TableIter {
         if self.options.fill_cache {
             let (cache, id, image) = (self.table.cache(), self.table.id(), self.buf.image());
             let keep = if self.run < LONG_WALK_BLOCKS {
-                cache.admits(id, offset, image)
+                cache.admits(id, offset, image.len())
             } else {
                 cache.has_room(id, offset, image.len())
             };

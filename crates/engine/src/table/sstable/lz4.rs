@@ -30,13 +30,31 @@ const NEAR: usize = 8;
 /// Decompresses `bytes` to the front of `out` and returns how long that is; `None` if they are no LZ4 block
 /// or do not fit.
 pub(super) fn decompress(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
-    let mut at = 0;
-    let mut end = 0;
+    decompress_on(bytes, out, Reached::default(), usize::MAX).map(|reached| reached.end)
+}
+
+/// How far a decompression has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Reached {
+    /// Bytes that were read.
+    at: usize,
+    /// Bytes that were put out. What follows them in the output is arbitrary.
+    pub(super) end: usize,
+}
+
+/// Goes on with a decompression until at least `wanted` bytes are put out, or all that there are.
+#[inline(always)]
+pub(super) fn decompress_on(
+    bytes: &[u8],
+    out: &mut [u8],
+    Reached { mut at, mut end }: Reached,
+    wanted: usize,
+) -> Option<Reached> {
     // Before these there is room for what the first loop does without asking: a token, `SHORT` literals and
     // an offset to read; `SHORT` literals and a match of `SHORT` bytes, by pieces, to write.
     let roomy_in = bytes.len().saturating_sub(SHORT + PIECE);
     let roomy_out = out.len().saturating_sub(2 * SHORT + PIECE);
-    while at < roomy_in && end < roomy_out {
+    while at < roomy_in && end < roomy_out.min(wanted) {
         let token = bytes[at];
         at += 1;
         let mut literals = usize::from(token >> 4);
@@ -48,7 +66,8 @@ pub(super) fn decompress(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
             } else {
                 copy_all(bytes, at, literals, out, end)?;
                 if at + literals == bytes.len() {
-                    return Some(end + literals);
+                    let (at, end) = (at + literals, end + literals);
+                    return Some(Reached { at, end });
                 }
             }
         }
@@ -62,7 +81,7 @@ pub(super) fn decompress(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
         }
         end += repeated;
     }
-    loop {
+    while end < wanted {
         let token = *bytes.get(at)?;
         at += 1;
         let mut literals = usize::from(token >> 4);
@@ -73,12 +92,13 @@ pub(super) fn decompress(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
         at += literals;
         end += literals;
         if at == bytes.len() {
-            return Some(end);
+            break;
         }
         let (start, repeated) = repetition(bytes, &mut at, token, end)?;
         repeat(out, start, end, repeated)?;
         end += repeated;
     }
+    Some(Reached { at, end })
 }
 
 /// A token with so many literals, or so long a match, has more of the length behind it.
@@ -258,6 +278,18 @@ mod tests {
             prop_assert_eq!(ours(&compressed, bytes.len() + spare), Some(bytes.clone()));
             if let Some(short) = bytes.len().checked_sub(1) {
                 prop_assert_eq!(ours(&compressed, short), None);
+            }
+        }
+
+        #[test]
+        fn it_stops_early_and_goes_on(bytes in repetitive(), step in 1..300_usize) {
+            let compressed = lz4_flex::block::compress(&bytes);
+            let (mut out, mut reached) = (vec![0xee; bytes.len()], Reached::default());
+            while reached.end < bytes.len() {
+                let wanted = bytes.len().min(reached.end + step);
+                reached = decompress_on(&compressed, &mut out, reached, wanted).unwrap();
+                prop_assert!(reached.end >= wanted);
+                prop_assert_eq!(&out[..reached.end], &bytes[..reached.end]);
             }
         }
 

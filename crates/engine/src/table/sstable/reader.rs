@@ -6,7 +6,8 @@
 //!
 //! [`Table::get`] asks the filter (one cache line), finds the block in the index (integers in a
 //! row), takes it from the cache, and searches it (integers again). What it returns is a slice of
-//! the cached block: nothing is copied.
+//! the cached block: nothing is copied. A block that the cache does not want is decompressed only up
+//! to the entry, which is copied.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -20,7 +21,7 @@ use crate::base::key::{FileId, SeqNo, Trailer};
 use crate::base::options::MAX_KEY_BYTES;
 use crate::table::cache::{Block, BlockCache, BlockSlice};
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
-use crate::table::sstable::block::{BlockBuf, Found, MAX_BLOCK_BYTES, View, in_image};
+use crate::table::sstable::block::{BlockBuf, Found, MAX_BLOCK_BYTES, View, block_bytes, in_image};
 use crate::table::sstable::filter::Filter;
 use crate::table::sstable::footer::{BadFooter, FOOTER_BYTES, Footer, Handle};
 use crate::table::sstable::index::Index;
@@ -79,13 +80,13 @@ impl Block {
     }
 }
 
-/// Looks for a key in an image that is not kept; a value that is found is copied.
-fn search_image(image: &[u8], key: &[u8], newest: u64) -> Search {
-    let view = View::new(image);
-    match view.get(key, newest) {
+/// What was found in the bytes of a block that is not kept; a value is copied.
+#[inline]
+fn copied(found: Found, bytes: &[u8]) -> Search {
+    match found {
         Found::Entry(entry) => Search::Entry(TableEntry {
             trailer: Trailer(entry.trailer),
-            value: TableValue::Copy(view.value(&entry).into()),
+            value: TableValue::Copy(bytes[entry.value..entry.end].into()),
         }),
         Found::Nothing => Search::Nothing,
         Found::PastEnd => Search::PastEnd,
@@ -516,28 +517,50 @@ impl Table {
     pub(crate) fn search_uncached<'k>(
         &self,
         i: usize,
-        keys: impl Iterator<Item = &'k [u8]>,
+        mut keys: impl ExactSizeIterator<Item = &'k [u8]>,
         newest: u64,
         wait: bool,
         found: &mut impl FnMut(Search),
     ) -> Result<bool> {
-        let done = self.with_block(i, wait, |image| {
-            let offset = self.index.block(i).0;
-            if self.cache.admits(self.id, offset, image) {
-                let block = Block::new(image);
+        let offset = self.index.block(i).0;
+        let done = self.with_payload(i, wait, |(payload, compression), buf| {
+            let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
+            // The index of a usual block takes less than an eighth more.
+            if self.cache.admits(self.id, offset, len + len / 8) {
+                buf.unpack(payload, compression)?;
+                let block = Block::new(buf.image());
                 self.cache
                     .insert(self.id, offset, self.index.hint(i), block.clone());
                 keys.for_each(|key| found(block.clone().search(key, newest)));
-            } else {
-                keys.for_each(|key| found(search_image(image, key, newest)));
+            } else if keys.len() > 1 {
+                buf.unpack(payload, compression)?;
+                let (view, bytes) = (buf.view(), block_bytes(buf.image()));
+                keys.for_each(|key| found(copied(view.get(key, newest), bytes)));
+            } else if let Some(key) = keys.next() {
+                let (entry, bytes) = buf.skim((payload, compression), key, newest)?;
+                found(copied(entry, bytes));
             }
+            Ok(())
         })?;
         Ok(done.is_some())
     }
 
-    /// Reads block `i` from the file into buffers of this thread and gives `f` its image. `None` if it
-    /// would have to wait for the disk and is not to `wait`.
+    /// [`with_payload`](Self::with_payload), and `f` gets the block's image.
     fn with_block<T>(&self, i: usize, wait: bool, f: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
+        self.with_payload(i, wait, |(payload, compression), buf| {
+            buf.unpack(payload, compression)?;
+            Ok(f(buf.image()))
+        })
+    }
+
+    /// Reads block `i` from the file into a buffer of this thread and checks it. `f` gets its payload and compression,
+    /// and a buffer to decode it in. `None` if it would have to wait for the disk and is not to `wait`.
+    fn with_payload<T>(
+        &self,
+        i: usize,
+        wait: bool,
+        f: impl FnOnce((&[u8], u8), &mut BlockBuf) -> std::result::Result<T, Bad>,
+    ) -> Result<Option<T>> {
         let (offset, len) = self.index.block(i);
         SCRATCH.with_borrow_mut(|Scratch { stored, buf }| {
             if stored.len() > KEPT_SCRATCH_BYTES {
@@ -554,8 +577,8 @@ impl Table {
             } else {
                 return Ok(None);
             }
-            self.decode_block(bytes, offset, buf)?;
-            Ok(Some(f(buf.image())))
+            let done = stored::open(bytes, offset).and_then(|payload| f(payload, buf));
+            done.map(Some).map_err(|why| bad(&*self.file, offset, why))
         })
     }
 

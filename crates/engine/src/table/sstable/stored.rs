@@ -214,6 +214,70 @@ pub(crate) fn unpack(
     unpack_into(payload, compression, out)
 }
 
+/// A payload that is decompressed as far as it is read, if its compression allows that.
+pub(crate) struct Unpacking<'a>(State<'a>);
+
+enum State<'a> {
+    Whole(&'a [u8]),
+    Lz4 {
+        compressed: &'a [u8],
+        out: &'a mut [u8],
+        reached: lz4::Reached,
+    },
+}
+
+impl<'a> Unpacking<'a> {
+    /// `out` has exactly the payload's [`unpacked_len`].
+    #[inline]
+    pub(crate) fn new(
+        payload: &'a [u8],
+        compression: u8,
+        out: &'a mut [u8],
+    ) -> std::result::Result<Self, Bad> {
+        Ok(Self(if compression == Compression::None as u8 {
+            State::Whole(payload)
+        } else if compression == Compression::Lz4 as u8 {
+            State::Lz4 {
+                compressed: payload.get(4..).ok_or(Bad::Damaged(UNREADABLE))?,
+                out,
+                reached: lz4::Reached::default(),
+            }
+        } else {
+            unpack_into(payload, compression, out)?;
+            State::Whole(out)
+        }))
+    }
+
+    /// The first `len` uncompressed bytes, or more.
+    pub(crate) fn at_least(&mut self, len: usize) -> std::result::Result<&[u8], Bad> {
+        let bytes = match &mut self.0 {
+            State::Whole(bytes) => *bytes,
+            State::Lz4 {
+                compressed,
+                out,
+                reached,
+            } => {
+                *reached = lz4::decompress_on(compressed, out, *reached, len)
+                    .ok_or(Bad::Damaged(UNREADABLE))?;
+                &out[..reached.end]
+            }
+        };
+        if bytes.len() < len {
+            return Err(Bad::Damaged(UNREADABLE));
+        }
+        Ok(bytes)
+    }
+
+    /// What is decompressed so far.
+    #[inline]
+    pub(crate) fn into_bytes(self) -> &'a [u8] {
+        match self.0 {
+            State::Whole(bytes) => bytes,
+            State::Lz4 { out, reached, .. } => &out[..reached.end],
+        }
+    }
+}
+
 const UNREADABLE: &str = "the compressed block cannot be decompressed";
 const TOO_LARGE: &str = "the block is larger than any block may be";
 

@@ -1,0 +1,80 @@
+//! Looks for one key in a block that is not kept.
+//!
+//! Such a block is searched once, so an index of it would not pay, and nobody needs what follows the entry. The
+//! entries are walked from the first on, and the block is decompressed only as far as the walk gets: half of it on
+//! average. The checksum of the whole stored block was checked before.
+
+use std::cmp::Ordering;
+
+use crate::table::sstable::block::{
+    BlockBuf, Found, Layout, MAX_BLOCK_BYTES, MAX_HEAD_BYTES, common_prefix,
+};
+use crate::table::sstable::stored::{self, Bad, Unpacking};
+
+impl BlockBuf {
+    /// The newest entry of `key` whose trailer is at most `trailer` in the payload of a stored block, and the bytes
+    /// that the entry's offsets refer to. Afterwards the buffer holds no block.
+    #[inline]
+    pub(crate) fn skim<'a>(
+        &'a mut self,
+        (payload, compression): (&'a [u8], u8),
+        key: &[u8],
+        trailer: u64,
+    ) -> Result<(Found, &'a [u8]), Bad> {
+        let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
+        let mut block = Unpacking::new(payload, compression, self.room_for(len))?;
+        let found = walk(&mut block, len, key, trailer)?;
+        Ok((found, block.into_bytes()))
+    }
+}
+
+#[inline]
+fn walk(block: &mut Unpacking<'_>, len: usize, key: &[u8], trailer: u64) -> Result<Found, Bad> {
+    let head = block.at_least(MAX_HEAD_BYTES.min(len))?;
+    let layout = Layout::read(head, len).map_err(Bad::Damaged)?;
+    let mut end = layout.bodies as usize;
+    let mut bytes = block.at_least(end)?;
+    layout.check_seqnos(bytes).map_err(Bad::Damaged)?;
+    // Entries until the next restart point, and the bytes that the last one has in common with `key`.
+    let (mut left, mut matched) = (0, 0);
+    for i in 0..layout.count() {
+        let (start, shared) = (end, layout.shared(bytes, i));
+        let value = start + layout.suffix_len(bytes, i);
+        end = value + layout.value_len(bytes, i);
+        if end > len {
+            return Err(Bad::Damaged("an entry is longer than the block"));
+        }
+        let is_restart = left == 0;
+        if is_restart {
+            if shared != 0 {
+                return Err(Bad::Damaged("a restart point does not hold its key"));
+            }
+            left = layout.restart_interval;
+        }
+        left -= 1;
+        if shared > matched {
+            // It has the byte by which its restart point is before `key`.
+            continue;
+        }
+        if bytes.len() < value {
+            bytes = block.at_least(value)?;
+        }
+        let (suffix, rest) = (&bytes[start..value], &key[shared..]);
+        let same = common_prefix(suffix, rest);
+        if is_restart {
+            matched = same;
+        }
+        match suffix.get(same).cmp(&rest.get(same)) {
+            Ordering::Less => {}
+            Ordering::Greater => return Ok(Found::Nothing),
+            Ordering::Equal => {
+                let entry = layout.entry_between(bytes, i, start, end);
+                if entry.trailer <= trailer {
+                    block.at_least(end)?;
+                    return Ok(Found::Entry(entry));
+                }
+            }
+        }
+    }
+    Ok(Found::PastEnd)
+}
