@@ -115,13 +115,29 @@ struct Group {
 /// Two cache lines.
 const _: () = assert!(size_of::<Group>() == 128);
 
+/// Eight prefixes of a step of the pyramid, in one cache line; behind the last one, the greatest integer.
+#[derive(Debug)]
+#[repr(align(64))]
+struct Line([u64; FANOUT]);
+
+impl Line {
+    fn all_of(prefixes: &[u64]) -> Vec<Self> {
+        let line = |part: &[u64]| {
+            let mut line = [u64::MAX; FANOUT];
+            line[..part.len()].copy_from_slice(part);
+            Self(line)
+        };
+        prefixes.chunks(FANOUT).map(line).collect()
+    }
+}
+
 /// A decoded index. See the module's page.
 #[derive(Debug)]
 pub(crate) struct Index {
     common: Vec<u8>,
     groups: Vec<Group>,
     /// The first prefix of every group, of every eighth group and so on, the longest array last.
-    pyramid: Vec<Vec<u64>>,
+    pyramid: Vec<Vec<Line>>,
     len: usize,
     data_end: u64,
     /// What tails have beyond eight bytes; of block `i` it ends at `long_ends[i]`. Both are empty if
@@ -186,13 +202,13 @@ impl Index {
             return Err("the index does not cover the data");
         }
         long.shrink_to_fit();
-        let mut pyramid: Vec<Vec<u64>> = Vec::new();
+        let mut pyramid = Vec::new();
         let mut below: Vec<u64> = groups.iter().map(|group| group.prefixes[0]).collect();
         while below.len() > FANOUT {
-            let above = below.iter().step_by(FANOUT).copied().collect();
-            pyramid.insert(0, std::mem::replace(&mut below, above));
+            pyramid.insert(0, Line::all_of(&below));
+            below = below.into_iter().step_by(FANOUT).collect();
         }
-        pyramid.insert(0, below);
+        pyramid.insert(0, Line::all_of(&below));
         Ok(Self {
             common,
             groups,
@@ -334,7 +350,10 @@ impl Index {
         // Of the entries below one, all before the last smaller one are smaller too.
         let mut from = 0;
         for step in &self.pyramid {
-            let part = &step[from..step.len().min(from + FANOUT)];
+            // A table without blocks has no line.
+            let Some(Line(part)) = step.get(from / FANOUT) else {
+                break;
+            };
             let smaller = part.iter().filter(|&&p| p < wanted).count();
             from = (from + smaller.saturating_sub(1)) * FANOUT;
         }
@@ -378,7 +397,7 @@ impl Index {
         let pyramid: usize = self.pyramid.iter().map(Vec::capacity).sum();
         self.common.capacity()
             + size_of::<Group>() * self.groups.capacity()
-            + 8 * pyramid
+            + size_of::<Line>() * pyramid
             + self.long.capacity()
             + 4 * self.long_ends.capacity()
     }
