@@ -680,6 +680,14 @@ impl Db {
         self.core().observer.set_listener(listener);
     }
 
+    /// From now on reads blocks that are not cached through a mapping of their file, where the system has it in
+    /// memory: that spares a system call for each. What was read so counts as memory of the process, beside
+    /// [`Options::memory_bytes`], until the system needs it. A read that fails is an error as always: by a handler of
+    /// `SIGBUS`, which the program must not replace while it reads.
+    pub fn map_tables(&self) {
+        self.core().map_tables();
+    }
+
     /// What can be measured now.
     pub fn stats(&self) -> Stats {
         stats(self.core())

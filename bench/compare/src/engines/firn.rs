@@ -32,11 +32,13 @@ impl Firn {
         o.background_threads = c.bg_threads;
         // The others separate large values only in their `-blob` variants.
         o.min_blob_bytes = if c.blob { 4 << 10 } else { usize::MAX };
-        o.tables_mapped = c.map;
         o.background_sync = None;
         // The others keep no log for those who follow it.
         o.changefeed_bytes = 0;
         let db = Db::open(&c.dir, o).unwrap();
+        if c.map {
+            db.map_tables();
+        }
         if std::env::var_os("FIRN_EVENTS").is_some() {
             db.set_listener(std::sync::Arc::new(Events(std::time::Instant::now())));
         }

@@ -123,11 +123,6 @@ pub struct Options {
     /// Write the log through a shared mapping, unless it is synced often or the file system may need space to
     /// overwrite it: a buffered write costs no system call. Default: true.
     pub log_mapped: bool,
-    /// Read blocks that are not cached through a mapping of their file, where the system has it in memory: that
-    /// spares a system call for each. What was read so counts as memory of the process, beside
-    /// [`Self::memory_bytes`], until the system needs it. A read that fails is an error as always: by a handler of
-    /// `SIGBUS`, which the program must not replace while it reads. Default: false.
-    pub tables_mapped: bool,
     /// How long a buffered write may stay unsynced. Default: 1 s. `None`: until the next sync write or
     /// close, or until it is in an SSTable; a loss of power can then take several memtables.
     pub background_sync: Option<Duration>,
@@ -164,7 +159,6 @@ impl Default for Options {
             changefeed_bytes: 0,
             changefeed_age: Duration::from_secs(600),
             log_mapped: true,
-            tables_mapped: false,
             background_sync: Some(Duration::from_secs(1)),
             ballast_bytes: 64 << 20,
             max_write_delay: None,

@@ -305,6 +305,8 @@ pub struct OpenTables {
     pub bytes: AtomicUsize,
     /// Those that are open, in the order in which the clock hand meets them.
     ring: Mutex<VecDeque<std::sync::Weak<TableFile>>>,
+    /// Those that are opened from now on are read through mappings.
+    are_mapped: AtomicBool,
     share: Share,
     blobs: OpenBlobs,
 }
@@ -372,11 +374,7 @@ impl Core {
     fn open_table(&self, file: &Arc<TableFile>) -> Result<Arc<Table>> {
         let path = names::sstable_path(&self.dir, file.meta.id);
         let handle = self.open_to_read(&path)?;
-        let mut table = Table::open(handle, file.meta.id, Arc::clone(&self.cache))?;
-        if self.settings.given.tables_mapped {
-            table.map();
-        }
-        let table = Arc::new(table);
+        let table = Arc::new(Table::open(handle, file.meta.id, Arc::clone(&self.cache))?);
         let meta = &file.meta;
         let tombstones = table.range_tombstones();
         let is = FileMeta::of_table(meta.id, table.file_bytes(), table.properties(), tombstones);
@@ -394,6 +392,10 @@ impl Core {
         let (table, fresh) = slot.install(table);
         if fresh {
             self.tables.ring.lock().push_back(Arc::downgrade(file));
+            // After it is in the ring, so that `map_tables` at the same time misses none.
+            if self.tables.are_mapped.load(Ordering::Relaxed) {
+                table.map();
+            }
             self.shrink_tables();
         }
         Ok(table)
@@ -483,6 +485,16 @@ impl Core {
         let least = self.settings.cache_bytes / 4;
         let capacity = self.settings.cache_bytes.saturating_sub(bytes).max(least);
         self.cache.set_capacity(capacity as u64);
+    }
+
+    /// Reads tables through mappings from now on.
+    pub(crate) fn map_tables(&self) {
+        let ring = self.tables.ring.lock();
+        self.tables.are_mapped.store(true, Ordering::Relaxed);
+        let files = ring.iter().filter_map(std::sync::Weak::upgrade);
+        files
+            .filter_map(|file| file.table()?.peek())
+            .for_each(|table| table.map());
     }
 
     /// Closes all tables that nobody reads now.

@@ -91,3 +91,43 @@ reachable! {
     work: CompactionPause disk_full place_ballast schedule update_pacing wait_for_flushes
         wait_for_flushes_until wait_idle wait_stopped;
 }
+
+/// Programs may name every field of the options, so none may be added.
+const _: fn(Options, ScanOptions, WriteOptions) = |options, scan, write| {
+    let Options {
+        create_if_missing: _,
+        memory_bytes: _,
+        memtable_bytes: _,
+        cache_bytes: _,
+        background_threads: _,
+        block_bytes: _,
+        restart_interval: _,
+        filter_bits_per_key: _,
+        compression: _,
+        bottom_compression: _,
+        min_blob_bytes: _,
+        blob_garbage_ratio: _,
+        sstable_bytes: _,
+        l0_compaction_trigger: _,
+        level_ratio: _,
+        log_segment_bytes: _,
+        log_bytes: _,
+        changefeed_bytes: _,
+        changefeed_age: _,
+        log_mapped: _,
+        background_sync: _,
+        ballast_bytes: _,
+        max_write_delay: _,
+        read_only: _,
+    } = options;
+    let ScanOptions {
+        start: _,
+        end: _,
+        reverse: _,
+        keys_only: _,
+    } = scan;
+    let WriteOptions {
+        durability: _,
+        max_delay: _,
+    } = write;
+};

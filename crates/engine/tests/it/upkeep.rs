@@ -605,3 +605,34 @@ fn the_first_read_finds_tables_open() {
     world.step(u64::MAX);
     assert_eq!(look(&db), 0);
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn open_and_later_tables_are_mapped_when_that_is_asked_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::open(dir.path(), Options::default()).unwrap();
+    let add_table = |name: &str| {
+        let space = db.namespace_or_create(name).unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(&space, b"key", b"value").unwrap();
+        db.write(batch, &WriteOptions::buffered()).unwrap();
+        db.flush().unwrap();
+        db.wait_idle().unwrap();
+        assert_eq!(&*db.get_in(&space, b"key").unwrap().unwrap(), b"value");
+    };
+    let mapped = || {
+        let maps = OsFs::new().open(Path::new("/proc/self/maps"), OpenMode::Read);
+        let mut text = vec![0; 4 << 20];
+        let len = maps.unwrap().read_at(&mut text, 0).unwrap();
+        let text = String::from_utf8_lossy(&text[..len]);
+        let own = dir.path().file_name().unwrap().to_str().unwrap();
+        let is_table = |line: &&str| line.contains(own) && line.ends_with(".sst");
+        text.lines().filter(is_table).count()
+    };
+    add_table("one");
+    assert_eq!(mapped(), 0);
+    db.map_tables();
+    assert_eq!(mapped(), 1);
+    add_table("two");
+    assert_eq!(mapped(), 2);
+}

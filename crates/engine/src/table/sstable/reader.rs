@@ -11,7 +11,7 @@
 
 use std::cell::RefCell;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use firn_io::codec::Reader;
 use firn_io::fs::{Advice, File};
@@ -161,7 +161,7 @@ pub struct TableCheck {
 /// An open SSTable. Threads share it freely.
 pub struct Table {
     file: Arc<dyn File>,
-    mapped: Option<Mapped>,
+    mapped: OnceLock<Mapped>,
     id: FileId,
     cache: Arc<BlockCache>,
     index: Index,
@@ -312,13 +312,16 @@ impl Table {
             largest_exclusive,
             file_bytes,
             file,
-            mapped: None,
+            mapped: OnceLock::new(),
         })
     }
 
     /// Reads blocks through a mapping of the file from now on, where that is faster and can be.
-    pub(crate) fn map(&mut self) {
-        self.mapped = Mapped::new(&*self.file);
+    pub(crate) fn map(&self) {
+        if let Some(mapped) = Mapped::new(&*self.file) {
+            // One that is there stays.
+            let _ = self.mapped.set(mapped);
+        }
     }
 
     /// Its file's number.
@@ -593,7 +596,7 @@ impl Table {
     /// Reads a range of the data blocks.
     pub(crate) fn read_data(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         self.cache.count_read(offset, buf.len());
-        if self.mapped.is_some() && self.read_at_once(buf, offset)? {
+        if self.mapped.get().is_some() && self.read_at_once(buf, offset)? {
             return Ok(());
         }
         read_exact(&*self.file, buf, offset)
@@ -602,7 +605,7 @@ impl Table {
     /// The same if it is in the kernel's memory; `false` if it may not be.
     #[inline]
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
-        match &self.mapped {
+        match self.mapped.get() {
             Some(mapped) => mapped.read_at_once(&*self.file, buf, offset),
             None => Ok(self.file.read_at_once(buf, offset)?),
         }

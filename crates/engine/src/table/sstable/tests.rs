@@ -845,7 +845,7 @@ fn a_mapped_table_is_read_and_its_damage_found() {
     file.write_at(&bytes, 0).unwrap();
     let open = || {
         let file = OsFs::new().open(&path, OpenMode::Read).unwrap();
-        let mut table = Table::open(file, FileId(7), Arc::new(BlockCache::new(0))).unwrap();
+        let table = Table::open(file, FileId(7), Arc::new(BlockCache::new(0))).unwrap();
         table.map();
         // So many that the mapping is used.
         for (key, _, value) in &items {
