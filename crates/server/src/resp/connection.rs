@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_service::error::Error;
+use firn_service::txn::Ticket;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -363,6 +364,10 @@ async fn settle(session: &mut Session) {
     let Some(ticket) = session.take_ticket() else {
         return;
     };
+    if matches!(&ticket, Ticket::Own(own) if !own.is_acked()) {
+        // Whoever else has sent something writes first, and shares the sync.
+        tokio::task::yield_now().await;
+    }
     let outcome = ticket.acked().await;
     session.settled(outcome);
     // The wait is part of what the client waited for, and of no command.
