@@ -42,13 +42,18 @@ impl Pace {
         }
     }
 
+    /// Whether there is a limit.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.rate != 0
+    }
+
     /// Returns when so many bytes may be sent.
     ///
     /// # Errors
     /// It was told to stop.
     pub fn take(&self, bytes: u64) -> Result<()> {
         self.check()?;
-        if self.rate == 0 {
+        if !self.is_limited() {
             return Ok(());
         }
         let until = {

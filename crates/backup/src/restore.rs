@@ -110,9 +110,16 @@ fn fetch(
         let out = io(fs.open(&aside, OpenMode::Create))?;
         let mut offset = 0;
         for &piece in pieces {
-            pace.take(PIECE_BYTES.min(file.len - offset))?;
+            pace.take(PIECE_BYTES.min(file.len.saturating_sub(offset)))?;
             let content = need_piece(vault, piece)?;
-            io(out.write_at(&content, offset))?;
+            if pace.is_limited() {
+                // As in a rehearsal, beside a store that serves clients.
+                io(out.write_gently(&content, offset))?;
+            } else {
+                io(out.write_at(&content, offset))?;
+                // The disk takes it while the next piece is fetched.
+                out.start_writeback(offset, content.len() as u64);
+            }
             offset += content.len() as u64;
             progress.done += content.len() as u64;
             progress.sent += content.len() as u64;

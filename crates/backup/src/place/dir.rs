@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use firn_io::Env;
-use firn_io::fs::{DirEntry, Fs, OpenMode, parent_of};
+use firn_io::fs::{Advice, DirEntry, Fs, OpenMode, parent_of};
 
 use crate::error::{Error, Result};
 use crate::place::{Listed, Place};
@@ -78,8 +78,12 @@ impl Directory {
         self.fs().create_dir_all(&tmp).map_err(failed)?;
         let path = tmp.join(format!("{:016x}", self.env.entropy.next_u64()));
         let written = self.fs().open(&path, OpenMode::CreateNew).and_then(|file| {
-            file.write_at(bytes, 0)?;
-            file.sync_data()
+            // The store may be on the same disk.
+            file.write_gently(bytes, 0)?;
+            file.sync_data()?;
+            // Nobody reads it soon, and it would push out what clients read.
+            file.advise(0, 0, Advice::DontNeed);
+            Ok(())
         });
         if let Err(error) = written {
             let _ = self.fs().remove_file(&path);
@@ -233,6 +237,9 @@ mod tests {
         assert!(place.create("x/y/2", b"two".to_vec()).unwrap());
         assert!(place.create("x/y/3", Vec::new()).unwrap());
         assert_eq!(place.get("x/1").unwrap().unwrap(), b"uno");
+        let long: Vec<u8> = (0..1_300_000).map(|at| (at % 251) as u8).collect();
+        place.put("long", long.clone()).unwrap();
+        assert!(place.get("long").unwrap() == Some(long));
         let names = |after: Option<&str>| {
             let mut names = Vec::new();
             let mut each = |listed: Listed| {

@@ -187,7 +187,12 @@ pub trait File: Send + Sync + Debug {
     /// Writes all of `buf` at `offset`, growing the file as needed. After an error any part of
     /// the range may have been written.
     fn write_at(&self, buf: &[u8], offset: u64) -> Result<()>;
-    /// The same with `len` zeros, and in a way that suits a later [`map`](File::map).
+    /// The same, but hands the bytes to the disk in small steps and waits for each, so that a sync of another file
+    /// finds a short queue. They are no more durable for it.
+    fn write_gently(&self, buf: &[u8], offset: u64) -> Result<()> {
+        self.write_at(buf, offset)
+    }
+    /// [`write_at`](File::write_at) with `len` zeros, and in a way that suits a later [`map`](File::map).
     fn write_zeros(&self, offset: u64, len: u64) -> Result<()> {
         const ZEROS: &[u8] = &[0; 256 << 10];
         let end = offset.saturating_add(len);

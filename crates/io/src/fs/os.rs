@@ -195,6 +195,17 @@ impl File for OsFile {
             .map_err(|error| Error::at("write", &self.path, offset, error))
     }
 
+    fn write_gently(&self, buf: &[u8], offset: u64) -> Result<()> {
+        const STEP_BYTES: usize = 512 << 10;
+        for (at, step) in (offset..).step_by(STEP_BYTES).zip(buf.chunks(STEP_BYTES)) {
+            self.write_at(step, at)?;
+            sys::write_back(&self.file, at, step.len() as u64)
+                .map_err(|error| Error::at("write", &self.path, at, error))?;
+            give_way();
+        }
+        Ok(())
+    }
+
     /// Page by page: the page cache holds what came by one call in one piece where it can, and a store
     /// through a mapping makes all of that piece dirty, which the next sync then writes. In a file
     /// filled by one call of 8 MiB each record of 1,000 bytes made a sync write 2 MiB and take 660 us,
@@ -417,6 +428,22 @@ mod sys {
         }
     }
 
+    /// Writes a range back and waits for it. The kernel reports a failure once: the next sync does not repeat it.
+    pub(super) fn write_back(file: &fs::File, start: u64, len: u64) -> io::Result<()> {
+        let (start, len) = (offset(start)?, offset(len)?);
+        let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+        // SAFETY: the descriptor is open for the duration of the call; no memory is passed.
+        if unsafe { libc::sync_file_range(file.as_raw_fd(), start, len, flags) } == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        match error.raw_os_error() {
+            // Some sandboxes lack the call, or forbid it.
+            Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EINVAL | libc::EPERM) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
     pub(super) use crate::fs::os::mapping::{map, map_to_read};
 }
 
@@ -452,6 +479,10 @@ mod sys {
     pub(super) fn advise(_: &fs::File, _: u64, _: u64, _: Advice) {}
 
     pub(super) fn start_writeback(_: &fs::File, _: u64, _: u64) {}
+
+    pub(super) fn write_back(_: &fs::File, _: u64, _: u64) -> io::Result<()> {
+        Ok(())
+    }
 
     pub(super) fn map(_: &fs::File, _: u64) -> Option<Box<dyn MappedFile>> {
         None
