@@ -315,6 +315,10 @@ fn check(env: &Env, place: &PlaceArgs) -> Result<()> {
     for problem in &report.problems {
         writeln!(out, "{problem}")?;
     }
+    if report.problems.iter().any(|what| what.contains("data/")) {
+        let advice = "remove damaged objects below data/: the next backup sends again those that the store still has";
+        writeln!(out, "{advice}")?;
+    }
     out.flush()?;
     match report.problems.is_empty() {
         true => Ok(()),

@@ -10,6 +10,7 @@
 //! so a file is known again by its name, its length and the moment of its last write.
 
 use std::collections::{HashMap, HashSet};
+use std::path::Path;
 
 use firn_engine::SeqNo;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
@@ -98,6 +99,10 @@ impl Base {
         let piece_bytes = r.varint_u64()?.max(1);
         for _ in 0..r.varint_u64()? {
             let name = std::str::from_utf8(r.bytes()?).ok()?.to_owned();
+            // A restore writes a file of this name, which must stay in its directory.
+            if Path::new(&name).file_name() != Some(name.as_ref()) {
+                return None;
+            }
             let (len, modified_ns) = (r.varint_u64()?, r.u64()?);
             let count = len.div_ceil(piece_bytes);
             let mut pieces = Vec::new();
@@ -152,6 +157,13 @@ impl Known {
         }
     }
 
+    /// Forgets all pieces but these, and the files that need others.
+    pub fn keep_only(&mut self, there: &HashSet<PieceId>) {
+        self.pieces.retain(|piece| there.contains(piece));
+        self.files
+            .retain(|_, pieces| pieces.iter().all(|piece| there.contains(piece)));
+    }
+
     /// The pieces of a file that need not be read.
     pub fn file(&self, file: &FileName) -> Option<&Vec<PieceId>> {
         self.files.get(file)
@@ -202,6 +214,15 @@ mod tests {
             assert!(Base::decode(&bytes[..cut]).is_err(), "{cut}");
         }
         assert!(Base::decode(&[2]).unwrap_err().contains("newer build"));
+    }
+
+    #[test]
+    fn a_name_that_leaves_the_directory_is_refused() {
+        for name in ["../CURRENT", "/CURRENT", "a/b", "a/", "..", ".", ""] {
+            let mut base = base();
+            base.files[0].file.name = name.into();
+            assert!(Base::decode(&base.encode()).is_err(), "{name}");
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Sends a copy of the database: the pieces of its files that the place does not have yet, then their list.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
 use firn_io::Env;
-use firn_io::fs::{Advice, OpenMode};
+use firn_io::fs::OpenMode;
 
 use crate::base::{Base, File, FileName, Known, PIECE_BYTES};
 use crate::catalog;
@@ -69,11 +70,8 @@ impl Files for Local<'_> {
         let file = self.env.fs.open(&path, OpenMode::Read).map_err(disk)?;
         let begin = into.len();
         into.resize(begin + len, 0);
-        file.read_exact_at(&mut into[begin..], offset)
-            .map_err(disk)?;
-        // It would push out what clients read.
-        file.advise(offset, len as u64, Advice::DontNeed);
-        Ok(())
+        // Its pages stay in the page cache: the file is a hard link to one that clients read.
+        file.read_exact_at(&mut into[begin..], offset).map_err(disk)
     }
 }
 
@@ -89,7 +87,7 @@ pub struct Progress {
 }
 
 /// What the place has and will keep: the newest base of the chain, those of the newest chains, and what was sent of
-/// those that did not get ready.
+/// those that did not get ready. Pieces that the place has lost are left out, so that they are sent again.
 ///
 /// # Errors
 /// The place.
@@ -114,6 +112,12 @@ pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
             }
         }
     }
+    let mut there = HashSet::new();
+    vault.place().list(names::DATA, None, &mut |listed| {
+        there.extend(names::parse_piece(&listed.name));
+        Ok(true)
+    })?;
+    known.keep_only(&there);
     Ok(known)
 }
 
@@ -160,15 +164,14 @@ pub fn send(
     // From now on nobody removes them.
     note(&base)?;
     tell(progress);
-    let mut noted = env.clock.monotonic();
-    for file in fresh {
+    let mut send_file = |file: &FileName| -> Result<Vec<_>> {
         let mut pieces = Vec::new();
         let mut offset = 0;
         while offset < file.len {
             let len = PIECE_BYTES.min(file.len - offset);
             let mut object = Vec::with_capacity(HEAD_BYTES + len as usize + 16);
             object.resize(HEAD_BYTES, 0);
-            files.read(&file, offset, len as usize, &mut object)?;
+            files.read(file, offset, len as usize, &mut object)?;
             let piece = vault.piece(&object[HEAD_BYTES..]);
             if known.note(piece) {
                 pace.take(len)?;
@@ -181,6 +184,16 @@ pub fn send(
             progress.done += len;
             tell(progress);
         }
+        Ok(pieces)
+    };
+    let mut noted = env.clock.monotonic();
+    for file in fresh {
+        let pieces = send_file(&file).inspect_err(|error| {
+            // A server that stops does not wait for it. If it fails too, the next attempt has the last note.
+            if !matches!(error, Error::Stopped) {
+                let _ = note(&base);
+            }
+        })?;
         base.files.push(File { file, pieces });
         if env.clock.monotonic().saturating_sub(noted) > NOTE_EVERY {
             note(&base)?;
@@ -190,4 +203,25 @@ pub fn send(
     base.files.sort_by(|a, b| a.file.name.cmp(&b.file.name));
     vault.put(&name.object(), &base.encode())?;
     vault.place().remove(&[names::part(chain)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_leaves_a_file_in_the_page_cache() {
+        let (env, dir) = (&Env::os(1), tempfile::tempdir().unwrap());
+        let (path, mut bytes) = (dir.path().join("000001.sst"), vec![7; 4 << 20]);
+        env.fs.write_whole(&path, &bytes).unwrap();
+        let live = env.fs.open(&path, OpenMode::Read).unwrap();
+        // Some file systems do not tell.
+        let was_cached = live.read_at_once(&mut bytes, 0).unwrap();
+        let dir = dir.path();
+        let (files, mut read) = (Local { env, dir }, Vec::new());
+        let file = &files.list().unwrap()[0];
+        files.read(file, 0, bytes.len(), &mut read).unwrap();
+        assert!(read == bytes);
+        assert_eq!(live.read_at_once(&mut bytes, 0).unwrap(), was_cached);
+    }
 }

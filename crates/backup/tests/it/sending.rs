@@ -1,0 +1,78 @@
+//! Which pieces of files a backup sends.
+
+use std::cell::Cell;
+
+use firn_backup::base::FileName;
+use firn_backup::names::{self, BaseName};
+use firn_backup::send::{Files, send};
+use firn_backup::verify::verify;
+use firn_backup::{Error, Result, Vault};
+use firn_engine::SeqNo;
+
+use crate::world::{World, env, pace};
+
+const FILE_BYTES: usize = 10_000;
+
+/// Five files, each filled with its number, which is also its time.
+struct Five {
+    unreadable: Option<u64>,
+}
+
+impl Files for Five {
+    fn list(&self) -> Result<Vec<FileName>> {
+        let file = |number| FileName {
+            name: format!("{number}.sst"),
+            len: FILE_BYTES as u64,
+            modified_ns: number,
+        };
+        Ok((1..=5).map(file).collect())
+    }
+
+    fn read(&self, file: &FileName, _: u64, len: usize, into: &mut Vec<u8>) -> Result<()> {
+        if self.unreadable == Some(file.modified_ns) {
+            return Err(Error::Place("the connection broke".into()));
+        }
+        into.resize(into.len() + len, file.modified_ns as u8);
+        Ok(())
+    }
+}
+
+/// Backs them up as `firn backup` does, in a new chain. Returns how many were sent.
+fn back_up(world: &World, vault: &Vault, unreadable: Option<u64>) -> Result<u64> {
+    world.clock.advance(std::time::Duration::from_secs(1));
+    let name = BaseName {
+        chain: names::chain(world.now_ms(), 1),
+        version: SeqNo(1),
+        time_ms: world.now_ms(),
+        log_from: SeqNo(1),
+    };
+    let (env, pace) = (env(&world.disk, &world.clock, 1), pace(&world.clock));
+    let (files, sent) = (Five { unreadable }, Cell::new(0));
+    send(vault, &env, &files, (&name, 1), &pace, &|now| {
+        sent.set(now.sent);
+    })?;
+    Ok(sent.get() / FILE_BYTES as u64)
+}
+
+#[test]
+fn a_backup_that_failed_goes_on_where_it_was() {
+    let world = World::new(1, None);
+    let vault = world.sender.vault().unwrap();
+    assert!(back_up(&world, &vault, Some(4)).is_err());
+    assert_eq!(back_up(&world, &vault, None).unwrap(), 2);
+}
+
+#[test]
+fn a_piece_that_the_place_lost_is_sent_again() {
+    let world = World::new(2, None);
+    let vault = world.sender.vault().unwrap();
+    assert_eq!(back_up(&world, &vault, None).unwrap(), 5);
+    assert_eq!(back_up(&world, &vault, None).unwrap(), 0);
+    let lost = names::piece(vault.piece(&[3; FILE_BYTES]));
+    vault.place().remove(&[lost]).unwrap();
+    let check = || verify(&vault, &pace(&world.clock), &|_| {}).unwrap();
+    assert!(!check().problems.is_empty());
+    assert_eq!(back_up(&world, &vault, None).unwrap(), 1);
+    // The older backups are whole again, too.
+    assert_eq!(check().problems, Vec::<String>::new());
+}
