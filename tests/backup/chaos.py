@@ -8,8 +8,8 @@ the S3 server through a proxy that cuts connections, loses answers, refuses and 
 and the whole store is noted. After each kill one of these moments is restored, and 20 at the end; each must be what was
 noted. Only moments are asked for that are safe by the servers' own word, the metric of the lag.
 
-It needs Python 3.10 or later, `cargo build`, and 40 ports from 23000 on. The seed decides load, faults and kills, but
-not how they meet. Exit code 1: something was wrong.
+It needs Python 3.10 or later, `cargo build`, and 40 ports from CHAOS_PORT on (default: 23000). The seed decides load,
+faults and kills, but not how they meet. Exit code 1: something was wrong.
 """
 
 import argparse
@@ -35,7 +35,7 @@ import tempfile
 import threading
 import time
 
-HOST, PORT = "127.0.0.1", 23000
+HOST, PORT = "127.0.0.1", int(os.environ.get("CHAOS_PORT", 23000))
 SPACES, SHORT_LIVED = ["default", "shop"], ["tmp0", "tmp1", "tmp2", "tmp3"]
 # How much times to live may be off, and how long before its end an entry may be there or not.
 TOLERANCE_MS = 2000
@@ -117,7 +117,7 @@ class Server:
     def __init__(self, number, firn, scratch, env, is_node):
         self.http, self.resp, peer = (PORT + 10 * group + number for group in (1, 2, 3))
         self.env, self.log, self.process = env, scratch / f"server{number}.log", None
-        self.command = [firn, "serve", "--data-dir", scratch / f"data{number}", "--memory", "32MiB"]
+        self.command = [firn, "serve", "--data-dir", scratch / f"data{number}"]
         self.command += ["--http", f"{HOST}:{self.http}", "--resp", f"{HOST}:{self.resp}"]
         if is_node:
             self.command += ["--peer-addr", f"{HOST}:{peer}", "--cluster-request-timeout", "3s"]
@@ -356,6 +356,8 @@ def main():
     parser.add_argument("--servers", type=int, choices=[1, 3], default=1)
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--memory", help="of a server: 32MiB alone, 256MiB in a cluster. A node keeps a sixteenth of it "
+                        "in changes; with less an outage exceeds that, and moments in it are refused")
     args = parser.parse_args()
     print(f"seed {args.seed}: {args.servers} servers, {args.kills} kills", flush=True)
     dice = lambda seeds=random.Random(args.seed): random.Random(seeds.random())
@@ -368,6 +370,7 @@ def main():
     proxy, judge = Proxy(os.environ["AWS_ENDPOINT_URL"], dice()), Judge(firn, place, scratch)
     env = os.environ | {"AWS_ENDPOINT_URL": f"http://{HOST}:{PORT}"}
     env |= {"FIRN_BACKUP_TO": place, "FIRN_BACKUP_EVERY": "5s", "FIRN_BACKUP_LAG": "1s"}
+    env["FIRN_MEMORY"] = args.memory or ("256MiB" if args.servers > 1 else "32MiB")
     servers = [Server(number, firn, scratch, env, args.servers > 1) for number in range(args.servers)]
     for server in servers:
         atexit.register(server.kill)

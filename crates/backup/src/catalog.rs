@@ -79,6 +79,20 @@ pub fn log(vault: &Vault, chain: &str, from: SeqNo) -> Result<Vec<Listed>> {
     Ok(found)
 }
 
+/// The first version in the log of a chain, if it has a log.
+///
+/// # Errors
+/// The place.
+pub fn log_start(vault: &Vault, chain: &str) -> Result<Option<SeqNo>> {
+    let mut first = None;
+    let place = vault.place();
+    place.list(&names::logs(chain), None, &mut |listed| {
+        first = names::parse_log(&listed.name);
+        Ok(first.is_none())
+    })?;
+    Ok(first)
+}
+
 /// The objects of the log that may have something behind a base.
 ///
 /// # Errors
@@ -127,6 +141,24 @@ impl Reach<'_> {
     fn name(&self) -> &str {
         let name = self.bases[0].chain.rsplit('/').next();
         name.unwrap_or_default()
+    }
+
+    /// Whether something may have been written between its end and a moment before `next`, the first base of the next
+    /// chain.
+    fn may_lack_writes(&self, vault: &Vault, next: &BaseName, at_ms: u64) -> Result<bool> {
+        if next.log_from.0 > self.last.0.saturating_add(1) {
+            return Ok(true);
+        }
+        for listed in log_behind(vault, next)? {
+            let bytes = vault.need(&listed.name)?;
+            for record in Segment::read_object(&listed.name, &bytes)?.records {
+                // A store that was restored to an earlier moment has lower versions.
+                if record.last > self.last || record.time_ms > self.until_ms {
+                    return Ok(record.time_ms <= at_ms);
+                }
+            }
+        }
+        Ok(next.version > self.last)
     }
 
     /// MiB of the files of the newest base.
@@ -208,7 +240,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
         .min_by_key(|other| other.begun_ms);
     if let (Some(at_ms), Some(next)) = (at_ms, next)
         && at_ms > best.until_ms
-        && next.bases[0].log_from.0 > best.last.0 + 1
+        && best.may_lack_writes(vault, &next.bases[0], at_ms)?
     {
         return Err(Error::Usage(format!(
             "the backups lack what was written between {} and {}: choose a moment before or after that",

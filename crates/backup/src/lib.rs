@@ -25,7 +25,7 @@
 //! # After a crash between any two steps
 //!
 //! * *Of the server, while a base is sent*: its pieces are there, its list is not. `part` names those that are, and
-//!   the next base takes them as its own.
+//!   the next base takes them as its own. The log up to a base is sent before it.
 //! * *While log is sent*: an object is there whole or not at all. The next start reads the last one, finds the same
 //!   batches in its own log, and goes on behind them.
 //! * *Of a leader*: the new one does the same. If both send for a moment, the second finds the name taken, and goes on
@@ -41,12 +41,13 @@
 //! renewed while it sends.
 
 // Module order, bottom first: `error`, `place`, `pace`, `vault`, `names`, `times`, `base`, `log`, `catalog`, `prune`,
-// `send`, `sender`, `verify`, `restore`.
+// `send`, `duty`, `sender`, `verify`, `restore`.
 
 #![deny(missing_docs)]
 
 pub mod base;
 pub mod catalog;
+pub mod duty;
 pub mod error;
 pub mod log;
 pub mod names;

@@ -1,8 +1,7 @@
 //! What a server does to be backed up: it sends its log all the time, and a base now and then.
 //!
 //! Two threads call [`Sender::send_log`] and [`Sender::send_base`], a third [`Sender::note_time`]. In a cluster all
-//! nodes do, and the one that leads sends. A node knows the changes since its start only. So for a while after another
-//! one leads, all of them send the log, and each finds what the others have sent: see [`Duty`].
+//! nodes do, and the one that leads sends. [`duty`](crate::duty) says what happens when another one leads.
 //!
 //! **A chain goes on only if the store is its own.** Whoever begins a chain writes its name into the store, where
 //! every node finds it and a restored store has none. To go on with it, the sender reads the last object of its log.
@@ -23,6 +22,7 @@ use firn_io::Env;
 use parking_lot::Mutex;
 
 use crate::catalog;
+use crate::duty::{Duty, Handover};
 use crate::error::{Error, Result};
 use crate::log::{Builder, Segment, Spaces};
 use crate::names::{self, BaseName};
@@ -38,25 +38,11 @@ const LOG_BYTES: usize = 8 << 20;
 const NOTE_WAIT: Duration = Duration::from_millis(50);
 const NOTE_WAITS: usize = 40;
 
-/// What a server has to do with the backups of its store now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
-    /// It sends them. `is_new`: it leads for a short time, and may lack changes from before.
-    Sends {
-        /// See above.
-        is_new: bool,
-    },
-    /// Another one leads for a short time. This one sends what it knows from before.
-    Helps,
-    /// Another one sends them.
-    Rests,
-}
-
 /// The store that is backed up.
 pub trait Store: Send + Sync {
     /// As it is now.
     fn db(&self) -> Db;
-    /// What this server has to do.
+    /// What this server has to do by its role.
     fn duty(&self) -> Duty;
     /// The time by which entries expire, in Unix milliseconds.
     fn time_ms(&self) -> u64;
@@ -105,6 +91,8 @@ pub struct Status {
     pub sent_bytes: u64,
     /// Attempts that failed.
     pub failures: u64,
+    /// How often it could not go on with the store's chain, and began another.
+    pub broken_chains: u64,
     /// Why the last attempt failed, until one does not.
     pub error: Option<String>,
     /// The base that is being sent.
@@ -149,6 +137,8 @@ pub struct Sender {
     open: Box<Open>,
     vault: Mutex<Option<Arc<Vault>>>,
     line: Mutex<Option<Line>>,
+    /// Taken with `line`.
+    handover: Mutex<Handover>,
     status: Mutex<Status>,
 }
 
@@ -191,6 +181,7 @@ impl Sender {
             open,
             vault: Mutex::default(),
             line: Mutex::default(),
+            handover: Mutex::default(),
             status: Mutex::default(),
         }
     }
@@ -278,8 +269,9 @@ impl Sender {
     }
 
     fn try_send_log(&self, all: bool) -> Result<()> {
-        let duty = self.store.duty();
         let mut line = self.line.lock();
+        let mut handover = self.handover.lock();
+        let duty = handover.duty(self.store.duty());
         if duty == Duty::Rests {
             *line = None;
             return Ok(());
@@ -294,12 +286,15 @@ impl Sender {
             *line = self.find_line(&vault, duty)?;
         }
         let Some(open) = &mut *line else {
+            handover.lacks(self.env.clock.monotonic());
             return Ok(());
         };
         let sent = self.go_on(open, all || duty == Duty::Helps);
-        // What is left of it is sent by another chain, or found again.
-        if matches!(&sent, Err(Error::Engine(_)) | Ok(false)) {
-            *line = None;
+        match &sent {
+            Ok(true) => handover.end(),
+            // What is left of it is sent by another chain, or found again.
+            Ok(false) | Err(Error::Engine(_)) => *line = None,
+            Err(_) => {}
         }
         match sent {
             Err(Error::Engine(EngineError::Closed(_) | EngineError::WatchTooOld { .. })) => Ok(()),
@@ -315,7 +310,8 @@ impl Sender {
             false => self.own_chain()?,
             true => None,
         };
-        let has_chain = own.is_some();
+        // Nobody can go on with a chain that has no log.
+        let mut has_log = false;
         if let Some(chain) = own {
             let bases = catalog::bases(vault, &chain)?;
             let newest = bases.last().map_or(SeqNo(0), |base| base.log_from);
@@ -324,6 +320,7 @@ impl Sender {
                 // Nothing was sent since the newest base.
                 last = catalog::log(vault, &chain, SeqNo(0))?.pop();
             }
+            has_log = last.is_some();
             let watch = match last.map(|last| follow(vault, &db, &last.name)).transpose() {
                 // Nobody can go on behind it.
                 Err(Error::Damaged(_)) => None,
@@ -331,15 +328,12 @@ impl Sender {
             };
             if let Some(watch) = watch {
                 self.status.lock().base_ms = bases.last().map_or(0, |base| base.time_ms);
-                let first = catalog::log(vault, &chain, SeqNo(0))?;
-                let first = first
-                    .first()
-                    .and_then(|first| names::parse_log(&first.name));
+                let first = catalog::log_start(vault, &chain)?;
                 let begun = first.unwrap_or_else(|| watch.next_version());
                 return Ok(Some(Line::new(chain, watch, begun)));
             }
         }
-        if duty == Duty::Helps || duty == (Duty::Sends { is_new: true }) && has_chain {
+        if duty == Duty::Helps || duty == (Duty::Sends { is_new: true }) && has_log {
             return Ok(None);
         }
         let chain = names::chain(self.env.clock.unix_ms(), self.env.entropy.next_u64());
@@ -353,7 +347,9 @@ impl Sender {
         let note = format!("{}\n{chain}", self.settings.place);
         self.store.set_note(note.as_bytes())?;
         self.is_astray.store(false, Ordering::Relaxed);
-        self.status.lock().base_ms = 0;
+        let mut status = self.status.lock();
+        status.base_ms = 0;
+        status.broken_chains += u64::from(has_log);
         let begun = watch.next_version();
         Ok(Some(Line::new(chain, watch, begun)))
     }
@@ -362,6 +358,10 @@ impl Sender {
     fn go_on(&self, line: &mut Line, all: bool) -> Result<bool> {
         let begun_ms = self.store.time_ms();
         loop {
+            // Another node has begun a new one while this one did not reach the place.
+            if line.ready.is_none() && self.own_chain()?.is_some_and(|own| own != line.chain) {
+                return Ok(false);
+            }
             let mut is_caught_up = false;
             while line.ready.is_none() && line.builder.bytes() < LOG_BYTES {
                 match line.watch.step()? {
@@ -532,7 +532,14 @@ impl Sender {
         let level = db.format_level();
         drop(db);
         let tell = |progress| self.status.lock().progress = Some(progress);
-        let sent = send::send(&vault, &self.env, &files, (&name, level), &self.pace, &tell);
+        // A chain stands for every moment up to its newest base, so the log goes first.
+        let sent = self.try_send_log(true).and_then(|()| {
+            let is_sent = |line: &Line| line.chain == chain && line.next() > version;
+            if !self.line.lock().as_ref().is_some_and(is_sent) {
+                return Err(Error::Stopped);
+            }
+            send::send(&vault, &self.env, &files, (&name, level), &self.pace, &tell)
+        });
         clear()?;
         sent?;
         let is_current = |line: &Line| line.chain == chain;

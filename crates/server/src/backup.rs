@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::history::BackupBody;
+use firn_backup::duty::{Duty, HANDOVER};
 use firn_backup::pace::Pace;
 use firn_backup::place;
 use firn_backup::prune::Keep;
-use firn_backup::sender::{Duty, Sender, Settings, Store};
+use firn_backup::sender::{Sender, Settings, Store};
 use firn_backup::{Error, Vault};
 use firn_engine::Db;
 use firn_io::Env;
@@ -31,12 +32,12 @@ use crate::rehearsal::rehearse;
 
 /// The longest pause between two looks at the log.
 const LOOK: Duration = Duration::from_secs(1);
-/// For how long after a change of the leader all nodes send the log.
-const HANDOVER: Duration = Duration::from_secs(15);
 /// How much later than the settings say is not late yet.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// After a failure, at first and at most.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The longest for the log: a new leader waits for the others no longer than [`HANDOVER`].
+const LOG_PAUSE: Duration = Duration::from_secs(4);
 
 struct Served {
     core: Core,
@@ -255,8 +256,9 @@ impl Backups {
     async fn send_log(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
         let rest = (self.config.backup.lag / 8).clamp(Duration::from_millis(50), LOOK);
         let mut trouble = Trouble::new("the log is not backed up");
+        let mut broken_chains = 0;
         loop {
-            let pause = trouble.pause().unwrap_or(rest);
+            let pause = trouble.pause().unwrap_or(rest).min(LOG_PAUSE);
             tokio::select! {
                 () = reached(&mut phase, Phase::Draining) => return,
                 () = tokio::time::sleep(pause) => {}
@@ -264,6 +266,14 @@ impl Backups {
             let own = Arc::clone(&self);
             let sent = tokio::task::spawn_blocking(move || own.sender.send_log(false)).await;
             trouble.note(sent.unwrap_or(Err(Error::Stopped)));
+            let before = std::mem::replace(&mut broken_chains, self.sender.status().broken_chains);
+            if broken_chains > before {
+                tracing::warn!(
+                    "the backups begin a new chain, because this server's log does not go on where theirs ends; \
+                     moments between the two cannot be restored. If the place was slow or away, raise \
+                     backup.log_bytes, or in a cluster changefeed.bytes and memory"
+                );
+            }
         }
     }
 

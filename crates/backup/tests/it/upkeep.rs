@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_backup::duty::Duty;
 use firn_backup::place::{Listed, Place as _};
 use firn_backup::prune::{Keep, prune};
 use firn_backup::verify::verify;
@@ -13,14 +14,14 @@ use crate::world::{SECRET, World, pace, state};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn put(world: &World, key: &str) {
+pub(crate) fn put(world: &World, key: &str) {
     world.db().put(key.as_bytes(), &[7; 900]).unwrap();
     world.sender.note_time();
     world.clock.advance(Duration::from_secs(1));
 }
 
 /// The log, and then the files.
-fn send(world: &World) {
+pub(crate) fn send(world: &World) {
     world.sender.send_log(true).unwrap();
     // As the server does all the time.
     world.sender.note_time();
@@ -264,13 +265,13 @@ fn a_restarted_server_goes_on_with_its_chain() {
     let vault = world.vault(None);
     assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
     // One that does not lead sends nothing, and a new leader goes on.
-    world.store.sends.store(false, Ordering::Relaxed);
+    *world.store.duty.lock() = Duty::Rests;
     put(&world, "e");
     let logs = names(&vault, "chains").len();
     world.sender.send_log(true).unwrap();
     assert!(!world.sender.send_base(true).unwrap());
     assert_eq!(names(&vault, "chains").len(), logs);
-    world.store.sends.store(true, Ordering::Relaxed);
+    *world.store.duty.lock() = Duty::Sends { is_new: false };
     world.sender.send_log(true).unwrap();
     let base = catalog::choose(&vault, None, None).unwrap();
     let (found, _) = world.restored(&vault, &base, None).unwrap();

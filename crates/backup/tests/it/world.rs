@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use firn_backup::duty::Duty;
 use firn_backup::names::BaseName;
 use firn_backup::pace::Pace;
 use firn_backup::place::dir::Directory;
 use firn_backup::place::{Listed, Place};
 use firn_backup::prune::Keep;
 use firn_backup::restore::{Moment, restore};
-use firn_backup::sender::{Duty, Sender, Settings, Store};
+use firn_backup::sender::{Sender, Settings, Store};
 use firn_backup::{Error, Result, Vault, catalog};
 use firn_engine::{Db, Options, ScanOptions, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
@@ -104,7 +105,7 @@ impl Place for Flaky {
 pub(crate) struct Served {
     pub(crate) db: Mutex<Db>,
     pub(crate) clock: Arc<ManualClock>,
-    pub(crate) sends: AtomicBool,
+    pub(crate) duty: Mutex<Duty>,
 }
 
 impl Store for Served {
@@ -113,10 +114,7 @@ impl Store for Served {
     }
 
     fn duty(&self) -> Duty {
-        match self.sends.load(Ordering::Relaxed) {
-            true => Duty::Sends { is_new: false },
-            false => Duty::Rests,
-        }
+        *self.duty.lock()
     }
 
     fn time_ms(&self) -> u64 {
@@ -217,7 +215,7 @@ impl World {
         let store = Arc::new(Served {
             db: Mutex::new(db),
             clock: Arc::clone(&clock),
-            sends: AtomicBool::new(true),
+            duty: Mutex::new(Duty::Sends { is_new: false }),
         });
         let place = Arc::new(Flaky {
             inner: Directory::at(&env(&vault_disk, &clock, !seed), Path::new("/backups")),
