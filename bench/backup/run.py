@@ -6,12 +6,15 @@
 size     fills a server with --gib of values that do not compress, backs it up to a directory, writes a tenth as much
          again, backs it up once more, and restores it.
 rivals   the same with 2 GiB, beside `etcdctl snapshot` and Redis's BGSAVE with a copy of its file.
-latency  writes at a constant rate, in turns with and without backups that never pause.
+latency  durable puts at a constant rate. Servers with and without backups take short turns while the others are
+         stopped (SIGSTOP), so that all meet the same moods of the disk. With --elsewhere, a directory on another
+         device, also with backups that go there.
 
 Needs three times as much space as data. For `rivals` etcd, etcdctl and redis-server must be on the PATH.
 """
 
 import argparse
+import atexit
 import base64
 import json
 import os
@@ -21,6 +24,7 @@ import signal
 import socket
 import statistics
 import subprocess
+import tempfile
 import threading
 import time
 import urllib.request
@@ -96,13 +100,14 @@ class Watched:
 
 
 class Firn:
-    def __init__(self, args, *flags, durability="buffered"):
-        self.firn, self.dir = args.firn, os.path.join(args.dir, "data")
+    def __init__(self, args, *flags, durability="buffered", name="data"):
+        self.firn, self.dir = args.firn, os.path.join(args.dir, name)
         self.http, self.resp = free_port(), free_port()
         self.address = f"127.0.0.1:{self.http}"
         self.process = subprocess.Popen(
             [args.firn, "serve", "--data-dir", self.dir, "--http", self.address, "--resp", f"127.0.0.1:{self.resp}",
              "--durability", durability, "--log-level", "warn", *flags], stdout=subprocess.DEVNULL)
+        atexit.register(self.process.kill)
         connect(self.resp).close()
 
     def stop(self):
@@ -227,12 +232,13 @@ def latencies(port, seconds, rate):
 
     def write(begin):
         connection, took = connect(port), []
-        request = b"*3\r\n$3\r\nSET\r\n$6\r\n%06d\r\n$100\r\n" + NOISE[:100].replace(b"\n", b"x") + b"\r\n"
+        request = b"*3\r\n$3\r\nSET\r\n$6\r\n%06d\r\n$100\r\n" + NOISE[:50].hex().encode() + b"\r\n"
         for at in range(int(seconds * rate / 4)):
             due = begin + at * 4 / rate
             time.sleep(max(0, due - time.monotonic()))
             connection.sendall(request % random.randrange(10**6))
-            connection.recv(100)
+            if connection.recv(100) != b"+OK\r\n":
+                return
             took.append((time.monotonic() - due) * 1000)
         with lock:
             found.extend(took)
@@ -241,55 +247,103 @@ def latencies(port, seconds, rate):
     threads = [threading.Thread(target=write, args=(begin + at / rate,)) for at in range(4)]
     [thread.start() for thread in threads]
     [thread.join() for thread in threads]
-    found.sort()
-    return [found[int(len(found) * share)] for share in (0.5, 0.99, 0.999)]
+    if len(found) < 4 * int(seconds * rate / 4):
+        raise SystemExit("a put was refused")
+    return found
+
+
+def percentile(values, share):
+    return sorted(values)[int(len(values) * share)]
+
+
+class Contender:
+    """A server on a copy of the filled store. It runs only during its turns."""
+
+    def __init__(self, args, what, below=None, rate="0", sends_files=True):
+        self.args, self.what, self.below, self.rate, self.sends_files = args, what, below, rate, below and sends_files
+        self.turns, self.sent, self.seconds = [], 0, 0
+        self.start()
+
+    def start(self):
+        own = tempfile.mkdtemp(dir=self.args.dir)
+        share = lambda old, new: (os.link if old.endswith((".sst", ".blob")) else shutil.copy)(old, new)
+        shutil.copytree(os.path.join(self.args.dir, "data"), own, copy_function=share, dirs_exist_ok=True)
+        self.place = tempfile.mkdtemp(dir=self.below or self.args.dir)
+        atexit.register(shutil.rmtree, self.place, ignore_errors=True)
+        flags = ["--backup-to", self.place, "--backup-rate", self.rate, "--backup-lag", "1s"] if self.below else []
+        self.server = Firn(self.args, *flags, durability="sync", name=os.path.basename(own))
+        has_begun = lambda: os.path.exists(os.path.join(self.place, "data"))
+        while self.below and not (has_begun() if self.sends_files else self.has_base()):
+            if "firn_backup_failures_total 0" not in metrics(self.server):
+                raise SystemExit(f"the backup to {self.place} fails")
+            time.sleep(0.1)
+        self.pause()
+
+    def has_base(self):
+        return "firn_backup_age_seconds -1" not in metrics(self.server)
+
+    def pause(self):
+        self.server.process.send_signal(signal.SIGSTOP)
+        # What it has left for the disk is no part of the next one's turn.
+        time.sleep(0.1)
+        os.sync()
+
+    def take_turn(self):
+        before, begin = tree_bytes(self.place), time.monotonic()
+        self.server.process.send_signal(signal.SIGCONT)
+        took = latencies(self.server.resp, self.args.seconds, self.args.rate)
+        if self.sends_files and self.has_base():
+            # The backup did not last for the whole turn.
+            self.server.stop()
+            shutil.rmtree(self.place)
+            self.start()
+            return
+        self.seconds += time.monotonic() - begin
+        self.pause()
+        self.turns.append(took)
+        self.sent += tree_bytes(self.place) - before
 
 
 def measure_latency(args, gib):
-    rows = {"without": [], "log and files, 20 MiB/s": [], "log only": []}
     server = Firn(args)
     fill(server.resp, 0, (gib << 30) // VALUE_BYTES)
     server.stop()
-    for turn in range(args.turns):
-        place = os.path.join(args.dir, f"backups{turn}")
-        for name, found in rows.items():
-            flags = []
-            if name != "without":
-                flags += ["--backup-to", place, "--backup-lag", "1s"]
-            is_whole = not name.startswith("log and files")
-            # What was written before is no part of it.
-            os.sync()
-            time.sleep(2)
-            server = Firn(args, *flags, *([] if is_whole else ["--backup-rate", "20MiB"]), durability="sync")
-            # The first backup of files is on its way in the second case, and done in the last one.
-            time.sleep(1.5)
-            found.append(latencies(server.resp, args.seconds, args.rate))
-            server.stop()
-            if not is_whole:
-                # What is left of it is sent before the next turn.
-                server = Firn(args, *flags)
-                while "firn_backup_age_seconds -1" in metrics(server) or "backup_age" not in metrics(server):
-                    time.sleep(0.2)
-                server.stop()
-    row("Backups", "p50", "p99", "p99.9")
-    for name, found in rows.items():
-        medians = [statistics.median(column) for column in zip(*found)]
-        row(name, *(f"{ms:.2f} ms" for ms in medians))
+    contenders = [Contender(args, "none"), Contender(args, "changes only, same disk", args.dir, sends_files=False)]
+    for where, below in (("another device", args.elsewhere), ("same disk", args.dir)):
+        if below:
+            contenders.append(Contender(args, f"files at 20 MiB/s, {where}", below, "20MiB"))
+            contenders.append(Contender(args, f"files without a limit, {where}", below))
+    for _ in range(args.turns):
+        for contender in random.sample(contenders, len(contenders)):
+            contender.take_turn()
+    row("Backup", "Turns", "Sent", "p50", "p99", "p99 of a turn: median [quartiles]")
+    for one in contenders:
+        one.server.process.kill()
+        one.server.process.wait()
+        if len(one.turns) < 2:
+            row(one.what, "the backups ended too soon: choose fewer --seconds or more --turns")
+            continue
+        low, median, high = statistics.quantiles(percentile(turn, 0.99) for turn in one.turns)
+        row(one.what, len(one.turns), f"{one.sent / one.seconds / 2**20:.1f} MiB/s",
+            *(f"{percentile(sum(one.turns, []), share):.2f} ms" for share in (0.5, 0.99)),
+            f"{median:.1f} ms [{low:.1f}-{high:.1f}]")
     shutil.rmtree(args.dir)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--firn", required=True)
-    parser.add_argument("--dir", required=True, help="a directory of its own; it is removed")
+    parser.add_argument("--dir", required=True, help="a new directory; it is removed at the end")
     parser.add_argument("--part", default="size,rivals,latency")
     parser.add_argument("--gib", type=int, default=10)
-    parser.add_argument("--turns", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=10)
+    parser.add_argument("--elsewhere", help="an existing directory on another device, with room for 3 GiB")
+    parser.add_argument("--turns", type=int, default=20)
+    parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--rate", type=float, default=1000)
     args = parser.parse_args()
     parts = args.part.split(",")
-    shutil.rmtree(args.dir, ignore_errors=True)
+    if os.path.exists(args.dir):
+        parser.error(f"{args.dir} exists: name a new directory")
     if "size" in parts or "rivals" in parts:
         row("Store", "First", "Bytes", "10 % more", "Bytes", "Restore", "Memory of the command")
     if "size" in parts:
