@@ -101,8 +101,10 @@ fn waiting_ends() {
 
 #[test]
 fn nobody_there_is_said() {
-    let (listener, port) = listen();
-    drop(listener);
+    // Bound, so that no other test takes the port, and not listening.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
     let error = put(&format!("http://127.0.0.1:{port}/"), &[], plain(), 0);
     let error = error.unwrap_err().to_string();
     assert!(error.contains("Connection refused"), "{error}");
