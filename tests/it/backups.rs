@@ -82,7 +82,8 @@ fn a_store_is_backed_up_by_hand_and_restored() {
     restore("new", &[]).ok();
     let again = restore("new", &[]).fails(2);
     assert!(again.stderr.contains("exists already"), "{again:?}");
-    let moment = format!("{}ms", server_now_ms() - first_ms - 500);
+    let moment = chrono::DateTime::from_timestamp_millis(first_ms as i64 + 500);
+    let moment = moment.unwrap().to_rfc3339();
     restore("old", &["--at", &moment]).ok();
     for (dir, value) in [("new", b"2"), ("old", b"1")] {
         assert_eq!(place.run(&["get", "a", "--data-dir", dir]).ok(), value);
@@ -117,12 +118,6 @@ fn a_store_is_backed_up_by_hand_and_restored() {
         (get("rescued"), get("default")),
         (b"1".to_vec(), b"2".to_vec())
     );
-}
-
-fn server_now_ms() -> u64 {
-    let now = std::time::SystemTime::now();
-    let since = now.duration_since(std::time::UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::thread::{Builder, JoinHandle};
 use firn_io::clock::{Clock as _, SystemClock};
 use graviola::signing::rsa::{KeySize, SigningKey};
 
-use super::{listen, receive, variables};
+use super::{listen, receive, refusing, variables};
 use crate::error::{Error, Result};
 use crate::place::Place;
 use crate::place::cloud::open;
@@ -221,8 +221,7 @@ fn threads_of_a_runtime_may_use_and_drop_it() {
 #[test]
 #[ignore = "takes half a minute"]
 fn a_server_that_is_gone_is_given_up_in_time() {
-    let (listener, port) = listen();
-    drop(listener);
+    let (_held, port) = refusing();
     let clock = SystemClock::new();
     let place = s3(&format!("http://127.0.0.1:{port}"));
     let Err(Error::Place(detail)) = place.put("x", vec![1]) else {

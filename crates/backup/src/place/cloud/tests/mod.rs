@@ -18,6 +18,14 @@ fn listen() -> (TcpListener, u16) {
     free.next().unwrap()
 }
 
+/// A port at which nobody listens, and which no other test can take while the socket lives.
+fn refusing() -> (tokio::net::TcpSocket, u16) {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
+    (socket, port)
+}
+
 /// Takes one connection.
 fn serve(
     listener: TcpListener,

@@ -13,7 +13,7 @@ use rcgen::{CertificateParams, KeyIdMethod, PublicKeyData, SerialNumber, Signatu
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use super::{listen, receive, serve};
+use super::{listen, receive, refusing, serve};
 use crate::place::cloud::service::{Connector, Patience};
 use crate::place::cloud::tls;
 
@@ -101,10 +101,7 @@ fn waiting_ends() {
 
 #[test]
 fn nobody_there_is_said() {
-    // Bound, so that no other test takes the port, and not listening.
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let port = socket.local_addr().unwrap().port();
+    let (_held, port) = refusing();
     let error = put(&format!("http://127.0.0.1:{port}/"), &[], plain(), 0);
     let error = error.unwrap_err().to_string();
     assert!(error.contains("Connection refused"), "{error}");
