@@ -16,11 +16,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use argon2::Argon2;
+use aws_lc_rs::{digest, hmac, rand};
+use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::{Reader, get_u16, get_u32, put_u8, put_u32};
-use graviola::aead::XChaCha20Poly1305;
-use graviola::hashing::hmac::Hmac;
-use graviola::hashing::{Hash as _, Sha256};
 
 use crate::error::{Error, Result};
 use crate::place::Place;
@@ -65,9 +64,7 @@ struct Key {
 }
 
 fn hmac(key: &[u8], text: &[u8]) -> [u8; 32] {
-    let mut mac = Hmac::<Sha256>::new(key);
-    mac.update(text);
-    bytes_of(mac.finish().as_ref())
+    bytes_of(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref())
 }
 
 fn bytes_of(output: &[u8]) -> [u8; 32] {
@@ -78,7 +75,7 @@ fn bytes_of(output: &[u8]) -> [u8; 32] {
 
 fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
-    let filled = graviola::random::fill(&mut bytes);
+    let filled = rand::fill(&mut bytes);
     filled.map_err(|_| Error::Place("the system gives no random numbers".into()))?;
     Ok(bytes)
 }
@@ -98,7 +95,7 @@ impl Key {
         let mut check = [0; 16];
         check.copy_from_slice(&hmac(&key, b"check")[..16]);
         let own = Self {
-            cipher: XChaCha20Poly1305::new(hmac(&key, b"objects")),
+            cipher: XChaCha20Poly1305::new(&hmac(&key, b"objects").into()),
             names: hmac(&key, b"names"),
         };
         Ok((own, check))
@@ -244,7 +241,7 @@ impl Vault {
     pub fn piece(&self, content: &[u8]) -> PieceId {
         PieceId(match &self.key {
             Some(key) => hmac(&key.names, content),
-            None => bytes_of(Sha256::hash(content).as_ref()),
+            None => bytes_of(digest::digest(&digest::SHA256, content).as_ref()),
         })
     }
 
@@ -264,9 +261,11 @@ impl Vault {
                 let nonce = random::<24>()?;
                 object[NONCE_AT..HEAD_BYTES].copy_from_slice(&nonce);
                 let (head, body) = object.split_at_mut(HEAD_BYTES);
-                let mut tag = [0; TAG_BYTES];
                 let aad = [name.as_bytes(), head].concat();
-                key.cipher.encrypt(&nonce, &aad, body, &mut tag);
+                let tag = key
+                    .cipher
+                    .encrypt_inout_detached(&nonce.into(), &aad, body.into());
+                let tag = tag.map_err(|_| damaged(name, "it is too long to encrypt"))?;
                 object.extend_from_slice(&tag);
             }
         }
@@ -295,12 +294,19 @@ impl Vault {
             }
             (Some(key), true) if object.len() >= HEAD_BYTES + TAG_BYTES => {
                 let end = object.len() - TAG_BYTES;
-                let tag = object.split_off(end);
+                let mut tag = [0; TAG_BYTES];
+                tag.copy_from_slice(&object[end..]);
+                object.truncate(end);
                 let (head, body) = object.split_at_mut(HEAD_BYTES);
                 let mut nonce = [0; 24];
                 nonce.copy_from_slice(&head[NONCE_AT..]);
                 let aad = [name.as_bytes(), head].concat();
-                let opened = key.cipher.decrypt(&nonce, &aad, body, &tag);
+                let opened = key.cipher.decrypt_inout_detached(
+                    &nonce.into(),
+                    &aad,
+                    body.into(),
+                    &tag.into(),
+                );
                 opened.map_err(|_| wrong("it was changed, or is not encrypted with this key"))?;
             }
             (_, true) => return Err(wrong("it is encrypted otherwise than the other backups")),

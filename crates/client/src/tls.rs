@@ -46,13 +46,8 @@ impl Pem {
     /// What connections are made with.
     ///
     /// # Errors
-    /// What was given is no certificate or key; the processor lacks what TLS needs here.
+    /// A certificate or key is not valid PEM, or no CA is trusted.
     pub(crate) fn config(&self) -> Result<Arc<ClientConfig>> {
-        if !graviola::util::is_cpu_supported() {
-            return Err(wrong(
-                "this processor lacks the instructions that https:// needs here",
-            ));
-        }
         let mut roots = RootCertStore::empty();
         if let Some(pem) = &self.authorities {
             for authority in certificates("the authorities of servers", pem)? {
@@ -66,7 +61,7 @@ impl Pem {
                 ));
             }
         }
-        let provider = Arc::new(rustls_graviola::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(wrong)?

@@ -30,8 +30,7 @@
 //!
 //! Sessions are not resumed, so that a renewal is in force for every connection that comes after it.
 //!
-//! The cryptography is that of `graviola`: Rust and assembler, no C, for x86-64 with AVX2 and for
-//! aarch64 with the cryptographic extensions. Elsewhere [`Tls::load`] says so.
+//! The cryptography is AWS-LC, which detects the features of the CPU at run time.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -265,7 +264,7 @@ impl Read {
         let chain = certificates(fs, cert)?;
         let key = PrivateKeyDer::from_pem_slice(&read(fs, key)?)
             .map_err(|error| wrong(key, format!("there is no private key in it: {error}")))?;
-        let provider = Arc::new(rustls_graviola::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = |roots: &Arc<RootCertStore>| {
             let (roots, provider) = (Arc::clone(roots), Arc::clone(&provider));
             WebPkiClientVerifier::builder_with_provider(roots, provider)
@@ -395,11 +394,6 @@ impl Tls {
     }
 
     fn load_any(env: &Env, files: Files) -> Result<Arc<Self>, TlsError> {
-        if !graviola::util::is_cpu_supported() {
-            let detail = "this processor lacks the instructions that TLS needs here (x86-64: AVX2, \
-                          AES, ADX, BMI, PCLMULQDQ; aarch64: AES, SHA-2, PMULL)";
-            return Err(TlsError(detail.into()));
-        }
         let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
         let read = Read::new(&files, &fs)?;
         if let (Files::Doors(_), Err(error)) = (&files, read.check_own(&files, &clock)) {

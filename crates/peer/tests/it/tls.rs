@@ -236,7 +236,7 @@ async fn clients_may_speak_an_older_version_and_show_who_they_are() {
         (&rustls::version::TLS13, ProtocolVersion::TLSv1_3),
     ] {
         for is_shown in [false, true] {
-            let provider = Arc::new(rustls_graviola::default_provider());
+            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
             let config = ClientConfig::builder_with_provider(provider)
                 .with_protocol_versions(&[version])
                 .unwrap()

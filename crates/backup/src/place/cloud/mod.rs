@@ -20,7 +20,6 @@ use tokio::runtime::{Builder, Runtime};
 use super::{Listed, Place};
 use crate::error::{Error, Result};
 
-mod crypto;
 mod refusal;
 mod service;
 mod settings;

@@ -13,7 +13,6 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, ObjectStoreScheme, RetryConfig};
 use url::Url;
 
-use super::crypto::Graviola;
 use super::refusal::Place;
 use super::service::{Connector, Patience};
 use super::tls;
@@ -150,10 +149,6 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Open
     }
     let (scheme, base) =
         ObjectStoreScheme::parse(&url).map_err(|error| wrong(&error.to_string()))?;
-    if !graviola::util::is_cpu_supported() {
-        let detail = "this processor lacks the instructions that signatures and https:// need here";
-        return Err(Error::Usage(detail.into()));
-    }
     let variables = Variables(variables);
     let address = address.trim_end_matches('/').to_owned();
     let (store, single, names) = match scheme {
@@ -197,7 +192,6 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
         .with_url(url.to_string())
         .with_client_options(tools.options)
         .with_retry(tools.retry)
-        .with_crypto_provider(Arc::new(Graviola))
         .with_http_connector(tools.connector);
     for (key, value) in variables.settings("AWS_") {
         builder = builder.with_config(key, value);
@@ -252,7 +246,6 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
         .with_url(url.to_string())
         .with_client_options(tools.options)
         .with_retry(tools.retry)
-        .with_crypto_provider(Arc::new(Graviola))
         .with_http_connector(tools.connector);
     for (key, value) in variables.settings("GOOGLE_") {
         builder = builder.with_config(key, value);
@@ -349,7 +342,6 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<Built> {
         .with_url(url.to_string())
         .with_client_options(tools.options)
         .with_retry(tools.retry)
-        .with_crypto_provider(Arc::new(Graviola))
         .with_http_connector(tools.connector);
     for (key, value) in settings {
         builder = builder.with_config(key, value);

@@ -35,7 +35,7 @@ pub(super) fn config(files: &[(String, Vec<u8>)], needed: bool) -> Result<Arc<Cl
              with some in SSL_CERT_FILE",
         ));
     }
-    let provider = Arc::new(rustls_graviola::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(wrong)?

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 use firn_io::clock::{Clock as _, SystemClock};
-use graviola::signing::rsa::{KeySize, SigningKey};
 
 use super::{listen, receive, refusing, variables};
 use crate::error::{Error, Result};
@@ -168,13 +167,8 @@ fn servers_without_conditions_or_bulk_deletes_do() {
 
 #[test]
 fn google_gets_a_signed_token() {
-    let key = SigningKey::generate(KeySize::Rsa2048).unwrap();
-    let mut der = [0; 4096];
-    let pem = pem::encode(&pem::Pem::new(
-        "PRIVATE KEY",
-        key.to_pkcs8_der(&mut der).unwrap(),
-    ));
-    let pem = pem.replace("\r\n", "\\n");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    let pem = key.serialize_pem().replace('\n', "\\n");
     let text = format!(
         r#"{{"type":"service_account","private_key_id":"1","client_email":"firn@firn","private_key":"{pem}"}}"#
     );

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use graviola::hashing::Sha256;
-use graviola::signing::ecdsa::{P256, SigningKey};
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector as _, HttpError, HttpErrorKind, HttpRequestBody};
-use rcgen::{CertificateParams, KeyIdMethod, PublicKeyData, SerialNumber, SignatureAlgorithm};
+use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -115,52 +113,13 @@ fn http_needs_permission() {
     assert!(error.to_string().contains("only https://"), "{error}");
 }
 
-/// Signs a certificate.
-struct Key {
-    key: SigningKey<P256>,
-    public: Vec<u8>,
-}
-
-impl Key {
-    fn new() -> Self {
-        let key = SigningKey::<P256>::generate().unwrap();
-        let mut buffer = [0; 256];
-        let spki = key.to_spki_der(&mut buffer).unwrap();
-        // The point is at the end: a byte that says uncompressed, and two coordinates.
-        let public = spki[spki.len() - 65..].to_vec();
-        Self { key, public }
-    }
-}
-
-impl PublicKeyData for Key {
-    fn der_bytes(&self) -> &[u8] {
-        &self.public
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &rcgen::PKCS_ECDSA_P256_SHA256
-    }
-}
-
-impl rcgen::SigningKey for Key {
-    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        let mut buffer = [0; 128];
-        let signature = self.key.sign_asn1::<Sha256>(&[message], &mut buffer);
-        Ok(signature.unwrap().to_vec())
-    }
-}
-
 #[test]
 fn tls_trusts_whom_it_was_told_to() {
-    let key = Key::new();
-    let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-    params.serial_number = Some(SerialNumber::from_slice(&[1]));
-    params.key_identifier_method = KeyIdMethod::PreSpecified(vec![1; 20]);
+    let key = KeyPair::generate().unwrap();
+    let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     let cert = params.self_signed(&key).unwrap();
-    let mut der = [0; 512];
-    let der = key.key.to_pkcs8_der(&mut der).unwrap().to_vec();
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(der));
-    let provider = Arc::new(rustls_graviola::default_provider());
+    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
