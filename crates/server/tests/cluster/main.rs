@@ -11,11 +11,13 @@
 
 #[path = "../../../../tests/it/address.rs"]
 mod address;
+mod atomicity;
 mod backups;
 #[allow(dead_code, reason = "the other tests use all of it")]
 #[path = "../it/doors.rs"]
 mod doors;
 mod expiry;
+mod login;
 mod nodes;
 mod permissions;
 #[path = "../it/redis.rs"]
@@ -26,6 +28,7 @@ mod resp_client;
 #[allow(dead_code, reason = "the other tests use all of it")]
 #[path = "../it/rpc.rs"]
 mod rpc;
+mod sandbox;
 mod scripts;
 #[allow(dead_code, reason = "the other tests use all of it")]
 #[path = "../it/support.rs"]

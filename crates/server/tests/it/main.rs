@@ -8,6 +8,7 @@
 mod access;
 #[path = "../../../../tests/it/address.rs"]
 mod address;
+mod atomicity;
 mod backups;
 mod bad_input;
 mod batch;
@@ -23,6 +24,7 @@ mod grpc_watch;
 mod http2;
 mod kv;
 mod lifecycle;
+mod login;
 mod operate;
 mod permissions;
 mod proto;
@@ -36,6 +38,7 @@ mod resp_handshakes;
 mod resp_redis;
 mod resp_types;
 mod rpc;
+mod sandbox;
 mod support;
 mod tls;
 mod types;

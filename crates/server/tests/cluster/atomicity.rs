@@ -1,0 +1,1 @@
+//! A failed command changes nothing, also through a follower.

@@ -1,0 +1,1 @@
+//! A request gets the same access decision on every node.

@@ -1,0 +1,1 @@
+//! No script stops a majority of the nodes.

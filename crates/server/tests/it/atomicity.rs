@@ -1,0 +1,1 @@
+//! A failed command changes nothing, and no command loses an element.

@@ -1,0 +1,1 @@
+//! A login ends with its credential, and no secret is shown to anyone.

@@ -1,0 +1,1 @@
+//! A script cannot crash, hang or starve the server.
