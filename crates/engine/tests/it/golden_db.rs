@@ -2,7 +2,7 @@
 //! entries expire, in `golden_db_expiry/`: today's code must open both, find them sound and read every key; and as long
 //! as nothing is added to the format it writes the same bytes as in the last one.
 //!
-//! That is made by `UPDATE=1 cargo test -p firn-engine --test it golden_db`. Do so for an addition to the format only,
+//! That is made by `UPDATE=1 cargo test --test engine golden_db`. Do so for an addition to the format only,
 //! and into a new directory: the old ones must stay readable.
 #![allow(
     clippy::disallowed_methods,

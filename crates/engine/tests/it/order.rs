@@ -2,7 +2,7 @@
 //! every call that changes what is visible or durable is compared with `golden_order.txt`. A change
 //! there is a change of the argument for durability and wants to be read as one.
 //!
-//! `UPDATE=1 cargo test -p firn-engine --test it golden` records it anew.
+//! `UPDATE=1 cargo test --test engine golden` records it anew.
 
 use std::path::Path;
 use std::sync::Arc;
