@@ -79,6 +79,8 @@ pub struct Config {
     pub cors_origins: Vec<String>,
     /// `metrics_open`
     pub metrics_open: bool,
+    /// `no_scripts`
+    pub no_scripts: bool,
     /// `dialect_user`
     pub dialect_user: Option<String>,
     /// `join_token_file`
@@ -243,6 +245,9 @@ settings! {
     "metrics_open" "FIRN_METRICS_OPEN" "--metrics-open" "BOOL" "false"
         "Answer /metrics without credentials, too."
         metrics_open boolean;
+    "no_scripts" "FIRN_NO_SCRIPTS" "--no-scripts" "BOOL" "false"
+        "Refuse Lua scripts and functions. In a cluster, set it on every node."
+        no_scripts boolean;
     "dialect_user" "FIRN_DIALECT_USER" "--dialect-user" "NAME" ""
         "The user that requests without credentials come from on the listeners of dialects."
         dialect_user optional_text;
@@ -610,6 +615,7 @@ impl Default for Config {
             users_file: None,
             cors_origins: Vec::new(),
             metrics_open: false,
+            no_scripts: false,
             dialect_user: None,
             join_token_file: None,
             tls_cert: None,

@@ -19,7 +19,7 @@ pub struct Check {
 }
 
 /// The names of all checks of [`ready`].
-pub const CHECKS: [&str; 5] = ["shutdown", "log", "disk", "background", "cluster"];
+pub const CHECKS: [&str; 6] = ["shutdown", "log", "disk", "background", "resp", "cluster"];
 
 /// Looks at everything that readiness depends on.
 pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
@@ -32,6 +32,10 @@ pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
             .disk_full
             .then(|| "the disk is full: writes are refused, deletes are not".to_owned()),
         stats.background_error,
+        core.is_stuck().then(|| {
+            "a thread that serves RESP connections is stuck; restart the server if this lasts"
+                .to_owned()
+        }),
         cluster.and_then(Cluster::trouble),
     ];
     CHECKS

@@ -63,6 +63,9 @@ use crate::resp;
 /// Background threads of the engine: one flushes, one compacts.
 const BACKGROUND_THREADS: usize = 2;
 
+/// Time that connections get to close after they are cut.
+const CUT_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Why a server did not start, or did not end well.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -287,6 +290,9 @@ impl Server {
             let db = opening.await.map_err(io::Error::other)??;
             (Core::new(db, parts), None)
         };
+        if config.no_scripts {
+            core.scripts().disable();
+        }
         let backups = Backups::new(&env, &config, &core, cluster.as_ref());
         let backups = backups.map_err(ServeError::Config)?;
         let metrics = Metrics::new(core.clone(), cluster.clone(), backups.clone());
@@ -521,11 +527,24 @@ impl Server {
         let _ = stop.send(Phase::Draining);
         drop((alive, stopping));
         let draining = tokio::time::Instant::now();
-        let drained = tokio::time::timeout(config.drain_timeout, all_gone.recv()).await;
-        if drained.is_err() {
+        // A stuck thread finishes no request, so waiting for it would only use up the time to close the database.
+        let timeout = match core.is_stuck() {
+            true => config.drain_timeout / 4,
+            false => config.drain_timeout,
+        };
+        if tokio::time::timeout(timeout, all_gone.recv())
+            .await
+            .is_err()
+        {
             tracing::warn!("requests were still running after drain_timeout; they are cut");
+            core.scripts().disable();
             let _ = stop.send(Phase::Cut);
-            let _ = all_gone.recv().await;
+            if tokio::time::timeout(CUT_TIMEOUT, all_gone.recv())
+                .await
+                .is_err()
+            {
+                tracing::error!("a thread that serves connections is stuck; stopping without it");
+            }
         }
         if let Some(backups) = backups {
             backups.finish(Duration::from_secs(10)).await;
@@ -953,7 +972,7 @@ pub fn main(config: Config) -> Result<(), ServeError> {
         .build()?;
     let ended = runtime.block_on(run(config, termination()));
     // What still runs was given its time.
-    runtime.shutdown_timeout(Duration::from_secs(1));
+    runtime.shutdown_timeout(CUT_TIMEOUT);
     logging::flush();
     ended
 }

@@ -118,6 +118,7 @@ pub(crate) struct Inner {
     stall_micros: AtomicU64,
     /// Others shall be sent the requests; those that come are served as before.
     is_leaving: AtomicBool,
+    is_stuck: AtomicBool,
     draining: Sender<bool>,
     pub(crate) locks: crate::locks::Locks,
     cursors: Cursors,
@@ -191,6 +192,7 @@ impl Core {
             stalls: AtomicU64::new(0),
             stall_micros: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),
+            is_stuck: AtomicBool::new(false),
             draining: Sender::new(false),
             locks: crate::locks::Locks::default(),
             cursors: Cursors::default(),
@@ -352,6 +354,16 @@ impl Core {
     /// Whether others should be sent the requests.
     pub fn is_leaving(&self) -> bool {
         self.inner.is_leaving.load(Ordering::Relaxed) || self.is_draining()
+    }
+
+    /// Records whether a thread that serves RESP connections is stuck.
+    pub fn set_stuck(&self, is_stuck: bool) {
+        self.inner.is_stuck.store(is_stuck, Ordering::Relaxed);
+    }
+
+    /// Whether a thread that serves RESP connections is stuck.
+    pub fn is_stuck(&self) -> bool {
+        self.inner.is_stuck.load(Ordering::Relaxed)
     }
 
     /// Whether the server is about to stop.

@@ -160,7 +160,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "exclude",
         "query",
         "string",
-        "Leave a check out: `shutdown`, `log`, `disk`, `background`. May be repeated.",
+        "Leave a check out: `shutdown`, `log`, `disk`, `background`, `resp`, `cluster`. May be repeated.",
     ),
     parameter(
         "If-Match",

@@ -14,6 +14,7 @@
 //! | `entry` | who a client is before it says so |
 //! | [`queue`] | what a transaction has before and while it runs |
 //! | `txn`, [`client`], `pubsub`, `operate`, `topology`, `acl` | the commands about connections and the server |
+//! | `watchdog` | detects stuck threads |
 //! | [`page`] | `docs/api/resp.md`, from the table |
 //!
 //! What the commands on data mean is in [`firn_service::data`].
@@ -50,6 +51,7 @@ pub mod table;
 mod topology;
 pub mod tracking;
 mod txn;
+mod watchdog;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,6 +72,7 @@ use crate::resp::client::drain_all;
 use crate::resp::connection::{Pace, serve_connection};
 use crate::resp::shared::Shared;
 use crate::resp::table::COMMANDS;
+use crate::resp::watchdog::Heartbeat;
 
 /// What a client is told when there are too many.
 const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
@@ -135,11 +138,18 @@ impl Door {
             pace,
             handshake,
         } = self;
-        let worker = || start_worker(&shared, pace, &handshake, &phase);
+        let heartbeats: Vec<_> = (0..worker_count()).map(|_| Heartbeat::default()).collect();
+        let worker =
+            |beat: &Heartbeat| start_worker(&shared, pace, &handshake, &phase, beat.clone());
         tokio::spawn(look_after_listeners(Arc::clone(&shared), phase.clone()));
         tokio::spawn(expired::tell(Arc::clone(&shared), phase.clone()));
         tokio::spawn(tracking::follow::tell(Arc::clone(&shared), phase.clone()));
-        let workers: Vec<_> = (0..worker_count()).map(|_| worker()).collect();
+        let workers: Vec<_> = heartbeats.iter().map(worker).collect();
+        tokio::spawn(watchdog::run(
+            shared.core.clone(),
+            heartbeats,
+            phase.clone(),
+        ));
         let mut turn = 0;
         let mut gate = Gate::new(&shared.metrics, shared.max_clients, TOO_MANY);
         loop {
@@ -199,11 +209,13 @@ fn start_worker(
     pace: Pace,
     handshake: &Arc<Handshake>,
     phase: &watch::Receiver<Phase>,
+    heartbeat: Heartbeat,
 ) -> mpsc::UnboundedSender<Dealt> {
     let (deal, mut dealt) = mpsc::unbounded_channel::<Dealt>();
     let (shared, handshake) = (Arc::clone(shared), Arc::clone(handshake));
     let phase = phase.clone();
     let serve = async move {
+        tokio::spawn(heartbeat.beat());
         let mut connections = tokio::task::JoinSet::new();
         loop {
             tokio::select! {

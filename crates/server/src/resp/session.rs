@@ -560,27 +560,35 @@ impl Session {
             How::Modify | How::Blind | How::Sweep if self.is_on_node() => self
                 .call(false, |_| (Program::of(row, args), Vec::new()))
                 .map(|_| ()),
+            // A script that took long continues without latches.
+            How::Modify | How::Sweep if self.waiting.is_some() => {
+                self.call(false, no_program).map(|_| ())
+            }
             How::Sweep => {
                 self.need_settled()?;
                 self.need_thread()?;
-                let run = |context: &mut Context| run_data(context, command, args);
-                self.decide(u64::MAX, 0, run).map(|_| ())
+                self.run_latched(u64::MAX, row, args)
             }
-            // A script that took long goes on without locks.
-            How::Modify if self.waiting.is_some() => self.call(false, no_program).map(|_| ()),
             How::Modify | How::Blind => {
                 let keys = command.key_positions(args).map(|at| args.get(at));
                 let stripes = keys.clone().fold(0, |all, key| all | stripe_of(key));
                 self.warm(keys)?;
-                let run = |context: &mut Context| run_data(context, command, args);
-                match self.decide(stripes, 0, run) {
-                    Err(Stop::Hold(Hold::Outcome)) => {
-                        let call = |_: &Self| (Program::of(row, args), Vec::new());
-                        self.call(false, call).map(|_| ())
-                    }
-                    done => done.map(|_| ()),
-                }
+                self.run_latched(stripes, row, args)
             }
+        }
+    }
+
+    /// Runs a command that reads and writes while holding latches. Lua code that takes long restarts without them.
+    #[inline]
+    fn run_latched(&mut self, stripes: u64, row: u16, args: Args<'_>) -> Done {
+        let command = &self.table.rows[usize::from(row)];
+        let run = |context: &mut Context| run_data(context, command, args);
+        match self.decide(stripes, 0, run) {
+            Err(Stop::Hold(Hold::Outcome)) => {
+                let call = |_: &Self| (Program::of(row, args), Vec::new());
+                self.call(false, call).map(|_| ())
+            }
+            done => done.map(|_| ()),
         }
     }
 

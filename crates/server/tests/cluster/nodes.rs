@@ -121,9 +121,21 @@ impl Transport for Plug {
         let node = self.reach(to);
         let (plug, to) = (self.clone(), to.clone());
         Box::pin(async move {
-            let answer = timeout(most, node?.handle(request)).await;
-            plug.reach(&to)?;
-            answer.map_err(|_| TransportError::Timeout)
+            let node = node?;
+            let unplugged = async {
+                while plug.reach(&to).is_ok() {
+                    sleep(Duration::from_millis(20)).await;
+                }
+            };
+            // The request was delivered, so a cut connection must not look like `Unreachable`.
+            let lost = TransportError::Lost(to.address.clone());
+            tokio::select! {
+                answer = timeout(most, node.handle(request)) => match plug.reach(&to) {
+                    Ok(_) => answer.map_err(|_| TransportError::Timeout),
+                    Err(_) => Err(lost),
+                },
+                () = unplugged => Err(lost),
+            }
         })
     }
 
@@ -139,6 +151,7 @@ fn free_port() -> SocketAddr {
 
 struct Running {
     cluster: Option<Arc<Member>>,
+    core: firn_service::Core,
     stop: oneshot::Sender<()>,
     ended: JoinHandle<Result<(), ServeError>>,
 }
@@ -210,13 +223,14 @@ impl Cluster {
         };
         let server = Server::start_wired(env, config, &plug).await?;
         let server = server.at_home(self.home);
-        let cluster = server.cluster().cloned();
+        let (cluster, core) = (server.cluster().cloned(), server.core().clone());
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(server.run(async {
             let _ = stopped.await;
         }));
         self.running[at] = Some(Running {
             cluster,
+            core,
             stop,
             ended,
         });
@@ -248,6 +262,10 @@ impl Cluster {
         running.cluster.as_ref().unwrap()
     }
 
+    pub(crate) fn core(&self, at: usize) -> &firn_service::Core {
+        &self.running[at].as_ref().unwrap().core
+    }
+
     /// Waits until these are ready voters.
     pub(crate) async fn ready(&self, which: &[usize]) {
         for &at in which {
@@ -275,21 +293,22 @@ impl Cluster {
     pub(crate) async fn stop(&mut self, at: usize) {
         let Running {
             cluster,
+            core,
             stop,
             ended,
         } = self.running[at].take().unwrap();
-        drop(cluster);
+        drop((cluster, core));
         stop.send(()).unwrap();
         ended.await.unwrap().unwrap();
     }
 
     /// Nobody reaches it any more, nor does it reach anybody.
-    fn unplug(&self, at: usize) -> Node {
+    pub(crate) fn unplug(&self, at: usize) -> Node {
         let address = format!("127.0.0.1:{}", at + 1);
         self.hub.nodes.lock().remove(&address).unwrap()
     }
 
-    fn plug(&self, at: usize, node: Node) {
+    pub(crate) fn plug(&self, at: usize, node: Node) {
         let address = format!("127.0.0.1:{}", at + 1);
         self.hub.nodes.lock().insert(address, node);
     }

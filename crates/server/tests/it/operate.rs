@@ -13,12 +13,12 @@ async fn health_is_plain_and_verbose() {
         assert_eq!(server.send("HEAD", path, &[], b"").await.status, 200);
     }
     let verbose = server.get("/readyz?verbose").await;
-    let page = "[+]shutdown ok\n[+]log ok\n[+]disk ok\n[+]background ok\nreadyz check passed\n";
+    let page = "[+]shutdown ok\n[+]log ok\n[+]disk ok\n[+]background ok\n[+]resp ok\nreadyz check passed\n";
     assert_eq!(verbose.text(), page);
     let some = server.get("/readyz?verbose&exclude=disk&exclude=log").await;
     assert_eq!(
         some.text(),
-        "[+]shutdown ok\n[+]background ok\nreadyz check passed\n"
+        "[+]shutdown ok\n[+]background ok\n[+]resp ok\nreadyz check passed\n"
     );
     // What the server is about to do, its health tells first.
     server.stop().await;

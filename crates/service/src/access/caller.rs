@@ -126,6 +126,12 @@ impl Caller {
         self.0.as_ref().is_none_or(|known| known.is_free)
     }
 
+    /// Whether the caller has this right on any key.
+    pub(crate) fn has_anywhere(&self, right: Right) -> bool {
+        let has = |known: &Arc<Known>| known.grants.iter().any(|grant| grant.right == right);
+        self.0.as_ref().is_none_or(has)
+    }
+
     /// What the caller may do in a namespace.
     #[inline]
     pub fn scope(&self, namespace: &str) -> Scope {

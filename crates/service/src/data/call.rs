@@ -43,8 +43,8 @@ use crate::data::context::{Context, Moment, TRIES, Verdict, Watched};
 use crate::data::event::{Event, notify};
 use crate::data::program::Program;
 use crate::data::reply::Proto;
-use crate::data::script::guard::TOO_LONG;
-use crate::data::stop::{Done, Hold, Stop, refuse};
+use crate::data::script::limits;
+use crate::data::stop::{Done, Hold, Stop};
 use crate::data::table::COMMANDS;
 use crate::error::Error;
 use crate::expiry::Expiry;
@@ -173,6 +173,10 @@ impl Service {
     /// One command's, as its reply; what keeps the store from reading or writing. If the outcome is not known the code
     /// says so.
     pub async fn call(&self, call: Arc<Call>) -> Result<Answer, Stop> {
+        if call.program.scripts().next().is_some() {
+            // Also if the leader would run them.
+            self.scripts().need_enabled()?;
+        }
         // What walks or is large is better done here: it would take the leader's time, and the way there.
         if let Some(node) = self.inner.store.node()
             && !call.program.is_slow()
@@ -200,7 +204,12 @@ impl Service {
         let once = knows_once.then(|| slot.call(|| self.chance()));
         let (answer, is_repeated) = self.call_leader(node, &call, once).await?;
         if let Some(answer) = answer {
-            match decode_answer(&answer) {
+            let answer = decode_answer(&answer);
+            if matches!(answer, Some(Ok(_) | Err(Stop::Error(_)))) {
+                let scripts = call.program.scripts();
+                scripts.for_each(|script| self.scripts().record_completed(script));
+            }
+            match answer {
                 // It leads no more, or not yet.
                 Some(Err(Stop::Failed(error))) if error.code == Code::NoLeader => {}
                 Some(Ok(answer)) if !answer.is_for(&call) => return Err(unreadable()),
@@ -255,10 +264,26 @@ impl Service {
             };
             match found {
                 Some(Some(answer)) => return Ok((Some(answer), true)),
-                Some(None) => is_repeated = true,
+                Some(None) => {
+                    self.need_safe_retry(call)?;
+                    is_repeated = true;
+                }
                 None => return Ok((called?, true)),
             }
         }
+    }
+
+    /// Refuses to retry a script that was running when its leader failed, unless it has completed before. The script may
+    /// have caused the failure, and retries would then stop one node after the other.
+    fn need_safe_retry(&self, call: &Call) -> Result<(), Error> {
+        let mut scripts = call.program.scripts();
+        if scripts.all(|script| self.scripts().has_completed(script)) {
+            return Ok(());
+        }
+        let detail = "the leader failed while it ran this script for the first time; the script was not retried and \
+                      wrote nothing. Check the log of that node before you send it again";
+        tracing::warn!("{detail}");
+        Err(Error::new(Code::NoLeader, detail))
     }
 
     /// The answer to a call whose leader is gone. `Some(None)`: it was not done yet; `None`: nobody knows.
@@ -373,7 +398,16 @@ impl Service {
             }
         }
         let (service, call) = (self.clone(), Arc::clone(call));
-        Ok(self.blocking(move || Ok(run(service, &call, true))).await?)
+        let has_scripts = call.program.scripts().next().is_some();
+        let permit = match has_scripts {
+            true => self.scripts().blocking_permit().await,
+            false => None,
+        };
+        let job = move || {
+            let _permit = permit;
+            Ok(run(service, &call, true))
+        };
+        Ok(self.blocking(job).await?)
     }
 
     async fn decide_here(&self, call: Arc<Call>) -> Result<Answer, Stop> {
@@ -416,9 +450,9 @@ impl Service {
             // What this node has will do if it may be read.
             let is_simple = call.watched.is_empty() && reads <= 1 && !context.reads_rows;
             let only_reads = !is_own && !writes && is_simple;
-            if matches!(&done, Err(Stop::Error(text)) if text == TOO_LONG) {
-                // It would take as long again.
-                return Err(refuse(TOO_LONG));
+            if matches!(&done, Err(Stop::Error(text)) if limits::is_final(text)) {
+                // Running it again on newer data would only double its time.
+                return done.map(|()| Answer::changed());
             }
             let is_final = done.is_err() || only_reads;
             if is_final && !is_fresh && (reads > 0 || done.is_err() || call.program.is_read()) {

@@ -121,6 +121,16 @@ impl Program {
         commands.any(|(command, _)| command.is_some_and(|c| c.group == "scripting"))
     }
 
+    /// The source, SHA-1 or function name of each script that the commands run.
+    pub(crate) fn scripts(&self) -> impl Iterator<Item = &[u8]> {
+        let runs_script =
+            |command: &DataCommand| command.group == "scripting" && command.keys.0 > 0;
+        let commands = self
+            .commands()
+            .filter(move |(command, _)| command.is_some_and(runs_script));
+        commands.map(|(_, args)| args.get(1))
+    }
+
     /// Whether a command walks, or there are many bytes: it needs a thread that may wait.
     pub fn is_slow(&self) -> bool {
         self.bytes.len() > INLINE_WRITE_BYTES || self.walks()

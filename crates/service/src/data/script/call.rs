@@ -4,25 +4,31 @@ use mlua::{Lua, MultiValue, Value};
 
 use crate::access::Caller;
 use crate::data::args::{Args, Joined};
-use crate::data::command::DataCommand;
-use crate::data::context::{Context, Ended};
+use crate::data::command::{Command, DataCommand, Flags, How, Tells};
+use crate::data::context::{Context, Ended, max_request};
 use crate::data::event::{Event, notify};
 use crate::data::glob;
 use crate::data::reply::Proto;
-use crate::data::script::guard::{CALL, Guard};
+use crate::data::script::flags::Allowed;
+use crate::data::script::limits::{self, STOPPED};
 use crate::data::script::number::general;
-use crate::data::script::promise::May;
 use crate::data::script::reply::to_lua;
+use crate::data::script::state::State;
 use crate::data::stop::{Done, Stop, TOO_FULL, refuse};
 use crate::message::Message;
 
+/// The work of a command, in the units of [`limits::charge`].
+const COMMAND_WORK: usize = 10;
+
+const NO_PERMISSION: Stop =
+    refuse("ERR The user executing the script can't run this command or subcommand");
 const UNKNOWN: Stop = refuse("ERR Unknown Redis command called from script");
 const NOT_ALLOWED: Stop = refuse("ERR This Redis command is not allowed from script");
 const WRONG_ARITY: Stop = refuse("ERR Wrong number of args calling Redis command from script");
 const READ_ONLY: Stop = refuse("ERR Write commands are not allowed from read-only scripts.");
 
-/// Commands of the door that no script may run.
-const OF_THE_DOOR: [&str; 27] = [
+/// Connection and server commands that scripts cannot call.
+const CONNECTION_COMMANDS: [&str; 27] = [
     "acl",
     "auth",
     "bgrewriteaof",
@@ -52,6 +58,36 @@ const OF_THE_DOOR: [&str; 27] = [
     "watch",
 ];
 
+/// Commands of the RESP front end that need no connection. The flags and groups decide their ACL categories.
+static STANDALONE: [Command<()>; 5] = [
+    standalone("ping", "fast", "connection"),
+    standalone("echo", "fast", "connection"),
+    standalone("time", "fast", "server"),
+    standalone("publish", "pubsub fast", "pubsub"),
+    standalone("spublish", "pubsub fast", "pubsub"),
+];
+
+const fn standalone(name: &'static str, flags: &'static str, group: &'static str) -> Command<()> {
+    Command {
+        name,
+        arity: -1,
+        flags: Flags::of(flags),
+        how: How::Direct,
+        tells: Tells::Nothing,
+        keys: (0, 0, 0),
+        group,
+        since: "",
+        syntax: "",
+        summary: "",
+        run: (),
+    }
+}
+
+fn find_standalone(name: &[u8]) -> Option<&'static Command<()>> {
+    let is_it = |command: &&Command<()>| name.eq_ignore_ascii_case(command.name.as_bytes());
+    STANDALONE.iter().find(is_it)
+}
+
 fn may_publish(caller: &Caller, channel: &[u8]) -> bool {
     let user = caller.user().filter(|_| !caller.is_free());
     user.is_none_or(|user| {
@@ -60,8 +96,11 @@ fn may_publish(caller: &Caller, channel: &[u8]) -> bool {
     })
 }
 
-/// Commands of the door that mean the same without a connection.
-fn run_direct(s: &mut Context, name: &[u8], args: Args<'_>) -> Option<Done> {
+fn run_standalone(s: &mut Context, command: &Command<()>, args: Args<'_>, may: Allowed) -> Done {
+    if !command.is_allowed_to(s.service().caller()) {
+        return Err(NO_PERMISSION);
+    }
+    let name = command.name.as_bytes();
     match name {
         b"ping" if args.len() <= 2 => match args.len() {
             1 => s.out.simple("PONG"),
@@ -75,13 +114,16 @@ fn run_direct(s: &mut Context, name: &[u8], args: Args<'_>) -> Option<Done> {
             s.out.bulk((ms % 1_000 * 1_000).to_string().as_bytes());
         }
         b"publish" | b"spublish" if args.len() == 3 => {
+            if !may.write {
+                return Err(READ_ONLY);
+            }
             if !may_publish(s.service().caller(), args.get(1)) {
-                return Some(Err(refuse(
+                return Err(refuse(
                     "NOPERM No permissions to access a channel used by the script",
-                )));
+                ));
             }
             if !s.may_tell(args.get(1).len() + args.get(2).len(), true) {
-                return Some(Err(refuse("ERR a script publishes at most 16 MiB")));
+                return Err(refuse("ERR a script publishes at most 16 MiB"));
             }
             s.events.push(Event::of_message(Message {
                 channel: args.get(1),
@@ -90,20 +132,20 @@ fn run_direct(s: &mut Context, name: &[u8], args: Args<'_>) -> Option<Done> {
             }));
             s.out.int(0);
         }
-        b"ping" | b"echo" | b"time" | b"publish" | b"spublish" => return Some(Err(WRONG_ARITY)),
-        _ => return None,
+        _ => return Err(WRONG_ARITY),
     }
-    Some(Ok(()))
+    Ok(())
 }
 
-fn run(s: &mut Context, args: Args<'_>, may: May) -> Done {
-    let name = args.get(0).to_ascii_lowercase();
-    if let Some(done) = run_direct(s, &name, args) {
-        return done;
+fn run(s: &mut Context, args: Args<'_>, may: Allowed) -> Done {
+    if let Some(command) = find_standalone(args.get(0)) {
+        return run_standalone(s, command, args, may);
     }
     let Some(row) = s.commands.row_of(args) else {
-        let is_of_door = OF_THE_DOOR.iter().any(|known| known.as_bytes() == name);
-        return Err(if is_of_door { NOT_ALLOWED } else { UNKNOWN });
+        let is_known = CONNECTION_COMMANDS
+            .iter()
+            .any(|known| args.get(0).eq_ignore_ascii_case(known.as_bytes()));
+        return Err(if is_known { NOT_ALLOWED } else { UNKNOWN });
     };
     let command = &s.commands.rows[usize::from(row)];
     if let Err(refused) = may_run(s, command, args, may) {
@@ -119,7 +161,7 @@ fn run(s: &mut Context, args: Args<'_>, may: May) -> Done {
     done
 }
 
-fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, may: May) -> Done {
+fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, may: Allowed) -> Done {
     let refused = if command.is("noscript") {
         NOT_ALLOWED
     } else if !command.takes(args.len()) {
@@ -129,23 +171,63 @@ fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, may: May) -> Done
     } else if !may.grow && command.is("denyoom") {
         TOO_FULL
     } else if !command.is_allowed_to(s.service().caller()) {
-        refuse("ERR The user executing the script can't run this command or subcommand")
+        NO_PERMISSION
     } else {
         return Ok(());
     };
     Err(refused)
 }
 
-fn text_of(arg: &Value) -> Option<Vec<u8>> {
+/// Adds an argument of a command. The error is the reply.
+fn push_argument(joined: &mut Joined, arg: &Value, max_bytes: usize) -> Result<(), String> {
+    let mut push = |bytes: &[u8]| {
+        if joined.args().size() + bytes.len() > max_bytes {
+            return Err(format!(
+                "ERR the arguments of a command have at most {max_bytes} bytes; send less, or raise limits.body_bytes"
+            ));
+        }
+        if !limits::charge_bytes(bytes.len()) {
+            return Err(STOPPED.to_owned());
+        }
+        joined.push(bytes);
+        Ok(())
+    };
     match arg {
-        Value::String(text) => Some(text.as_bytes().to_vec()),
-        Value::Integer(number) => Some(number.to_string().into_bytes()),
-        Value::Number(number) => Some(general(*number, 17).into_bytes()),
-        _ => None,
+        Value::String(text) => push(&text.as_bytes()),
+        Value::Integer(number) => push(number.to_string().as_bytes()),
+        Value::Number(number) => push(general(*number, 17).as_bytes()),
+        _ => Err("ERR Lua redis lib command arguments must be strings or integers".to_owned()),
     }
 }
 
-/// The line of the script that runs.
+/// `redis.acl_check_cmd`: whether the caller of the script may run a command.
+pub(crate) fn is_permitted(state: &State, args: &MultiValue) -> Result<bool, String> {
+    let Some((service, commands)) = state.caller.borrow().clone() else {
+        return Ok(false);
+    };
+    let (mut joined, max_bytes) = (Joined::default(), max_request(service.limits()));
+    for arg in args {
+        push_argument(&mut joined, arg, max_bytes)?;
+    }
+    let (args, caller) = (joined.args(), service.caller());
+    if let Some(command) = find_standalone(args.get(0)) {
+        let has_channel = command.group != "pubsub" || may_publish(caller, args.get(1));
+        return Ok(has_channel && command.is_allowed_to(caller));
+    }
+    let row = commands.row_of(args);
+    let row = row.ok_or("Invalid command passed to redis.acl_check_cmd()")?;
+    let command = &commands.rows[usize::from(row)];
+    if !command.takes(args.len()) {
+        return Err("Wrong number of args for redis.acl_check_cmd()".to_owned());
+    }
+    let namespace = service.default_place();
+    let may_use = command
+        .uses(args)
+        .all(|(right, key)| namespace.need(right, key).is_ok());
+    Ok(may_use && command.is_allowed_to(caller))
+}
+
+/// The line of the script that called `redis.call`.
 fn line(lua: &Lua) -> Option<usize> {
     let is_script = |level| {
         lua.inspect_stack(level, |debug| {
@@ -160,12 +242,12 @@ fn line(lua: &Lua) -> Option<usize> {
     (1..6).find_map(is_script)
 }
 
-/// Runs a command; whether it went well, and its reply.
+/// Runs a command. Returns whether it succeeded, and its reply.
 pub(crate) fn call(
     lua: &Lua,
     s: &mut Context,
-    guard: &Guard,
-    may: May,
+    state: &State,
+    may: Allowed,
     args: MultiValue,
 ) -> mlua::Result<(bool, Value)> {
     let failed = |text: &str| {
@@ -176,30 +258,33 @@ pub(crate) fn call(
         error.raw_set("ignore_error_stats_update", false)?;
         Ok((false, Value::Table(error)))
     };
-    let packed = match (args.front(), args.get(1)) {
-        (Some(Value::Table(mark)), Some(Value::Table(all))) if guard.marks_packed(mark) => {
-            let count = all.raw_get::<usize>("n")?;
-            let values = (1..=count).map(|at| all.raw_get(at));
-            Some(values.collect::<mlua::Result<Vec<Value>>>()?)
+    let (mut joined, max_bytes) = (Joined::default(), max_request(s.service().limits()));
+    let mut push = |arg: &Value| push_argument(&mut joined, arg, max_bytes);
+    let pushed = match (args.front(), args.get(1)) {
+        (Some(Value::Table(mark)), Some(Value::Table(all)))
+            if state.packed.borrow().as_ref() == Some(mark) =>
+        {
+            let mut pushed = Ok(());
+            for at in 1..=all.raw_get::<usize>("n")? {
+                let arg = all.raw_get(at)?;
+                pushed = pushed.and_then(|()| push(&arg));
+            }
+            pushed
         }
-        _ => None,
+        (Some(_), _) => args.iter().try_for_each(push),
+        (None, _) => {
+            Err("ERR Please specify at least one argument for this redis.call() call".to_owned())
+        }
     };
-    let args = packed.map_or(args, MultiValue::from_vec);
-    if args.is_empty() {
-        return failed("ERR Please specify at least one argument for this redis.call() call");
+    // A command may be slow, so the clock is read before each one.
+    if !limits::charge_up_to(COMMAND_WORK, usize::MAX / 2) {
+        return Err(mlua::Error::runtime(STOPPED));
     }
-    let mut joined = Joined::default();
-    for arg in &args {
-        let Some(text) = text_of(arg) else {
-            return failed("ERR Lua redis lib command arguments must be strings or integers");
-        };
-        joined.push(&text);
-    }
-    if !guard.may_go_on(CALL) {
-        return Err(mlua::Error::runtime(guard.verdict()));
+    if let Err(message) = pushed {
+        return failed(&message);
     }
     let own = std::mem::take(&mut s.out);
-    s.out.proto = if guard.is_v3.get() {
+    s.out.proto = if state.is_v3.get() {
         Proto::V3
     } else {
         Proto::V2
@@ -227,10 +312,10 @@ pub(crate) fn call(
             s.note_error(&text);
             failed(&text)
         }
-        // It is no answer to the script: all of it begins anew, or fails.
+        // The script must not see this: it restarts or fails as a whole.
         Err(stop) => {
-            guard.stop(stop);
-            Err(mlua::Error::runtime(guard.verdict()))
+            limits::stop(stop);
+            Err(mlua::Error::runtime(STOPPED))
         }
     }
 }

@@ -1,27 +1,32 @@
-//! `cjson`: JSON and the tables of Lua.
+//! `cjson`: converts between JSON and Lua values.
 
 use std::cell::Cell;
 
 use mlua::{Lua, Table, Value};
 
+use crate::data::script::limits::{self, Buffer, OUT_OF_MEMORY, STOPPED};
 use crate::data::script::number::general;
 
-/// What scripts may change, until they end.
+/// Deepest nesting, whatever a script sets. Encoder and decoder recurse, and must fit the stack of any thread.
+const MAX_DEPTH: i64 = 1_000;
+
+/// Settings that a script may change for itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) encode_depth: i64,
     pub(crate) decode_depth: i64,
     pub(crate) encode_invalid: bool,
     pub(crate) precision: i64,
-    /// Whether sparse tables become objects, from which ratio on they are sparse, and up to which index they never are.
+    /// As `encode_sparse_array`: whether sparse arrays become objects, the ratio of highest index to count above which
+    /// an array is sparse, and the highest index up to which none is.
     pub(crate) sparse: (bool, i64, i64),
 }
 
 impl Default for Options {
     fn default() -> Self {
         Self {
-            encode_depth: 1_000,
-            decode_depth: 1_000,
+            encode_depth: MAX_DEPTH,
+            decode_depth: MAX_DEPTH,
             encode_invalid: false,
             precision: 14,
             sparse: (false, 2, 10),
@@ -29,14 +34,38 @@ impl Default for Options {
     }
 }
 
-/// What is wrong.
+/// The result of a library function. The error is the message that the script gets.
 pub(crate) type Outcome<T> = Result<T, String>;
 
 pub(crate) fn lua_error(error: &mlua::Error) -> String {
     match error {
-        mlua::Error::MemoryError(_) => "not enough memory".to_owned(),
+        mlua::Error::MemoryError(_) => OUT_OF_MEMORY.to_owned(),
         error => error.to_string(),
     }
+}
+
+fn failed(error: mlua::Error) -> String {
+    lua_error(&error)
+}
+
+/// Counts the keys of a table. Also returns the highest key, if all keys are positive integers.
+pub(crate) fn survey(table: &Table) -> Outcome<(i64, Option<i64>)> {
+    let (mut count, mut highest) = (0, Some(0));
+    let visited = table.for_each(|key: Value, _: Value| {
+        count += 1;
+        highest = match key {
+            Value::Integer(at) if at > 0 => highest.map(|highest: i64| highest.max(at)),
+            _ => None,
+        };
+        match limits::charge(1) {
+            true => Ok(()),
+            false => Err(mlua::Error::runtime(STOPPED)),
+        }
+    });
+    visited.map_err(failed)?;
+    // Iterating also skips emptied slots, of which a table may have millions.
+    limits::charge_up_to(1, usize::MAX / 2);
+    Ok((count, highest))
 }
 
 // ---- encode -------------------------------------------------------------------------------------
@@ -48,118 +77,128 @@ fn type_of(value: &Value) -> &'static str {
     }
 }
 
-fn write_text(out: &mut Vec<u8>, text: &[u8]) {
-    out.push(b'"');
-    for &byte in text {
-        match byte {
-            b'"' | b'\\' | b'/' => out.extend_from_slice(&[b'\\', byte]),
-            0x08 => out.extend_from_slice(b"\\b"),
-            0x0c => out.extend_from_slice(b"\\f"),
-            b'\n' => out.extend_from_slice(b"\\n"),
-            b'\r' => out.extend_from_slice(b"\\r"),
-            b'\t' => out.extend_from_slice(b"\\t"),
-            0..=0x1f | 0x7f => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
-            _ => out.push(byte),
+fn write_text(buffer: &mut Buffer, text: &[u8]) -> Outcome<()> {
+    const HEX: &[u8; 16] = b"0123456789abcdef";
+    buffer.bytes.push(b'"');
+    // Escapes make a text up to six times as long.
+    for chunk in text.chunks(4 << 10) {
+        buffer.admit(chunk.len())?;
+        let out = &mut buffer.bytes;
+        for &byte in chunk {
+            match byte {
+                b'"' | b'\\' | b'/' => out.extend_from_slice(&[b'\\', byte]),
+                0x08 => out.extend_from_slice(b"\\b"),
+                0x0c => out.extend_from_slice(b"\\f"),
+                b'\n' => out.extend_from_slice(b"\\n"),
+                b'\r' => out.extend_from_slice(b"\\r"),
+                b'\t' => out.extend_from_slice(b"\\t"),
+                0..=0x1f | 0x7f => {
+                    out.extend_from_slice(b"\\u00");
+                    out.extend_from_slice(
+                        &[byte >> 4, byte & 15].map(|digit| HEX[usize::from(digit)]),
+                    );
+                }
+                _ => out.push(byte),
+            }
         }
     }
-    out.push(b'"');
+    buffer.append(b"\"")
 }
 
-/// The length of a table that is an array.
+/// The length of a table that is encoded as an array.
 fn array_len(table: &Table, options: &Options) -> Outcome<Option<i64>> {
-    let (mut most, mut count, mut is_array) = (0, 0, true);
-    let visited = table.for_each(|key: Value, _: Value| {
-        match key {
-            Value::Integer(at) if at > 0 => {
-                most = most.max(at);
-                count += 1;
-            }
-            _ => is_array = false,
-        }
-        Ok(())
-    });
-    visited.map_err(|error| lua_error(&error))?;
-    if !is_array || count == 0 {
+    let (count @ 1.., Some(highest)) = survey(table)? else {
         return Ok(None);
-    }
+    };
     let (converts, ratio, safe) = options.sparse;
-    if ratio > 0 && most > count * ratio && most > safe {
+    if ratio > 0 && highest > count.saturating_mul(ratio) && highest > safe {
         return match converts {
             true => Ok(None),
             false => Err("Cannot serialise table: excessively sparse array".to_owned()),
         };
     }
-    Ok(Some(most))
+    Ok(Some(highest))
 }
 
+/// Appends a value that is inside `depth` tables. The functions that recurse are kept small to save stack.
 pub(crate) fn encode(
-    out: &mut Vec<u8>,
+    out: &mut Buffer,
     value: &Value,
     options: &Options,
     depth: i64,
 ) -> Outcome<()> {
-    let number = |out: &mut Vec<u8>, value: f64| {
-        if !value.is_finite() && !options.encode_invalid {
-            let detail = "Cannot serialise number: must not be NaN or Infinity";
-            return Err(detail.to_owned());
-        }
-        out.extend_from_slice(general(value, options.precision.clamp(1, 17) as usize).as_bytes());
-        Ok(())
+    let Value::Table(table) = value else {
+        return encode_scalar(out, value, options);
     };
-    match value {
-        Value::Nil => out.extend_from_slice(b"null"),
-        value if value.is_null() => out.extend_from_slice(b"null"),
-        Value::Boolean(is) => out.extend_from_slice(if *is { b"true" } else { b"false" }),
-        Value::Integer(value) => number(out, *value as f64)?,
-        Value::Number(value) => number(out, *value)?,
-        Value::String(text) => write_text(out, &text.as_bytes()),
-        Value::Table(table) => {
-            if depth >= options.encode_depth {
-                return Err(format!("Cannot serialise, excessive depth ({})", depth + 1));
-            }
-            let failed = |error: mlua::Error| lua_error(&error);
-            if let Some(len) = array_len(table, options)? {
-                out.push(b'[');
-                for at in 1..=len {
-                    if at > 1 {
-                        out.push(b',');
-                    }
-                    let item: Value = table.raw_get(at).map_err(failed)?;
-                    encode(out, &item, options, depth + 1)?;
-                }
-                out.push(b']');
-                return Ok(());
-            }
-            out.push(b'{');
-            let mut is_first = true;
-            for pair in table.pairs::<Value, Value>() {
-                let (key, item) = pair.map_err(failed)?;
-                if !std::mem::take(&mut is_first) {
-                    out.push(b',');
-                }
-                match &key {
-                    Value::String(key) => write_text(out, &key.as_bytes()),
-                    Value::Integer(_) | Value::Number(_) => {
-                        out.push(b'"');
-                        encode(out, &key, options, depth)?;
-                        out.push(b'"');
-                    }
-                    _ => {
-                        let detail = "Cannot serialise table: table key must be a number or string";
-                        return Err(detail.to_owned());
-                    }
-                }
-                out.push(b':');
-                encode(out, &item, options, depth + 1)?;
-            }
-            out.push(b'}');
-        }
+    if depth >= options.encode_depth.min(MAX_DEPTH) {
+        return Err(too_deep("Cannot serialise, excessive depth", depth));
+    }
+    match array_len(table, options)? {
+        Some(len) => encode_array(out, (table, len), options, depth + 1),
+        None => encode_object(out, table, options, depth + 1),
+    }
+}
+
+fn too_deep(message: &str, depth: i64) -> String {
+    format!("{message} ({})", depth + 1)
+}
+
+fn encode_scalar(out: &mut Buffer, value: &Value, options: &Options) -> Outcome<()> {
+    let number = match value {
+        Value::Integer(number) => *number as f64,
+        Value::Number(number) => *number,
+        Value::String(text) => return write_text(out, &text.as_bytes()),
+        Value::Boolean(is) => return out.append(if *is { b"true" } else { b"false" }),
+        value if value.is_nil() || value.is_null() => return out.append(b"null"),
         other => {
             let kind = type_of(other);
             return Err(format!("Cannot serialise {kind}: type not supported"));
         }
+    };
+    if !number.is_finite() && !options.encode_invalid {
+        return Err("Cannot serialise number: must not be NaN or Infinity".to_owned());
     }
-    Ok(())
+    out.append(general(number, options.precision.clamp(1, 17) as usize).as_bytes())
+}
+
+fn encode_array(
+    out: &mut Buffer,
+    (table, len): (&Table, i64),
+    options: &Options,
+    depth: i64,
+) -> Outcome<()> {
+    for at in 1..=len {
+        out.bytes.push(if at == 1 { b'[' } else { b',' });
+        encode(out, &table.raw_get(at).map_err(failed)?, options, depth)?;
+    }
+    out.append(b"]")
+}
+
+fn encode_object(out: &mut Buffer, table: &Table, options: &Options, depth: i64) -> Outcome<()> {
+    out.bytes.push(b'{');
+    let start = out.bytes.len();
+    for pair in table.pairs::<Value, Value>() {
+        let (key, item) = pair.map_err(failed)?;
+        if out.bytes.len() > start {
+            out.bytes.push(b',');
+        }
+        encode_key(out, &key, options)?;
+        encode(out, &item, options, depth)?;
+    }
+    out.append(b"}")
+}
+
+fn encode_key(out: &mut Buffer, key: &Value, options: &Options) -> Outcome<()> {
+    match key {
+        Value::String(key) => write_text(out, &key.as_bytes())?,
+        Value::Integer(_) | Value::Number(_) => {
+            out.bytes.push(b'"');
+            encode_scalar(out, key, options)?;
+            out.bytes.push(b'"');
+        }
+        _ => return Err("Cannot serialise table: table key must be a number or string".to_owned()),
+    }
+    out.append(b":")
 }
 
 // ---- decode -------------------------------------------------------------------------------------
@@ -168,7 +207,7 @@ pub(crate) struct Decoder<'a> {
     lua: &'a Lua,
     text: &'a [u8],
     at: usize,
-    most: i64,
+    max_depth: i64,
 }
 
 pub(crate) fn decode(lua: &Lua, text: &[u8], options: &Options) -> Outcome<Value> {
@@ -176,7 +215,7 @@ pub(crate) fn decode(lua: &Lua, text: &[u8], options: &Options) -> Outcome<Value
         lua,
         text,
         at: 0,
-        most: options.decode_depth,
+        max_depth: options.decode_depth.min(MAX_DEPTH),
     };
     let value = decoder.value(0)?;
     decoder.skip_space();
@@ -212,6 +251,20 @@ impl Decoder<'_> {
 
     fn value(&mut self, depth: i64) -> Outcome<Value> {
         self.skip_space();
+        match self.text.get(self.at) {
+            Some(b'{' | b'[') if depth >= self.max_depth => {
+                Err(too_deep("Found too many nested data structures", depth))
+            }
+            Some(b'[') => self.array(depth),
+            Some(b'{') => self.object(depth),
+            _ => self.scalar(),
+        }
+    }
+
+    fn scalar(&mut self) -> Outcome<Value> {
+        if !limits::charge(1) {
+            return Err(STOPPED.to_owned());
+        }
         let rest = &self.text[self.at..];
         for (word, value) in [
             (&b"null"[..], Value::NULL),
@@ -229,12 +282,6 @@ impl Decoder<'_> {
                 let text = self.lua.create_string(text);
                 text.map(Value::String).map_err(|error| lua_error(&error))
             }
-            Some(b'{' | b'[') if depth >= self.most => Err(format!(
-                "Found too many nested data structures ({})",
-                depth + 1
-            )),
-            Some(b'[') => self.array(depth),
-            Some(b'{') => self.object(depth),
             Some(b'-' | b'0'..=b'9' | b'i' | b'I' | b'n' | b'N') => self.number(),
             _ => Err(self.unexpected("value")),
         }
@@ -255,7 +302,6 @@ impl Decoder<'_> {
     }
 
     fn array(&mut self, depth: i64) -> Outcome<Value> {
-        let failed = |error: mlua::Error| lua_error(&error);
         let table = self.lua.create_table().map_err(failed)?;
         self.at += 1;
         self.skip_space();
@@ -278,7 +324,6 @@ impl Decoder<'_> {
     }
 
     fn object(&mut self, depth: i64) -> Outcome<Value> {
-        let failed = |error: mlua::Error| lua_error(&error);
         let table = self.lua.create_table().map_err(failed)?;
         self.at += 1;
         self.skip_space();
@@ -287,16 +332,7 @@ impl Decoder<'_> {
             return Ok(Value::Table(table));
         }
         loop {
-            self.skip_space();
-            if self.text.get(self.at) != Some(&b'"') {
-                return Err(self.unexpected("object key string"));
-            }
-            let key = self.lua.create_string(self.string()?).map_err(failed)?;
-            self.skip_space();
-            if self.text.get(self.at) != Some(&b':') {
-                return Err(self.unexpected("colon"));
-            }
-            self.at += 1;
+            let key = self.key()?;
             let item = self.value(depth + 1)?;
             table.raw_set(key, item).map_err(failed)?;
             self.skip_space();
@@ -310,6 +346,22 @@ impl Decoder<'_> {
         Ok(Value::Table(table))
     }
 
+    /// Reads a key of an object and the colon after it.
+    fn key(&mut self) -> Outcome<mlua::LuaString> {
+        self.skip_space();
+        if self.text.get(self.at) != Some(&b'"') {
+            return Err(self.unexpected("object key string"));
+        }
+        let key = self.lua.create_string(self.string()?).map_err(failed)?;
+        self.skip_space();
+        if self.text.get(self.at) != Some(&b':') {
+            return Err(self.unexpected("colon"));
+        }
+        self.at += 1;
+        Ok(key)
+    }
+
+    /// Reads the four digits of a `\u` escape.
     fn unit(&mut self) -> Option<u32> {
         let digits = self.text.get(self.at..self.at + 4)?;
         let digits = std::str::from_utf8(digits).ok()?;
@@ -372,16 +424,16 @@ impl Decoder<'_> {
     }
 }
 
-/// Changes an option if a value is given, and returns it.
+/// Sets an option if a value is given, and returns its current value.
 pub(crate) fn option<T: Copy>(
     options: &Cell<Options>,
     value: Option<T>,
-    place: impl Fn(&mut Options) -> &mut T,
+    field: impl Fn(&mut Options) -> &mut T,
 ) -> T {
     let mut all = options.get();
     if let Some(value) = value {
-        *place(&mut all) = value;
+        *field(&mut all) = value;
         options.set(all);
     }
-    *place(&mut all)
+    *field(&mut all)
 }

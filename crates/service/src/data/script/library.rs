@@ -1,22 +1,26 @@
-//! Libraries of functions: `FUNCTION`, `FCALL`.
+//! Libraries of functions: `FUNCTION` and `FCALL`.
 //!
-//! They are in a namespace that the server keeps for itself: the name of a library under which its code is, and under
-//! the empty name a number that changes with each change. Whoever calls a function depends on that number, so that the
-//! function that has run is the one that was there. An interpreter keeps all functions until the number has changed.
+//! A hidden namespace maps the name of each library to its code. The empty key holds a stamp that every change rewrites.
+//! `FCALL` reads the stamp, so its transaction conflicts with a concurrent change of the libraries. An interpreter caches
+//! the loaded libraries until the stamp's version changes.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
 
-use mlua::{Function, LuaString, Table};
+use mlua::{Function, Lua, LuaString, RegistryKey, Table};
 
 use crate::data::args::Args;
 use crate::data::context::{Context, max_bulk};
 use crate::data::dump;
 use crate::data::glob;
 use crate::data::keys::walk;
-use crate::data::script::promise::Promise;
-use crate::data::script::vm::{Code, Task, Vm};
+use crate::data::script::flags::Flags;
+use crate::data::script::limits;
+use crate::data::script::vm::{Code, Task, Vm, broken};
 use crate::data::script::{keys_of, vm};
 use crate::data::stop::{Done, Stop, refuse, refuse_with};
+use crate::scripts::Kind;
 use crate::store::Place;
 
 const LIBRARIES: &str = "\u{1}functions";
@@ -25,50 +29,61 @@ const BAD_NAME: Stop = refuse(
 );
 /// A library in the payload of `FUNCTION DUMP`, as in an RDB file.
 const OPCODE: u8 = 245;
+/// Time that the code of a new library has to register its functions, as in Redis.
+const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A function as it was registered.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Registered {
     name: String,
     description: Option<String>,
     flags: Vec<String>,
-    callback: Function,
+    /// Not a `Function`: mlua can hold only a few thousand of those.
+    callback: RegistryKey,
 }
 
 impl Registered {
-    fn read(table: &Table) -> mlua::Result<Self> {
+    fn read(lua: &Lua, table: &Table) -> mlua::Result<Self> {
         let text = |text: LuaString| text.to_string_lossy();
         let flags: Table = table.raw_get("flags")?;
-        let flags: mlua::Result<Vec<LuaString>> = flags.sequence_values().collect();
+        let flags = flags.sequence_values().map(|flag| flag.map(text));
         Ok(Self {
             name: text(table.raw_get("name")?),
             description: table.raw_get::<Option<LuaString>>("description")?.map(text),
-            flags: flags?.into_iter().map(text).collect(),
-            callback: table.raw_get("callback")?,
+            flags: flags.collect::<mlua::Result<_>>()?,
+            callback: lua.create_registry_value(table.raw_get::<Function>("callback")?)?,
         })
     }
 
-    fn promise(&self) -> Promise {
+    fn flags(&self) -> Flags {
         let says = |word: &str| self.flags.iter().any(|flag| flag == word);
-        Promise {
+        Flags {
             writes: !says("no-writes"),
-            may_grow: says("allow-oom"),
+            allow_oom: says("allow-oom"),
         }
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Library {
     name: String,
-    code: Arc<[u8]>,
+    code: Vec<u8>,
     functions: Vec<Registered>,
 }
 
-/// All libraries as of one change.
+/// All libraries as of one version of the stamp.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Catalog {
+struct Catalog {
     version: u64,
-    libraries: Vec<Library>,
+    libraries: Vec<Rc<Library>>,
+}
+
+/// The libraries that an interpreter has loaded.
+#[derive(Debug, Default)]
+pub(crate) struct Cache {
+    catalog: Catalog,
+    /// `false`: loading reached a limit of a shared thread. The next call continues with the next library.
+    is_complete: bool,
 }
 
 impl Catalog {
@@ -77,9 +92,12 @@ impl Catalog {
         all.find(|known| known.name.eq_ignore_ascii_case(function))
     }
 
-    /// Refuses functions of names that others have.
+    /// Refuses a library with a function whose name is taken.
     fn check(&self, new: &Library) -> Done {
-        let taken = new.functions.iter().find(|f| self.find(&f.name).is_some());
+        let known = self.libraries.iter().flat_map(|library| &library.functions);
+        let known: BTreeSet<_> = known.map(|f| f.name.to_ascii_lowercase()).collect();
+        let mut new = new.functions.iter();
+        let taken = new.find(|f| known.contains(&f.name.to_ascii_lowercase()));
         match taken {
             Some(f) => Err(refuse_with(format!(
                 "ERR Function {} already exists",
@@ -90,7 +108,7 @@ impl Catalog {
     }
 }
 
-/// Runs something in the namespace of libraries, if it is there.
+/// Runs `run` in the namespace of libraries, without keyspace notifications.
 fn within<T>(
     s: &mut Context,
     place: &Place,
@@ -139,42 +157,47 @@ fn parse(code: &[u8]) -> Result<String, Stop> {
     }
 }
 
-fn library_of(s: &Context, vm: &Vm, code: &[u8]) -> Result<Library, Stop> {
-    let name = parse(code)?;
-    // Lines keep their numbers.
-    let body = code
-        .iter()
-        .position(|byte| *byte == b'\n')
-        .unwrap_or(code.len());
-    let found = vm.load_library(s, &code[body..])?;
-    let functions: mlua::Result<Vec<_>> = found
-        .sequence_values::<Table>()
-        .map(|table| Registered::read(&table?))
-        .collect();
-    let functions = functions.map_err(|error| refuse_with(format!("ERR {error}")))?;
-    if functions.is_empty() {
-        return Err(refuse("ERR No functions registered"));
-    }
-    Ok(Library {
-        name,
-        code: Arc::from(code),
-        functions,
+/// Loads a library that a client sends.
+fn new_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, Stop> {
+    limits::with_timeout(LOAD_TIMEOUT, "ERR FUNCTION LOAD timeout", || {
+        load_library(vm, code)
     })
 }
 
-/// All libraries as they are; what is decided depends on it.
+/// Runs the code of a library. A stored library gets the time of a script: a busy machine must not make it unusable.
+fn load_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, Stop> {
+    let name = parse(code)?;
+    let found = vm.load_library(code)?;
+    let functions: mlua::Result<Vec<_>> = found
+        .sequence_values::<Table>()
+        .map(|table| Registered::read(&vm.lua, &table?))
+        .collect();
+    let functions = functions.map_err(|error| broken(&error))?;
+    if functions.is_empty() {
+        return Err(refuse("ERR No functions registered"));
+    }
+    Ok(Rc::new(Library {
+        name,
+        code: code.to_vec(),
+        functions,
+    }))
+}
+
+/// The current libraries. Adds the stamp to the read set.
 fn catalog(s: &mut Context, vm: &mut Vm) -> Result<Catalog, Stop> {
     let Some(place) = s.service().system_place(LIBRARIES) else {
         return Ok(Catalog::default());
     };
     let stamp = within(s, &place, |s| s.fetch(b""))?;
     let version = stamp.map_or(0, |stamp| stamp.version);
-    if let Some(known) = vm
-        .libraries
-        .as_ref()
-        .filter(|known| known.version == version && version > 0)
-    {
-        return Ok(known.clone());
+    // Version 0: there is no stamp, or this transaction has written it.
+    if version == 0 || vm.libraries.catalog.version != version {
+        vm.libraries = Cache::default();
+        vm.libraries.catalog.version = version;
+        vm.lua.expire_registry_values();
+    }
+    if vm.libraries.is_complete {
+        return Ok(vm.libraries.catalog.clone());
     }
     let mut sources = Vec::new();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
@@ -184,36 +207,41 @@ fn catalog(s: &mut Context, vm: &mut Vm) -> Result<Catalog, Stop> {
         }
         Ok(true)
     })?;
-    let mut libraries = Vec::new();
-    for source in &sources {
-        libraries.push(library_of(s, vm, source)?);
+    for source in sources.iter().skip(vm.libraries.catalog.libraries.len()) {
+        let library = load_library(vm, source)?;
+        vm.libraries.catalog.libraries.push(library);
     }
-    let catalog = Catalog { version, libraries };
-    vm.libraries = Some(catalog.clone());
-    Ok(catalog)
+    vm.libraries.is_complete = true;
+    Ok(vm.libraries.catalog.clone())
 }
 
-/// The function of a name.
+fn libraries(s: &mut Context) -> Result<Vec<Rc<Library>>, Stop> {
+    Vm::with(s, Kind::Function, |vm, s| Ok(catalog(s, vm)?.libraries))
+}
+
+/// Looks a function up by its name.
 pub(crate) fn function(s: &mut Context, vm: &mut Vm, name: &str) -> Result<Function, Stop> {
     let all = catalog(s, vm)?;
     let found = all.find(name).ok_or(refuse("ERR Function not found"))?;
-    Ok(found.callback.clone())
+    vm.lua
+        .registry_value(&found.callback)
+        .map_err(|error| broken(&error))
 }
 
 fn call(s: &mut Context, args: Args<'_>, may_write: bool) -> Done {
     let name = String::from_utf8_lossy(args.get(1)).into_owned();
-    let promise = Vm::with(|vm| {
+    let flags = Vm::with(s, Kind::Function, |vm, s| {
         let all = catalog(s, vm)?;
         let found = all.find(&name).ok_or(refuse("ERR Function not found"))?;
-        Ok(found.promise())
+        Ok(found.flags())
     })?;
     let (keys, rest) = keys_of(args, refuse("ERR Bad number of keys provided"))?;
-    if promise.writes && !may_write {
+    if flags.writes && !may_write {
         return Err(refuse(
             "ERR Can not execute a script with write flag using *_ro command.",
         ));
     }
-    let may = promise.may(s)?;
+    let allowed = flags.allowed(s)?;
     vm::run(
         s,
         Task {
@@ -221,7 +249,7 @@ fn call(s: &mut Context, args: Args<'_>, may_write: bool) -> Done {
             name,
             keys,
             args: rest,
-            may,
+            allowed,
         },
     )
 }
@@ -236,13 +264,13 @@ pub(crate) fn fcall_ro(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- FUNCTION -----------------------------------------------------------------------------------
 
-/// Replaces all libraries by others.
+/// Writes the difference between two catalogs, and a new stamp.
 fn store(s: &mut Context, before: &Catalog, after: &Catalog) -> Done {
     let place = s.service().make_system_place(LIBRARIES)?;
     let stamp = s.chance().to_le_bytes();
     within(s, &place, |s| {
         if before.version == 0 {
-            // It was not asked for where there was no namespace.
+            // `catalog` did not read the stamp if the namespace was missing.
             s.fetch(b"")?;
         }
         for library in &before.libraries {
@@ -256,7 +284,7 @@ fn store(s: &mut Context, before: &Catalog, after: &Catalog) -> Done {
         }
         for library in &after.libraries {
             let is_same =
-                |other: &&Library| other.name == library.name && other.code == library.code;
+                |other: &&Rc<Library>| other.name == library.name && other.code == library.code;
             if before.libraries.iter().find(is_same).is_none() {
                 s.put(library.name.as_bytes(), &library.code, None)?;
             }
@@ -274,7 +302,7 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> Done {
             return Err(refuse_with(format!("ERR Unknown option given: {option}")));
         }
     };
-    let name = Vm::with(|vm| {
+    let name = Vm::with(s, Kind::Function, |vm, s| {
         let before = catalog(s, vm)?;
         let mut after = before.clone();
         let code = args.get(args.len() - 1);
@@ -290,7 +318,7 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> Done {
             Some(at) => drop(after.libraries.remove(at)),
             None => {}
         }
-        let new = library_of(s, vm, code)?;
+        let new = new_library(vm, code)?;
         after.check(&new)?;
         after.libraries.push(new);
         store(s, &before, &after)?;
@@ -301,7 +329,7 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> Done {
 }
 
 pub(crate) fn delete(s: &mut Context, args: Args<'_>) -> Done {
-    Vm::with(|vm| {
+    Vm::with(s, Kind::Function, |vm, s| {
         let before = catalog(s, vm)?;
         let mut after = before.clone();
         after
@@ -329,10 +357,12 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> Done {
         _ if args.len() == 2 => {}
         _ => return Err(refuse("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
     }
-    if s.service().system_place(LIBRARIES).is_some() {
-        Vm::with(|vm| {
-            let before = catalog(s, vm)?;
-            store(s, &before, &Catalog::default())
+    // Runs no library, so that it also removes one that no longer loads.
+    if let Some(place) = s.service().system_place(LIBRARIES) {
+        let stamp = s.chance().to_le_bytes();
+        within(s, &place, |s| {
+            s.empty(&place)?;
+            s.put(b"", &stamp, None)
         })?;
     }
     s.out.ok();
@@ -358,7 +388,7 @@ pub(crate) fn list(s: &mut Context, args: Args<'_>) -> Done {
         }
         at += 1;
     }
-    let mut all = Vm::with(|vm| catalog(s, vm))?.libraries;
+    let mut all = libraries(s)?;
     all.retain(|library| pattern.is_none_or(|p| glob::matches(p, library.name.as_bytes())));
     s.out.array(all.len());
     for library in &all {
@@ -389,7 +419,7 @@ pub(crate) fn list(s: &mut Context, args: Args<'_>) -> Done {
 }
 
 pub(crate) fn stats(s: &mut Context, _: Args<'_>) -> Done {
-    let all = Vm::with(|vm| catalog(s, vm))?.libraries;
+    let all = libraries(s)?;
     s.out.map(2);
     s.out.bulk(b"running_script");
     s.out.null();
@@ -406,7 +436,7 @@ pub(crate) fn stats(s: &mut Context, _: Args<'_>) -> Done {
 }
 
 pub(crate) fn dump(s: &mut Context, _: Args<'_>) -> Done {
-    let all = Vm::with(|vm| catalog(s, vm))?.libraries;
+    let all = libraries(s)?;
     let mut payload = Vec::new();
     for library in &all {
         payload.push(OPCODE);
@@ -434,14 +464,14 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> Done {
         let source = payload.string(most).filter(|_| is_library);
         sources.push(source.ok_or(refuse("ERR given type is not a function"))?);
     }
-    Vm::with(|vm| {
+    Vm::with(s, Kind::Function, |vm, s| {
         let before = catalog(s, vm)?;
         let mut after = match policy.as_slice() {
             b"flush" => Catalog::default(),
             _ => before.clone(),
         };
         for source in &sources {
-            let new = library_of(s, vm, source)?;
+            let new = new_library(vm, source)?;
             let known = after
                 .libraries
                 .iter()

@@ -1,53 +1,61 @@
-//! Scripts in Lua: `EVAL`, `SCRIPT`, and the functions of libraries (`library`).
+//! Lua scripts: `EVAL`, `SCRIPT`, and function libraries.
 //!
-//! **A script is one transaction.** It runs against an overlay, as the commands between `MULTI` and `EXEC` do, and all
-//! that it has written becomes one batch on the condition that all it has read is unchanged. What goes into the log are
-//! the effects, never the script. If it ends with an error nothing of it is in force. If something has changed
-//! meanwhile it runs again: with the same time and the same random numbers.
+//! **A script is one transaction.** It runs against an overlay, like the commands between `MULTI` and `EXEC`. Its writes
+//! become one batch, on the condition that everything it read is unchanged. The log gets the writes, never the script.
+//! A script that fails writes nothing. After a conflict it runs again, with the same time and random numbers.
 //!
-//! **Nobody waits for a script** but who sent it. It begins where the connection is served; if that takes longer than a
-//! moment it begins anew on a thread of its own. It has no lock then.
+//! **Other clients do not wait for a script.** It starts on the thread of its connection. If it needs more time or
+//! memory than a shared thread allows, it restarts on the blocking pool, in the end without latches (`limits`).
 //!
-//! **It cannot break out**: [`prelude.lua`](prelude.lua) says what it finds around it. Interpreters are kept for the
-//! next script, one for each thread; nothing that a script does to one outlives it.
+//! **A script cannot leave its sandbox**, which [`prelude.lua`](prelude.lua) builds. Each thread reuses its interpreter,
+//! and a script can change nothing that the next one sees.
 //!
-//! | Module | Owns |
+//! | Module | Contents |
 //! |---|---|
-//! | `vm` | an interpreter, and how a script runs in it |
+//! | `vm` | the interpreter of a thread; running a script |
+//! | `limits` | time and memory limits |
+//! | `interpreter` | the hook, the parser and argument checks, on Lua's C API |
+//! | `flags`, `state` | the flags that a script declares; the settings that it changes while it runs |
 //! | `call` | `redis.call` |
-//! | `guard` | time, and what else a script may not exceed |
-//! | `promise` | what is said of a script: that it only reads, that it may add to a full store |
-//! | `natives` | the functions that are ours |
-//! | `pattern`, `json`, `msgpack`, `layout`, `number` | what those are made of |
-//! | `reply` | replies as values of Lua, and back |
+//! | `natives` | library functions in Rust |
+//! | `pattern`, `json`, `msgpack`, `struct_pack`, `number` | their implementations |
+//! | `reply` | conversion between replies and Lua values |
 //! | `library` | `FUNCTION`, `FCALL` |
 
 mod call;
-pub(crate) mod guard;
+mod flags;
+mod interpreter;
 mod json;
-mod layout;
 pub(crate) mod library;
+pub(crate) mod limits;
 mod msgpack;
 mod natives;
 mod number;
 mod pattern;
-mod promise;
 mod reply;
+mod state;
+mod struct_pack;
 mod vm;
 
+use std::ops::Bound;
 use std::sync::Arc;
 
+use crate::access::Right;
 use crate::data::args::Args;
 use crate::data::context::Context;
+use crate::data::keys::walk;
+use crate::data::script::flags::{Allowed, Flags};
 use crate::data::script::natives::hex_sha1;
-use crate::data::script::promise::{May, Promise};
-use crate::data::script::vm::{Code, Task};
-use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
+pub use crate::data::script::vm::function_names;
+use crate::data::script::vm::{Code, Task, Vm};
+use crate::data::stop::{Done, SYNTAX, Stop, TOO_FULL, refuse};
 use crate::data::strings::int;
+use crate::scripts::Kind;
+use crate::store::Place;
 
 const NO_SCRIPT: Stop = refuse("NOSCRIPT No matching script. Please use EVAL.");
 
-/// Reads how many keys follow.
+/// Splits the arguments after `numkeys` into keys and other arguments.
 fn keys_of<'a>(args: Args<'a>, bad: Stop) -> Result<(Args<'a>, Args<'a>), Stop> {
     let count = int(args.get(2)).map_err(|_| bad)?;
     let rest = args.from(3);
@@ -62,59 +70,16 @@ fn keys_of<'a>(args: Args<'a>, bad: Stop) -> Result<(Args<'a>, Args<'a>), Stop> 
     }
 }
 
-/// What the first line of a script says of it, if it does.
-fn promise_of(source: &[u8]) -> Result<Option<Promise>, Stop> {
-    if !source.starts_with(b"#!") {
-        return Ok(None);
-    }
-    let line = source
-        .split(|byte| *byte == b'\n')
-        .next()
-        .unwrap_or_default();
-    let line = String::from_utf8_lossy(&line[2..]);
-    let mut words = line.split_ascii_whitespace();
-    let engine = words.next().unwrap_or_default();
-    if !engine.eq_ignore_ascii_case("lua") {
-        return Err(refuse_with(format!(
-            "ERR Unexpected engine in script shebang: {engine}"
-        )));
-    }
-    let mut promise = Promise {
-        writes: true,
-        may_grow: false,
-    };
-    for word in words {
-        let Some(flags) = word.strip_prefix("flags=") else {
-            return Err(refuse_with(format!(
-                "ERR Unknown lua shebang option: {word}"
-            )));
-        };
-        for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
-            match flag {
-                "no-writes" => promise.writes = false,
-                "allow-oom" => promise.may_grow = true,
-                "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
-                _ => {
-                    return Err(refuse_with(format!(
-                        "ERR Unexpected flag in script shebang: {flag}"
-                    )));
-                }
-            }
-        }
-    }
-    Ok(Some(promise))
-}
-
 fn run(s: &mut Context, args: Args<'_>, source: &Arc<[u8]>, name: String, writes: bool) -> Done {
     let (keys, rest) = keys_of(args, crate::data::stop::NOT_AN_INTEGER)?;
-    let mut may = match promise_of(source)? {
-        Some(promise) => promise.may(s)?,
-        None => May {
+    let mut allowed = match Flags::of_script(source)? {
+        Some(flags) => flags.allowed(s)?,
+        None => Allowed {
             write: true,
             grow: !s.service().is_full(),
         },
     };
-    may.write &= writes;
+    allowed.write &= writes;
     vm::run(
         s,
         Task {
@@ -122,7 +87,7 @@ fn run(s: &mut Context, args: Args<'_>, source: &Arc<[u8]>, name: String, writes
             name,
             keys,
             args: rest,
-            may,
+            allowed,
         },
     )
 }
@@ -144,10 +109,10 @@ pub(crate) fn eval_ro(s: &mut Context, args: Args<'_>) -> Done {
     eval_source(s, args, false)
 }
 
-/// The namespace of scripts that were loaded: name to source.
+/// The hidden namespace of `SCRIPT LOAD`, which maps SHA-1 to source.
 const SCRIPTS: &str = "\u{1}scripts";
 
-/// A script that was run here or loaded anywhere.
+/// The source of a script that ran on this server or was loaded on any node.
 fn known(s: &Context, name: &str) -> Result<Option<Arc<[u8]>>, Stop> {
     let core = s.service();
     if let Some(source) = core.scripts().get(name) {
@@ -165,6 +130,8 @@ fn known(s: &Context, name: &str) -> Result<Option<Arc<[u8]>>, Stop> {
 }
 
 fn eval_known(s: &mut Context, args: Args<'_>, writes: bool) -> Done {
+    // Not NOSCRIPT, which would make the client send the source.
+    s.service().scripts().need_enabled()?;
     let name = String::from_utf8_lossy(args.get(1)).to_ascii_lowercase();
     let source = known(s, &name)?.ok_or(NO_SCRIPT)?;
     run(s, args, &source, name, writes)
@@ -180,13 +147,53 @@ pub(crate) fn evalsha_ro(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- SCRIPT -------------------------------------------------------------------------------------
 
+/// A caller who may write no key can store a script only while all stored scripts stay within these limits.
+const READ_ONLY_MAX_BYTES: usize = 16 << 20;
+const READ_ONLY_MAX_SCRIPTS: usize = 10_000;
+const READ_ONLY_FULL: Stop = refuse(
+    "OOM without write permission, SCRIPT LOAD works only up to 16 MiB or 10000 stored scripts; use EVAL_RO, or have \
+     an administrator run SCRIPT FLUSH",
+);
+
+/// Refuses a new script of `len` bytes that the store has no room for, or that its caller may not add.
+fn need_room(s: &mut Context, place: &Place, len: usize) -> Done {
+    if s.service().is_full() {
+        return Err(TOO_FULL);
+    }
+    if s.service().caller().has_anywhere(Right::Write) {
+        return Ok(());
+    }
+    let (mut bytes, mut count) = (len, 1);
+    let fits = |bytes, count| bytes <= READ_ONLY_MAX_BYTES && count <= READ_ONLY_MAX_SCRIPTS;
+    walk(
+        s,
+        place,
+        (Bound::Unbounded, Bound::Unbounded),
+        false,
+        false,
+        |met| {
+            bytes += met.value.map_or(0, <[u8]>::len);
+            count += 1;
+            Ok(fits(bytes, count))
+        },
+    )?;
+    match fits(bytes, count) {
+        true => Ok(()),
+        false => Err(READ_ONLY_FULL),
+    }
+}
+
 pub(crate) fn load(s: &mut Context, args: Args<'_>) -> Done {
     let source: Arc<[u8]> = Arc::from(args.get(2));
-    promise_of(&source)?;
-    vm::check(&source)?;
+    Flags::of_script(&source)?;
+    Vm::with(s, Kind::Script, |vm, _| vm.compile(&source).map(drop))?;
     let name = hex_sha1(&source);
     let place = s.service().make_system_place(SCRIPTS)?;
-    s.batch.put(&place, name.as_bytes(), &source, None)?;
+    // Clients load their scripts at every start, also when the store is full.
+    if s.service().row(&place, name.as_bytes())?.is_none() {
+        need_room(s, &place, source.len())?;
+        s.batch.put(&place, name.as_bytes(), &source, None)?;
+    }
     s.service().scripts().add(&name, &source);
     s.out.bulk(name.as_bytes());
     Ok(())
@@ -217,8 +224,8 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-fn kill_running(s: &mut Context, is_function: bool) -> Done {
-    if !s.service().scripts().kill(is_function) {
+fn kill_running(s: &mut Context, kind: Kind) -> Done {
+    if !s.service().scripts().kill(kind) {
         return Err(refuse("NOTBUSY No scripts in execution right now."));
     }
     s.out.ok();
@@ -226,11 +233,11 @@ fn kill_running(s: &mut Context, is_function: bool) -> Done {
 }
 
 pub(crate) fn kill(s: &mut Context, _: Args<'_>) -> Done {
-    kill_running(s, false)
+    kill_running(s, Kind::Script)
 }
 
 pub(crate) fn kill_function(s: &mut Context, _: Args<'_>) -> Done {
-    kill_running(s, true)
+    kill_running(s, Kind::Function)
 }
 
 pub(crate) fn debug(s: &mut Context, args: Args<'_>) -> Done {

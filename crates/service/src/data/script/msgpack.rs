@@ -1,11 +1,14 @@
-//! `cmsgpack`: MessagePack and the tables of Lua.
+//! `cmsgpack`: converts between MessagePack and Lua values.
 
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, Value};
 
-use crate::data::script::json::{Outcome, lua_error};
+use crate::data::script::json::{Outcome, lua_error, survey};
+use crate::data::script::limits::{self, Buffer, STOPPED};
 
-/// Tables within tables; what is deeper is written as nil.
-const DEEPEST: usize = 16;
+/// Tables that are nested deeper are packed as nil, as in Redis.
+const MAX_PACK_DEPTH: usize = 16;
+/// Deepest nesting of input. The decoder recurses.
+const MAX_UNPACK_DEPTH: usize = 200;
 
 fn head(out: &mut Vec<u8>, short: Option<(u8, usize)>, tags: [Option<u8>; 3], len: usize) {
     if let Some((tag, most)) = short
@@ -48,21 +51,9 @@ fn integer(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(&bytes[8 - len..]);
 }
 
-fn is_array(table: &Table) -> Outcome<Option<usize>> {
-    let (mut most, mut count, mut is_array) = (0, 0, true);
-    let visited = table.for_each(|key: Value, _: Value| {
-        match key {
-            Value::Integer(at) if at > 0 => most = most.max(at as usize),
-            _ => is_array = false,
-        }
-        count += 1;
-        Ok(())
-    });
-    visited.map_err(|error| lua_error(&error))?;
-    Ok((is_array && most == count).then_some(count))
-}
-
-pub(crate) fn pack(out: &mut Vec<u8>, value: &Value, depth: usize) -> Outcome<()> {
+pub(crate) fn pack(buffer: &mut Buffer, value: &Value, depth: usize) -> Outcome<()> {
+    buffer.admit(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+    let out = &mut buffer.bytes;
     let failed = |error: mlua::Error| lua_error(&error);
     match value {
         Value::Boolean(is) => out.push(if *is { 0xc3 } else { 0xc2 }),
@@ -90,23 +81,23 @@ pub(crate) fn pack(out: &mut Vec<u8>, value: &Value, depth: usize) -> Outcome<()
             );
             out.extend_from_slice(&text);
         }
-        Value::Table(_) if depth == DEEPEST => out.push(0xc0),
-        Value::Table(table) => match is_array(table)? {
-            Some(len) => {
+        Value::Table(_) if depth == MAX_PACK_DEPTH => out.push(0xc0),
+        Value::Table(table) => match survey(table)? {
+            (count, Some(highest)) if count == highest => {
+                let len = count as usize;
                 head(out, Some((0x90, 15)), [None, Some(0xdc), Some(0xdd)], len);
                 for at in 1..=len {
                     let item: Value = table.raw_get(at).map_err(failed)?;
-                    pack(out, &item, depth + 1)?;
+                    pack(buffer, &item, depth + 1)?;
                 }
             }
-            None => {
-                // Not all at once: an interpreter holds a few thousand values for us.
-                let len = table.pairs::<Value, Value>().count();
+            (count, _) => {
+                let len = count as usize;
                 head(out, Some((0x80, 15)), [None, Some(0xde), Some(0xdf)], len);
                 for pair in table.pairs::<Value, Value>() {
                     let (key, item) = pair.map_err(failed)?;
-                    pack(out, &key, depth + 1)?;
-                    pack(out, &item, depth + 1)?;
+                    pack(buffer, &key, depth + 1)?;
+                    pack(buffer, &item, depth + 1)?;
                 }
             }
         },
@@ -136,8 +127,10 @@ impl Unpacker<'_> {
     }
 
     pub(crate) fn value(&mut self, depth: usize) -> Outcome<Value> {
-        // Deeper than anything that was packed.
-        if depth > 200 {
+        if !limits::charge(1) {
+            return Err(STOPPED.to_owned());
+        }
+        if depth > MAX_UNPACK_DEPTH {
             return Err("Too many nested structures in input.".to_owned());
         }
         let tag = self.number(1)? as u8;

@@ -1,18 +1,25 @@
-//! The functions that scripts call and that are ours. Each answers true and its results, or false and what is wrong:
-//! `prelude.lua` makes an error of that.
+//! The library functions that are written in Rust. Each returns `true` and its results, or `false` and a message, which
+//! `prelude.lua` raises as an error at the script's line.
 
 use std::rc::Rc;
 
-use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, IntoLua, Lua, LuaString, MultiValue, Table, Value};
 use sha1::{Digest, Sha1};
 
 use crate::data::context::next_random;
-use crate::data::script::guard::{Guard, RUN};
+use crate::data::script::call::is_permitted;
+use crate::data::script::interpreter::{self, MAX_RESULTS};
 use crate::data::script::json::{self, Outcome, lua_error, option};
-use crate::data::script::layout;
+use crate::data::script::limits::{self, Buffer, STOPPED};
 use crate::data::script::msgpack::{self, Unpacker};
 use crate::data::script::pattern::{self, Capture, Failed};
+use crate::data::script::state::State;
+use crate::data::script::struct_pack;
+
+/// `redis.log` cuts a message at this length.
+const MAX_LOG_BYTES: usize = 4 << 10;
+/// `redis.log` drops further messages of the same script.
+const MAX_LOG_LINES: u32 = 1_000;
 
 type Results = Outcome<Vec<Value>>;
 
@@ -51,7 +58,7 @@ fn text(lua: &Lua, bytes: &[u8]) -> Outcome<Value> {
     text.map(Value::String).map_err(|error| lua_error(&error))
 }
 
-/// Where a position in a text is; negative ones count from the end.
+/// The byte offset of a Lua position, which starts at 1 and counts from the end if it is negative.
 fn start_of(init: i64, len: usize) -> usize {
     let at = if init < 0 {
         init + len as i64 + 1
@@ -61,7 +68,7 @@ fn start_of(init: i64, len: usize) -> usize {
     (at.max(1) - 1) as usize
 }
 
-fn find(lua: &Lua, guard: &Guard, args: (LuaString, LuaString, i64, bool)) -> Results {
+fn find(lua: &Lua, args: (LuaString, LuaString, i64, bool)) -> Results {
     let (s, p, init, is_plain) = args;
     let (s, p) = (s.as_bytes(), p.as_bytes());
     let start = start_of(init, s.len());
@@ -69,11 +76,7 @@ fn find(lua: &Lua, guard: &Guard, args: (LuaString, LuaString, i64, bool)) -> Re
         return Ok(vec![Value::Nil]);
     }
     if is_plain {
-        let mut places = s[start..].windows(p.len().max(1));
-        let found = match p.is_empty() {
-            true => Some(0),
-            false => places.position(|part| part == &p[..]),
-        };
+        let found = memchr::memmem::find(&s[start..], &p);
         return Ok(match found {
             Some(at) => {
                 let from = (start + at) as i64;
@@ -85,10 +88,12 @@ fn find(lua: &Lua, guard: &Guard, args: (LuaString, LuaString, i64, bool)) -> Re
             None => vec![Value::Nil],
         });
     }
-    let found = pattern::find(&s, &p, start, || guard.may_go_on(RUN));
+    let found = pattern::find(&s, &p, start, || {
+        limits::charge(pattern::STEPS_PER_TICK / 32)
+    });
     let found = found.map_err(|failed| match failed {
         Failed::Malformed(what) => what.to_owned(),
-        Failed::TimeIsOver => guard.verdict(),
+        Failed::Interrupted => STOPPED.to_owned(),
     })?;
     let Some(found) = found else {
         return Ok(vec![Value::Nil]);
@@ -98,13 +103,13 @@ fn find(lua: &Lua, guard: &Guard, args: (LuaString, LuaString, i64, bool)) -> Re
     for capture in found.captures {
         results.push(match capture {
             Capture::Text(from, to) => text(lua, &s[from..to])?,
-            Capture::Place(at) | Capture::Open(at) => Value::Integer(at as i64 + 1),
+            Capture::Position(at) | Capture::Open(at) => Value::Integer(at as i64 + 1),
         });
     }
     Ok(results)
 }
 
-/// What a replacement with `%1` and the like means for a match.
+/// Expands `%0` to `%9` in a replacement string of `gsub`.
 fn expand(lua: &Lua, args: MultiValue) -> Results {
     let texts: Result<Vec<_>, _> = args.into_iter().map(|arg| lua.coerce_string(arg)).collect();
     let texts = texts.map_err(|error| lua_error(&error))?;
@@ -113,11 +118,12 @@ fn expand(lua: &Lua, args: MultiValue) -> Results {
         return Err("invalid replacement".to_owned());
     };
     let with = with.as_bytes();
-    let (mut out, mut at) = (Vec::new(), 0);
+    let (mut out, mut at) = (Buffer::new(lua), 0);
     while at < with.len() {
-        if with[at] != b'%' {
-            out.push(with[at]);
-            at += 1;
+        let plain = memchr::memchr(b'%', &with[at..]).unwrap_or(with.len() - at);
+        if plain > 0 {
+            out.append(&with[at..at + plain])?;
+            at += plain;
             continue;
         }
         match with.get(at + 1) {
@@ -128,14 +134,14 @@ fn expand(lua: &Lua, args: MultiValue) -> Results {
                     1 if captures.is_empty() => whole,
                     number => captures.get(number - 1).ok_or("invalid capture index")?,
                 };
-                out.extend_from_slice(&part.as_bytes());
+                out.append(&part.as_bytes())?;
             }
-            Some(other) => out.push(*other),
+            Some(other) => out.append(&[*other])?,
             None => return Err("invalid use of '%' in replacement string".to_owned()),
         }
         at += 2;
     }
-    Ok(vec![text(lua, &out)?])
+    Ok(vec![text(lua, &out.bytes)?])
 }
 
 fn bits(number: f64) -> i32 {
@@ -193,15 +199,15 @@ fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     Ok(bit)
 }
 
-fn json_library(lua: &Lua, guard: &Rc<Guard>) -> mlua::Result<Table> {
+fn json_library(lua: &Lua, state: &Rc<State>) -> mlua::Result<Table> {
     let cjson = lua.create_table()?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     add(lua, &cjson, "encode", move |lua, value: Value| {
-        let mut out = Vec::new();
+        let mut out = Buffer::new(lua);
         json::encode(&mut out, &value, &own.json.get(), 0)?;
-        Ok(vec![text(lua, &out)?])
+        Ok(vec![text(lua, &out.bytes)?])
     })?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     add(lua, &cjson, "decode", move |lua, source: LuaString| {
         Ok(vec![json::decode(
             lua,
@@ -209,19 +215,19 @@ fn json_library(lua: &Lua, guard: &Rc<Guard>) -> mlua::Result<Table> {
             &own.json.get(),
         )?])
     })?;
-    type Place = fn(&mut json::Options) -> &mut i64;
-    let numbers: [(&str, Place); 3] = [
+    type Field = fn(&mut json::Options) -> &mut i64;
+    let numbers: [(&str, Field); 3] = [
         ("encode_max_depth", |o| &mut o.encode_depth),
         ("decode_max_depth", |o| &mut o.decode_depth),
         ("encode_number_precision", |o| &mut o.precision),
     ];
-    for (name, place) in numbers {
-        let own = Rc::clone(guard);
+    for (name, field) in numbers {
+        let own = Rc::clone(state);
         add(lua, &cjson, name, move |_, value: Option<i64>| {
-            Ok(vec![Value::Integer(option(&own.json, value, place))])
+            Ok(vec![Value::Integer(option(&own.json, value, field))])
         })?;
     }
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     add(
         lua,
         &cjson,
@@ -232,7 +238,7 @@ fn json_library(lua: &Lua, guard: &Rc<Guard>) -> mlua::Result<Table> {
             Ok(vec![Value::Boolean(now)])
         },
     )?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     type Sparse = (Option<bool>, Option<i64>, Option<i64>);
     add(
         lua,
@@ -264,7 +270,7 @@ fn json_library(lua: &Lua, guard: &Rc<Guard>) -> mlua::Result<Table> {
     Ok(cjson)
 }
 
-fn unpack(lua: &Lua, data: &LuaString, limit: i64, offset: i64, tells: bool) -> Results {
+fn unpack(lua: &Lua, data: &LuaString, limit: i64, offset: i64, with_offset: bool) -> Results {
     let data = data.as_bytes();
     let offset = usize::try_from(offset).ok().filter(|at| *at <= data.len());
     let offset = offset.ok_or_else(|| {
@@ -280,9 +286,14 @@ fn unpack(lua: &Lua, data: &LuaString, limit: i64, offset: i64, tells: bool) -> 
     };
     let mut found = Vec::new();
     while !unpacker.rest.is_empty() && (limit == 0 || (found.len() as i64) < limit) {
+        if found.len() >= MAX_RESULTS {
+            return Err(
+                "too many return values at once; use unpack_one or unpack_limit instead".to_owned(),
+            );
+        }
         found.push(unpacker.value(0)?);
     }
-    if tells {
+    if with_offset {
         let next = data.len() - unpacker.rest.len();
         let next = if unpacker.rest.is_empty() {
             -1
@@ -300,11 +311,11 @@ fn msgpack_library(lua: &Lua) -> mlua::Result<Table> {
         if args.is_empty() {
             return Err("MessagePack pack needs input.".to_owned());
         }
-        let mut out = Vec::new();
+        let mut out = Buffer::new(lua);
         for arg in &args {
             msgpack::pack(&mut out, arg, 0)?;
         }
-        Ok(vec![text(lua, &out)?])
+        Ok(vec![text(lua, &out.bytes)?])
     })?;
     add(lua, &cmsgpack, "unpack", |lua, data: LuaString| {
         unpack(lua, &data, 0, 0, false)
@@ -333,7 +344,7 @@ fn struct_library(lua: &Lua) -> mlua::Result<Table> {
             .coerce_string(format)
             .map_err(|error| lua_error(&error))?;
         let format = format.ok_or("bad argument #1 to 'pack' (string expected)")?;
-        let packed = layout::pack(lua, &format.as_bytes(), args)?;
+        let packed = struct_pack::pack(lua, &format.as_bytes(), args)?;
         Ok(vec![text(lua, &packed)?])
     })?;
     type Unpack = (LuaString, LuaString, Option<i64>);
@@ -342,34 +353,75 @@ fn struct_library(lua: &Lua) -> mlua::Result<Table> {
         &library,
         "unpack",
         |lua, (format, data, from): Unpack| {
-            layout::unpack(lua, &format.as_bytes(), &data.as_bytes(), from.unwrap_or(1))
+            struct_pack::unpack(lua, &format.as_bytes(), &data.as_bytes(), from.unwrap_or(1))
         },
     )?;
     add(lua, &library, "size", |_, format: LuaString| {
         Ok(vec![Value::Integer(
-            layout::size(&format.as_bytes())? as i64
+            struct_pack::size(&format.as_bytes())? as i64
         )])
     })?;
     Ok(library)
 }
 
-/// All of them. `version`: of the Redis that scripts think they talk to.
-pub(crate) fn natives(lua: &Lua, guard: &Rc<Guard>, version: &str) -> mlua::Result<Table> {
+/// Logs a message of a script as one line. Control characters are escaped, so that it cannot imitate another line.
+fn log(lua: &Lua, state: &State, level: i64, parts: MultiValue) -> Results {
+    if !(0..=3).contains(&level) {
+        return Err("Invalid log level.".to_owned());
+    }
+    let lines = state.log_lines.get();
+    state.log_lines.set(lines.saturating_add(1));
+    if lines >= MAX_LOG_LINES {
+        return Ok(Vec::new());
+    }
+    let mut bytes = Vec::new();
+    for part in parts {
+        let part = match part {
+            Value::Boolean(is) => is.to_string().into_lua(lua),
+            part => Ok(part),
+        };
+        let part = part.and_then(|part| lua.coerce_string(part));
+        if let Some(part) = part.map_err(|error| lua_error(&error))? {
+            let room = MAX_LOG_BYTES.saturating_sub(bytes.len());
+            bytes.extend(part.as_bytes().iter().chain(b" ").take(room));
+        }
+    }
+    let mut message = String::new();
+    for letter in String::from_utf8_lossy(bytes.trim_ascii_end()).chars() {
+        match letter.is_control() {
+            true => message.extend(letter.escape_default()),
+            false => message.push(letter),
+        }
+    }
+    match level {
+        0 | 1 => tracing::debug!(target: "script", "{message}"),
+        2 => tracing::info!(target: "script", "{message}"),
+        _ => tracing::warn!(target: "script", "{message}"),
+    }
+    Ok(Vec::new())
+}
+
+/// Reports an error that a script is about to catch, and returns whether the script is stopped.
+fn caught(lua: &Lua, error: &Value) -> bool {
+    match error {
+        Value::String(message) => limits::report_error(&message.as_bytes(), lua.used_memory()),
+        Value::Error(error) => limits::report_error(lua_error(error).as_bytes(), lua.used_memory()),
+        _ => {}
+    }
+    limits::is_stopped()
+}
+
+/// The table that `prelude.lua` builds the sandbox from. `version` is the Redis version that scripts see.
+pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let packed = lua.create_table()?;
     natives.raw_set("packed", &packed)?;
-    guard.packed.replace(Some(packed));
-    let own = Rc::clone(guard);
-    add(lua, &natives, "find", move |lua, args| {
-        find(lua, &own, args)
-    })?;
+    state.packed.replace(Some(packed));
+    add(lua, &natives, "find", find)?;
     add(lua, &natives, "expand", expand)?;
-    let own = Rc::clone(guard);
-    natives.raw_set(
-        "is_over",
-        lua.create_function(move |_, ()| Ok(own.is_over()))?,
-    )?;
-    let own = Rc::clone(guard);
+    let is_over = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
+    natives.raw_set("is_over", is_over)?;
+    let own = Rc::clone(state);
     add(
         lua,
         &natives,
@@ -391,7 +443,7 @@ pub(crate) fn natives(lua: &Lua, guard: &Rc<Guard>, version: &str) -> mlua::Resu
             )])
         },
     )?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     add(lua, &natives, "randomseed", move |_, seed: f64| {
         own.seed.set(seed.to_bits());
         Ok(Vec::new())
@@ -404,26 +456,14 @@ pub(crate) fn natives(lua: &Lua, guard: &Rc<Guard>, version: &str) -> mlua::Resu
         let source = lua
             .coerce_string(source)
             .map_err(|error| lua_error(&error))?;
-        let source = source.map_or_else(Vec::new, |source| source.as_bytes().to_vec());
-        Ok(vec![text(lua, hex_sha1(&source).as_bytes())?])
+        let digest = source.map_or_else(|| hex_sha1(b""), |source| hex_sha1(&source.as_bytes()));
+        Ok(vec![text(lua, digest.as_bytes())?])
     })?;
-    add(
-        lua,
-        &natives,
-        "log",
-        |_, (level, message): (i64, MultiValue)| {
-            let parts = message.iter().filter_map(|part| part.to_string().ok());
-            let message = parts.collect::<Vec<_>>().join(" ");
-            match level {
-                0 | 1 => tracing::debug!(target: "script", "{message}"),
-                2 => tracing::info!(target: "script", "{message}"),
-                3 => tracing::warn!(target: "script", "{message}"),
-                _ => return Err("Invalid log level.".to_owned()),
-            }
-            Ok(Vec::new())
-        },
-    )?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
+    add(lua, &natives, "log", move |lua, (level, parts)| {
+        log(lua, &own, level, parts)
+    })?;
+    let own = Rc::clone(state);
     add(lua, &natives, "setresp", move |_, version: i64| {
         if !(2..=3).contains(&version) {
             return Err("RESP version must be 2 or 3.".to_owned());
@@ -431,35 +471,21 @@ pub(crate) fn natives(lua: &Lua, guard: &Rc<Guard>, version: &str) -> mlua::Resu
         own.is_v3.set(version == 3);
         Ok(Vec::new())
     })?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     add(
         lua,
         &natives,
         "acl_check_cmd",
-        move |lua, args: MultiValue| {
-            let texts: Result<Vec<_>, _> =
-                args.into_iter().map(|arg| lua.coerce_string(arg)).collect();
-            let texts = texts.map_err(|error| lua_error(&error))?;
-            let texts = texts
-                .into_iter()
-                .flatten()
-                .map(|text| text.as_bytes().to_vec());
-            let is_allowed = own.may_run(&texts.collect::<Vec<_>>())?;
-            Ok(vec![Value::Boolean(is_allowed)])
-        },
+        move |_, args: MultiValue| Ok(vec![Value::Boolean(is_permitted(&own, &args)?)]),
     )?;
-    let own = Rc::clone(guard);
+    let own = Rc::clone(state);
     let load = move |lua: &Lua, (code, name): (LuaString, LuaString)| {
-        let (name, code) = (name.to_string_lossy(), code.as_bytes().to_vec());
-        let chunk = lua.load(code).set_name(name);
-        let chunk = chunk.set_mode(ChunkMode::Text);
-        let chunk = match own.environment.borrow().clone() {
-            Some(environment) => chunk.set_environment(environment),
-            None => chunk,
-        };
-        Ok(match chunk.into_function() {
+        let environment = own.environment.borrow().clone();
+        let environment = environment.ok_or_else(|| mlua::Error::runtime("no environment"))?;
+        let compiled = interpreter::compile(lua, &code.as_bytes(), &name.as_bytes(), &environment);
+        Ok(match compiled {
             Ok(f) => (Value::Function(f), Value::Nil),
-            Err(error) => (Value::Nil, syntax_error(&error).into_lua(lua)?),
+            Err(message) => (Value::Nil, message.into_lua(lua)?),
         })
     };
     natives.raw_set("load", lua.create_function(load)?)?;
@@ -473,22 +499,14 @@ pub(crate) fn natives(lua: &Lua, guard: &Rc<Guard>, version: &str) -> mlua::Resu
     )?;
     let libraries = lua.create_table()?;
     libraries.raw_set("bit", bit_library(lua)?)?;
-    libraries.raw_set("cjson", json_library(lua, guard)?)?;
+    libraries.raw_set("cjson", json_library(lua, state)?)?;
     libraries.raw_set("cmsgpack", msgpack_library(lua)?)?;
     libraries.raw_set("struct", struct_library(lua)?)?;
     natives.raw_set("libraries", libraries)?;
     Ok(natives)
 }
 
-/// What Lua says of code that it cannot read.
-pub(crate) fn syntax_error(error: &mlua::Error) -> String {
-    match error {
-        mlua::Error::SyntaxError { message, .. } => message.clone(),
-        error => lua_error(error),
-    }
-}
-
-/// The name of a script.
+/// The SHA-1 of a script, by which `EVALSHA` names it.
 pub(crate) fn hex_sha1(source: &[u8]) -> String {
     let digest = Sha1::digest(source);
     digest.iter().map(|byte| format!("{byte:02x}")).collect()

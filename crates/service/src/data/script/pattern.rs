@@ -1,21 +1,24 @@
-//! The patterns of Lua, which its own functions match without ever looking at the clock.
+//! Lua patterns. Matching can take exponential time, and Lua's own matcher cannot be interrupted.
 
-/// Parentheses in a pattern, at most.
-const MOST_CAPTURES: usize = 32;
-/// How deep a match may call itself.
-const DEEPEST: usize = 200;
+/// Most captures in a pattern.
+const MAX_CAPTURES: usize = 32;
+/// Deepest recursion of the matcher.
+const MAX_DEPTH: usize = 200;
+/// Steps between two calls of `tick`. A step is one byte of text or pattern.
+pub(crate) const STEPS_PER_TICK: usize = 2_000;
 
-/// A part of the text that parentheses caught.
+/// A capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capture {
-    /// From, to.
+    /// Start and end in the text.
     Text(usize, usize),
-    /// `()`: where it is.
-    Place(usize),
+    /// `()`: a position in the text.
+    Position(usize),
+    /// The start of a capture whose `)` was not reached yet.
     Open(usize),
 }
 
-/// Where a pattern was found, and what it caught.
+/// Start, end and captures of a match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Match {
     pub(crate) from: usize,
@@ -23,12 +26,12 @@ pub(crate) struct Match {
     pub(crate) captures: Vec<Capture>,
 }
 
-/// Why there is no answer.
+/// Why matching failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failed {
     Malformed(&'static str),
-    /// `tick` said that the time is over.
-    TimeIsOver,
+    /// `tick` returned `false`.
+    Interrupted,
 }
 
 struct Matcher<'a, T> {
@@ -36,13 +39,13 @@ struct Matcher<'a, T> {
     pattern: &'a [u8],
     captures: Vec<Capture>,
     depth: usize,
-    steps: u32,
+    steps: usize,
     tick: T,
 }
 
 type Step<T> = Result<T, Failed>;
 
-/// Finds a pattern at or behind a place. `tick` is asked now and then whether to go on.
+/// Finds the first match at or after `start`. Gives up when `tick` returns `false`.
 pub(crate) fn find(
     text: &[u8],
     pattern: &[u8],
@@ -99,10 +102,13 @@ fn is_in_class(byte: u8, class: u8) -> bool {
 }
 
 impl<T: FnMut() -> bool> Matcher<'_, T> {
-    fn step(&mut self) -> Step<()> {
-        self.steps += 1;
-        if self.steps.is_multiple_of(10_000) && !(self.tick)() {
-            return Err(Failed::TimeIsOver);
+    fn step(&mut self, steps: usize) -> Step<()> {
+        self.steps += steps;
+        if self.steps >= STEPS_PER_TICK {
+            self.steps = 0;
+            if !(self.tick)() {
+                return Err(Failed::Interrupted);
+            }
         }
         Ok(())
     }
@@ -118,7 +124,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
             Some(b'[') => {
                 let mut p = p + 1;
                 p += usize::from(at(p) == Some(b'^'));
-                // A closing one that comes first stands for itself.
+                // A `]` in first position is a literal.
                 let mut is_first = true;
                 loop {
                     match at(p) {
@@ -162,7 +168,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         !is_wanted
     }
 
-    /// Whether the item from `p` to `end` is the byte at `s`.
+    /// Whether the item from `p` to `end` matches the byte at `s`.
     fn is_item(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(&byte) = self.text.get(s) else {
             return false;
@@ -177,7 +183,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
 
     fn run(&mut self, s: usize, p: usize) -> Step<Option<usize>> {
         self.depth += 1;
-        if self.depth > DEEPEST {
+        if self.depth > MAX_DEPTH {
             return Err(Failed::Malformed("pattern too complex"));
         }
         let found = self.go(s, p);
@@ -187,16 +193,16 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
 
     fn go(&mut self, mut s: usize, mut p: usize) -> Step<Option<usize>> {
         loop {
-            self.step()?;
+            self.step(1)?;
             let next = self.pattern.get(p + 1).copied();
             match self.pattern.get(p) {
                 None => return Ok(Some(s)),
                 Some(b'(') => {
                     let (capture, skip) = match next {
-                        Some(b')') => (Capture::Place(s), 2),
+                        Some(b')') => (Capture::Position(s), 2),
                         _ => (Capture::Open(s), 1),
                     };
-                    if self.captures.len() >= MOST_CAPTURES {
+                    if self.captures.len() >= MAX_CAPTURES {
                         return Err(Failed::Malformed("too many captures"));
                     }
                     let before = self.captures.len();
@@ -233,6 +239,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                         return Err(Failed::Malformed("missing '[' after '%f' in pattern"));
                     }
                     let end = self.item_end(p + 2)?;
+                    self.step(end - p)?;
                     let before = s.checked_sub(1).map_or(0, |at| self.text[at]);
                     let here = self.text.get(s).copied().unwrap_or(0);
                     if self.is_in_set(before, p + 2, end) || !self.is_in_set(here, p + 2, end) {
@@ -246,6 +253,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                     let Some(&Capture::Text(from, to)) = known else {
                         return Err(Failed::Malformed("invalid capture index"));
                     };
+                    self.step(to - from)?;
                     if !self.text[s..].starts_with(&self.text[from..to]) {
                         return Ok(None);
                     }
@@ -253,6 +261,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                 }
                 Some(_) => {
                     let end = self.item_end(p)?;
+                    self.step(end - p)?;
                     let is_it = self.is_item(s, p, end);
                     match self.pattern.get(end) {
                         Some(b'?') => {
@@ -262,9 +271,9 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
                             p = end + 1;
                         }
                         Some(b'+') if !is_it => return Ok(None),
-                        Some(b'+') => return self.most(s + 1, p, end),
-                        Some(b'*') => return self.most(s, p, end),
-                        Some(b'-') => return self.fewest(s, p, end),
+                        Some(b'+') => return self.longest(s + 1, p, end),
+                        Some(b'*') => return self.longest(s, p, end),
+                        Some(b'-') => return self.shortest(s, p, end),
                         _ if !is_it => return Ok(None),
                         _ => (s, p) = (s + 1, end),
                     }
@@ -273,13 +282,14 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         }
     }
 
-    fn most(&mut self, s: usize, p: usize, end: usize) -> Step<Option<usize>> {
+    fn longest(&mut self, s: usize, p: usize, end: usize) -> Step<Option<usize>> {
         let mut count = 0;
         while self.is_item(s + count, p, end) {
+            self.step(end - p)?;
             count += 1;
         }
         loop {
-            self.step()?;
+            self.step(1)?;
             if let Some(found) = self.run(s + count, end + 1)? {
                 return Ok(Some(found));
             }
@@ -290,9 +300,9 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         }
     }
 
-    fn fewest(&mut self, mut s: usize, p: usize, end: usize) -> Step<Option<usize>> {
+    fn shortest(&mut self, mut s: usize, p: usize, end: usize) -> Step<Option<usize>> {
         loop {
-            self.step()?;
+            self.step(end - p)?;
             if let Some(found) = self.run(s, end + 1)? {
                 return Ok(Some(found));
             }
@@ -312,6 +322,7 @@ impl<T: FnMut() -> bool> Matcher<'_, T> {
         }
         let mut depth = 1;
         for at in s + 1..self.text.len() {
+            self.step(1)?;
             let byte = self.text[at];
             if byte == close {
                 depth -= 1;
@@ -334,7 +345,7 @@ mod tests {
         let found = find(text.as_bytes(), pattern.as_bytes(), 0, || true).unwrap()?;
         let captures = found.captures.iter().map(|capture| match capture {
             Capture::Text(from, to) => text[*from..*to].to_owned(),
-            Capture::Place(at) => at.to_string(),
+            Capture::Position(at) => at.to_string(),
             Capture::Open(_) => unreachable!(),
         });
         Some((found.from, found.to, captures.collect()))
@@ -380,7 +391,7 @@ mod tests {
             ticks += 1;
             ticks < 3
         };
-        assert_eq!(find(&text, &pattern, 0, end), Err(Failed::TimeIsOver));
+        assert_eq!(find(&text, &pattern, 0, end), Err(Failed::Interrupted));
         for bad in ["%", "[a", "(a", "a)", "%b(", "%f", "%1", &"(a".repeat(40)] {
             let error = find(&[b'a'; 50], bad.as_bytes(), 0, || true);
             assert!(

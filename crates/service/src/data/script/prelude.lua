@@ -10,7 +10,7 @@ local G, N = ...
 local error, getmetatable, pcall, rawset, select, setmetatable, tonumber, tostring, type =
     error, getmetatable, pcall, rawset, select, setmetatable, tonumber, tostring, type
 local concat = table.concat
-local byte, plain_find, rep, sub = string.byte, string.find, string.rep, string.sub
+local byte, plain_find, sub = string.byte, string.find, string.sub
 
 local frozen = setmetatable({}, { __mode = 'k' })
 
@@ -57,31 +57,9 @@ for _, name in ipairs({ 'insert', 'remove', 'sort', 'setn' }) do
     table[name] = writing(table[name])
 end
 
--- These would count for minutes, or count wrong, before they look at what they were given.
-local unpack, insert = unpack, table.insert
-G.unpack = function(t, from, to)
-    if not from and not to then
-        return unpack(t)
-    end
-    from, to = tonumber(from or 1), tonumber(to or #t)
-    if to - from >= 7999 then
-        error('too many results to unpack', 2)
-    end
-    return unpack(t, from, to)
-end
-table.insert = function(t, ...)
-    if select('#', ...) > 1 and (tonumber((...)) or 1) < 0 then
-        error("bad argument #2 to 'insert' (position out of bounds)", 2)
-    end
-    return insert(t, ...)
-end
-string.rep = function(s, count)
-    return #s == 0 and '' or rep(s, count)
-end
-
 -- Who stops a script stops all of it: what it caught is thrown again.
 local function after(ok, ...)
-    if not ok and N.is_over() then
+    if not ok and N.is_over((...)) then
         error((...), 0)
     end
     return ok, ...
@@ -89,9 +67,20 @@ end
 G.pcall = function(...)
     return after(pcall(...))
 end
-local xpcall = xpcall
+-- The handler runs after the stack is unwound, which a script cannot observe without the debug library. Lua would run
+-- it on top of the C function that failed: without hooks if that is the hook, and recursively if the handler fails too.
+local function handle(handler, ok, ...)
+    if ok then
+        return ok, ...
+    end
+    local handled, result = after(pcall(handler, (...)))
+    if handled then
+        return false, result
+    end
+    return false, 'error in error handling'
+end
 G.xpcall = function(f, handler)
-    return after(xpcall(f, handler))
+    return handle(handler, after(pcall(f)))
 end
 local resume = coroutine.resume
 coroutine.resume = function(...)
@@ -372,11 +361,10 @@ local function register_function(...)
         error('Library names can only contain letters, numbers, or underscores(_)'
             .. ' and must be at least one character long', 0)
     end
-    for _, other in ipairs(library) do
-        if other.name:lower() == f.name:lower() then
-            error('Function already exists in the library', 0)
-        end
+    if library[f.name:lower()] then
+        error('Function already exists in the library', 0)
     end
+    library[f.name:lower()] = true
     library[#library + 1] = f
 end
 
@@ -401,6 +389,7 @@ end
 return environment,
     setmetatable({}, { __index = of_library, __newindex = refuse, __metatable = shown }),
     function(f, ...)
+        library = nil
         return pcall(f, ...)
     end,
     function(f)

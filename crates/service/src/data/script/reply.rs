@@ -1,12 +1,16 @@
-//! Replies as values of Lua, and the other way round.
+//! Converts RESP replies to Lua values, and the result of a script to a reply.
 
 use mlua::{Lua, Table, Value};
 
 use crate::data::reply::{Out, Proto};
 use crate::data::script::json::lua_error;
+use crate::data::script::limits::{self, STOPPED};
+use crate::data::stop::{Done, Stop, refuse, refuse_with};
 
-/// Tables within tables that become a reply.
-const DEEPEST: usize = 100;
+/// Deepest nesting of tables in a reply.
+const MAX_DEPTH: usize = 100;
+/// Longest error or status message. The rest is cut off.
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 fn line<'a>(reply: &'a [u8], at: &mut usize) -> Option<&'a [u8]> {
     let rest = reply.get(*at..)?;
@@ -30,7 +34,7 @@ fn text(lua: &Lua, bytes: &[u8]) -> mlua::Result<Value> {
     lua.create_string(bytes).map(Value::String)
 }
 
-/// Reads a reply from `at` on.
+/// Converts the reply that starts at `at`, and moves `at` behind it.
 pub(crate) fn to_lua(lua: &Lua, reply: &[u8], at: &mut usize) -> mlua::Result<Value> {
     let cut_short = || mlua::Error::runtime("a reply is cut short");
     let kind = *reply.get(*at).ok_or_else(cut_short)?;
@@ -91,18 +95,15 @@ pub(crate) fn to_lua(lua: &Lua, reply: &[u8], at: &mut usize) -> mlua::Result<Va
     })
 }
 
-fn clean(text: &[u8]) -> String {
-    let text = String::from_utf8_lossy(text);
+/// Makes text from a script safe for a reply that ends at a line break.
+pub(crate) fn one_line(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&text[..text.len().min(MAX_MESSAGE_BYTES)]);
     text.replace(['\r', '\n'], " ")
 }
 
-fn field(table: &Table, name: &str) -> Value {
-    table.raw_get(name).unwrap_or_default()
-}
-
-/// An error as scripts make one.
+/// The text of an error reply, from the `err` field of a table.
 pub(crate) fn error_text(text: &[u8]) -> String {
-    let text = clean(text);
+    let text = one_line(text);
     let trimmed = text.trim_start_matches('-').trim_end();
     match trimmed.is_empty() {
         true => "ERR unknown error".to_owned(),
@@ -110,65 +111,128 @@ pub(crate) fn error_text(text: &[u8]) -> String {
     }
 }
 
-/// Writes what a script returns. `is_v3`: whether it speaks RESP3 itself.
-pub(crate) fn from_lua(out: &mut Out, value: &Value, is_v3: bool, depth: usize) {
-    if depth > DEEPEST {
-        return out.error("ERR reached lua stack limit");
+fn checked<T>(result: mlua::Result<T>) -> Result<T, Stop> {
+    result.map_err(|error| refuse_with(format!("ERR {}", lua_error(&error))))
+}
+
+/// Writes the result of a script. A table may contain itself many times, so size and time are limited.
+pub(crate) struct Encoder {
+    pub(crate) out: Out,
+    /// Whether the script called `redis.setresp(3)`.
+    is_v3: bool,
+    max_bytes: usize,
+}
+
+impl Encoder {
+    pub(crate) fn new(proto: Proto, is_v3: bool, max_bytes: usize) -> Self {
+        let mut out = Out::new();
+        out.proto = proto;
+        Self {
+            out,
+            is_v3,
+            max_bytes,
+        }
     }
-    match value {
-        Value::String(text) => out.bulk(&text.as_bytes()),
-        Value::Integer(value) => out.int(*value),
-        Value::Number(value) => out.int(*value as i64),
-        Value::Boolean(is) if is_v3 && out.proto == Proto::V3 => out.boolean(*is),
-        Value::Boolean(true) => out.int(1),
-        Value::Table(table) => from_table(out, table, is_v3, depth),
-        Value::Error(error) => out.error(&format!("ERR {}", clean(lua_error(error).as_bytes()))),
-        _ => out.null(),
+
+    /// Call before writing `len` more bytes.
+    fn admit(&self, len: usize) -> Done {
+        if self.out.bytes.len() + len > self.max_bytes {
+            return Err(refuse_with(format!(
+                "ERR the reply of a script has at most {} bytes; return less, or raise limits.body_bytes",
+                self.max_bytes
+            )));
+        }
+        charge(1 + len / 256)
+    }
+
+    pub(crate) fn value(&mut self, value: &Value, depth: usize) -> Done {
+        self.admit(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+        let out = &mut self.out;
+        match value {
+            _ if depth > MAX_DEPTH => out.error("ERR reached lua stack limit"),
+            Value::String(text) => out.bulk(&text.as_bytes()),
+            Value::Integer(value) => out.int(*value),
+            Value::Number(value) => out.int(*value as i64),
+            Value::Boolean(is) if self.is_v3 && out.proto == Proto::V3 => out.boolean(*is),
+            Value::Boolean(true) => out.int(1),
+            Value::Table(table) => self.table(table, depth + 1)?,
+            Value::Error(error) => {
+                out.error(&format!("ERR {}", one_line(lua_error(error).as_bytes())))
+            }
+            _ => out.null(),
+        }
+        Ok(())
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> Done {
+        let field = |name| checked(table.raw_get::<Value>(name));
+        if let Value::String(text) = field("err")? {
+            self.out.error(&error_text(&text.as_bytes()));
+        } else if let Value::String(text) = field("ok")? {
+            self.out.simple(&one_line(&text.as_bytes()));
+        } else if let Some(value) = as_double(&field("double")?) {
+            self.out.double(value);
+        } else if let Value::Table(map) = field("map")? {
+            self.out.map(count_pairs(&map)?);
+            for pair in map.pairs::<Value, Value>() {
+                let (key, value) = checked(pair)?;
+                self.value(&key, depth)?;
+                self.value(&value, depth)?;
+            }
+        } else if let Value::Table(set) = field("set")? {
+            self.out.set(count_pairs(&set)?);
+            for pair in set.pairs::<Value, Value>() {
+                self.value(&checked(pair)?.0, depth)?;
+            }
+        } else if let Value::String(text) = field("big_number")? {
+            self.out.big_number(&one_line(&text.as_bytes()));
+        } else if let Value::Table(inner) = field("verbatim_string")?
+            && let Value::String(format) = checked(inner.raw_get("format"))?
+            && let Value::String(text) = checked(inner.raw_get("string"))?
+        {
+            self.admit(text.as_bytes().len())?;
+            self.out.verbatim_of(&format.as_bytes(), &text.as_bytes());
+        } else {
+            // An array ends before the first nil.
+            let item = |at: usize| checked(table.raw_get::<Value>(at + 1));
+            let mut len = 0;
+            while !item(len)?.is_nil() {
+                len += 1;
+                charge(1)?;
+            }
+            self.out.array(len);
+            for at in 0..len {
+                self.value(&item(at)?, depth)?;
+            }
+        }
+        Ok(())
     }
 }
 
-fn from_table(out: &mut Out, table: &Table, is_v3: bool, depth: usize) {
-    if let Value::String(text) = field(table, "err") {
-        return out.error(&error_text(&text.as_bytes()));
+fn charge(work: usize) -> Done {
+    match limits::charge(work) {
+        true => Ok(()),
+        false => Err(refuse(STOPPED)),
     }
-    if let Value::String(text) = field(table, "ok") {
-        return out.simple(&clean(&text.as_bytes()));
+}
+
+fn as_double(value: &Value) -> Option<f64> {
+    match value {
+        Value::Number(value) => Some(*value),
+        Value::Integer(value) => Some(*value as f64),
+        _ => None,
     }
-    match field(table, "double") {
-        Value::Number(value) => return out.double(value),
-        Value::Integer(value) => return out.double(value as f64),
-        _ => {}
+}
+
+/// Counts without collecting: mlua can hold only a few thousand Lua values at a time.
+fn count_pairs(table: &Table) -> Result<usize, Stop> {
+    let mut count = 0;
+    for pair in table.pairs::<Value, Value>() {
+        checked(pair)?;
+        count += 1;
+        charge(1)?;
     }
-    if let Value::Table(map) = field(table, "map") {
-        // Not all at once: an interpreter holds a few thousand values for us.
-        out.map(map.pairs::<Value, Value>().flatten().count());
-        for (key, value) in map.pairs::<Value, Value>().flatten() {
-            from_lua(out, &key, is_v3, depth + 1);
-            from_lua(out, &value, is_v3, depth + 1);
-        }
-        return;
-    }
-    if let Value::Table(set) = field(table, "set") {
-        out.set(set.pairs::<Value, Value>().flatten().count());
-        for (member, _) in set.pairs::<Value, Value>().flatten() {
-            from_lua(out, &member, is_v3, depth + 1);
-        }
-        return;
-    }
-    if let Value::String(text) = field(table, "big_number") {
-        return out.big_number(&clean(&text.as_bytes()));
-    }
-    if let Value::Table(inner) = field(table, "verbatim_string")
-        && let (Value::String(format), Value::String(text)) =
-            (field(&inner, "format"), field(&inner, "string"))
-    {
-        return out.verbatim_of(&format.as_bytes(), &text.as_bytes());
-    }
-    // An array ends before the first nil.
-    let item = |at: usize| table.raw_get::<Value>(at + 1).unwrap_or_default();
-    let len = (0..).take_while(|at| !item(*at).is_nil()).count();
-    out.array(len);
-    for at in 0..len {
-        from_lua(out, &item(at), is_v3, depth + 1);
-    }
+    // Iterating also skips emptied slots, of which a table may have millions.
+    limits::charge_up_to(1, usize::MAX / 2);
+    Ok(count)
 }

@@ -1,39 +1,33 @@
-//! An interpreter, and how a script runs in it.
+//! One Lua interpreter per thread, and how a script runs in it.
 
-use std::cell::RefCell;
-use std::collections::HashMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use mlua::chunk::ChunkMode;
 use mlua::state::{GcIncParams, GcMode};
-use mlua::{Function, HookTriggers, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
+use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value};
 
 use crate::data::args::Args;
 use crate::data::command::REDIS_VERSION;
-use crate::data::context::{Context, Moment};
-use crate::data::reply::Out;
+use crate::data::context::{Context, Moment, max_request};
 use crate::data::script::call::call;
-use crate::data::script::guard::{Guard, RUN, Then};
+use crate::data::script::flags::Allowed;
+use crate::data::script::interpreter;
 use crate::data::script::json::lua_error;
 use crate::data::script::library;
-use crate::data::script::natives::{natives, syntax_error};
-use crate::data::script::promise::May;
-use crate::data::script::reply::{error_text, from_lua};
-use crate::data::stop::{Done, Hold, Stop, refuse_with};
+use crate::data::script::limits::{self, MAX_HEAP_BYTES};
+use crate::data::script::natives::natives;
+use crate::data::script::reply::{Encoder, error_text, one_line};
+use crate::data::script::state::State;
+use crate::data::stop::{Done, Stop, refuse_with};
+use crate::scripts::Kind;
 use crate::service::Core;
 
-/// Memory that a script may take.
-const MOST_MEMORY: usize = 256 << 20;
-/// An interpreter that has more than this left after a script is not kept.
-const KEPT_MEMORY: usize = 16 << 20;
-/// Scripts that an interpreter remembers as it has read them.
-const MOST_COMPILED: usize = 1_000;
-/// How long a script may run where it holds locks of keys, and at all.
-const WHILE: Duration = Duration::from_millis(20);
-const LONGEST: Duration = Duration::from_secs(10);
-const LONGEST_LOAD: Duration = Duration::from_millis(500);
+/// An interpreter whose heap is larger than this after a collection is dropped.
+const MAX_IDLE_HEAP_BYTES: usize = 16 << 20;
+/// Compiled scripts that an interpreter caches.
+const MAX_COMPILED: usize = 1_000;
 
 thread_local! {
     static VM: RefCell<Option<Vm>> = const { RefCell::new(None) };
@@ -46,33 +40,35 @@ pub(crate) enum Code {
     Function,
 }
 
-/// A script or a function with what it was given.
+/// A script or function with its arguments.
 pub(crate) struct Task<'a> {
     pub(crate) code: Code,
     /// The SHA-1 of the script, or the name of the function.
     pub(crate) name: String,
     pub(crate) keys: Args<'a>,
     pub(crate) args: Args<'a>,
-    pub(crate) may: May,
+    pub(crate) allowed: Allowed,
 }
 
 /// An interpreter.
 pub(crate) struct Vm {
-    lua: Lua,
-    /// What scripts see by its proxy.
+    pub(crate) lua: Lua,
+    /// The real globals. Scripts see them through the read-only `environment`.
     globals: Table,
     natives: Table,
     environment: Table,
     library_environment: Table,
     run: Function,
     load: Function,
-    guard: Rc<Guard>,
+    state: Rc<State>,
+    /// Whether `KEYS` and `ARGV` are set.
+    has_arguments: Cell<bool>,
     compiled: HashMap<String, Function>,
-    /// The libraries as of some state of them.
-    pub(crate) libraries: Option<library::Catalog>,
+    /// The libraries that this interpreter has loaded.
+    pub(crate) libraries: library::Cache,
 }
 
-fn broken(error: &mlua::Error) -> Stop {
+pub(crate) fn broken(error: &mlua::Error) -> Stop {
     refuse_with(format!("ERR {}", lua_error(error)))
 }
 
@@ -80,22 +76,17 @@ impl Vm {
     fn new() -> mlua::Result<Self> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        let guard = Rc::new(Guard::default());
-        let natives = natives(&lua, &guard, REDIS_VERSION)?;
+        interpreter::install_checks(&lua)?;
+        let state = Rc::new(State::default());
+        let natives = natives(&lua, &state, REDIS_VERSION)?;
         let globals = lua.globals();
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         type Prepared = (Table, Table, Function, Function);
         let (environment, library_environment, run, load): Prepared =
             prelude.call((&globals, &natives))?;
-        guard.environment.replace(Some(environment.clone()));
-        let own = Rc::clone(&guard);
-        let triggers = HookTriggers::new().every_nth_instruction(10_000);
-        lua.set_global_hook(triggers, move |_, _| match own.may_go_on(RUN) {
-            true => Ok(VmState::Continue),
-            false => Err(mlua::Error::runtime(own.verdict())),
-        })?;
-        lua.set_memory_limit(MOST_MEMORY)?;
-        // Most scripts leave little behind: collecting seldom costs least.
+        state.environment.replace(Some(environment.clone()));
+        interpreter::install_hook(&lua)?;
+        // Most scripts leave little garbage, so rare collections cost least.
         lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().pause(400)));
         Ok(Self {
             lua,
@@ -105,47 +96,69 @@ impl Vm {
             library_environment,
             run,
             load,
-            guard,
+            state,
+            has_arguments: Cell::new(false),
             compiled: HashMap::new(),
-            libraries: None,
+            libraries: library::Cache::default(),
         })
     }
 
-    /// Runs `work` with this thread's interpreter.
-    pub(crate) fn with<T>(work: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
-        let kept = VM.with(|vm| vm.borrow_mut().take());
-        let mut vm = match kept {
+    /// Runs `work` with this thread's interpreter, under the [`limits`] of the context. All Lua code runs in here.
+    pub(crate) fn with<T>(
+        s: &mut Context,
+        kind: Kind,
+        work: impl FnOnce(&mut Self, &mut Context) -> Result<T, Stop>,
+    ) -> Result<T, Stop> {
+        let core = Core::clone(s.service());
+        let running = core.scripts().begin(kind)?;
+        let mut vm = match VM.with(RefCell::take) {
             Some(vm) => vm,
             None => Self::new().map_err(|error| broken(&error))?,
         };
-        let done = work(&mut vm);
-        vm.guard.end();
-        if vm.lua.used_memory() > KEPT_MEMORY {
-            // What cannot be collected goes with the interpreter.
-            let _ = vm.lua.gc_collect();
+        vm.state.reset(s);
+        let max_heap_bytes = limits::begin(s, running.flag(), vm.lua.used_memory());
+        let done = vm
+            .limit_heap(max_heap_bytes)
+            .and_then(|()| work(&mut vm, s));
+        if let Err(Stop::Error(message)) = &done {
+            limits::report_error(message.as_bytes(), vm.lua.used_memory());
         }
-        if vm.lua.used_memory() <= KEPT_MEMORY {
-            VM.with(|kept| *kept.borrow_mut() = Some(vm));
+        let cause = limits::end();
+        if vm.clean_up().is_ok() && vm.lua.used_memory() <= MAX_IDLE_HEAP_BYTES {
+            VM.with(|kept| kept.replace(Some(vm)));
         }
-        done
+        cause.map_or(done, Err)
     }
 
-    fn compile(&self, source: &[u8]) -> Result<Function, Stop> {
-        // What the first line says of the script is no Lua.
-        let source = match source.starts_with(b"#!") {
-            true => source
-                .iter()
-                .position(|byte| *byte == b'\n')
-                .map_or(&[][..], |at| &source[at..]),
-            false => source,
-        };
-        let chunk = self.lua.load(source).set_name("@user_script");
-        let chunk = chunk.set_mode(ChunkMode::Text);
-        let chunk = chunk.set_environment(self.environment.clone());
-        chunk.into_function().map_err(|error| {
-            let what = syntax_error(&error);
-            refuse_with(format!("ERR Error compiling script (new function): {what}"))
-        })
+    fn limit_heap(&self, bytes: usize) -> Done {
+        let set = self.lua.set_memory_limit(bytes);
+        set.map(drop).map_err(|error| broken(&error))
+    }
+
+    /// Removes what the next caller must not see, and frees a large heap.
+    fn clean_up(&self) -> mlua::Result<()> {
+        self.state.caller.replace(None);
+        self.lua.set_memory_limit(MAX_HEAP_BYTES)?;
+        if self.has_arguments.take() {
+            self.globals.raw_set("KEYS", Value::Nil)?;
+            self.globals.raw_set("ARGV", Value::Nil)?;
+        }
+        if self.lua.used_memory() > MAX_IDLE_HEAP_BYTES {
+            self.lua.expire_registry_values();
+            self.lua.gc_collect()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn compile(&self, source: &[u8]) -> Result<Function, Stop> {
+        let source = without_shebang(source);
+        interpreter::compile(&self.lua, source, b"@user_script", &self.environment).map_err(
+            |message| {
+                refuse_with(format!(
+                    "ERR Error compiling script (new function): {message}"
+                ))
+            },
+        )
     }
 
     fn function_of(&mut self, name: &str, source: &[u8]) -> Result<Function, Stop> {
@@ -153,7 +166,7 @@ impl Vm {
             return Ok(known.clone());
         }
         let compiled = self.compile(source)?;
-        if self.compiled.len() >= MOST_COMPILED {
+        if self.compiled.len() >= MAX_COMPILED {
             self.compiled.clear();
         }
         self.compiled.insert(name.to_owned(), compiled.clone());
@@ -161,22 +174,11 @@ impl Vm {
     }
 
     /// Runs the code of a library, and returns the functions that it registers.
-    pub(crate) fn load_library(&self, s: &Context, code: &[u8]) -> Result<Table, Stop> {
-        let chunk = self.lua.load(code).set_name("@user_function");
-        let chunk = chunk.set_mode(ChunkMode::Text);
-        let chunk = chunk.set_environment(self.library_environment.clone());
-        let chunk = chunk.into_function().map_err(|error| {
-            refuse_with(format!(
-                "ERR Error compiling function: {}",
-                syntax_error(&error)
-            ))
-        })?;
-        let killed = Arc::default();
-        self.guard.begin(s, killed, (LONGEST_LOAD, Then::End), 0);
+    pub(crate) fn load_library(&self, code: &[u8]) -> Result<Table, Stop> {
+        let (code, environment) = (without_shebang(code), &self.library_environment);
+        let chunk = interpreter::compile(&self.lua, code, b"@user_function", environment)
+            .map_err(|message| refuse_with(format!("ERR Error compiling function: {message}")))?;
         let loaded = self.load.call::<(bool, Value)>(chunk);
-        if self.guard.cause.take().is_some() {
-            return Err(refuse_with("ERR FUNCTION LOAD timeout".to_owned()));
-        }
         match loaded.map_err(|error| broken(&error))? {
             (true, Value::Table(functions)) => Ok(functions),
             (_, wrong) => {
@@ -196,13 +198,14 @@ impl Vm {
         Ok(list)
     }
 
-    /// Runs a function; what it returns is the reply.
+    /// Runs a compiled script or function, and writes its result as the reply.
     fn run(&self, s: &mut Context, f: &Function, task: &Task<'_>) -> Done {
         let (keys, args) = (self.list(task.keys), self.list(task.args));
         let lists = keys.and_then(|keys| Ok((keys, args?)));
         let (keys, args) = lists.map_err(|error| broken(&error))?;
         let given = match task.code {
             Code::Script(_) => {
+                self.has_arguments.set(true);
                 let set = self.globals.raw_set("KEYS", &keys);
                 let set = set.and_then(|()| self.globals.raw_set("ARGV", &args));
                 set.map_err(|error| broken(&error))?;
@@ -210,45 +213,30 @@ impl Vm {
             }
             Code::Function => MultiValue::from_vec(vec![Value::Table(keys), Value::Table(args)]),
         };
-        let mut out = Out::new();
-        out.proto = s.out.proto;
-        let guard = Rc::clone(&self.guard);
-        let place = (s.db, s.ns.clone());
+        let database = (s.db, s.ns.clone());
         let outcome = self.lua.scope(|scope| {
-            let may = task.may;
-            let own = Rc::clone(&guard);
             let context = &mut *s;
             let redis_call = scope.create_function_mut(move |lua, args: MultiValue| {
-                call(lua, context, &own, may, args)
+                call(lua, context, &self.state, task.allowed, args)
             })?;
             self.natives.raw_set("call", redis_call)?;
             let mut all = vec![Value::Function(f.clone())];
             all.extend(given);
-            let (is_ok, value) = self.run.call::<(bool, Value)>(MultiValue::from_vec(all))?;
-            if is_ok {
-                from_lua(&mut out, &value, guard.is_v3.get(), 0);
-            }
-            Ok((is_ok, value))
+            self.run.call::<(bool, Value)>(MultiValue::from_vec(all))
         });
-        (s.db, s.ns) = place;
-        for name in ["KEYS", "ARGV"] {
-            // It was there a moment ago.
-            let _ = self.globals.raw_set(name, Value::Nil);
+        (s.db, s.ns) = database;
+        let (is_ok, value) = outcome.map_err(|error| broken(&error))?;
+        if !is_ok {
+            return Err(self.failure(&value, task));
         }
-        if let Some(cause) = self.guard.cause.take() {
-            return Err(cause);
-        }
-        match outcome {
-            Ok((true, _)) => {
-                s.out.bytes.append(&mut out.bytes);
-                Ok(())
-            }
-            Ok((false, wrong)) => Err(self.failure(&wrong, task)),
-            Err(error) => Err(broken(&error)),
-        }
+        let max_bytes = max_request(s.service().limits());
+        let mut encoder = Encoder::new(s.out.proto, self.state.is_v3.get(), max_bytes);
+        encoder.value(&value, 0)?;
+        s.out.bytes.append(&mut encoder.out.bytes);
+        Ok(())
     }
 
-    /// What a script says that has failed.
+    /// The reply to a script that raised an error.
     fn failure(&self, wrong: &Value, task: &Task<'_>) -> Stop {
         let (what, line) = message_of(wrong);
         let source = match task.code {
@@ -275,7 +263,15 @@ impl Vm {
     }
 }
 
-/// What an error says, and where it happened, if it knows.
+/// Removes a `#!` line, which is not Lua, but not its line break, so that lines keep their numbers.
+fn without_shebang(source: &[u8]) -> &[u8] {
+    match source.starts_with(b"#!") {
+        true => memchr::memchr(b'\n', source).map_or(&[], |at| &source[at..]),
+        false => source,
+    }
+}
+
+/// The message of a Lua error value, and its line if the value has one.
 fn message_of(wrong: &Value) -> (String, Option<i64>) {
     match wrong {
         Value::Table(table) => {
@@ -287,18 +283,13 @@ fn message_of(wrong: &Value) -> (String, Option<i64>) {
                 text.map_or_else(|| "unknown error".to_owned(), |t| error_text(&t.as_bytes()));
             (text, table.raw_get::<Option<i64>>("line").ok().flatten())
         }
-        Value::String(text) => (text.to_string_lossy(), None),
+        Value::String(text) => (one_line(&text.as_bytes()), None),
         Value::Error(error) => {
             let text = lua_error(error);
             (text.lines().next().unwrap_or_default().to_owned(), None)
         }
         other => (format!("the script threw a {}", other.type_name()), None),
     }
-}
-
-/// Refuses a script that Lua cannot read.
-pub(crate) fn check(source: &[u8]) -> Done {
-    Vm::with(|vm| vm.compile(source).map(drop))
 }
 
 /// Runs a script or a function as a part of the transaction of `s`.
@@ -311,26 +302,47 @@ pub(crate) fn run(s: &mut Context, task: Task<'_>) -> Done {
         },
     };
     s.moment = Some(moment);
-    let most = match s.on_thread && !s.holds_locks {
-        false => (WHILE, Then::MoveOn),
-        true => (LONGEST, Then::End),
+    let kind = match task.code {
+        Code::Script(_) => Kind::Script,
+        Code::Function => Kind::Function,
     };
-    let is_function = matches!(task.code, Code::Function);
-    let core = Core::clone(s.service());
-    let running = core.scripts().begin(is_function);
     s.seed = Some(moment.seed);
-    let done = Vm::with(|vm| {
+    let done = Vm::with(s, kind, |vm, s| {
         let f = match &task.code {
             Code::Script(source) => vm.function_of(&task.name, source)?,
             Code::Function => library::function(s, vm, &task.name)?,
         };
-        vm.guard.begin(s, running.flag(), most, moment.seed);
         vm.run(s, &f, &task)
     });
     s.seed = None;
-    match done {
-        // It has locks, where it may not stay: the service runs it without.
-        Err(Stop::Hold(Hold::Thread)) if s.on_thread => Err(Hold::Outcome.into()),
-        done => done,
-    }
+    done
+}
+
+/// The names of all functions that a script can reach through globals, such as `string.rep`, for fuzzing.
+///
+/// # Errors
+/// No interpreter can be created.
+pub fn function_names() -> Result<Vec<String>, Stop> {
+    let list = || {
+        let (vm, mut names) = (Vm::new()?, BTreeSet::new());
+        for pair in vm.globals.pairs::<String, Value>() {
+            match pair? {
+                (name, Value::Function(_)) => drop(names.insert(name)),
+                (library, Value::Table(proxy)) if library != "_G" => {
+                    let Some(metatable) = proxy.metatable() else {
+                        continue;
+                    };
+                    let real: Table = metatable.raw_get("__index")?;
+                    for pair in real.pairs::<String, Value>() {
+                        if let (name, Value::Function(_)) = pair? {
+                            names.insert(format!("{library}.{name}"));
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(names.into_iter().collect())
+    };
+    list().map_err(|error| broken(&error))
 }

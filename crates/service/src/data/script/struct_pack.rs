@@ -1,10 +1,12 @@
-//! `struct`: values and bytes in a layout that a format describes.
+//! `struct`: packs values into bytes and unpacks them, as a format string describes.
 
 use mlua::{Lua, MultiValue, Value};
 
+use crate::data::script::interpreter::MAX_RESULTS;
 use crate::data::script::json::{Outcome, lua_error};
+use crate::data::script::limits::{self, Buffer, STOPPED};
 
-/// How a value lies in the bytes.
+/// One option of a format string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Item {
     Int {
@@ -13,9 +15,9 @@ enum Item {
     },
     Float,
     Double,
-    /// So many characters; 0: as many as the value has, or the number before it says.
+    /// A string of this length. 0: the whole value when packing, the length just unpacked when unpacking.
     Chars(usize),
-    /// Up to a zero.
+    /// A zero-terminated string.
     Text,
     Pad,
 }
@@ -46,13 +48,16 @@ impl Format<'_> {
         }
     }
 
-    /// The next item, and how many bytes to leave out before it.
+    /// The next item at offset `at`, and the padding before it.
     fn next(&mut self, at: usize) -> Outcome<Option<(Item, usize)>> {
         loop {
             let Some((&option, rest)) = self.rest.split_first() else {
                 return Ok(None);
             };
             self.rest = rest;
+            if !limits::charge(1) {
+                return Err(STOPPED.to_owned());
+            }
             let int = |size, signed| Item::Int { size, signed };
             let item = match option {
                 b'b' | b'B' => int(1, option == b'b'),
@@ -123,16 +128,19 @@ fn write(out: &mut Vec<u8>, is_little: bool, mut bytes: Vec<u8>) {
 }
 
 pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8>> {
-    let (mut format, mut out, mut args) = (format_of(format), Vec::new(), args.into_iter());
+    let (mut format, mut buffer, mut args) =
+        (format_of(format), Buffer::new(lua), args.into_iter());
     let failed = |error: mlua::Error| lua_error(&error);
-    let mut place = 1;
-    while let Some((item, skip)) = format.next(out.len())? {
+    let mut position = 1;
+    while let Some((item, skip)) = format.next(buffer.bytes.len())? {
+        buffer.admit(skip)?;
+        let out = &mut buffer.bytes;
         out.resize(out.len() + skip, 0);
         if item == Item::Pad {
             out.push(0);
             continue;
         }
-        place += 1;
+        position += 1;
         let arg = args.next().unwrap_or_default();
         let bad = |wanted: &str| {
             let found = if arg.is_nil() {
@@ -140,7 +148,7 @@ pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8
             } else {
                 arg.type_name()
             };
-            format!("bad argument #{place} to 'pack' ({wanted} expected, got {found})")
+            format!("bad argument #{position} to 'pack' ({wanted} expected, got {found})")
         };
         if let Item::Chars(_) | Item::Text = item {
             let text = lua.coerce_string(arg.clone()).map_err(failed)?;
@@ -151,9 +159,9 @@ pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8
                 _ => text.len(),
             };
             let text = text.get(..len).ok_or("string too short")?;
-            out.extend_from_slice(text);
+            buffer.append(text)?;
             if item == Item::Text {
-                out.push(0);
+                buffer.bytes.push(0);
             }
             continue;
         }
@@ -174,14 +182,15 @@ pub(crate) fn pack(lua: &Lua, format: &[u8], args: MultiValue) -> Outcome<Vec<u8
             Item::Float => (number as f32).to_bits().to_le_bytes().to_vec(),
             _ => number.to_bits().to_le_bytes().to_vec(),
         };
-        write(&mut out, format.is_little, bytes);
+        write(out, format.is_little, bytes);
     }
-    Ok(out)
+    Ok(buffer.bytes)
 }
 
 pub(crate) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: i64) -> Outcome<Vec<Value>> {
     let (mut format, mut found) = (format_of(format), Vec::new());
-    let mut at = usize::try_from(from - 1).map_err(|_| "offset must be 1 or greater".to_owned())?;
+    let mut at = usize::try_from(from.saturating_sub(1))
+        .map_err(|_| "offset must be 1 or greater".to_owned())?;
     let short = || "data string too short".to_owned();
     let text_of = |bytes: &[u8]| {
         lua.create_string(bytes)
@@ -189,6 +198,9 @@ pub(crate) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: i64) -> Outcom
             .map_err(|e| lua_error(&e))
     };
     while let Some((item, skip)) = format.next(at)? {
+        if found.len() >= MAX_RESULTS {
+            return Err("too many results".to_owned());
+        }
         at = at.checked_add(skip).ok_or_else(short)?;
         let rest = data.get(at..).ok_or_else(short)?;
         let size = match item {
