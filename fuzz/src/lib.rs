@@ -19,6 +19,7 @@ pub mod mutate;
 mod peer;
 mod replica;
 mod resp;
+mod script;
 pub mod seeds;
 mod table;
 
@@ -39,6 +40,7 @@ pub use crate::manifest::{current, manifest, manifest_edits, version_edit};
 pub use crate::peer::peer;
 pub use crate::replica::{replica_command, replica_entry, replica_message};
 pub use crate::resp::resp;
+pub use crate::script::script;
 pub use crate::table::{blob, blob_records, block, table, table_parts};
 
 /// A decoder under test.
@@ -67,6 +69,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("dialects", dialects),
     ("grpc", grpc),
     ("resp", resp),
+    ("script", script),
     ("backup_base", backup_base),
     ("backup_log", backup_log),
     ("backup_times", backup_times),
