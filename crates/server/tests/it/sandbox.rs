@@ -284,8 +284,12 @@ async fn a_script_changes_nothing_that_the_next_one_sees() {
         ("return newproxy(true)", absent),
         ("return package.loadlib", absent),
         ("return debug", absent),
+        ("return io", absent),
     ])
     .await;
+    let server = Running::start().await;
+    let debugger = connect(&server).await.line("SCRIPT DEBUG YES").await;
+    assert!(debugger.error().contains("no debugger"));
     all_return(&[
         ("collectgarbage('stop') collectgarbage('setpause', 1e9) collectgarbage('setstepmul', 1) return ''", ""),
         (
