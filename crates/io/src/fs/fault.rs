@@ -479,6 +479,13 @@ impl Fs for FaultFs {
         })
     }
 
+    fn create_private_dir(&self, path: &Path) -> Result<()> {
+        let op = plain(OpKind::CreateDir, path);
+        self.shared.run(&op, "create directory", || {
+            self.shared.inner.create_private_dir(path)
+        })
+    }
+
     fn remove_file(&self, path: &Path) -> Result<()> {
         let op = plain(OpKind::Remove, path);
         self.shared

@@ -15,6 +15,7 @@
 //! `fault` (fails by rule) and `trace` (records every call for golden files).
 
 use std::fmt::Debug;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,6 +25,8 @@ mod copy;
 pub mod fault;
 pub mod mem;
 pub mod os;
+pub mod owner;
+pub mod scratch;
 pub mod trace;
 
 pub use crate::fs::copy::{copy, link_or_copy};
@@ -110,6 +113,34 @@ pub trait Fs: Send + Sync + Debug {
         }
         Ok(())
     }
+    /// Creates one directory that only its owner can access (mode 0700). Its parent must exist. An error of kind
+    /// `AlreadyExists` if the name is taken.
+    fn create_private_dir(&self, path: &Path) -> Result<()> {
+        if self.exists(path)? {
+            let taken = ErrorKind::AlreadyExists.into();
+            return Err(Error::new("create directory", path, taken));
+        }
+        self.create_dir_all(path)
+    }
+    /// Like [`create_dir_durable`](Fs::create_dir_durable), but a new `path` is accessible to its owner only. An
+    /// existing directory keeps its mode, and missing parents get the default one.
+    fn create_private_dir_durable(&self, path: &Path) -> Result<()> {
+        let path = path.components().as_path();
+        let Some(parent) = parent_of(path) else {
+            return Ok(());
+        };
+        if !self.exists(parent)? {
+            self.create_dir_durable(parent)?;
+        }
+        match self.create_private_dir(path) {
+            // Fails if the name is not that of a directory.
+            Err(error) if error.source.kind() == ErrorKind::AlreadyExists => {
+                self.create_dir_all(path)?;
+            }
+            created => created?,
+        }
+        self.sync_dir(parent)
+    }
     /// Writes a small file in place of the one that may be there, durable on return; whoever reads it, also after a
     /// crash, finds the old one or the new one. Its name with `.tmp` behind it is used on the way.
     fn write_whole(&self, path: &Path, bytes: &[u8]) -> Result<()> {
@@ -130,7 +161,8 @@ pub trait Fs: Send + Sync + Debug {
     fn remove_file(&self, path: &Path) -> Result<()>;
     /// Removes an empty directory.
     fn remove_dir(&self, path: &Path) -> Result<()>;
-    /// Removes a directory with everything in it. After an error some of it may be gone.
+    /// Removes a directory with everything in it, without following symbolic links. After an error some of it may
+    /// be gone.
     fn remove_dir_all(&self, path: &Path) -> Result<()> {
         for entry in self.list(path)? {
             let inner = path.join(&entry.name);

@@ -23,7 +23,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -88,6 +88,17 @@ impl Fs for OsFs {
 
     fn create_dir_all(&self, path: &Path) -> Result<()> {
         on("create directory", path, fs::create_dir_all(path))
+    }
+
+    fn create_private_dir(&self, path: &Path) -> Result<()> {
+        let created = fs::DirBuilder::new().mode(0o700).create(path);
+        on("create directory", path, created)
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> Result<()> {
+        // Unlike the default, this removes only the link if `path` itself is a symbolic link.
+        let removed = descriptors::open(|| fs::remove_dir_all(path));
+        on("remove directory", path, removed)
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {

@@ -201,6 +201,12 @@ impl Fs for TraceFs {
         shared.called(shared.inner.create_dir_all(path), line)
     }
 
+    fn create_private_dir(&self, path: &Path) -> Result<()> {
+        let shared = &self.shared;
+        let line = || format!("create-dir {}", shared.show(path));
+        shared.called(shared.inner.create_private_dir(path), line)
+    }
+
     fn remove_file(&self, path: &Path) -> Result<()> {
         let shared = &self.shared;
         let line = || format!("remove {}", shared.show(path));

@@ -195,6 +195,19 @@ impl FileName {
     }
 }
 
+/// Whether `name` is that of a segment, a spare segment or a segment in preparation.
+pub fn is_log_file(name: &str) -> bool {
+    FileName::parse(name).is_some()
+}
+
+/// Whether the file at `path` starts with the magic number of a segment.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn has_magic(fs: &dyn Fs, path: &Path) -> Result<bool> {
+    Ok(crate::fs::owner::read_prefix(fs, path, MAGIC.len())? == MAGIC)
+}
+
 /// What is in a log's directory.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
