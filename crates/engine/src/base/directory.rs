@@ -1,4 +1,18 @@
-//! What a directory is, where that is not a database of its own.
+//! Decides whether a directory may be opened as a database.
+//!
+//! # Files of other programs
+//!
+//! The engine overwrites and removes files by their names (see [`names`]), because a file that a crash cut short has
+//! no content to recognize it by. That is safe by two rules, which [`check_owner`] applies before anything is written:
+//!
+//! * A database is created only where no foreign file has one of these names. Leftovers of a crash during an earlier
+//!   creation (a manifest, `CURRENT.tmp`) are recognized by their first bytes. From then on the names are reserved.
+//! * An existing directory is opened or repaired only if one of its files has a magic number of FirnDB. LevelDB and
+//!   RocksDB use the same names.
+//!
+//! Files with other names, such as `lost+found`, are never touched.
+//!
+//! # Nodes
 //!
 //! The directory of a node of a cluster has a file `HOME`, and the engine's files in it or in a directory below. They
 //! are the state after some entry of the node's log, and only the node puts the two together: who opened them as a
@@ -6,10 +20,12 @@
 
 use std::path::{Path, PathBuf};
 
-use firn_io::fs::{Fs, OpenMode};
+use firn_io::fs::owner::{has_magic_or_is_torn, read_prefix};
+use firn_io::fs::{DirEntry, Fs, OpenMode};
+use firn_io::wal::segment;
 
 use crate::base::error::{Error, Result};
-use crate::base::names;
+use crate::base::names::{self, FileKind};
 
 /// The file that every node's directory has, and its first bytes.
 const HOME: &str = "HOME";
@@ -83,6 +99,110 @@ pub fn check(fs: &dyn Fs, dir: &Path) -> Result<()> {
         return Err(Error::InvalidArgument(detail));
     }
     Ok(())
+}
+
+/// Whether a manifest, log segment, SSTable or blob file in `dir` has FirnDB's magic number.
+///
+/// # Errors
+/// I/O.
+pub fn has_own_file(fs: &dyn Fs, dir: &Path) -> Result<bool> {
+    let entries = fs.list(dir)?;
+    // In reverse order manifests come before tables, so one read usually decides.
+    for entry in entries.iter().rev().filter(|entry| !entry.is_dir) {
+        let path = dir.join(&entry.name);
+        let starts_with = |magic: [u8; 8]| Ok(read_prefix(fs, &path, magic.len())? == magic);
+        let found = match names::parse(&entry.name) {
+            Some(FileKind::Manifest(_)) => starts_with(names::MANIFEST_MAGIC),
+            Some(FileKind::Blob(_)) => starts_with(names::BLOB_MAGIC),
+            Some(FileKind::Sstable(_)) => fs.open(&path, OpenMode::Read).and_then(|file| {
+                let mut end = [0; names::SSTABLE_MAGIC.len()];
+                let offset = file.len()?.saturating_sub(end.len() as u64);
+                file.read_at(&mut end, offset)?;
+                Ok(end == names::SSTABLE_MAGIC)
+            }),
+            None => continue,
+        };
+        match found {
+            Ok(true) => return Ok(true),
+            // A process that has the database open may have removed it since the listing.
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    let wal = dir.join(names::WAL_DIR);
+    for entry in log_entries(fs, &wal)? {
+        if segment::is_log_file(&entry.name) && segment::has_magic(fs, &wal.join(entry.name))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The entries of a log's directory; none if there is no such directory.
+fn log_entries(fs: &dyn Fs, wal: &Path) -> Result<Vec<DirEntry>> {
+    use std::io::ErrorKind::{NotADirectory, NotFound};
+    match fs.list(wal) {
+        Err(error) if matches!(error.source.kind(), NotFound | NotADirectory) => Ok(Vec::new()),
+        listed => Ok(listed?),
+    }
+}
+
+/// The first entry of `dir` that has a name of the engine's and cannot be a leftover of creating a database there.
+fn first_foreign(fs: &dyn Fs, dir: &Path) -> Result<Option<String>> {
+    for entry in fs.list(dir)? {
+        let path = dir.join(&entry.name);
+        let lacks = |magic: &[u8]| -> Result<bool> {
+            Ok(entry.is_dir || !has_magic_or_is_torn(fs, &path, magic)?)
+        };
+        let is_foreign = match (names::parse(&entry.name), entry.name.as_str()) {
+            (Some(FileKind::Manifest(_)), _) => lacks(&names::MANIFEST_MAGIC)?,
+            (Some(FileKind::Sstable(_) | FileKind::Blob(_)), _) => true,
+            (None, names::CURRENT | names::CURRENT_TMP) => lacks(b"MANIFEST-")?,
+            // The ballast holds only zeros.
+            (None, names::BALLAST) => lacks(&[0; 512])?,
+            (None, names::WAL_DIR) => !log_entries(fs, &path)?.is_empty(),
+            (None, _) => false,
+        };
+        if is_foreign {
+            return Ok(Some(entry.name));
+        }
+    }
+    Ok(None)
+}
+
+/// Refuses a directory in which opening, creating or repairing a database would change files of another program.
+///
+/// # Errors
+/// It is such a directory; I/O.
+pub fn check_owner(fs: &dyn Fs, dir: &Path) -> Result<()> {
+    if !fs.exists(dir)? {
+        return Ok(());
+    }
+    let is_database = || -> Result<bool> {
+        if fs.exists(&dir.join(names::CURRENT))? {
+            return has_own_file(fs, dir);
+        }
+        // Without CURRENT only data shows that there was a database, which repair can bring back.
+        let is_data = |entry: &DirEntry| {
+            let kind = names::parse(&entry.name);
+            matches!(kind, Some(FileKind::Sstable(_) | FileKind::Blob(_)))
+        };
+        let has_data = fs.list(dir)?.iter().any(is_data)
+            || !log_entries(fs, &dir.join(names::WAL_DIR))?.is_empty();
+        Ok(has_data && has_own_file(fs, dir)?)
+    };
+    if is_database()? {
+        return Ok(());
+    }
+    match first_foreign(fs, dir)? {
+        // Another process may have created the database meanwhile.
+        Some(name) if !is_database()? => Err(Error::InvalidArgument(format!(
+            "{} is not a FirnDB database: {name} in it was not written by FirnDB, which uses that name itself. \
+             Nothing was changed. Name a new or empty directory",
+            dir.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// A database or a node's directory right below one that is neither: whoever would make a database there has most

@@ -5,16 +5,17 @@
 //!    until 3 only memtables from before the cut are flushed.
 //! 2. Wait for their flush: everything before the cut is then in SSTables, nothing after it is.
 //! 3. Pin the levels of all trees; let flushes go on.
-//! 4. Link (or, across file systems, copy) the pinned files into a directory beside the target,
+//! 4. Link (or, across file systems, copy) the pinned files into a scratch directory beside the target,
 //!    write a manifest and CURRENT there, sync, and rename the directory into place.
 //!
-//! Writers go on throughout; they wait only if they fill a whole memtable during 2. A crash leaves at
-//! worst the half-made directory, whose name ends in `.partial`; the target appears whole or not at
-//! all.
+//! Writers go on throughout; they wait only if they fill a whole memtable during 2. The target appears
+//! whole or not at all, and only its owner can access it. A crash leaves at worst the scratch directory `NAME.partial`,
+//! which the next checkpoint of that name removes. A foreign directory of that name stays (see [`ScratchDir`]).
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
+use firn_io::fs::scratch::{ScratchDir, sibling};
 use firn_io::fs::{link_or_copy, parent_of};
 
 use crate::base::error::{Error, Result};
@@ -64,10 +65,8 @@ fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<
         let state = state.as_deref().and_then(AppliedState::decode);
         pinned.time_ms = state.map(|state| state.time_ms);
     }
-    let mut partial = dir.as_os_str().to_owned();
-    partial.push(".partial");
-    let partial = PathBuf::from(partial);
-    clear(core, &partial)?;
+    let scratch = ScratchDir::create(&core.env.fs, &sibling(dir, ".partial"))?;
+    let partial = scratch.path();
     let result = fill(core, &partial, &pinned).and_then(|()| {
         core.env.fs.rename(&partial, dir)?;
         if let Some(parent) = parent_of(dir) {
@@ -75,10 +74,8 @@ fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<
         }
         Ok(())
     });
-    if result.is_err() {
-        // The first error is the one to report.
-        let _ = clear(core, &partial);
-    }
+    // A leftover does not affect the result, and the next checkpoint of this name removes it.
+    let _ = scratch.remove();
     result.map(|()| pinned)
 }
 
@@ -167,7 +164,6 @@ fn pin_external(core: &Arc<Core>, external: &External, all: bool) -> Result<Pinn
 /// Step 4, but for the rename.
 fn fill(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
     let fs = &core.env.fs;
-    fs.create_dir_durable(dir)?;
     let mut ops = Vec::new();
     for (namespace, name, levels) in &pinned.trees {
         let namespace = *namespace;
@@ -211,21 +207,5 @@ fn fill(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
     edit.last_seqno = Some(pinned.last_seqno);
     core.versions.write_copy(dir, edit)?;
     fs.sync_dir(dir)?;
-    Ok(())
-}
-
-/// Removes a half-made copy, if there is one. A copy has no directories in it: one that has is
-/// somebody else's, and stays, which is an error.
-fn clear(core: &Arc<Core>, dir: &Path) -> Result<()> {
-    if !core.env.fs.exists(dir)? {
-        return Ok(());
-    }
-    let entries = core.env.fs.list(dir)?;
-    if entries.iter().all(|entry| !entry.is_dir) {
-        for entry in &entries {
-            core.env.fs.remove_file(&dir.join(&entry.name))?;
-        }
-    }
-    core.env.fs.remove_dir(dir)?;
     Ok(())
 }

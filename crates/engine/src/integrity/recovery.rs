@@ -1,6 +1,6 @@
 //! Opening a database: CURRENT, manifest, clean-up, log.
 //!
-//! 1. Lock the directory.
+//! 1. Check that the directory is not another program's (see `directory`), and lock it.
 //! 2. Read the manifest that CURRENT names: the namespaces, their files, and up to which sequence
 //!    number each is in SSTables. A new manifest is begun, so that the old one is never appended to
 //!    after a doubtful write.
@@ -92,6 +92,10 @@ fn open_as(
     if !exists && (read_only || !settings.given.create_if_missing) {
         let detail = format!("there is no database in {}", dir.display());
         return Err(Error::InvalidArgument(detail));
+    }
+    // A node has checked its directory already: there, files without a magic number are damage.
+    if external.is_none() {
+        directory::check_owner(&*env.fs, dir)?;
     }
     let mut lock = if read_only {
         None
@@ -327,7 +331,7 @@ fn open_locked(
 fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
     // Where there is CURRENT, the directory's own name was synced before.
     if !env.fs.exists(&dir.join(names::CURRENT))? {
-        env.fs.create_dir_durable(dir)?;
+        env.fs.create_private_dir_durable(dir)?;
     }
     match env.fs.lock(&dir.join(names::LOCK)) {
         Ok(lock) => Ok(lock),

@@ -24,7 +24,8 @@
 //! A crash before the rename leaves the database as it was, with files that nothing refers to; after
 //! it the repaired one. Repair can be run again at any time.
 //!
-//! Nothing is repaired if anything is of a format that this build does not know.
+//! Nothing is repaired if anything is of a format that this build does not know, or if no file shows that the
+//! directory is FirnDB's. Nothing in `lost/` is ever replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -32,7 +33,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use firn_io::Env;
-use firn_io::fs::{DirEntry, OpenMode};
+use firn_io::fs::scratch::sibling;
+use firn_io::fs::{DirEntry, Fs, OpenMode};
 use firn_io::wal::{self, Lsn};
 
 use crate::base::batch::BatchReader;
@@ -123,6 +125,7 @@ pub fn repair_dir(
         return Err(directory::refusal(dir));
     }
     verify::check_is_database(&env.fs.list(dir)?, dir)?;
+    directory::check_owner(&*env.fs, dir)?;
     let _lock = verify::lock(env, dir)?;
     let mut findings = verify::check_dir(env, dir, None, progress)?;
     let mut repair = Repair::new(env, dir, settings)?;
@@ -1017,12 +1020,15 @@ impl<'a> Repair<'a> {
         let lost = self.dir.join(names::LOST_DIR);
         plan.damaged
             .retain(|path| matches!(fs.exists(path), Ok(true)));
+        let mut linked = BTreeSet::new();
         if !plan.damaged.is_empty() || plan.drop_log {
             fs.create_dir_all(&lost)?;
             for path in &plan.damaged {
                 // A second name, so that a crash after the rename of CURRENT does not cost the
                 // evidence. Where there are no links it is moved then.
-                let _ = fs.hard_link(path, &in_lost(&lost, path));
+                if fs.hard_link(path, &free_name(fs, &lost, path)?).is_ok() {
+                    linked.insert(path);
+                }
             }
             fs.sync_dir(&lost)?;
         }
@@ -1034,22 +1040,15 @@ impl<'a> Repair<'a> {
         self.report.changed = true;
 
         for path in &plan.damaged {
-            let target = in_lost(&lost, path);
-            if fs.exists(&target)? {
+            if linked.contains(path) {
                 fs.remove_file(path)?;
             } else {
-                fs.rename(path, &target)?;
+                fs.rename(path, &free_name(fs, &lost, path)?)?;
             }
         }
         if plan.drop_log {
             let log = self.dir.join(names::WAL_DIR);
-            let mut target = lost.join(names::WAL_DIR);
-            let mut number = 1;
-            while fs.exists(&target)? {
-                number += 1;
-                target = lost.join(format!("{}-{number}", names::WAL_DIR));
-            }
-            fs.rename(&log, &target)?;
+            fs.rename(&log, &free_name(fs, &lost, &log)?)?;
         }
         for path in &plan.replaced {
             // Left behind it is removed by the next open.
@@ -1063,11 +1062,15 @@ impl<'a> Repair<'a> {
     }
 }
 
-fn in_lost(lost: &Path, path: &Path) -> PathBuf {
-    match path.file_name() {
-        Some(name) => lost.join(name),
-        None => lost.to_path_buf(),
+/// An unused path in `lost` for the file at `path`: its name, followed by `-2`, `-3` and so on if that is taken.
+fn free_name(fs: &dyn Fs, lost: &Path, path: &Path) -> Result<PathBuf> {
+    let plain = lost.join(path.file_name().unwrap_or_default());
+    let (mut target, mut number) = (plain.clone(), 1);
+    while fs.exists(&target)? {
+        number += 1;
+        target = sibling(&plain, &format!("-{number}"));
     }
+    Ok(target)
 }
 
 /// What damaged manifests tell of the time before their damage.
