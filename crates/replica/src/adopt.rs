@@ -11,7 +11,7 @@
 //! 2. HOME: the state is the directory itself, and begins with entry 0.0.
 //! 3. The engine opens it without its log and writes the position, the time and the membership: one
 //!    edit of the manifest. **From here on it is a node**, and the engine refuses to open it otherwise.
-//! 4. The engine's own log is put aside and removed.
+//! 4. The engine's own log is renamed to `wal.gone`, and its segments are removed. Other files in it stay there.
 //! 5. The node starts, and makes its log (see [`crate::node`]).
 //!
 //! After a crash before 3 it is a database of its own, which may be used as such; the next attempt
@@ -32,9 +32,10 @@ use firn_engine::names::{CURRENT, WAL_DIR};
 use firn_engine::version::edit::Applied;
 use firn_engine::{Db, Options};
 use firn_io::Env;
+use firn_io::wal::segment::is_log_file;
 
 use crate::error::{Error, Result};
-use crate::home::Home;
+use crate::home::{Home, WAL_ASIDE};
 use crate::log_store::{LogStore, LogStoreOptions};
 use crate::machine::{LogLink, Machine, Owner};
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
@@ -43,8 +44,6 @@ use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 const FIRST: LogId = LogId { term: 0, index: 0 };
 /// Bytes of the log that are looked at together.
 const READ_BYTES: usize = 16 << 20;
-/// Where the engine's own log is put when it is no longer needed.
-const WAL_ASIDE: &str = "wal.gone";
 
 fn alone(node: NodeId, member: Member) -> Membership {
     Membership {
@@ -78,6 +77,7 @@ pub fn adopt(
     if !is_adoptable(env, root)? {
         return Ok(false);
     }
+    Home::check_claim(&*env.fs, root)?;
     if !env.fs.exists(&root.join("HOME"))? {
         // It fails for a database that was a replica's and lost its HOME.
         let db = Db::open_with(env.clone(), root, options.clone())?;
@@ -133,7 +133,13 @@ pub fn adopt(
         env.fs.sync_dir(root)?;
     }
     if env.fs.exists(&aside)? {
-        env.fs.remove_dir_all(&aside)?;
+        for entry in env.fs.list(&aside)? {
+            if !entry.is_dir && is_log_file(&entry.name) {
+                env.fs.remove_file(&aside.join(entry.name))?;
+            }
+        }
+        // It stays if it holds other files, or is a link to a directory on another disk.
+        let _ = env.fs.remove_dir(&aside);
     }
     Ok(true)
 }

@@ -32,13 +32,22 @@
 //! old one or the new one. A crash while a snapshot is put into place leaves either the old state in
 //! force and a directory that nobody names, or the new one; what nobody names goes with the next
 //! opening. Snapshots for others do not outlive the process.
+//!
+//! # Files of other programs
+//!
+//! A directory becomes a node's only if nothing foreign in it has a name that a node overwrites or removes
+//! ([`Home::check_claim`]). Files that are put there later stay too. Opening removes only states with a number that
+//! this node has used, and of `snapshots/` only abandoned scratch directories and copies of a replica's state.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use firn_engine::formats;
+use firn_engine::version::manifest;
+use firn_engine::{directory, formats, names};
 use firn_io::checksum;
 use firn_io::codec::{Reader, put_u8, put_u16, put_u32, put_u64};
+use firn_io::fs::owner::{has_magic_or_is_torn, read_prefix};
+use firn_io::fs::scratch::ScratchDir;
 use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Entropy;
 
@@ -46,6 +55,11 @@ use crate::error::{Error, Result};
 use crate::types::{LogId, NodeId};
 
 const HOME: &str = "HOME";
+/// Where the log of an adopted database is moved before it is removed.
+pub(crate) const WAL_ASIDE: &str = "wal.gone";
+/// Files that a node overwrites, also with `.tmp` appended, and their magic numbers.
+const OVERWRITTEN: [(&str, &[u8]); 3] =
+    [(HOME, MAGIC), ("PEERS", b"FIRNSEEN"), ("LAG", b"FIRN-LAG")];
 const MAGIC: &[u8; 8] = b"FIRNHOME";
 const VERSION: u32 = 3;
 const VERSION_WITHOUT_LEVEL: u32 = 2;
@@ -67,7 +81,38 @@ pub struct Home {
 fn state_number(name: &str) -> Option<u64> {
     let number = name.strip_prefix("state-")?;
     let number = number.strip_suffix(".partial").unwrap_or(number);
-    number.parse().ok()
+    let parsed: u64 = number.parse().ok()?;
+    (parsed > 0 && number == format!("{parsed:06}")).then_some(parsed)
+}
+
+/// Whether `dir` is a snapshot that a node made for others, or what is left of one.
+fn is_snapshot(fs: &dyn Fs, dir: &Path, name: &str) -> Result<bool> {
+    // TERM-INDEX-NUMBER. Earlier releases wrote it as NAME.partial first.
+    let numbers = name.strip_suffix(".partial").unwrap_or(name).split('-');
+    let numbers: Vec<_> = numbers.map(|part| part.parse::<u64>().ok()).collect();
+    let [Some(term), Some(index), Some(_)] = numbers[..] else {
+        return Ok(false);
+    };
+    let is_engines = |entry: &firn_io::fs::DirEntry| {
+        let is_current = [names::CURRENT, names::CURRENT_TMP].contains(&&*entry.name);
+        !entry.is_dir && (is_current || names::parse(&entry.name).is_some())
+    };
+    let entries = fs.list(dir)?;
+    if !entries.iter().all(is_engines) || !directory::has_own_file(fs, dir)? {
+        return Ok(false);
+    }
+    if !fs.exists(&dir.join(names::CURRENT))? {
+        return Ok(true);
+    }
+    // A user's checkpoint named after a date looks the same, but has no position in the replicated log.
+    let mut has_position = false;
+    let read = manifest::read_current(fs, dir).and_then(|id| {
+        manifest::read(fs, dir, id, |_, edit| {
+            has_position |= edit.applied.is_some();
+            Ok(())
+        })
+    });
+    Ok(read.is_ok() && (has_position || (term, index) == (0, 0)))
 }
 
 impl Home {
@@ -96,7 +141,8 @@ impl Home {
                 let detail = "it is missing, but there is a replicated log";
                 return Err(firn_io::Error::corruption(&path, 0, detail).into());
             }
-            home.fs.create_dir_durable(root)?;
+            Self::check_claim(&*home.fs, root)?;
+            home.fs.create_private_dir_durable(root)?;
             if home.fs.exists(&root.join("CURRENT"))? {
                 home.state = 0;
             }
@@ -105,6 +151,38 @@ impl Home {
         }
         home.tidy()?;
         Ok(home)
+    }
+
+    /// Checks that `root` is a node's directory, or can become one without harm to files of other programs. Writes
+    /// nothing.
+    ///
+    /// # Errors
+    /// Something foreign in it has a name that a node uses; I/O.
+    pub fn check_claim(fs: &dyn Fs, root: &Path) -> Result<()> {
+        let home = root.join(HOME);
+        if !fs.exists(root)? || fs.exists(&home)? && read_prefix(fs, &home, MAGIC.len())? == MAGIC {
+            return Ok(());
+        }
+        directory::check_owner(fs, root)?;
+        for entry in fs.list(root)? {
+            let (name, path) = (entry.name.as_str(), root.join(&entry.name));
+            let plain = name.strip_suffix(".tmp").unwrap_or(name);
+            let is_taken = match OVERWRITTEN.iter().find(|(own, _)| *own == plain) {
+                Some((_, magic)) => entry.is_dir || !has_magic_or_is_torn(fs, &path, magic)?,
+                None if ["raft", "snapshots", "incoming"].contains(&name) => {
+                    !fs.list(&path).is_ok_and(|inner| inner.is_empty())
+                }
+                None => name == WAL_ASIDE || state_number(name).is_some(),
+            };
+            if is_taken {
+                return Err(Error::InvalidArgument(format!(
+                    "{} cannot become a node's directory: it already holds {name}, a name that a node overwrites or \
+                     removes. Move {name} elsewhere, or name a new or empty directory",
+                    root.display()
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// The directory of a node, whichever it is, as it is: nothing is changed, and a node may be running there.
@@ -226,7 +304,8 @@ impl Home {
     /// Removes states that are not in force, and snapshots.
     fn tidy(&self) -> Result<()> {
         for entry in self.fs.list(&self.root)? {
-            let number = state_number(&entry.name);
+            // The next number is that of a state in the making.
+            let number = state_number(&entry.name).filter(|&number| number <= self.state + 1);
             let is_current = entry.name == self.state_name(self.state);
             if entry.is_dir && number.is_some() && !is_current {
                 self.fs.remove_dir_all(&self.root.join(&entry.name))?;
@@ -234,8 +313,12 @@ impl Home {
         }
         let snapshots = self.snapshots();
         if self.fs.exists(&snapshots)? {
+            ScratchDir::remove_abandoned(&self.fs, &snapshots)?;
             for entry in self.fs.list(&snapshots)? {
-                self.fs.remove_dir_all(&snapshots.join(&entry.name))?;
+                let dir = snapshots.join(&entry.name);
+                if entry.is_dir && is_snapshot(&*self.fs, &dir, &entry.name)? {
+                    self.fs.remove_dir_all(&dir)?;
+                }
             }
         }
         Ok(())
@@ -316,7 +399,7 @@ impl Home {
                 self.fs.remove_dir_all(&dir)?;
             }
         }
-        self.fs.create_dir_durable(&partial)?;
+        self.fs.create_private_dir_durable(&partial)?;
         Ok(partial)
     }
 
@@ -341,6 +424,8 @@ impl Home {
 
 #[cfg(test)]
 mod tests {
+    use firn_engine::key::FileId;
+    use firn_engine::version::edit::{Applied, VersionEdit};
     use firn_io::fs::fault::{FaultFs, Verdict};
     use firn_io::fs::mem::{CrashMode, MemFs};
     use firn_io::rng::SeededEntropy;
@@ -457,6 +542,37 @@ mod tests {
         home.begin_state().unwrap();
         home.switch(None).unwrap();
         assert_eq!(home.state_dir(), Path::new("/node/state-000001"));
+    }
+
+    #[test]
+    fn snapshots_of_the_last_process_are_removed() {
+        let disk = MemFs::new();
+        let snapshots = open(&disk).unwrap().snapshots();
+        let write = |name: &str, applied| {
+            let (dir, id) = (snapshots.join(name), FileId(1));
+            disk.create_dir_durable(&dir).unwrap();
+            let edit = VersionEdit {
+                applied,
+                ..VersionEdit::default()
+            };
+            manifest::ManifestWriter::create(&disk, &dir, id, edit).unwrap();
+            manifest::set_current(&disk, &dir, id).unwrap();
+        };
+        let position = Some(Applied { term: 3, index: 4 });
+        for name in ["3-4-0", "3-4-1", "3-4-2.partial"] {
+            write(name, position);
+        }
+        disk.remove_file(&snapshots.join("3-4-1/CURRENT")).unwrap();
+        let fs: Arc<dyn Fs> = Arc::new(disk.clone());
+        drop(ScratchDir::create(&fs, &snapshots.join("3-4-3.partial")).unwrap());
+        // A user's checkpoint.
+        write("2026-12-25", None);
+        open(&disk).unwrap();
+        let left = disk.list(&snapshots).unwrap().into_iter();
+        assert_eq!(
+            left.map(|entry| entry.name).collect::<Vec<_>>(),
+            ["2026-12-25"]
+        );
     }
 
     /// Power is lost before every operation of a switch: the old state or the new one is in force,

@@ -458,6 +458,20 @@ fn slot(file: &SnapshotFile) -> String {
     format!("{:016x}-{}", file.checksum, file.bytes)
 }
 
+/// Whether a transfer created this entry of the inbox: a file named by [`slot`], or the assembled snapshot.
+fn is_from_transfer(entry: &firn_io::fs::DirEntry) -> bool {
+    let is_slot = entry.name.split_once('-').is_some_and(|(checksum, bytes)| {
+        checksum.len() == 16
+            && u64::from_str_radix(checksum, 16).is_ok()
+            && bytes.parse::<u64>().is_ok()
+    });
+    if entry.is_dir {
+        entry.name == READY
+    } else {
+        is_slot
+    }
+}
+
 fn check_offer(files: &[SnapshotFile]) -> std::result::Result<(), Refusal> {
     let mut names = BTreeSet::new();
     let mut total = 0_u64;
@@ -539,7 +553,7 @@ impl Inbox {
         Ok(())
     }
 
-    /// Looks what is there of each file already. Everything else in the directory goes.
+    /// Looks what is there of each file already. Removes what other transfers left in the directory.
     async fn prepare(&self, files: &[SnapshotFile], own: &Path) -> Result<Vec<Incoming>> {
         let wanted: BTreeSet<String> = files.iter().map(slot).collect();
         let (env, dir, own_dir) = (self.env.clone(), self.dir.clone(), own.to_path_buf());
@@ -547,7 +561,7 @@ impl Inbox {
             let fs = &env.fs;
             fs.create_dir_durable(&dir)?;
             let mut found = BTreeMap::new();
-            for entry in fs.list(&dir)? {
+            for entry in fs.list(&dir)?.into_iter().filter(is_from_transfer) {
                 let path = dir.join(&entry.name);
                 if entry.is_dir {
                     fs.remove_dir_all(&path)?;
@@ -841,9 +855,17 @@ impl Inbox {
     async fn sweep(&self, state: &mut InboxState) {
         let (fs, dir) = (Arc::clone(&self.env.fs), self.dir.clone());
         let removed = in_background(&self.env, move || {
-            if fs.exists(&dir)? {
-                fs.remove_dir_all(&dir)?;
+            if !fs.exists(&dir)? {
+                return Ok(());
             }
+            for entry in fs.list(&dir)?.into_iter().filter(is_from_transfer) {
+                match entry.is_dir {
+                    true => fs.remove_dir_all(&dir.join(entry.name))?,
+                    false => fs.remove_file(&dir.join(entry.name))?,
+                }
+            }
+            // It stays if it holds foreign files.
+            let _ = fs.remove_dir(&dir);
             Ok(())
         });
         // What is left over is in nobody's way, and goes the next time.

@@ -18,11 +18,13 @@ use std::path::Path;
 
 use firn_io::Env;
 use firn_io::fs::OpenMode;
+use firn_io::fs::owner::has_magic_or_is_torn;
 
 use crate::config::ClusterId;
 
 /// The name of the file.
 pub const FILE: &str = "CLUSTER";
+const FIRST_LINE: &str = "# Written by firn; see docs/cluster.md before you change it.";
 const MAX_BYTES: usize = 4096;
 
 /// Which node of which cluster.
@@ -75,17 +77,38 @@ impl Identity {
         Ok(Self { cluster, node })
     }
 
+    /// Checks that `dir` is a node's directory, or can become one without harm to files of other programs.
+    ///
+    /// # Errors
+    /// A message that names the file in the way.
+    pub fn check_claim(env: &Env, dir: &Path) -> Result<(), String> {
+        let fs = &*env.fs;
+        firn_replica::home::Home::check_claim(fs, dir).map_err(|error| error.to_string())?;
+        let tmp = dir.join(format!("{FILE}.tmp"));
+        let is_free = || -> firn_io::Result<bool> {
+            Ok(!fs.exists(&tmp)? || has_magic_or_is_torn(fs, &tmp, FIRST_LINE.as_bytes())?)
+        };
+        match is_free().map_err(|error| error.to_string())? {
+            true => Ok(()),
+            false => Err(format!(
+                "{} was not written by FirnDB, and a node would overwrite it: move it elsewhere",
+                tmp.display()
+            )),
+        }
+    }
+
     /// Writes it, durably, in place of any before.
     ///
     /// # Errors
     /// In words: the file cannot be written.
     pub fn write(&self, env: &Env, dir: &Path) -> Result<(), String> {
+        Self::check_claim(env, dir)?;
         let text = format!(
-            "# Written by firn; see docs/cluster.md before you change it.\ncluster = \"{}\"\nnode = {}\n",
+            "{FIRST_LINE}\ncluster = \"{}\"\nnode = {}\n",
             self.cluster, self.node
         );
         let write = || -> firn_io::Result<()> {
-            env.fs.create_dir_durable(dir)?;
+            env.fs.create_private_dir_durable(dir)?;
             env.fs.write_whole(&dir.join(FILE), text.as_bytes())
         };
         write().map_err(|error| error.to_string())
