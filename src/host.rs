@@ -9,6 +9,7 @@
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
@@ -250,8 +251,17 @@ impl Drop for Partial {
     }
 }
 
-/// Writes a small file, making its directory.
-pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<()> {
+/// Writes a generated file, making its directory. An existing file is replaced only if it contains `signature`.
+pub(crate) fn write_generated(path: &Path, bytes: &[u8], signature: &str) -> Result<()> {
+    if path.exists() {
+        let old = std::fs::read(path).map_err(named(path))?;
+        if !String::from_utf8_lossy(&old).contains(signature) {
+            return Err(Failure::usage(format!(
+                "{} exists and was not written by firn: move it, or name another directory",
+                path.display()
+            )));
+        }
+    }
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).map_err(named(dir))?;
     }
@@ -373,12 +383,12 @@ pub(crate) fn wait_until(until: Instant) {
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
-    /// Makes one under `$TMPDIR` (or `/tmp`).
+    /// Makes one under `$TMPDIR` (or `/tmp`), for its owner only.
     pub(crate) fn new(prefix: &str) -> Result<Self> {
         let base = std::env::temp_dir();
         for attempt in 0..1000_u32 {
             let path = base.join(format!("{prefix}-{}-{attempt}", std::process::id()));
-            match std::fs::create_dir(&path) {
+            match std::fs::DirBuilder::new().mode(0o700).create(&path) {
                 Ok(()) => return Ok(Self(path)),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(named(&path)(e)),

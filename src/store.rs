@@ -269,10 +269,6 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
     if access == Access::Read && !host::share_lock(&dir.join(firn_engine::names::LOCK)) {
         return Err(firn_engine::Error::Locked(dir.to_path_buf()).into());
     }
-    if access != Access::Read {
-        // A server that is backed up notes there when it wrote what. It does not know of these writes.
-        let _ = firn_io::Env::os(1).fs.remove_file(&dir.join("TIMES"));
-    }
     let mut options = Options {
         create_if_missing: access == Access::Create,
         read_only: access == Access::Read,
@@ -290,7 +286,12 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
             ));
         }
     }
-    Db::open(dir, options).map_err(Failure::from)
+    let db = Db::open(dir, options)?;
+    if access != Access::Read {
+        // A server that is backed up notes there when it wrote what. It does not know of these writes.
+        firn_backup::times::remove(&*firn_io::Env::os(1).fs, &dir.join("TIMES"));
+    }
+    Ok(db)
 }
 
 impl Store {
@@ -607,6 +608,7 @@ pub(crate) fn existing_dir(dir: &Path) -> Result<PathBuf> {
     let dir = crate::host::absolute(dir);
     let env = firn_io::Env::os(1);
     firn_engine::directory::check(&*env.fs, &dir)?;
+    firn_engine::directory::check_owner(&*env.fs, &dir)?;
     if env.fs.exists(&dir.join(firn_engine::names::CURRENT))? {
         return Ok(dir);
     }

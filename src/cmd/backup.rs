@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::io::Write;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use firn_backup::verify::verify;
 use firn_backup::{Error as BackupError, Vault, names, place};
 use firn_engine::SeqNo;
 use firn_io::Env;
+use firn_io::fs::scratch::{ScratchDir, sibling};
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
@@ -184,7 +184,6 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
 }
 
 fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
-    let vault = args.place.open(env, true)?;
     let (pace, line) = (args.place.pace(env), Line::new("backup"));
     let chain = names::chain(env.clock.unix_ms(), env.entropy.next_u64());
     // It has no log.
@@ -202,28 +201,26 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     let base = match &args.data_dir {
         Some(dir) => {
             let dir = store::existing_dir(dir)?;
-            let copy = copy_beside(&dir);
             let db = store::open_db(&dir, None, Access::Write)?;
-            if env.fs.exists(&copy)? {
-                env.fs.remove_dir_all(&copy)?;
-            }
-            let version = db.checkpoint_version(&copy)?;
-            let base = name(version, env.clock.unix_ms());
-            let files = Local { env, dir: &copy };
-            let done = send::send(
-                &vault,
-                env,
-                &files,
-                (&base, db.format_level()),
-                &pace,
-                &tell,
-            );
-            env.fs.remove_dir_all(&copy)?;
+            // Before the scratch directory is created, which may otherwise take the destination's name.
+            let vault = args.place.open(env, true)?;
+            let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;
+            let copy = scratch.path().join("db");
+            let done = db
+                .checkpoint_version(&copy)
+                .map_err(BackupError::from)
+                .and_then(|version| {
+                    let base = name(version, env.clock.unix_ms());
+                    let (files, level) = (Local { env, dir: &copy }, db.format_level());
+                    send::send(&vault, env, &files, (&base, level), &pace, &tell)?;
+                    Ok(base)
+                });
+            scratch.remove()?;
             db.close()?;
-            done?;
-            base
+            done?
         }
         None => {
+            let vault = args.place.open(env, true)?;
             let server = store::server(args.server.as_ref());
             let client = args.tls.connect(&server)?;
             let copy = client.deadline(COPY_TIME).copy()?;
@@ -245,13 +242,6 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     let mut out = output::stdout();
     writeln!(out, "{}: {all}, of which {new} were new", utc(base.time_ms))?;
     Ok(out.flush()?)
-}
-
-/// Where a copy of a directory is while it is sent.
-fn copy_beside(dir: &Path) -> std::path::PathBuf {
-    let mut copy = dir.as_os_str().to_owned();
-    copy.push(".backup");
-    copy.into()
 }
 
 fn list(vault: &Vault, format: ReportFormat) -> Result<()> {

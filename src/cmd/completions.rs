@@ -33,7 +33,7 @@ pub(crate) fn man(args: &ManArgs) -> Result<()> {
         let man = clap_mangen::Man::new(page);
         let mut text = Vec::new();
         man.render(&mut text)?;
-        host::write_file(&args.dir.join(man.get_filename()), &text)?;
+        host::write_generated(&args.dir.join(man.get_filename()), &text, "\n.TH firn")?;
     }
     Ok(())
 }

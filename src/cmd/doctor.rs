@@ -91,8 +91,8 @@ fn existing_parent(env: &Env, dir: &Path) -> Result<PathBuf> {
 /// Latencies of `rounds` appends of 4 KiB, each synced, sorted; in microseconds.
 pub(crate) fn measure_sync(env: &Env, dir: &Path, rounds: usize) -> firn_io::Result<Vec<u64>> {
     const BLOCK: usize = 4096;
-    let path = dir.join(format!("firn-doctor-{}.tmp", std::process::id()));
-    let file = env.fs.open(&path, OpenMode::Create)?;
+    let path = dir.join(format!("firn-doctor-{:016x}.tmp", env.entropy.next_u64()));
+    let file = env.fs.open(&path, OpenMode::CreateNew)?;
     let measure = || {
         let mut micros = Vec::with_capacity(rounds);
         for round in 0..rounds {

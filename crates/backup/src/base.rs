@@ -144,6 +144,8 @@ pub fn need_piece(vault: &Vault, piece: PieceId) -> Result<Vec<u8>> {
 pub struct Known {
     files: HashMap<FileName, Vec<PieceId>>,
     pieces: HashSet<PieceId>,
+    /// The lengths of objects that have the name of a piece and are in none of the lists.
+    unlisted: HashMap<PieceId, u64>,
 }
 
 impl Known {
@@ -157,11 +159,19 @@ impl Known {
         }
     }
 
-    /// Forgets all pieces but these, and the files that need others.
-    pub fn keep_only(&mut self, there: &HashSet<PieceId>) {
-        self.pieces.retain(|piece| there.contains(piece));
+    /// Takes the lengths of the objects that exist under names of pieces. Forgets all other pieces, and the files that
+    /// need them.
+    pub fn keep_only(&mut self, mut there: HashMap<PieceId, u64>) {
+        self.pieces.retain(|piece| there.contains_key(piece));
         self.files
-            .retain(|_, pieces| pieces.iter().all(|piece| there.contains(piece)));
+            .retain(|_, pieces| pieces.iter().all(|piece| there.contains_key(piece)));
+        there.retain(|piece, _| !self.pieces.contains(piece));
+        self.unlisted = there;
+    }
+
+    /// The length of the object that sending a new piece would replace.
+    pub fn replaced_len(&self, piece: PieceId) -> Option<u64> {
+        self.unlisted.get(&piece).copied()
     }
 
     /// The pieces of a file that need not be read.

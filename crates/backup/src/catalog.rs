@@ -40,7 +40,8 @@ pub struct LogSize {
 /// The place.
 pub fn chains(vault: &Vault) -> Result<Vec<Chain>> {
     let mut chains = Vec::new();
-    for name in vault.place().folders(names::CHAINS)? {
+    let folders = vault.place().folders(names::CHAINS)?.into_iter();
+    for name in folders.filter(|name| names::is_chain(name)) {
         let bases = bases(vault, &name)?;
         chains.push(Chain { name, bases });
     }
@@ -73,7 +74,9 @@ pub fn log(vault: &Vault, chain: &str, from: SeqNo) -> Result<Vec<Listed>> {
     let before = before.map(|before| names::log(chain, before));
     let place = vault.place();
     place.list(&names::logs(chain), before.as_deref(), &mut |listed| {
-        found.push(listed);
+        if names::parse_log(&listed.name).is_some() {
+            found.push(listed);
+        }
         Ok(true)
     })?;
     Ok(found)
@@ -164,8 +167,11 @@ impl Reach<'_> {
     /// MiB of the files of the newest base.
     fn mib(&self, vault: &Vault) -> Result<u64> {
         let newest = self.bases[self.bases.len() - 1].object();
-        let list = Base::decode(&vault.need(&newest)?);
-        Ok(list.map_or(0, |list| list.bytes() >> 20))
+        match vault.need(&newest) {
+            // An unreadable list in another chain must not prevent a restore.
+            Err(Error::Damaged(_)) => Ok(0),
+            list => Ok(Base::decode(&list?).map_or(0, |list| list.bytes() >> 20)),
+        }
     }
 }
 

@@ -39,8 +39,15 @@
 //! Nobody holds a lock in the place. A piece is removed only if no list names it and it was written more than a day
 //! ago. Whoever sends a base takes pieces from the newest base only, which is never removed, or from `part`, which is
 //! renewed while it sends.
+//!
+//! Nothing is removed or replaced that FirnDB did not write:
+//!
+//! * A destination that holds other data is not claimed ([`vault`]). One that is in use may hold foreign objects, so
+//!   [`prune`] needs proof for each object, and [`send`] replaces only pieces that have FirnDB's head.
+//! * Listing, verifying, restoring and a dry run write nothing to the destination.
+//! * Local working files are in [scratch directories](firn_io::fs::scratch).
 
-// Module order, bottom first: `error`, `place`, `pace`, `vault`, `names`, `times`, `base`, `log`, `catalog`, `prune`,
+// Module order, bottom first: `error`, `place`, `pace`, `names`, `vault`, `times`, `base`, `log`, `catalog`, `prune`,
 // `send`, `duty`, `sender`, `verify`, `restore`.
 
 #![deny(missing_docs)]

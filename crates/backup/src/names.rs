@@ -1,15 +1,32 @@
 //! Names of objects.
 //!
-//! Numbers in them have all their digits, so that the order of names is that of numbers.
+//! Numbers in them have all their digits, so that the order of names is that of numbers. The parsers accept
+//! exactly the names that this module makes, so that other objects in a destination are not taken for backups.
+
+use std::fmt;
 
 use firn_engine::SeqNo;
-
-use crate::vault::PieceId;
 
 /// The folder of chains.
 pub const CHAINS: &str = "chains";
 /// The folder of pieces.
 pub const DATA: &str = "data";
+
+/// The name of a piece: SHA-256 of its content, or an HMAC of it if there is a key.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct PieceId(pub [u8; 32]);
+
+impl fmt::Display for PieceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl fmt::Debug for PieceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "PieceId({self})")
+    }
+}
 
 /// The name of a piece.
 pub fn piece(id: PieceId) -> String {
@@ -27,12 +44,22 @@ pub fn parse_piece(name: &str) -> Option<PieceId> {
     for (at, byte) in id.iter_mut().enumerate() {
         *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).ok()?;
     }
-    Some(PieceId(id))
+    Some(PieceId(id)).filter(|&id| piece(id) == name)
 }
 
 /// A chain that begins now.
 pub fn chain(begun_ms: u64, random: u64) -> String {
     format!("{CHAINS}/{begun_ms:013}-{:08x}", random as u32)
+}
+
+/// Whether `name` is the folder of a chain.
+pub fn is_chain(name: &str) -> bool {
+    let random = name
+        .rsplit('-')
+        .next()
+        .and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let parts = begun_ms(name).zip(random);
+    parts.is_some_and(|(begun_ms, random)| chain(begun_ms, random) == name)
 }
 
 /// When a chain began.
@@ -53,8 +80,9 @@ pub fn log(chain: &str, first: SeqNo) -> String {
 
 /// The version that an object of the log begins with.
 pub fn parse_log(name: &str) -> Option<SeqNo> {
-    let digits = name.rsplit('/').next()?;
-    u64::from_str_radix(digits, 16).ok().map(SeqNo)
+    let (chain, digits) = name.rsplit_once("/log/")?;
+    let first = SeqNo(u64::from_str_radix(digits, 16).ok()?);
+    (is_chain(chain) && log(chain, first) == name).then_some(first)
 }
 
 /// The folder of the bases of a chain.
@@ -94,12 +122,13 @@ impl BaseName {
         let (version, rest) = last.split_once('-')?;
         let (time, from) = rest.split_once('-')?;
         let number = |digits| u64::from_str_radix(digits, 16).ok().map(SeqNo);
-        Some(Self {
+        let base = Self {
             chain: folder.strip_suffix("/base")?.to_owned(),
             version: number(version)?,
             time_ms: time.parse().ok()?,
             log_from: number(from)?,
-        })
+        };
+        (is_chain(&base.chain) && base.object() == name).then_some(base)
     }
 }
 
@@ -125,5 +154,30 @@ mod tests {
         let id = PieceId([0xab; 32]);
         assert_eq!(piece(id), format!("data/ab/{}", "ab".repeat(32)));
         assert_eq!(parse_piece(&piece(id)), Some(id));
+    }
+
+    #[test]
+    fn similar_names_are_not_parsed() {
+        let (chain, id) = (chain(5, 6), "ab".repeat(32));
+        assert!(is_chain(&chain));
+        for name in [
+            "chains/5-6",
+            "chains/data",
+            "chains/x/0000000000005-00000006",
+        ] {
+            assert!(!is_chain(name), "{name}");
+        }
+        for name in [
+            format!("data/data/ab/{id}"),
+            format!("data/cd/{id}"),
+            format!("data/AB/{}", id.to_uppercase()),
+        ] {
+            assert_eq!(parse_piece(&name), None, "{name}");
+        }
+        assert_eq!(parse_log(&log(&chain, SeqNo(7))), Some(SeqNo(7)));
+        for last in ["7", "old/0000000000000007", "0000000000000007.bak"] {
+            assert_eq!(parse_log(&format!("{chain}/log/{last}")), None, "{last}");
+        }
+        assert_eq!(BaseName::parse(&format!("{chain}/base/2026-12-25")), None);
     }
 }

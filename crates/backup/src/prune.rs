@@ -4,16 +4,33 @@
 //! kept, the last base before it stays, because its oldest moments are made from that. So does the newest base of the
 //! newest chain with a log, behind which a server may be writing. Then goes the log that no base needs, then pieces
 //! that no list names.
+//!
+//! # Proof of ownership
+//!
+//! A destination may hold foreign objects under any name. An object is removed only if it has exactly a name that
+//! FirnDB makes, and:
+//!
+//! | Object | Proof |
+//! |---|---|
+//! | list of a base, `part` | its checksum or tag, which covers its name |
+//! | log | its head, and an authentic list or log object in the same chain |
+//! | piece | its head, and an authentic list that names it; without such a list its own checksum or tag |
+//!
+//! Everything else stays, including a list or an unlisted piece of FirnDB's that is damaged. All lists are read before
+//! anything is removed. Removal goes from lists to the log to pieces, so a crash leaves only unreferenced objects, and
+//! the next run removes those.
 
 use std::collections::HashSet;
 use std::time::Duration;
+
+use firn_engine::SeqNo;
 
 use crate::base::Base;
 use crate::catalog::{self, Chain};
 use crate::error::{Error, Result};
 use crate::names::{self, BaseName};
-use crate::place::Listed;
-use crate::vault::Vault;
+use crate::place::{Listed, OBJECT_MAGIC};
+use crate::vault::{PieceId, Vault};
 
 /// How old a piece is that goes when no list names it: somebody may be about to write the list.
 const GRACE_MS: u64 = 24 * 3_600_000;
@@ -84,94 +101,187 @@ fn gone(vault: &Vault, chains: &[Chain], keep: &Keep, now_ms: u64) -> Result<Has
         .collect())
 }
 
+fn pieces_of(list: Base) -> impl Iterator<Item = PieceId> {
+    list.files.into_iter().flat_map(|file| file.pieces)
+}
+
+/// All chains, without the bases of those in which no base has FirnDB's magic number. Counted as backups, such foreign
+/// objects would take the place of real ones among those that are kept.
+fn own_chains(vault: &Vault) -> Result<Vec<Chain>> {
+    let mut chains = catalog::chains(vault)?;
+    for chain in &mut chains {
+        let mut is_own = false;
+        for base in &chain.bases {
+            let object = vault.place().get(&base.object())?;
+            is_own = object.is_some_and(|object| object.starts_with(OBJECT_MAGIC));
+            if is_own {
+                break;
+            }
+        }
+        if !is_own {
+            chain.bases.clear();
+        }
+    }
+    Ok(chains)
+}
+
+/// Removes objects in batches, or only counts them.
+struct Remover<'a> {
+    vault: &'a Vault,
+    dry: bool,
+    pruned: Pruned,
+}
+
+impl Remover<'_> {
+    fn remove(&self, names: &[String]) -> Result<()> {
+        match self.dry || names.is_empty() {
+            true => Ok(()),
+            false => self.vault.place().remove(names),
+        }
+    }
+
+    /// Removes those of `objects` that have FirnDB's head and for which `is_proven` holds. Returns how many.
+    fn remove_own(
+        &mut self,
+        objects: Vec<Listed>,
+        is_proven: &mut dyn FnMut(&str) -> Result<bool>,
+    ) -> Result<u64> {
+        let mut names = Vec::new();
+        for listed in self.vault.with_own_head(objects)? {
+            if is_proven(&listed.name)? {
+                self.pruned.bytes += listed.len;
+                names.push(listed.name);
+            }
+        }
+        self.remove(&names)?;
+        Ok(names.len() as u64)
+    }
+
+    /// Removes the log of a chain that ends before `needed_from`, or all of it. `is_own`: a list has shown that the
+    /// chain is FirnDB's.
+    fn remove_log(
+        &mut self,
+        chain: &str,
+        needed_from: Option<SeqNo>,
+        mut is_own: bool,
+    ) -> Result<()> {
+        let vault = self.vault;
+        let mut is_proven = |name: &str| {
+            is_own = is_own || vault.get_authentic(name)?.is_some();
+            Ok(is_own)
+        };
+        let (mut batch, mut before) = (Vec::new(), None);
+        vault
+            .place()
+            .list(&names::logs(chain), None, &mut |listed| {
+                let Some(first) = names::parse_log(&listed.name) else {
+                    return Ok(true);
+                };
+                let is_needed = needed_from.is_some_and(|from| first >= from);
+                batch.extend(before.take());
+                before = (!is_needed).then_some(listed);
+                if batch.len() >= TOGETHER {
+                    self.pruned.logs +=
+                        self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
+                }
+                Ok(!is_needed)
+            })?;
+        // By the last object a server that is started again knows that the chain is its own.
+        batch.extend(before.filter(|_| needed_from.is_none()));
+        self.pruned.logs += self.remove_own(batch, &mut is_proven)?;
+        Ok(())
+    }
+
+    /// Removes old pieces that are not `needed`. Those that an authentic list names are in `listed`.
+    fn remove_pieces(
+        &mut self,
+        needed: &HashSet<PieceId>,
+        listed: &HashSet<PieceId>,
+        now_ms: u64,
+    ) -> Result<()> {
+        let vault = self.vault;
+        let mut is_proven = |name: &str| {
+            let is_listed = names::parse_piece(name).is_some_and(|id| listed.contains(&id));
+            Ok(is_listed || vault.get_authentic(name)?.is_some())
+        };
+        let mut batch = Vec::new();
+        vault.place().list(names::DATA, None, &mut |object| {
+            let is_unused =
+                names::parse_piece(&object.name).is_some_and(|id| !needed.contains(&id));
+            if is_unused && object.modified_ms + GRACE_MS < now_ms {
+                batch.push(object);
+            }
+            if batch.len() >= TOGETHER {
+                self.pruned.pieces +=
+                    self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
+            }
+            Ok(true)
+        })?;
+        self.pruned.pieces += self.remove_own(batch, &mut is_proven)?;
+        Ok(())
+    }
+}
+
 /// Removes what is not kept; `dry`: only counts.
 ///
 /// # Errors
-/// A list is damaged: then nothing is removed that it might name. The place.
+/// A list that is to be kept is damaged: then nothing is removed. The destination cannot be reached.
 pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Pruned> {
-    let place = vault.place();
-    let mut pruned = Pruned::default();
-    let mut going: Vec<String> = Vec::new();
-    let flush = |going: &mut Vec<String>, least: usize| -> Result<()> {
-        if going.len() >= least && !dry {
-            place.remove(going)?;
-        }
-        if going.len() >= least {
-            going.clear();
-        }
-        Ok(())
-    };
     // Before the lists are read: what is new behind this moment is young.
-    let chains = catalog::chains(vault)?;
+    let chains = own_chains(vault)?;
     let gone = gone(vault, &chains, keep, now_ms)?;
-    let mut needed = HashSet::new();
+    let mut remover = Remover {
+        vault,
+        dry,
+        pruned: Pruned::default(),
+    };
+    let (mut needed, mut released) = (HashSet::new(), HashSet::new());
+    let (mut old_lists, mut old_logs) = (Vec::new(), Vec::new());
+    let read = |name: &str| -> Result<Option<Base>> {
+        Ok(vault
+            .get_authentic(name)?
+            .and_then(|body| Base::decode(&body).ok()))
+    };
     for (at, chain) in chains.iter().enumerate() {
-        let is_newest = at + 1 == chains.len();
         let (old, kept): (Vec<_>, Vec<_>) =
             chain.bases.iter().partition(|base| gone.contains(base));
-        for base in old {
-            pruned.bases += 1;
-            going.push(base.object());
-        }
+        let mut is_own = !kept.is_empty();
         for name in kept.iter().map(|base| base.object()) {
             let list = Base::decode(&vault.need(&name)?);
             let list = list.map_err(|what| Error::Damaged(format!("{name}: {what}")))?;
-            needed.extend(list.files.into_iter().flat_map(|file| file.pieces));
+            needed.extend(pieces_of(list));
+        }
+        for name in old.iter().map(|base| base.object()) {
+            if let Some(list) = read(&name)? {
+                released.extend(pieces_of(list));
+                remover.pruned.bases += 1;
+                old_lists.push(name);
+                is_own = true;
+            }
         }
         let mut is_sending = false;
-        if let Some(part) = vault.get(&names::part(&chain.name))?
-            && let Ok(list) = Base::decode(&part)
-        {
+        if let Some(list) = read(&names::part(&chain.name))? {
             is_sending = list.time_ms + GRACE_MS >= now_ms;
-            if !is_sending {
-                going.push(names::part(&chain.name));
+            if is_sending {
+                needed.extend(pieces_of(list));
             } else {
-                needed.extend(list.files.into_iter().flat_map(|file| file.pieces));
+                released.extend(pieces_of(list));
+                old_lists.push(names::part(&chain.name));
             }
         }
-        flush(&mut going, 1)?;
         // Its first base may be on its way.
-        let is_begun =
-            is_newest || names::begun_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
-        if kept.is_empty() && (is_begun || is_sending) {
-            continue;
+        let is_begun = at + 1 == chains.len()
+            || names::begun_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
+        if !kept.is_empty() || !(is_begun || is_sending) {
+            old_logs.push((&chain.name, kept.first().map(|base| base.log_from), is_own));
         }
-        let needed_from = kept
-            .first()
-            .map(|base| names::log(&chain.name, base.log_from));
-        let mut before: Option<Listed> = None;
-        let mut remove = |listed: Option<Listed>, going: &mut Vec<String>| {
-            if let Some(listed) = listed {
-                pruned.logs += 1;
-                pruned.bytes += listed.len;
-                going.push(listed.name);
-            }
-        };
-        place.list(&names::logs(&chain.name), None, &mut |listed| {
-            let is_needed = needed_from
-                .as_ref()
-                .is_some_and(|from| listed.name >= *from);
-            remove(before.take(), &mut going);
-            before = (!is_needed).then_some(listed);
-            flush(&mut going, TOGETHER)?;
-            Ok(!is_needed)
-        })?;
-        // By the last object a server that is started again knows that the chain is its own.
-        if needed_from.is_none() {
-            remove(before, &mut going);
-        }
-        flush(&mut going, 1)?;
     }
-    place.list(names::DATA, None, &mut |listed| {
-        let is_needed = names::parse_piece(&listed.name).is_none_or(|id| needed.contains(&id));
-        if !is_needed && listed.modified_ms + GRACE_MS < now_ms {
-            pruned.pieces += 1;
-            pruned.bytes += listed.len;
-            going.push(listed.name);
-            flush(&mut going, TOGETHER)?;
-        }
-        Ok(true)
-    })?;
-    flush(&mut going, 1)?;
-    Ok(pruned)
+    for names in old_lists.chunks(TOGETHER) {
+        remover.remove(names)?;
+    }
+    for (chain, needed_from, is_own) in old_logs {
+        remover.remove_log(chain, needed_from, is_own)?;
+    }
+    remover.remove_pieces(&needed, &released, now_ms)?;
+    Ok(remover.pruned)
 }

@@ -1,22 +1,24 @@
 //! Makes a store again, as it was at a moment.
 //!
-//! 1. The files of the last base before it are fetched into `TARGET.restoring/files`. The file `BASE` there names the
-//!    base, so that another attempt takes what is there.
-//! 2. `TARGET.restoring/store` gets them as hard links, and copies of those that a database writes to. They are opened
+//! 1. The files of the last base before it are fetched into `files` in the [scratch directory](ScratchDir)
+//!    `TARGET.restoring`. The file `BASE` there names the base, so that another attempt takes what is there.
+//! 2. `store` beside it gets them as hard links, and copies of those that a database writes to. They are opened
 //!    with a clock that stands still at the moment: nothing expires.
 //! 3. The log is applied up to the moment.
 //! 4. Times of expiry are moved by what has passed since, and the caller changes what it likes.
 //! 5. The store gets its name, and the rest is removed.
 //!
-//! A crash before 5 leaves no target. Another attempt begins with what was fetched.
+//! A crash before 5 leaves no target. Another attempt begins with what was fetched. A foreign directory named
+//! `TARGET.restoring` is left alone. Only its owner can access the target.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::{Db, Options, ScanOptions, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::clock::Clock;
+use firn_io::fs::scratch::{ScratchDir, sibling};
 use firn_io::fs::{OpenMode, copy, link_or_copy, parent_of};
 
 use crate::base::{Base, File, PIECE_BYTES, need_piece};
@@ -173,7 +175,7 @@ fn lay_out(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
     if io(fs.exists(store))? {
         io(fs.remove_dir_all(store))?;
     }
-    io(fs.create_dir_durable(store))?;
+    io(fs.create_private_dir_durable(store))?;
     for file in &list.files {
         let (from, to) = (files.join(&file.file.name), store.join(&file.file.name));
         let never_changes = [".sst", ".blob"]
@@ -253,9 +255,8 @@ pub fn restore(
         let detail = format!("{} exists already: name a new directory", target.display());
         return Err(Error::Usage(detail));
     }
-    let mut aside = target.as_os_str().to_owned();
-    aside.push(".restoring");
-    let aside = PathBuf::from(aside);
+    let scratch = io(ScratchDir::resume(fs, &sibling(target, ".restoring")))?;
+    let aside = scratch.path();
     let (files, store) = (aside.join("files"), aside.join("store"));
     let mut skipped = Vec::new();
     let mut found = None;
@@ -307,7 +308,7 @@ pub fn restore(
     if let Some(parent) = parent_of(target) {
         io(fs.sync_dir(parent))?;
     }
-    io(fs.remove_dir_all(&aside))?;
+    io(scratch.remove())?;
     Ok(Moment { skipped, ..moment })
 }
 

@@ -1,6 +1,6 @@
 //! Sends a copy of the database: the pieces of its files that the place does not have yet, then their list.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use crate::catalog;
 use crate::error::{Error, Result};
 use crate::names::{self, BaseName};
 use crate::pace::Pace;
+use crate::place::Listed;
 use crate::vault::{HEAD_BYTES, Vault};
 
 /// How often the pieces that are there are noted, so that the next attempt need not send them again.
@@ -112,13 +113,30 @@ pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
             }
         }
     }
-    let mut there = HashSet::new();
+    let mut there = HashMap::new();
     vault.place().list(names::DATA, None, &mut |listed| {
-        there.extend(names::parse_piece(&listed.name));
+        there.extend(names::parse_piece(&listed.name).map(|piece| (piece, listed.len)));
         Ok(true)
     })?;
-    known.keep_only(&there);
+    known.keep_only(there);
     Ok(known)
+}
+
+/// Refuses to replace an object of `len` bytes that has the name of a piece but was not written by FirnDB.
+fn check_replaceable(vault: &Vault, name: String, len: u64) -> Result<()> {
+    let object = Listed {
+        name: name.clone(),
+        len,
+        modified_ms: 0,
+    };
+    // A concurrent prune may have removed it.
+    if !vault.with_own_head(vec![object])?.is_empty() || vault.place().get(&name)?.is_none() {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "{name} in {:?} is damaged or was not written by FirnDB, and this backup needs its name: move it elsewhere",
+        vault.place()
+    )))
 }
 
 /// Sends a copy of a database with this level of formats, as a base of this name.
@@ -174,6 +192,9 @@ pub fn send(
             files.read(file, offset, len as usize, &mut object)?;
             let piece = vault.piece(&object[HEAD_BYTES..]);
             if known.note(piece) {
+                if let Some(len) = known.replaced_len(piece) {
+                    check_replaceable(vault, names::piece(piece), len)?;
+                }
                 pace.take(len)?;
                 progress.sent += vault.put_raw(&names::piece(piece), object)?;
             } else {

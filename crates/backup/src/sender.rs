@@ -11,7 +11,7 @@
 //! it was sent, when the clock was put back, and where a copy of the store has written to the same chain.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use std::time::Duration;
 use firn_engine::types::Step;
 use firn_engine::{Db, Error as EngineError, SeqNo, Watch, WatchOptions};
 use firn_io::Env;
+use firn_io::fs::scratch::ScratchDir;
 use parking_lot::Mutex;
 
 use crate::catalog;
@@ -70,7 +71,7 @@ pub struct Settings {
     pub log_bytes: (u64, u64),
     /// How often a base is made.
     pub every: Duration,
-    /// Where a copy is while it is sent, on the file system of the data: the last part of it is this crate's own.
+    /// The name of the scratch directory that holds a checkpoint while it is sent, on the file system of the data.
     pub copy_dir: PathBuf,
     /// Where the times of versions are noted, for a server whose log outlives it.
     pub times_file: Option<PathBuf>,
@@ -498,16 +499,33 @@ impl Sender {
 
     fn try_send_base(&self, chain: &str, log_from: SeqNo) -> Result<()> {
         let vault = self.checked_vault()?;
-        let (fs, dir) = (&self.env.fs, &self.settings.copy_dir);
         let disk = |error: firn_io::error::Error| Error::Engine(error.into());
-        let clear = || match fs.exists(dir).map_err(disk)? {
-            true => fs.remove_dir_all(dir).map_err(disk),
-            false => Ok(()),
-        };
-        clear()?;
-        if let Some(parent) = firn_io::fs::parent_of(dir) {
-            fs.create_dir_all(parent).map_err(disk)?;
+        let scratch = ScratchDir::create(&self.env.fs, &self.settings.copy_dir).map_err(disk)?;
+        let sent = self.send_checkpoint(&vault, &scratch.path().join("db"), chain, log_from);
+        scratch.remove().map_err(disk)?;
+        let time_ms = sent?;
+        let is_current = |line: &Line| line.chain == chain;
+        // Whoever has this lock may take that of the status, and not the other way round.
+        let is_current = self.line.lock().as_ref().is_some_and(is_current);
+        {
+            let mut status = self.status.lock();
+            status.sent_bytes += status.progress.unwrap_or_default().sent;
+            if is_current {
+                status.base_ms = time_ms;
+            }
         }
+        prune::prune(&vault, &self.settings.keep, self.env.clock.unix_ms(), false)?;
+        Ok(())
+    }
+
+    /// Makes a checkpoint in `dir` and sends it as a base. Returns the time of the base, in Unix milliseconds.
+    fn send_checkpoint(
+        &self,
+        vault: &Vault,
+        dir: &Path,
+        chain: &str,
+        log_from: SeqNo,
+    ) -> Result<u64> {
         let db = self.store.db();
         let (version, known_ms) = db.checkpoint_since(dir, log_from)?;
         let mut time_ms = known_ms.or_else(|| self.times.last_of(version));
@@ -538,22 +556,10 @@ impl Sender {
             if !self.line.lock().as_ref().is_some_and(is_sent) {
                 return Err(Error::Stopped);
             }
-            send::send(&vault, &self.env, &files, (&name, level), &self.pace, &tell)
+            send::send(vault, &self.env, &files, (&name, level), &self.pace, &tell)
         });
-        clear()?;
         sent?;
-        let is_current = |line: &Line| line.chain == chain;
-        // Whoever has this lock may take that of the status, and not the other way round.
-        let is_current = self.line.lock().as_ref().is_some_and(is_current);
-        {
-            let mut status = self.status.lock();
-            status.sent_bytes += status.progress.unwrap_or_default().sent;
-            if is_current {
-                status.base_ms = time_ms;
-            }
-        }
-        prune::prune(&vault, &self.settings.keep, self.env.clock.unix_ms(), false)?;
-        Ok(())
+        Ok(time_ms)
     }
 }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 use firn_engine::SeqNo;
 use firn_io::checksum::{crc32c, mask};
 use firn_io::codec::{get_u32, get_u64, put_u32, put_u64};
+use firn_io::fs::owner::{has_magic_or_is_torn, read_prefix};
 use firn_io::fs::{File, Fs, OpenMode};
 use parking_lot::Mutex;
 
@@ -81,6 +82,21 @@ fn head(boot_ms: u64) -> Vec<u8> {
     out
 }
 
+/// Whether the file at `path` has a valid header, or only the zeros that a power loss leaves of one.
+fn is_own(fs: &dyn Fs, path: &Path) -> firn_io::error::Result<bool> {
+    let bytes = read_prefix(fs, path, HEAD_BYTES)?;
+    let is_valid = get_u64(&bytes, 0).is_some_and(|boot_ms| head(boot_ms) == bytes);
+    Ok(is_valid || has_magic_or_is_torn(fs, path, &[0; 512])?)
+}
+
+/// Removes the file of notes, which is outdated once the store is written to without them. A foreign file stays.
+pub fn remove(fs: &dyn Fs, path: &Path) {
+    if matches!(is_own(fs, path), Ok(true)) {
+        // Outdated notes only make the times of a later backup less exact.
+        let _ = fs.remove_file(path);
+    }
+}
+
 impl Inner {
     /// Writes the last note to its record. A file that fails is given up: times are then less exact after a kill.
     fn save(&mut self, is_new: bool) {
@@ -123,6 +139,10 @@ impl Times {
     /// With the notes of a file, which is made if it is not there. `newest` is the newest version of the store. It is
     /// `now_ms`, and the machine started at `boot_ms`.
     pub fn open(fs: &dyn Fs, path: &Path, newest: SeqNo, (boot_ms, now_ms): (u64, u64)) -> Self {
+        if matches!(is_own(fs, path), Ok(false)) {
+            // A foreign file is not overwritten: the notes are kept in memory only.
+            return Self::default();
+        }
         let read = || -> firn_io::error::Result<(Arc<dyn File>, Vec<u8>)> {
             let mode = match fs.exists(path)? {
                 true => OpenMode::ReadWrite,

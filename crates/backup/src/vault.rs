@@ -3,14 +3,30 @@
 //! ```text
 //! firn-backups := "FIRNBACK" | version u32, 1 | 0 u8                               | crc u32
 //!                                             | 1 u8 | salt, 16 | check of the key, 16 | crc u32
-//! object := "FIRNOBJ\0" | version u16, 1 | form u16 | 0 u32 | nonce, 24 | body | seal
+//! object := "FIRNOBJ\0" | version u16, 1 | form u16 | salt, 16 | random, 12 | body | seal
+//!           salt, random: zeros without a key
 //!           form: bit 0: body is its length u32 and an LZ4 block; bit 1: body is encrypted
 //!           seal: a crc u32 over name, head, body; or the tag, 16
 //! ```
 //!
 //! The key is Argon2id of the user's secret with the salt. A second one for names is derived from it, so that the names
-//! of pieces tell nothing about their content to who does not have it. The cipher is XChaCha20-Poly1305 with a random
-//! nonce; name and head of an object are authenticated, too.
+//! of pieces tell nothing about their content to who does not have it. The cipher is XChaCha20-Poly1305; the name
+//! and the head of an object are authenticated, too. The nonce is the last 24 bytes of the head, of which 96 bits are
+//! random: safe for 2^32 objects under one key.
+//!
+//! # The key alone is enough
+//!
+//! `firn-backups` is written once, so a lifecycle rule or a clean-up by age removes it first. It therefore holds
+//! nothing of its own: it follows from the secret and any object. If it is missing or damaged, readers derive it from
+//! an object that they can authenticate. Writers create it again if it is missing, and never replace it.
+//!
+//! Earlier releases wrote four zeros and 24 random bytes in place of the salt and the random bytes. They authenticate
+//! these bytes and do not interpret them, so both forms are version 1 and every build reads both.
+//!
+//! # Claiming a destination
+//!
+//! `firn-backups` is first written only to a destination without other objects. `lost+found`, names that start with a
+//! dot and the temporary file of an interrupted first attempt do not count.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,17 +38,22 @@ use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::{Reader, get_u16, get_u32, put_u8, put_u32};
 
 use crate::error::{Error, Result};
-use crate::place::Place;
+use crate::names::{self, BaseName};
+use crate::place::{HEADER_MAGIC, Listed, OBJECT_MAGIC as MAGIC, Place, dir, is_system_entry};
+
+pub use crate::names::PieceId;
 
 /// The object that makes a place one of backups.
 pub const HEADER: &str = "firn-backups";
-const HEADER_MAGIC: &[u8; 8] = b"FIRNBACK";
 const HEADER_VERSION: u32 = 1;
-const MAGIC: &[u8; 8] = b"FIRNOBJ\0";
+/// The length of [`HEADER`] with a key.
+const MAX_HEADER_BYTES: u64 = 49;
 const VERSION: u16 = 1;
 /// Bytes before the body of an object.
 pub const HEAD_BYTES: usize = 40;
+const SALT_AT: usize = 12;
 const NONCE_AT: usize = 16;
+const RANDOM_AT: usize = 28;
 const TAG_BYTES: usize = 16;
 const CRC_BYTES: usize = 4;
 const PACKED: u16 = 1;
@@ -42,23 +63,12 @@ pub const LEAST_SECRET: usize = 16;
 /// The largest body that a reader unpacks: a batch is at most 256 MiB.
 const MOST_UNPACKED: usize = 1 << 30;
 
-/// The name of a piece: SHA-256 of its content, or an HMAC of it if there is a key.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PieceId(pub [u8; 32]);
-
-impl fmt::Display for PieceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for PieceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PieceId({self})")
-    }
-}
+type Salt = [u8; 16];
 
 struct Key {
+    salt: Salt,
+    /// Shows in [`HEADER`] that a secret is the right one.
+    check: [u8; 16],
     cipher: XChaCha20Poly1305,
     names: [u8; 32],
 }
@@ -81,8 +91,7 @@ fn random<const N: usize>() -> Result<[u8; N]> {
 }
 
 impl Key {
-    /// The key, and what shows that it is this one.
-    fn derive(secret: &[u8], salt: &[u8]) -> Result<(Self, [u8; 16])> {
+    fn derive(secret: &[u8], salt: Salt) -> Result<Self> {
         if secret.len() < LEAST_SECRET {
             return Err(Error::Usage(format!(
                 "the key of the backups has {} characters and needs {LEAST_SECRET}; `openssl rand -hex 32` makes one",
@@ -90,15 +99,16 @@ impl Key {
             )));
         }
         let mut key = [0; 32];
-        let hashed = Argon2::default().hash_password_into(secret, salt, &mut key);
+        let hashed = Argon2::default().hash_password_into(secret, &salt, &mut key);
         hashed.map_err(|error| Error::Usage(format!("the key of the backups: {error}")))?;
         let mut check = [0; 16];
         check.copy_from_slice(&hmac(&key, b"check")[..16]);
-        let own = Self {
+        Ok(Self {
+            salt,
+            check,
             cipher: XChaCha20Poly1305::new(&hmac(&key, b"objects").into()),
             names: hmac(&key, b"names"),
-        };
-        Ok((own, check))
+        })
     }
 }
 
@@ -106,8 +116,8 @@ impl Key {
 pub struct Vault {
     place: Arc<dyn Place>,
     key: Option<Key>,
-    /// The object that made the place one of backups.
-    header: Vec<u8>,
+    /// The content of [`HEADER`] and what is wrong with it, if it was damaged when the destination was opened.
+    damaged_header: Option<(Vec<u8>, String)>,
 }
 
 impl fmt::Debug for Vault {
@@ -159,60 +169,247 @@ fn header(salt_and_check: Option<([u8; 16], [u8; 16])>) -> Vec<u8> {
     out
 }
 
+/// Whether `bytes` are an intact [`HEADER`] of any version.
+fn has_header_checksum(bytes: &[u8]) -> bool {
+    let parts = bytes.split_last_chunk::<4>();
+    parts.is_some_and(|(content, crc)| mask(crc32c(content)) == u32::from_le_bytes(*crc))
+}
+
+/// The salt in the head of an encrypted object; `None` if an earlier release wrote it.
+fn salt_of(object: &[u8]) -> Option<Salt> {
+    let salt: Salt = object.get(SALT_AT..RANDOM_AT)?.try_into().ok()?;
+    (salt[..NONCE_AT - SALT_AT] != [0; 4]).then_some(salt)
+}
+
+/// A random salt that [`salt_of`] recognizes.
+fn new_salt() -> Result<Salt> {
+    let mut salt: Salt = random()?;
+    salt[0] |= 1;
+    Ok(salt)
+}
+
+fn is_encrypted(object: &[u8]) -> bool {
+    get_u16(object, 10).is_some_and(|form| form & ENCRYPTED != 0)
+}
+
+fn key_is_needless(place: &dyn Place) -> Error {
+    Error::Usage(format!(
+        "the backups in {place:?} are not encrypted: leave the key out, or choose another place"
+    ))
+}
+
+fn key_is_missing(place: &dyn Place) -> Error {
+    Error::Usage(format!(
+        "the backups in {place:?} are encrypted: name the file of their key"
+    ))
+}
+
+fn key_is_wrong(place: &dyn Place) -> Error {
+    Error::Usage(format!("the key is not that of the backups in {place:?}"))
+}
+
+/// Hands a few objects of each chain to `accept`, newest chain first, until it returns true. Returns whether it did.
+fn find_sample(
+    place: &dyn Place,
+    accept: &mut dyn FnMut(&str, Vec<u8>) -> Result<bool>,
+) -> Result<bool> {
+    let chains = place.folders(names::CHAINS)?;
+    for chain in chains.iter().rev().filter(|name| names::is_chain(name)) {
+        let mut samples = vec![names::part(chain)];
+        place.list(&names::logs(chain), None, &mut |listed| {
+            let is_log = names::parse_log(&listed.name).is_some();
+            samples.extend(is_log.then_some(listed.name));
+            Ok(!is_log)
+        })?;
+        place.list(&names::bases(chain), None, &mut |listed| {
+            samples.extend(BaseName::parse(&listed.name).map(|_| listed.name));
+            Ok(true)
+        })?;
+        for name in samples.iter().rev() {
+            let object = place.get(name)?.filter(|object| object.starts_with(MAGIC));
+            if let Some(object) = object
+                && accept(name, object)?
+            {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// The name of an object that keeps a destination from being claimed.
+fn first_foreign(place: &dyn Place) -> Result<Option<String>> {
+    let mut found = None;
+    place.list("", None, &mut |listed| {
+        let is_leftover = dir::is_temporary(&listed.name) && listed.len <= MAX_HEADER_BYTES;
+        if !is_leftover && !is_system_entry(&listed.name) {
+            found = Some(listed.name);
+        }
+        Ok(found.is_none())
+    })?;
+    Ok(found)
+}
+
 impl Vault {
-    /// Opens the backups in a place; `create`: a place without any becomes one for them.
+    /// Opens the backups in a destination. Without `create` nothing is written. With it an empty destination is
+    /// claimed, and a lost [`HEADER`] is written again.
     ///
     /// # Errors
-    /// There are none, they are of a newer build, the secret is not theirs; the place.
+    /// There are no backups, they are of a newer build, or the secret is not theirs; the destination holds other
+    /// data or cannot be reached.
     pub fn open(place: Arc<dyn Place>, secret: Option<&[u8]>, create: bool) -> Result<Self> {
-        let bytes = match place.get(HEADER)? {
-            Some(bytes) => bytes,
-            None if create => {
-                let made = match secret {
-                    None => None,
-                    Some(secret) => {
-                        let salt = random()?;
-                        Some((salt, Key::derive(secret, &salt)?.1))
-                    }
-                };
-                let bytes = header(made);
-                match place.create(HEADER, bytes.clone())? {
-                    true => bytes,
-                    false => place.get(HEADER)?.unwrap_or_default(),
-                }
+        let stored = place.get(HEADER)?;
+        if let Some(bytes) = stored.as_ref().filter(|bytes| has_header_checksum(bytes)) {
+            return Self::from_header(place, bytes, secret);
+        }
+        let vault = match (Self::from_objects(&place, secret)?, stored) {
+            (Some(vault), Some(bytes)) => {
+                let problem = format!(
+                    "{HEADER}: the checksum does not fit. Remove it: the next backup writes it again"
+                );
+                let damaged_header = Some((bytes, problem));
+                return Ok(Self {
+                    damaged_header,
+                    ..vault
+                });
             }
-            None => {
+            (None, Some(bytes)) => return Self::from_header(place, &bytes, secret),
+            (Some(vault), None) if !create => return Ok(vault),
+            (Some(vault), None) => vault,
+            (None, None) if !create => {
                 let detail = format!("there are no backups in {place:?}: is it mounted?");
                 return Err(Error::Usage(detail));
             }
+            (None, None) => {
+                if let Some(name) = first_foreign(&*place)? {
+                    // Another node may have claimed it meanwhile.
+                    return match place.get(HEADER)? {
+                        Some(bytes) => Self::from_header(place, &bytes, secret),
+                        None => Err(Error::Usage(format!(
+                            "{place:?} holds other data, such as {name}, and no FirnDB backups. Nothing was changed. \
+                             Name a new or empty directory or prefix, for example a subdirectory of this one"
+                        ))),
+                    };
+                }
+                let key = secret.map(|secret| Key::derive(secret, new_salt()?));
+                Self::with_key(&place, key.transpose()?)
+            }
         };
-        let key = match (read_header(&bytes)?, secret) {
+        if place.create(HEADER, vault.header())? {
+            return Ok(vault);
+        }
+        let bytes = place.get(HEADER)?.unwrap_or_default();
+        Self::from_header(place, &bytes, secret)
+    }
+
+    fn with_key(place: &Arc<dyn Place>, key: Option<Key>) -> Self {
+        Self {
+            place: Arc::clone(place),
+            key,
+            damaged_header: None,
+        }
+    }
+
+    fn from_header(place: Arc<dyn Place>, bytes: &[u8], secret: Option<&[u8]>) -> Result<Self> {
+        let key = match (read_header(bytes)?, secret) {
             (None, None) => None,
-            (None, Some(_)) => {
-                let detail = format!(
-                    "the backups in {place:?} are not encrypted: leave the key out, or choose another place"
-                );
-                return Err(Error::Usage(detail));
-            }
-            (Some(_), None) => {
-                let detail =
-                    format!("the backups in {place:?} are encrypted: name the file of their key");
-                return Err(Error::Usage(detail));
-            }
+            (None, Some(_)) => return Err(key_is_needless(&*place)),
+            (Some(_), None) => return Err(key_is_missing(&*place)),
             (Some((salt, check)), Some(secret)) => {
-                let (key, own) = Key::derive(secret, &salt)?;
-                if own != check {
-                    let detail = format!("the key is not that of the backups in {place:?}");
-                    return Err(Error::Usage(detail));
+                let key = Key::derive(secret, salt)?;
+                if key.check != check {
+                    return Err(key_is_wrong(&*place));
                 }
                 Some(key)
             }
         };
-        Ok(Self {
-            place,
-            key,
-            header: bytes,
-        })
+        Ok(Self::with_key(&place, key))
+    }
+
+    /// Opens backups without their [`HEADER`]. `None`: the destination has no objects of FirnDB.
+    fn from_objects(place: &Arc<dyn Place>, secret: Option<&[u8]>) -> Result<Option<Self>> {
+        // One for each salt, because deriving a key is slow on purpose.
+        let mut candidates: Vec<Self> = Vec::new();
+        let (mut found, mut refusal) = (None, None);
+        find_sample(&**place, &mut |name, object| {
+            let salt = salt_of(&object).filter(|_| is_encrypted(&object));
+            let error = match (is_encrypted(&object), secret, salt) {
+                (true, None, _) => key_is_missing(&**place),
+                (false, Some(_), _) => key_is_needless(&**place),
+                (true, Some(_), None) => Error::Damaged(format!(
+                    "{HEADER} is missing or damaged in {place:?}. An earlier release wrote these encrypted backups, \
+                     and kept their salt only there: bring that object back from a copy or an older version of it"
+                )),
+                _ => {
+                    let known = candidates.iter().position(|vault| vault.salt() == salt);
+                    let at = known.unwrap_or(candidates.len());
+                    if known.is_none() {
+                        let key = secret
+                            .zip(salt)
+                            .map(|(secret, salt)| Key::derive(secret, salt));
+                        candidates.push(Self::with_key(place, key.transpose()?));
+                    }
+                    match candidates[at].unseal(name, object) {
+                        Ok(_) => {
+                            found = Some(candidates.swap_remove(at));
+                            return Ok(true);
+                        }
+                        Err(_) if salt.is_some() => key_is_wrong(&**place),
+                        Err(error) => error,
+                    }
+                }
+            };
+            // The newest object explains best.
+            refusal.get_or_insert(error);
+            Ok(false)
+        })?;
+        match (found, refusal) {
+            (None, Some(error)) => Err(error),
+            (found, _) => Ok(found),
+        }
+    }
+
+    fn salt(&self) -> Option<Salt> {
+        self.key.as_ref().map(|key| key.salt)
+    }
+
+    fn header(&self) -> Vec<u8> {
+        header(self.key.as_ref().map(|key| (key.salt, key.check)))
+    }
+
+    /// What was wrong with [`HEADER`] when the destination was opened.
+    pub fn header_problem(&self) -> Option<&str> {
+        self.damaged_header.as_ref().map(|(_, problem)| &**problem)
+    }
+
+    /// Keeps those of `objects` whose head shows that FirnDB wrote them for this destination. Reads only the heads.
+    ///
+    /// # Errors
+    /// The destination cannot be reached.
+    pub fn with_own_head(&self, mut objects: Vec<Listed>) -> Result<Vec<Listed>> {
+        objects.retain(|listed| listed.len >= (HEAD_BYTES + CRC_BYTES) as u64);
+        let names: Vec<_> = objects.iter().map(|listed| listed.name.clone()).collect();
+        let mut heads = self.place.prefixes(&names, HEAD_BYTES)?.into_iter();
+        objects.retain(|_| {
+            heads.next().is_some_and(|head| {
+                head.starts_with(MAGIC)
+                    && get_u16(&head, 8) == Some(VERSION)
+                    && is_encrypted(&head) == self.key.is_some()
+                    && salt_of(&head).is_none_or(|salt| Some(salt) == self.salt())
+            })
+        });
+        Ok(objects)
+    }
+
+    /// Like [`get`](Self::get), but an object that fails its checksum or tag, and so may be foreign, counts as missing.
+    ///
+    /// # Errors
+    /// The destination cannot be reached.
+    pub fn get_authentic(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        match self.get(name) {
+            Err(Error::Damaged(_)) => Ok(None),
+            read => read,
+        }
     }
 
     /// Where it is.
@@ -220,14 +417,20 @@ impl Vault {
         &*self.place
     }
 
-    /// Whether it is still the place that was opened: a directory on another disk may have been unmounted, or mounted
-    /// since.
+    /// Checks before writing that this is still the destination that was opened: a disk may have been mounted or
+    /// unmounted since. Writes [`HEADER`] again if only that object is gone.
     ///
     /// # Errors
-    /// It is not; the place.
+    /// It is another destination, or cannot be reached.
     pub fn check(&self) -> Result<()> {
-        let header = self.place.get(HEADER)?;
-        if header.as_ref() == Some(&self.header) {
+        let mut stored = self.place.get(HEADER)?;
+        let mut is_authentic = |name: &str, object| Ok(self.unseal(name, object).is_ok());
+        if stored.is_none() && find_sample(&*self.place, &mut is_authentic)? {
+            self.place.create(HEADER, self.header())?;
+            stored = self.place.get(HEADER)?;
+        }
+        let damaged = self.damaged_header.as_ref().map(|(bytes, _)| bytes);
+        if stored.is_some_and(|bytes| bytes == self.header() || Some(&bytes) == damaged) {
             return Ok(());
         }
         let detail = format!(
@@ -258,9 +461,11 @@ impl Vault {
                 object.extend_from_slice(&crc.to_le_bytes());
             }
             Some(key) => {
-                let nonce = random::<24>()?;
-                object[NONCE_AT..HEAD_BYTES].copy_from_slice(&nonce);
+                object[SALT_AT..RANDOM_AT].copy_from_slice(&key.salt);
+                object[RANDOM_AT..HEAD_BYTES].copy_from_slice(&random::<12>()?);
                 let (head, body) = object.split_at_mut(HEAD_BYTES);
+                let mut nonce = [0; 24];
+                nonce.copy_from_slice(&head[NONCE_AT..]);
                 let aad = [name.as_bytes(), head].concat();
                 let tag = key
                     .cipher

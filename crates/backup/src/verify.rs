@@ -50,6 +50,9 @@ pub fn verify(vault: &Vault, pace: &Pace, tell: &dyn Fn(Progress)) -> Result<Rep
         progress: Progress::default(),
         seen: HashSet::new(),
     };
+    all.report
+        .problems
+        .extend(vault.header_problem().map(str::to_owned));
     for mut chain in catalog::chains(vault)? {
         loop {
             let (report, seen) = (all.report.clone(), all.seen.clone());

@@ -148,7 +148,7 @@ impl Backups {
         let times = config.data_dir.join("TIMES");
         let Some(to) = config.backup.to.clone() else {
             // What is written from now on has other times.
-            let _ = env.fs.remove_file(&times);
+            firn_backup::times::remove(&*env.fs, &times);
             return Ok(None);
         };
         let refuse = |setting: &str, error: Error| ConfigError {

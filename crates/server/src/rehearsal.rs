@@ -9,6 +9,7 @@ use firn_backup::restore::restore;
 use firn_backup::{Error, Result, Vault, catalog};
 use firn_engine::{Options, verify_dir};
 use firn_io::Env;
+use firn_io::fs::scratch::ScratchDir;
 
 /// Memory of the store that is made for it.
 const MEMORY_BYTES: usize = 32 << 20;
@@ -17,28 +18,23 @@ fn disk(error: firn_io::error::Error) -> Error {
     Error::Engine(error.into())
 }
 
-/// Does so in `dir`, which is its own. Returns what was restored.
+/// Restores and checks the newest backup in a scratch directory named `name`. Returns what was restored.
 ///
 /// # Errors
 /// It cannot be restored, or there is no room for it.
 pub(crate) fn rehearse(
     env: &Env,
-    dir: &Path,
+    name: &Path,
     (vault, chain): (&Vault, Option<&str>),
     pace: &Pace,
 ) -> Result<String> {
-    let fs = &env.fs;
     let bases = catalog::choose(vault, None, chain)?;
-    let clear = || match fs.exists(dir).map_err(disk)? {
-        true => fs.remove_dir_all(dir).map_err(disk),
-        false => Ok(()),
-    };
-    clear()?;
-    fs.create_dir_all(dir).map_err(disk)?;
+    let scratch = ScratchDir::create(&env.fs, name).map_err(disk)?;
+    let dir = &scratch.path();
     let restored = check_room(env, dir, vault, &bases)
         .and_then(|()| restore_in(env, dir, (vault, &bases), pace));
     // Whatever became of it, its space is needed.
-    clear()?;
+    scratch.remove().map_err(disk)?;
     restored
 }
 

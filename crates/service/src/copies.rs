@@ -1,27 +1,29 @@
 //! Copies of the database whose files somebody fetches, to back them up.
 //!
-//! A copy is a checkpoint under a name that no user can choose. It takes space only for what is deleted meanwhile, and
+//! A copy is a checkpoint in a scratch directory. It takes space only for what is deleted meanwhile, and
 //! is removed when it was not asked for in [`IDLE`]. What a crash leaves goes at the next start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::copy::CopyReply;
 use firn_io::fs::Fs;
+use firn_io::fs::scratch::ScratchDir;
 use parking_lot::Mutex;
 
 /// After which time without a request a copy is removed.
 pub(crate) const IDLE: Duration = Duration::from_secs(600);
 /// What the directories of copies begin with.
 const PREFIX: &str = ".copy-";
-/// Those of backups that were on their way, and of restores that were only tried.
-const OTHERS: [&str; 2] = [".backup", ".rehearsal"];
 
 /// A copy.
 #[derive(Clone, Debug)]
 pub(crate) struct Copied {
+    /// The checkpoint, inside `scratch`.
     pub(crate) dir: PathBuf,
+    pub(crate) scratch: Arc<ScratchDir>,
     pub(crate) reply: CopyReply,
     /// When it was last asked for, by the monotonic clock.
     pub(crate) asked: Duration,
@@ -31,20 +33,15 @@ pub(crate) struct Copied {
 #[derive(Debug, Default)]
 pub(crate) struct Copies(Mutex<BTreeMap<String, Copied>>);
 
-/// The directory of a copy.
+/// The name of the scratch directory of a copy.
 pub(crate) fn dir_of(checkpoints: &Path, name: &str) -> PathBuf {
     checkpoints.join(format!("{PREFIX}{name}"))
 }
 
-/// Removes what a server before this one left.
-pub(crate) fn clear(fs: &dyn Fs, checkpoints: &Path) -> firn_io::error::Result<()> {
+/// Removes the scratch directories that an earlier process left: of copies, checkpoints, backups and test restores.
+pub(crate) fn clear(fs: &Arc<dyn Fs>, checkpoints: &Path) -> firn_io::error::Result<()> {
     if fs.exists(checkpoints)? {
-        for entry in fs.list(checkpoints)? {
-            let is_left = entry.name.starts_with(PREFIX) || OTHERS.contains(&&*entry.name);
-            if entry.is_dir && is_left {
-                fs.remove_dir_all(&checkpoints.join(&entry.name))?;
-            }
-        }
+        ScratchDir::remove_abandoned(fs, checkpoints)?;
     }
     Ok(())
 }

@@ -1,17 +1,20 @@
 //! Backups in a directory.
 //!
-//! An object is written beside its place under a name of its own, synced, and renamed. What a crash leaves in `tmp` is
-//! removed when it is a day old.
+//! An object is written to a new file with a random name in `tmp/`, synced, and renamed. A crash leaves that file.
+//! Writers remove it once it is a day old, if its name and its first bytes show that FirnDB wrote it. Opening the
+//! directory and reading from it change nothing.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use firn_io::Env;
+use firn_io::fs::owner::read_prefix;
 use firn_io::fs::{Advice, DirEntry, Fs, OpenMode, parent_of};
 
 use crate::error::{Error, Result};
-use crate::place::{Listed, Place};
+use crate::place::{HEADER_MAGIC, Listed, OBJECT_MAGIC, Place, is_system_entry};
 
 const TMP: &str = "tmp";
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -20,6 +23,8 @@ const DAY_MS: u64 = 24 * 3_600_000;
 pub struct Directory {
     env: Env,
     root: PathBuf,
+    /// When `tmp/` is next searched for leftovers, in Unix milliseconds.
+    next_cleanup_ms: AtomicU64,
 }
 
 impl fmt::Debug for Directory {
@@ -37,30 +42,49 @@ fn is_missing(error: &firn_io::error::Error) -> bool {
     error.is_not_found()
 }
 
+/// Whether an object's name is that of a temporary file.
+pub(crate) fn is_temporary(name: &str) -> bool {
+    let number = name
+        .rsplit('/')
+        .next()
+        .and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    number.is_some_and(|number| temporary_name(number) == name)
+}
+
+fn temporary_name(number: u64) -> String {
+    format!("{TMP}/{number:016x}")
+}
+
 impl Directory {
     /// The directory, which need not exist.
     pub fn at(env: &Env, root: &Path) -> Arc<dyn Place> {
-        let place = Self {
+        Arc::new(Self {
             env: env.clone(),
             root: root.to_owned(),
-        };
-        // It is asked again whenever an object is written.
-        let _ = place.clear_tmp();
-        Arc::new(place)
+            next_cleanup_ms: AtomicU64::new(0),
+        })
     }
 
     fn fs(&self) -> &dyn Fs {
         &*self.env.fs
     }
 
+    /// Removes old temporary files of FirnDB, at most once a day.
     fn clear_tmp(&self) -> Result<()> {
-        let tmp = self.root.join(TMP);
-        if !self.fs().exists(&tmp).map_err(failed)? {
+        let now_ms = self.env.clock.unix_ms();
+        if now_ms < self.next_cleanup_ms.load(Ordering::Relaxed) {
             return Ok(());
         }
-        for entry in self.fs().list(&tmp).map_err(failed)? {
-            let path = tmp.join(&entry.name);
-            if self.modified_ms(&path) + DAY_MS < self.env.clock.unix_ms() {
+        self.next_cleanup_ms
+            .store(now_ms + DAY_MS, Ordering::Relaxed);
+        for entry in self.entries(TMP)? {
+            let name = format!("{TMP}/{}", entry.name);
+            let path = self.root.join(&name);
+            if !is_temporary(&name) || self.modified_ms(&path) + DAY_MS >= now_ms {
+                continue;
+            }
+            let magic = read_prefix(self.fs(), &path, OBJECT_MAGIC.len());
+            if magic.is_ok_and(|magic| magic == OBJECT_MAGIC || magic == HEADER_MAGIC) {
                 self.fs().remove_file(&path).map_err(failed)?;
             }
         }
@@ -76,16 +100,19 @@ impl Directory {
     fn write_aside(&self, bytes: &[u8]) -> Result<PathBuf> {
         let tmp = self.root.join(TMP);
         self.fs().create_dir_all(&tmp).map_err(failed)?;
-        let path = tmp.join(format!("{:016x}", self.env.entropy.next_u64()));
-        let written = self.fs().open(&path, OpenMode::CreateNew).and_then(|file| {
+        // Leftovers cost only space.
+        let _ = self.clear_tmp();
+        let path = self.root.join(temporary_name(self.env.entropy.next_u64()));
+        let file = self.fs().open(&path, OpenMode::CreateNew).map_err(failed)?;
+        let write = || -> firn_io::error::Result<()> {
             // The store may be on the same disk.
             file.write_gently(bytes, 0)?;
             file.sync_data()?;
             // Nobody reads it soon, and it would push out what clients read.
             file.advise(0, 0, Advice::DontNeed);
             Ok(())
-        });
-        if let Err(error) = written {
+        };
+        if let Err(error) = write() {
             let _ = self.fs().remove_file(&path);
             return Err(failed(error));
         }
@@ -163,6 +190,20 @@ impl Place for Directory {
         Ok(Some(bytes))
     }
 
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
+        let read = |name: &String| match read_prefix(self.fs(), &self.root.join(name), len) {
+            // A file that cannot be read, such as one of another user, is not recognized and so not removed.
+            Err(error)
+                if is_missing(&error)
+                    || error.source.kind() == std::io::ErrorKind::PermissionDenied =>
+            {
+                Ok(Vec::new())
+            }
+            read => read.map_err(failed),
+        };
+        names.iter().map(read).collect()
+    }
+
     fn list(
         &self,
         folder: &str,
@@ -174,9 +215,14 @@ impl Place for Directory {
         while let Some((name, is_dir, len)) = left.pop() {
             if is_dir {
                 let entries = self.entries(&name)?.into_iter().rev();
-                left.extend(entries.map(|entry| {
-                    let inner = format!("{name}/{}", entry.name);
-                    (inner, entry.is_dir, entry.len)
+                left.extend(entries.filter_map(|entry| {
+                    let inner = match name.is_empty() {
+                        // Often only root may look into them.
+                        true if is_system_entry(&entry.name) => return None,
+                        true => entry.name,
+                        false => format!("{name}/{}", entry.name),
+                    };
+                    Some((inner, entry.is_dir, entry.len))
                 }));
             } else if after.is_none_or(|after| name.as_str() > after) {
                 let modified_ms = self.modified_ms(&self.root.join(&name));

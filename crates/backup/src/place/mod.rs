@@ -14,6 +14,11 @@ use crate::error::Result;
 pub mod cloud;
 pub mod dir;
 
+/// First bytes of the object `firn-backups`.
+pub(crate) const HEADER_MAGIC: &[u8; 8] = b"FIRNBACK";
+/// First bytes of every other object.
+pub(crate) const OBJECT_MAGIC: &[u8; 8] = b"FIRNOBJ\0";
+
 /// Opens a directory, or a store of objects as `s3://bucket/path`. `variables` give the credentials for it.
 ///
 /// # Errors
@@ -23,6 +28,12 @@ pub fn open(env: &Env, place: &str, variables: &[(String, String)]) -> Result<Ar
         true => cloud::open(place, variables),
         false => Ok(dir::Directory::at(env, Path::new(place))),
     }
+}
+
+/// Whether `name` is, or is inside, something that file systems and desktops put at the top of an otherwise empty
+/// volume: `lost+found` and names that start with a dot.
+pub fn is_system_entry(name: &str) -> bool {
+    name.starts_with('.') || name.split('/').next() == Some("lost+found")
 }
 
 /// An object, as a list has it.
@@ -56,8 +67,16 @@ pub trait Place: Send + Sync + Debug {
     /// As [`put`](Self::put).
     fn get(&self, name: &str) -> Result<Option<Vec<u8>>>;
 
+    /// Reads the first `len` bytes of each object, in the order of `names`. The result is empty for a missing object.
+    /// No object may be empty, because object stores refuse a range of one.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>>;
+
     /// The objects whose names begin with `folder` and a slash, at any depth, in the order of their names; with `after`
     /// only those behind that name. Hands them over one by one, so that a long list needs no memory; `false` ends it.
+    /// An empty `folder` lists the whole destination, possibly without the entries that [`is_system_entry`] names.
     ///
     /// # Errors
     /// As [`put`](Self::put), and what `each` returns.

@@ -3,6 +3,7 @@
 
 mod handover;
 mod moments;
+mod ownership;
 mod sending;
 mod upkeep;
 mod world;

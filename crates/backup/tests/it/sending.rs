@@ -76,3 +76,21 @@ fn a_piece_that_the_place_lost_is_sent_again() {
     // The older backups are whole again, too.
     assert_eq!(check().problems, Vec::<String>::new());
 }
+
+#[test]
+fn a_foreign_object_with_the_name_of_a_piece_is_not_replaced() {
+    let world = World::new(3, None);
+    let vault = world.sender.vault().unwrap();
+    // As in a content-addressed store that holds the same file.
+    let (name, content) = (
+        names::piece(vault.piece(&[3; FILE_BYTES])),
+        vec![3; FILE_BYTES],
+    );
+    vault.place().put(&name, content.clone()).unwrap();
+    let error = back_up(&world, &vault, None).unwrap_err().to_string();
+    assert!(error.contains(&name), "{error}");
+    assert_eq!(vault.place().get(&name).unwrap(), Some(content));
+    // A piece that an interrupted backup left is replaced.
+    vault.put(&name, b"").unwrap();
+    assert_eq!(back_up(&world, &vault, None).unwrap(), 3);
+}

@@ -1,5 +1,6 @@
 //! Old backups go, damage is found, keys are asked for, chains end where they must.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use firn_backup::place::{Listed, Place as _};
 use firn_backup::prune::{Keep, prune};
 use firn_backup::verify::verify;
 use firn_backup::{Error, Vault, catalog};
+use firn_io::fs::Fs as _;
 use firn_io::fs::mem::CrashMode;
 
 use crate::world::{SECRET, World, pace, state};
@@ -401,8 +403,8 @@ fn a_place_that_was_unmounted_is_not_begun_anew() {
     put(&world, "a");
     send(&world);
     let vault = world.vault(None);
-    let header = vault.place().get("firn-backups").unwrap().unwrap();
-    vault.place().remove(&["firn-backups".into()]).unwrap();
+    let (mounted, away) = (Path::new("/backups"), Path::new("/away"));
+    world.vault_disk.rename(mounted, away).unwrap();
     for _ in 0..2 {
         put(&world, "b");
         let error = world.sender.send_log(true).unwrap_err().to_string();
@@ -410,7 +412,7 @@ fn a_place_that_was_unmounted_is_not_begun_anew() {
         assert!(world.sender.send_base(true).map_or(true, |sent| !sent));
         world = world.crash(CrashMode::KeepAll, None);
     }
-    world.place.put("firn-backups", header).unwrap();
+    world.vault_disk.rename(away, mounted).unwrap();
     world.sender.send_log(true).unwrap();
     assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
     let (found, _) = world

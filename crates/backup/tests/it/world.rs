@@ -76,6 +76,10 @@ impl Place for Flaky {
         self.attempt(|| self.inner.get(name))
     }
 
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
+        self.attempt(|| self.inner.prefixes(names, len))
+    }
+
     fn list(
         &self,
         folder: &str,

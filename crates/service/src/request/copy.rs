@@ -1,8 +1,11 @@
 //! Hands out the files of the store, for who backs it up.
 
+use std::sync::Arc;
+
 use firn_api::code::Code;
 use firn_api::copy::{CopyFile, CopyReply};
 use firn_io::fs::OpenMode;
+use firn_io::fs::scratch::ScratchDir;
 
 use crate::access::Right;
 use crate::copies::{Copied, clear, dir_of};
@@ -34,9 +37,13 @@ impl Service {
             let (fs, dir) = (&parts.fs, &parts.checkpoint_dir);
             fs.create_dir_all(dir).map_err(disk)?;
             let name = format!("{:016x}", parts.entropy.next_u64());
-            let dir = dir_of(dir, &name);
+            let scratch = ScratchDir::create(fs, &dir_of(dir, &name)).map_err(disk)?;
+            let dir = scratch.path().join("db");
             let db = service.engine().clone();
-            let version = db.checkpoint_version(&dir)?;
+            let version = db.checkpoint_version(&dir).inspect_err(|_| {
+                // The first error is the one to report.
+                let _ = scratch.remove();
+            })?;
             let mut files = Vec::new();
             for entry in fs.list(&dir).map_err(disk)? {
                 let modified = fs.modified_ns(&dir.join(&entry.name)).map_err(disk)?;
@@ -55,6 +62,7 @@ impl Service {
             };
             service.inner.copies.add(Copied {
                 dir,
+                scratch: Arc::new(scratch),
                 reply: reply.clone(),
                 asked: service.clock().monotonic(),
             });
@@ -105,12 +113,8 @@ impl Service {
     pub async fn forget_copy(&self, name: &str) -> Result<()> {
         self.caller().need_everywhere(Right::Admin)?;
         let copied = self.inner.copies.take(name).ok_or_else(|| missing(name))?;
-        let service = self.clone();
-        self.blocking(move || {
-            let removed = service.inner.parts.fs.remove_dir_all(&copied.dir);
-            removed.map_err(disk)
-        })
-        .await
+        self.blocking(move || copied.scratch.remove().map_err(disk))
+            .await
     }
 }
 
@@ -122,10 +126,10 @@ impl Core {
     pub fn forget_copies(&self, at_start: bool) -> Result<()> {
         let parts = &self.inner.parts;
         if at_start {
-            return clear(&*parts.fs, &parts.checkpoint_dir).map_err(disk);
+            return clear(&parts.fs, &parts.checkpoint_dir).map_err(disk);
         }
         for copied in self.inner.copies.idle(self.clock().monotonic()) {
-            parts.fs.remove_dir_all(&copied.dir).map_err(disk)?;
+            copied.scratch.remove().map_err(disk)?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{
     Error as StoreError, Extensions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
@@ -34,6 +34,9 @@ use settings::Opened;
 
 /// How many objects of a list are handed over without asking the runtime for more.
 const LISTED: usize = 1000;
+
+/// How many requests for the first bytes of objects are in flight at once.
+const CONCURRENT_READS: usize = 16;
 
 /// How often an object is written that somebody else writes or removes at the same time.
 const CONFLICTS: u32 = 10;
@@ -137,6 +140,15 @@ impl Cloud {
         }
     }
 
+    async fn read_prefix(&self, name: &str, len: usize) -> Result<Vec<u8>> {
+        let path = self.path(name)?;
+        match self.opened.store.get_range(&path, 0..len as u64).await {
+            Ok(bytes) => Ok(bytes.into()),
+            Err(error) if Self::is_absence(&error) => Ok(Vec::new()),
+            Err(error) => Err(self.explain(&error)),
+        }
+    }
+
     async fn write(&self, path: &Path, bytes: Bytes) -> Result<()> {
         let written = self.opened.store.put(path, bytes.into()).await;
         written.map(drop).map_err(|error| self.explain(&error))
@@ -228,6 +240,12 @@ impl Place for Cloud {
         let path = self.path(name)?;
         let read = self.runtime.wait(self.read(&path))??;
         Ok(read.map(Vec::from))
+    }
+
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
+        let reads = stream::iter(names).map(|name| self.read_prefix(name, len));
+        self.runtime
+            .wait(reads.buffered(CONCURRENT_READS).try_collect())?
     }
 
     fn list(
