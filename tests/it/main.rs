@@ -14,12 +14,14 @@
 mod access;
 mod address;
 mod backups;
+mod bucket;
 #[path = "../../crates/peer/tests/it/certificates.rs"]
 mod certificates;
 mod cli;
 mod cluster;
 mod deploy;
 mod few_files;
+mod foreign_files;
 mod founding;
 mod http;
 mod import;
@@ -29,6 +31,7 @@ mod level;
 mod moved;
 mod node_dir;
 mod nodes;
+mod old_backups;
 mod output;
 mod process;
 mod readme;

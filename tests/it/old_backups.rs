@@ -1,0 +1,62 @@
+//! Backups that release 85ffdcf wrote, in `released_backups`: a base with the keys `in-base` and `large`, and a log
+//! with `in-log`. They cannot be made again, so never change them.
+
+use std::path::Path;
+
+use crate::foreign_files::{plant, read_tree, run};
+use crate::process::Place;
+
+fn with_fixtures() -> Place {
+    let place = Place::new();
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/released_backups");
+    plant(place.dir.path(), &read_tree(&fixtures));
+    place
+}
+
+#[track_caller]
+fn assert_restores(place: &Place, source: &str, target: &str) {
+    run(place, &format!("backup verify {source}")).ok();
+    run(place, &format!("restore {source} {target}")).ok();
+    let get = |key: &str| run(place, &format!("get {key} --data-dir {target}")).ok();
+    let large: Vec<_> = (1..=2000).map(|number| number.to_string()).collect();
+    assert_eq!(get("in-base"), b"one");
+    assert_eq!(get("large"), large.join("\n").as_bytes());
+    assert_eq!(get("in-log"), b"two");
+}
+
+#[test]
+fn a_plain_backup_is_restored_even_without_its_header() {
+    let place = with_fixtures();
+    assert_restores(&place, "plain", "first");
+    std::fs::remove_file(place.path("plain/firn-backups")).unwrap();
+    assert_restores(&place, "plain", "second");
+    assert!(!place.path("plain/firn-backups").exists());
+}
+
+#[test]
+fn an_encrypted_backup_needs_only_the_key_after_the_next_backup() {
+    let place = with_fixtures();
+    let (source, path) = (
+        "encrypted --key-file key",
+        place.path("encrypted/firn-backups"),
+    );
+    assert_restores(&place, source, "first");
+
+    // The salt of these objects is only in the header, and no other salt is written in its place.
+    let header = std::fs::read(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    let back_up = format!("backup {source} --data-dir first");
+    let refused = run(&place, &back_up).fails(5);
+    assert!(refused.stderr.contains("earlier release"), "{refused:?}");
+    assert!(!path.exists());
+    std::fs::write(&path, &header).unwrap();
+
+    run(&place, &back_up).ok();
+    std::fs::remove_file(&path).unwrap();
+    assert_restores(&place, source, "second");
+    let old_chain = format!("restore {source} third --chain 0d2b1b81");
+    run(&place, &old_chain).ok();
+    assert_eq!(run(&place, "get in-log --data-dir third").ok(), b"two");
+    run(&place, &back_up).ok();
+    assert_eq!(std::fs::read(&path).unwrap(), header);
+}
