@@ -295,7 +295,7 @@ fn foreign_directories_with_scratch_names_stay() {
     let mut planted = foreign(scratch_names.into_iter().flat_map(inside));
     planted.extend(foreign([
         "data.backup-1/FIRN-SCRATCH",
-        "data.backup-1/work/db/000001.sst",
+        "data.backup-1/work",
         "data/LOCK",
         "data/TIMES",
         "data/lost/000001.sst",

@@ -218,7 +218,8 @@ mod tests {
         assert_eq!(live.path(), at("s-3/work"));
         let second = ScratchDir::resume(&fs, &at("s")).unwrap();
         assert_eq!(second.path(), at("s-4/work"));
-        fs.write_whole(&at("s-4/work/file"), b"kept").unwrap();
+        fs.write_whole(&second.path().join("file"), b"kept")
+            .unwrap();
         drop(second);
         let resumed = ScratchDir::resume(&fs, &at("s")).unwrap();
         assert_eq!(names(&*fs, resumed.path()), ["file"]);
@@ -254,7 +255,8 @@ mod tests {
         let scratch = ScratchDir::create(&fs, name).unwrap();
         fs.write_whole(&scratch.path().join("data"), b"x").unwrap();
         scratch.remove().unwrap();
-        let (images, data) = (std::mem::take(&mut *images.lock()), "/s/work/data");
+        let images = std::mem::take(&mut *images.lock());
+        let data = &scratch.path().join("data");
         assert!(images.iter().any(|image| image.read_file(data).is_ok()));
         for image in images {
             let fs: Arc<dyn Fs> = Arc::new(image.clone());
