@@ -1,8 +1,8 @@
 //! `cargo xtask package`: what people install: a tarball and a package for Debian, of one stripped binary.
 //!
 //! Both have the manual pages and the completions that the binary prints, so they fit it. The package also has the unit
-//! of `deploy/systemd`, a configuration, and a user of its own. The image is built from the same binary where there is
-//! Docker.
+//! of `deploy/systemd`, a configuration, and a user of its own. The image is built from the same binary with
+//! `--image`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,19 +42,45 @@ fi
 const SETTINGS: &str =
     "# `firn config print` shows every setting.\ndata_dir = \"/var/lib/firn/data\"\n";
 
-/// Packs `binary`, or a release build if none is named.
-pub(crate) fn package(rest: &[String]) -> Result {
-    let binary = match rest {
-        [] => {
-            crate::cargo(
-                "build",
-                &["build", "--release", "--locked", "--bin", "firn"],
-                &[],
-            )?;
+/// The arguments of `cargo xtask package`.
+#[derive(Debug, Default, PartialEq)]
+struct Options {
+    /// The binary to package. Default: a new release build.
+    binary: Option<PathBuf>,
+    /// Whether to build the container image. Nothing else contacts Docker.
+    image: bool,
+}
+
+impl Options {
+    fn parse(args: &[String]) -> std::result::Result<Self, String> {
+        const USAGE: &str = "usage: cargo xtask package [--binary FILE] [--image]";
+        let mut options = Self::default();
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            match arg.as_str() {
+                "--image" => options.image = true,
+                "--binary" => {
+                    let file = args.next().filter(|file| !file.starts_with("--"));
+                    let file = file.ok_or_else(|| format!("--binary requires a file; {USAGE}"))?;
+                    options.binary = Some(file.into());
+                }
+                other => return Err(format!("unknown argument {other}; {USAGE}")),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Builds the packages in `target/package`.
+pub(crate) fn package(args: &[String]) -> Result {
+    let options = Options::parse(args)?;
+    let binary = match options.binary {
+        Some(binary) => binary,
+        None => {
+            let build = ["build", "--release", "--locked", "--bin", "firn"];
+            crate::cargo("build", &build, &[])?;
             target("release/firn")
         }
-        [flag, path] if flag == "--binary" => PathBuf::from(path),
-        _ => return Err("package takes --binary FILE".into()),
     };
     let out = target("package");
     if out.exists() {
@@ -98,7 +124,10 @@ pub(crate) fn package(rest: &[String]) -> Result {
     )?;
     println!("{}", tarball.display());
     debian(&out, &stage)?;
-    image(&out, &firn)
+    if options.image {
+        image(&out, &firn)?;
+    }
+    Ok(())
 }
 
 /// A package for Debian and what is made of it.
@@ -184,11 +213,6 @@ fn debian(out: &Path, from: &Stage) -> Result {
 }
 
 fn image(out: &Path, firn: &Path) -> Result {
-    let asked = Command::new("docker").arg("info").output();
-    if !asked.is_ok_and(|output| output.status.success()) {
-        println!("no image: Docker does not answer");
-        return Ok(());
-    }
     let context = Stage(out.join("image"));
     context.copy(firn, "firn", 0o755)?;
     context.copy(
