@@ -1,46 +1,27 @@
-//! `cargo xtask package`: what people install: a tarball and a package for Debian, of one stripped binary.
+//! `cargo xtask package`: builds a tarball, a Debian package and, with `--image`, a container image.
 //!
-//! Both have the manual pages and the completions that the binary prints, so they fit it. The package also has the unit
-//! of `deploy/systemd`, a configuration, and a user of its own. The image is built from the same binary with
-//! `--image`.
+//! All three contain the same stripped binary. The manual pages, the shell completions and the list of required
+//! libraries are derived from that binary, so they always match it.
 
+mod deb;
+mod docs;
+mod elf;
+mod links;
+mod stage;
+
+use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use self::docs::Docs;
+use self::elf::Requirements;
+use self::stage::{Stage, list_files, set_mode, stdout_of};
 use crate::{Result, root, run, target};
 
-const MAINTAINER: &str = "The FirnDB developers <firn@localhost>";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// What `dpkg` runs when the package was installed, and before and after it is removed. Data is never removed.
-const AFTER_INSTALL: &str = r#"#!/bin/sh
-set -e
-if [ "$1" = configure ]; then
-    if ! getent passwd firn >/dev/null; then
-        useradd --system --user-group --home-dir /var/lib/firn --shell /usr/sbin/nologin firn
-    fi
-    install -d -o firn -g firn -m 0750 /var/lib/firn
-    # A unit from before may have named the directory instead.
-    if [ -d /var/lib/firn/data ] && ! grep -q '^ *data_dir' /etc/firn/firn.toml; then
-        echo 'firn: /etc/firn/firn.toml does not say where the data is: add data_dir = "/var/lib/firn/data" above the' \
-            'first [section], then run: dpkg --configure firn' >&2
-        exit 1
-    fi
-    if [ -d /run/systemd/system ]; then
-        systemctl daemon-reload
-        # A new version takes over at once; the first one waits for `systemctl enable --now firn`.
-        systemctl try-restart firn.service
-    fi
-fi
-"#;
-const BEFORE_REMOVAL: &str = r#"#!/bin/sh
-set -e
-if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
-    systemctl disable --now firn.service
-fi
-"#;
-const SETTINGS: &str =
-    "# `firn config print` shows every setting.\ndata_dir = \"/var/lib/firn/data\"\n";
+type Fallible<T> = std::result::Result<T, String>;
 
 /// The arguments of `cargo xtask package`.
 #[derive(Debug, Default, PartialEq)]
@@ -52,7 +33,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(args: &[String]) -> std::result::Result<Self, String> {
+    fn parse(args: &[String]) -> Fallible<Self> {
         const USAGE: &str = "usage: cargo xtask package [--binary FILE] [--image]";
         let mut options = Self::default();
         let mut args = args.iter();
@@ -82,196 +63,154 @@ pub(crate) fn package(args: &[String]) -> Result {
             target("release/firn")
         }
     };
+    let requirements = Requirements::of(&binary)?;
+    let docs = Docs::collect(&root())?;
+
     let out = target("package");
     if out.exists() {
         fs::remove_dir_all(&out).map_err(|error| format!("{}: {error}", out.display()))?;
     }
-    let name = format!(
-        "firn-{}-{}-linux",
-        env!("CARGO_PKG_VERSION"),
-        std::env::consts::ARCH
-    );
-    let stage = Stage(out.join(&name));
-    stage.copy(&binary, "bin/firn", 0o755)?;
-    let firn = stage.0.join("bin/firn");
-    run("strip", Command::new("strip").arg(&firn))?;
-    stage.generated(&firn)?;
-    for page in ["README.md", "CHANGELOG.md", "LICENSE"] {
-        stage.copy(&root().join(page), page, 0o644)?;
+    let contents = tarball(&out, &binary, &requirements, &docs)?;
+    deb::build(&out, &contents, &requirements, &docs)?;
+    if options.image {
+        image(&out, &contents.path("bin/firn"))?;
     }
-    run(
-        "docs",
-        Command::new("cp")
-            .arg("-r")
-            .arg(root().join("docs"))
-            .arg(&stage.0),
+    Ok(())
+}
+
+/// Builds the tarball and returns the directory with its contents.
+fn tarball(out: &Path, binary: &Path, requirements: &Requirements, docs: &Docs) -> Fallible<Stage> {
+    let name = format!("firn-{VERSION}-{ARCH}-linux");
+    let stage = Stage::new(out.join(&name));
+    stage.copy(binary, "bin/firn", 0o755)?;
+    let firn = stage.path("bin/firn");
+    run("strip", Command::new("strip").arg(&firn))?;
+
+    stage.create_dir("man/man1")?;
+    stdout_of(
+        Command::new(&firn)
+            .args(["man", "--dir"])
+            .arg(stage.path("man/man1")),
     )?;
+    for page in list_files(&stage.path(""), "man")? {
+        set_mode(&stage.path(page), 0o644)?;
+    }
+    for (shell, file) in [
+        ("bash", "firn.bash"),
+        ("zsh", "_firn"),
+        ("fish", "firn.fish"),
+    ] {
+        let script = stdout_of(Command::new(&firn).args(["completions", shell]))?;
+        stage.write(format!("completions/{file}"), script, 0o644)?;
+    }
     stage.copy(
         &root().join("deploy/systemd/firn.service"),
         "firn.service",
         0o644,
     )?;
+    docs.install(&stage, "", &readme_preface(requirements))?;
+
     let tarball = out.join(format!("{name}.tar.gz"));
-    let pack = ["--owner=0", "--group=0", "--sort=name", "-czf"];
-    run(
-        "tarball",
-        Command::new("tar")
-            .args(pack)
-            .arg(&tarball)
-            .arg("-C")
-            .arg(&out)
-            .arg(&name),
-    )?;
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--sort=name", "-czf"])
+        .arg(&tarball);
+    run("tarball", tar.arg("-C").arg(out).arg(&name))?;
     println!("{}", tarball.display());
-    debian(&out, &stage)?;
-    if options.image {
-        image(&out, &firn)?;
-    }
-    Ok(())
+    Ok(stage)
 }
 
-/// A package for Debian and what is made of it.
-fn debian(out: &Path, from: &Stage) -> Result {
-    let arch = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-    let version = env!("CARGO_PKG_VERSION");
-    let to = Stage(out.join("deb"));
-    for (source, place, mode) in [
-        ("bin/firn", "usr/bin/firn", 0o755),
-        (
-            "completions/firn.bash",
-            "usr/share/bash-completion/completions/firn",
-            0o644,
-        ),
-        (
-            "completions/_firn",
-            "usr/share/zsh/vendor-completions/_firn",
-            0o644,
-        ),
-        (
-            "completions/firn.fish",
-            "usr/share/fish/vendor_completions.d/firn.fish",
-            0o644,
-        ),
-        ("LICENSE", "usr/share/doc/firn/copyright", 0o644),
-        ("CHANGELOG.md", "usr/share/doc/firn/changelog.md", 0o644),
-    ] {
-        to.copy(&from.0.join(source), place, mode)?;
-    }
-    let pages = to.0.join("usr/share");
-    run(
-        "manual",
-        Command::new("cp")
-            .arg("-r")
-            .arg(from.0.join("man"))
-            .arg(&pages),
-    )?;
-    let unit =
-        fs::read_to_string(from.0.join("firn.service")).map_err(|error| error.to_string())?;
-    // The settings say where the data is.
-    let unit = unit
-        .lines()
-        .filter(|line| !line.starts_with("Environment=FIRN_DATA_DIR"));
-    let unit: Vec<_> = unit
-        .map(|line| line.replace("/usr/local/", "/usr/"))
-        .collect();
-    to.write(
-        "usr/lib/systemd/system/firn.service",
-        &(unit.join("\n") + "\n"),
-        0o644,
-    )?;
-    to.write("etc/firn/firn.toml", SETTINGS, 0o644)?;
-    let control = format!(
-        "Package: firn\nVersion: {version}\nArchitecture: {arch}\nMaintainer: {MAINTAINER}\nSection: database\n\
-         Priority: optional\nDepends: libc6 (>= 2.34), passwd\n\
-         Description: persistent, ordered, replicated key/value store\n \
-         One binary with HTTP, gRPC and the Redis protocol.\n"
-    );
-    to.write("DEBIAN/control", &control, 0o644)?;
-    to.write("DEBIAN/conffiles", "/etc/firn/firn.toml\n", 0o644)?;
-    to.write("DEBIAN/postinst", AFTER_INSTALL, 0o755)?;
-    to.write("DEBIAN/prerm", BEFORE_REMOVAL, 0o755)?;
-    let package = out.join(format!("firn_{version}_{arch}.deb"));
-    let built = Command::new("dpkg-deb").arg("--version").output();
-    if !built.is_ok_and(|output| output.status.success()) {
-        println!("no package for Debian: there is no dpkg-deb");
-        return Ok(());
-    }
-    let build = ["--root-owner-group", "--build"];
-    run(
-        "deb",
-        Command::new("dpkg-deb")
-            .args(build)
-            .arg(&to.0)
-            .arg(&package),
-    )?;
-    println!("{}", package.display());
-    Ok(())
+/// The start of the tarball's README: system requirements and installation. The project's README follows it.
+fn readme_preface(requirements: &Requirements) -> String {
+    let requirements = requirements.markdown();
+    format!(
+        r#"# FirnDB {VERSION} for Linux on {ARCH}
+
+This archive contains a prebuilt server. Start it with `bin/firn serve`.
+
+## System requirements
+
+{requirements}
+## Install from this archive
+
+To run FirnDB as a systemd service, run as root in this directory:
+
+```sh
+useradd --system --user-group --home-dir /var/lib/firn --shell /usr/sbin/nologin firn
+install -D -m 0755 bin/firn /usr/local/bin/firn
+install -D -m 0644 -t /usr/local/share/man/man1 man/man1/*
+mkdir -p /etc/firn /usr/local/share/doc/firn
+cp -r *.md LICENSE docs /usr/local/share/doc/firn
+touch /etc/firn/firn.toml
+install -m 0644 firn.service /etc/systemd/system/firn.service
+systemctl enable --now firn
+```
+
+`completions/` has the completions for bash, zsh and fish. The manual is in `docs/`; start with
+[operations.md](docs/operations.md). Source files that the manual mentions, including `deploy/` and `proto/`, are in
+the source repository. The project's README follows; you can skip its build steps.
+
+"#
+    )
 }
 
+/// Builds the image `firn:VERSION` with the local Docker daemon.
 fn image(out: &Path, firn: &Path) -> Result {
-    let context = Stage(out.join("image"));
+    let context = Stage::new(out.join("image"));
     context.copy(firn, "firn", 0o755)?;
     context.copy(
         &root().join("deploy/docker/Dockerfile"),
         "Dockerfile",
         0o644,
     )?;
-    let tag = format!("firn:{}", env!("CARGO_PKG_VERSION"));
+    let tag = format!("firn:{VERSION}");
     let build = ["build", "--target", "local", "-t", &tag];
-    run("image", Command::new("docker").args(build).arg(&context.0))?;
+    run(
+        "docker build",
+        Command::new("docker").args(build).arg(context.path("")),
+    )?;
     println!("{tag}");
     Ok(())
 }
 
-/// A directory that becomes a package.
-struct Stage(PathBuf);
+#[cfg(test)]
+mod tests {
+    use super::stage::TempStage;
+    use super::*;
 
-impl Stage {
-    fn write(&self, place: &str, text: &str, mode: u32) -> Result {
-        self.put(place, mode, |path| fs::write(path, text))
+    fn parse(args: &[&str]) -> Fallible<Options> {
+        Options::parse(&args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>())
     }
 
-    fn copy(&self, from: &Path, place: &str, mode: u32) -> Result {
-        self.put(place, mode, |path| fs::copy(from, path).map(drop))
-            .map_err(|error| format!("{}: {error}", from.display()))
+    #[test]
+    fn the_image_is_opt_in() {
+        assert!(!parse(&[]).unwrap().image);
+        assert!(!parse(&["--binary", "firn"]).unwrap().image);
+        let both = Options {
+            binary: Some("firn".into()),
+            image: true,
+        };
+        assert_eq!(parse(&["--image", "--binary", "firn"]).unwrap(), both);
+        assert_eq!(parse(&["--binary", "firn", "--image"]).unwrap(), both);
     }
 
-    fn put(
-        &self,
-        place: &str,
-        mode: u32,
-        make: impl FnOnce(&Path) -> std::io::Result<()>,
-    ) -> Result {
-        use std::os::unix::fs::PermissionsExt as _;
-        let path = self.0.join(place);
-        let made = path.parent().map_or(Ok(()), fs::create_dir_all);
-        let made = made.and_then(|()| make(&path));
-        let made = made.and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(mode)));
-        made.map_err(|error| format!("{place}: {error}"))
-    }
-
-    /// What the binary prints of itself.
-    fn generated(&self, firn: &Path) -> Result {
-        let man = self.0.join("man/man1");
-        fs::create_dir_all(&man).map_err(|error| format!("{}: {error}", man.display()))?;
-        run(
-            "manual",
-            Command::new(firn).args(["man", "--dir"]).arg(&man),
-        )?;
-        for (shell, name) in [
-            ("bash", "firn.bash"),
-            ("zsh", "_firn"),
-            ("fish", "firn.fish"),
-        ] {
-            let printed = Command::new(firn).args(["completions", shell]).output();
-            let printed = printed.map_err(|error| format!("completions: {error}"))?;
-            let text = String::from_utf8_lossy(&printed.stdout).into_owned();
-            self.write(&format!("completions/{name}"), &text, 0o644)?;
+    #[test]
+    fn invalid_arguments_show_the_usage() {
+        for args in [&["--binary"][..], &["--binary", "--image"], &["firn"]] {
+            assert!(parse(args).unwrap_err().contains("usage:"), "{args:?}");
         }
-        Ok(())
+    }
+
+    #[test]
+    fn the_shipped_manual_has_no_dead_links() {
+        let docs = Docs::collect(&root()).unwrap();
+        let stage = TempStage::new("manual");
+        let preface = readme_preface(&Requirements::default());
+        if let Err(error) = docs.install(&stage, "", &preface) {
+            panic!("{error}");
+        }
+        // Error messages of the server refer to these pages.
+        for page in ["docs/security.md", "docs/cluster.md", "docs/api/errors.md"] {
+            assert!(stage.path(page).is_file(), "{page}");
+        }
     }
 }
