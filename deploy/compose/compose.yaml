@@ -1,15 +1,15 @@
-# A cluster of five on one machine, with Prometheus and Grafana. For trying, not for production: all
-# replicas share one machine, and nobody is asked for a password.
+# A five-node cluster on one machine, with Prometheus and Grafana. For evaluation only: all replicas share one
+# machine, and authentication is off. Build the image `firn` first (see deploy/docker/Dockerfile), or set FIRN_IMAGE.
 #
 #   docker compose -p firn -f deploy/compose/compose.yaml up -d
 #   curl -T photo.jpg http://127.0.0.1:8081/v1/keys/photo
 #   curl http://127.0.0.1:8085/v1/keys/photo -o copy.jpg
-#   docker compose -p firn -f deploy/compose/compose.yaml kill node1      # the others go on
+#   docker compose -p firn -f deploy/compose/compose.yaml kill node1      # the cluster stays available
 #
 # Grafana: http://127.0.0.1:3000 (dashboard "FirnDB"), Prometheus: http://127.0.0.1:9090.
 #
-# Ports are published on this machine only. Inside, nodes talk in plain text over a network of their own
-# (FIRN_INSECURE); across machines give them certificates: FIRN_PEER_CERT, FIRN_PEER_KEY, FIRN_PEER_CA.
+# Ports are published on 127.0.0.1 only. The nodes communicate without TLS on a private network (FIRN_INSECURE).
+# Across machines, enable TLS between nodes with FIRN_PEER_CERT, FIRN_PEER_KEY and FIRN_PEER_CA.
 
 x-node: &node
   image: ${FIRN_IMAGE:-firn}
@@ -26,7 +26,7 @@ x-environment: &environment
   FIRN_MEMORY: ${FIRN_MEMORY:-256MiB}
 
 services:
-  # The first one founds the cluster when all others have answered that there is none yet: else it joins like them.
+  # node1 bootstraps the cluster once all other nodes report that none exists. Otherwise it joins the existing one.
   node1:
     <<: *node
     hostname: node1

@@ -1,24 +1,26 @@
-# FirnDB as a container: one static user, one volume, a health check, nothing else.
+# FirnDB container image: runs as a non-root user, with one data volume and a health check.
 #
-# With a binary that was built before (put it beside this file as `firn`):
+# From a prebuilt binary, copied next to this file as `firn`:
 #
 #   cargo build --release && cp target/release/firn deploy/docker/
 #   docker build --target local -t firn deploy/docker
 #
-# From source, with nothing installed but Docker (run at the root of the tree):
+# From source, at the root of the repository. This needs only Docker with BuildKit, the default builder:
 #
 #   docker build --target source -t firn -f deploy/docker/Dockerfile .
 #
-# BASE needs a C library no older than the one the binary was built with, and nothing else.
+# BASE must provide libgcc and a glibc at least as new as the binary requires.
+# The default BASE has no CA certificates. For backups to an https:// object store, use a BASE with ca-certificates.
+# RUST must provide a C compiler, which builds Lua and AWS-LC. The official slim images include gcc.
 ARG BASE=debian:trixie-slim
 ARG RUST=rust:1.95-slim-trixie
 
 FROM ${BASE} AS base
-# No shell to log in with, no home, and numbers that volumes may rely on.
+# A user without a login shell. Its UID and GID are fixed, so file ownership on volumes survives image upgrades.
 RUN echo 'firn:x:65532:' >> /etc/group \
  && echo 'firn:x:65532:65532::/var/lib/firn:/usr/sbin/nologin' >> /etc/passwd \
  && mkdir -p /var/lib/firn && chown 65532:65532 /var/lib/firn && chmod 0750 /var/lib/firn
-# Checkpoints are hard links, so they are on the volume too.
+# Checkpoints are hard links to data files, so they must be on the same volume.
 ENV FIRN_DATA_DIR=/var/lib/firn/data \
     FIRN_CHECKPOINT_DIR=/var/lib/firn/checkpoints \
     FIRN_HTTP=0.0.0.0:8080 \
@@ -38,6 +40,7 @@ COPY firn /usr/local/bin/firn
 
 FROM ${RUST} AS build
 WORKDIR /src
+# Copy the whole workspace: cargo loads the manifest of every member, and .cargo/config.toml configures AWS-LC.
 COPY . .
 RUN cargo build --release --locked --bin firn
 

@@ -1,7 +1,7 @@
-# What somebody should look at, and what first. `promtool test rules alerts_test.yml` plays them;
-# tests/it/deploy.rs compares the names of metrics with those that a server has.
+# Alerting rules for FirnDB. They assume one cluster, or one single server, in the scrape job `firn`.
+# `severity: page` needs immediate action; `severity: ticket` can wait for working hours.
 #
-# `severity: page` is for a person, now; `ticket` for a working day.
+# Test changes with `promtool test rules alerts_test.yml`. tests/it/deploy.rs checks that every metric exists.
 groups:
   - name: firn
     rules:
@@ -10,63 +10,63 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "The cluster goes on as long as a majority does. Look at the node's log; if its disk is lost, remove the node and let an empty one join."
+          summary: "{{ $labels.instance }} is down"
+          description: "Prometheus cannot scrape this node. A cluster stays available while it has a quorum. Check the node's log. If its disk is lost, remove the node and join an empty one."
 
       - alert: FirnNobodyAnswers
         expr: sum by (job) (up{job="firn"}) == 0 or absent(up{job="firn"})
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "no server answers"
-          description: "Look at the machines and the network first, then at the servers' logs. If nothing is scraped at all, look at Prometheus's targets."
+          summary: "All FirnDB servers are unreachable"
+          description: "Check the hosts and the network first, then the server logs. If the job has no targets, check the scrape configuration of Prometheus."
 
       - alert: FirnTwoClusters
         expr: sum by (job) (firn_raft_is_leader) > 1
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "two clusters answer under one name"
-          description: "Each takes writes that the other does not have. `firn cluster status` on every node says to which one it belongs. Send clients to one of them, export from the other what is missing, and let its nodes join with empty directories."
+          summary: "More than one leader: this job contains separate clusters"
+          description: "Unless the job scrapes several clusters on purpose, their data is diverging. Run `firn cluster status` on every node to see which cluster it belongs to. Send all clients to one cluster and export the missing data from the other. Only then rejoin the other cluster's nodes with empty data directories."
 
       - alert: FirnOneMoreFailureStops
         expr: count by (job) (up{job="firn"} == 1) - 1 <= floor(max by (job) (firn_raft_members) / 2) and count by (job) (up{job="firn"} == 0) > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "one more node down, and there is no majority"
-          description: "Bring a node back or let a new one join before anything else."
+          summary: "The cluster loses quorum if one more node fails"
+          description: "Restore a failed node, or remove it and join a new one, before any other maintenance."
 
       - alert: FirnNoLeader
         expr: max by (job) (firn_raft_is_leader) == 0
         for: 15s
         labels: {severity: page}
         annotations:
-          summary: "no node leads: nothing can be written, nor read with certainty"
-          description: "A majority must be up and able to reach each other's peer addresses. `firn cluster status` on any node says what it sees."
+          summary: "The cluster has no leader: writes and linearizable reads fail"
+          description: "A majority of the voters must be running and able to reach each other's peer addresses. Run `firn cluster status` on any node to see its view of the cluster."
 
       - alert: FirnNodeNotReady
         expr: firn_raft_ready == 0
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} follows no leader, or is behind"
-          description: "`/readyz?verbose` on the node says why."
+          summary: "{{ $labels.instance }} is not ready: it has no leader or is lagging"
+          description: "`/readyz?verbose` on the node shows the failed check."
 
       - alert: FirnLeaderChangesOften
         expr: max by (job) (increase(firn_raft_leader_changes_total[10m])) > 5
         labels: {severity: ticket}
         annotations:
-          summary: "more than five leaders in ten minutes"
-          description: "Slow disks or networks look like dead ones to elections: see the log's sync time, and cluster.election_timeout."
+          summary: "More than 5 leader changes in 10 minutes"
+          description: "A slow disk or network can trigger elections. Check the log fsync latency and the setting cluster.election_timeout."
 
       - alert: FirnNodeBehind
         expr: max by (job, node, peer) (firn_raft_lag_entries) > 10000
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "node {{ $labels.node }} ({{ $labels.peer }}) lacks more than 10,000 entries"
-          description: "If it does not catch up it cannot stand in for another one. It gets a snapshot when the log does not reach back far enough."
+          summary: "Node {{ $labels.node }} ({{ $labels.peer }}) lags by more than 10,000 log entries"
+          description: "The node cannot take over from a failed node until it catches up. Check its disk and network. The leader sends it a snapshot if the log no longer has the missing entries."
 
       - alert: FirnErrors
         expr: >-
@@ -75,16 +75,16 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests end with {{ $labels.code }}"
-          description: "docs/api/errors.md says what each code means and what helps."
+          summary: "{{ $value | humanizePercentage }} of requests fail with {{ $labels.code }}"
+          description: "See docs/api/errors.md for the cause of this error code and what to do."
 
       - alert: FirnSlowRequests
         expr: histogram_quantile(0.99, sum by (job, op, le) (rate(firn_request_duration_seconds_bucket[5m]))) > 1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "one in a hundred requests ({{ $labels.op }}) takes longer than {{ $value | humanizeDuration }}"
-          description: "See the log's sync time, stalls of writes and the compaction debt."
+          summary: "The p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
+          description: "Check the log fsync latency, write stalls and compaction debt."
 
       - alert: FirnSlowLogSync
         expr: >-
@@ -93,30 +93,30 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "a sync of the log on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
-          description: "Every write waits for it. `firn doctor` measures the disk."
+          summary: "The mean log fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "Every durable write waits for this fsync. Run `firn doctor` to measure the disk."
 
       - alert: FirnWritesStall
         expr: rate(firn_write_stall_seconds_sum[5m]) > 0.1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "writes on {{ $labels.instance }} wait for flushes and compactions"
-          description: "More is written than the disk can rearrange."
+          summary: "Writes on {{ $labels.instance }} are stalled by flushes and compactions"
+          description: "Clients write faster than the disk can flush and compact. Reduce the write rate or use a faster disk."
 
       - alert: FirnDiskFull
         expr: firn_disk_full == 1
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          description: "Deletes still work; they give space back after compaction."
+          summary: "{{ $labels.instance }} rejects writes: its disk is full"
+          description: "Add disk space or delete data. Deletes still work and free space after compaction."
 
       - alert: FirnLogFailed
         expr: firn_log_poisoned == 1
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} could not write its log and takes no writes any more"
-          description: "Nothing acknowledged is lost. Look at the disk; the node must be restarted, or replaced."
+          summary: "{{ $labels.instance }} failed to write its log and rejects all writes"
+          description: "No acknowledged write is lost. Check the disk, then restart or replace the node."
 
       - alert: FirnBackgroundFailed
         expr: firn_background_error == 1
@@ -124,26 +124,26 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} cannot flush or compact"
-          description: "`/readyz?verbose` says why; in the end writes will wait."
+          description: "`/readyz?verbose` on the node shows the error. Writes will stall unless it is fixed."
 
       - alert: FirnDamage
         expr: increase(firn_corruptions_total[1h]) > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} found damaged or unreadable bytes on its disk"
-          description: "Reads of those keys fail there, others do not. A node of a cluster has damaged tables refilled by the others; `firn verify --server` says what is left. Only for that: remove the node and let it join with an empty disk."
+          summary: "{{ $labels.instance }} found corrupt or unreadable data on its disk"
+          description: "Reads of the affected keys fail on this server; other keys are readable. A cluster node repairs corrupt SSTables from its peers. Run `firn verify --server ADDR` to see what is still corrupt. Only if corruption remains, remove the node and rejoin it with an empty disk. For a single server, see docs/operations.md."
 
       - alert: FirnBackupLate
         expr: max by (job) (firn_backup_late) == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "backups are late: the newest writes exist only where the store is"
-          description: "The log of the node that leads says why. Nothing need be done but to make the place reachable: it goes on by itself."
+          summary: "Backups are overdue: recent writes are not backed up"
+          description: "The log of the leader, or of the single server, shows the cause. Backups resume automatically once the backup storage is reachable."
 
       - alert: FirnBackupUnusable
         expr: firn_backup_rehearsal_failed == 1
         labels: {severity: page}
         annotations:
-          summary: "the newest backup could not be restored"
-          description: "The log of {{ $labels.instance }} says why. `firn backup verify` finds what is damaged; another place for backups begins with a whole one."
+          summary: "The test restore of the latest backup failed"
+          description: "The log of {{ $labels.instance }} shows the cause. Run `firn backup verify` to find corrupt files. Setting backup.to to a new location starts a full backup."

@@ -1,11 +1,11 @@
-# promtool test rules alerts_test.yml
+# Unit tests for alerts.yml. Run: promtool test rules alerts_test.yml
 rule_files:
   - alerts.yml
 
 evaluation_interval: 5s
 
 tests:
-  # Five nodes, of which one goes after a minute, and a second one after three.
+  # Five nodes: one fails after 1 minute, a second after 3 minutes.
   - interval: 5s
     input_series:
       - {series: 'up{job="firn", instance="a"}', values: '1x12 0x100'}
@@ -21,18 +21,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: firn, instance: a}
             exp_annotations:
-              summary: "a does not answer"
-              description: "The cluster goes on as long as a majority does. Look at the node's log; if its disk is lost, remove the node and let an empty one join."
+              summary: "a is down"
+              description: "Prometheus cannot scrape this node. A cluster stays available while it has a quorum. Check the node's log. If its disk is lost, remove the node and join an empty one."
       - {eval_time: 2m30s, alertname: FirnOneMoreFailureStops}
       - eval_time: 5m
         alertname: FirnOneMoreFailureStops
         exp_alerts:
           - exp_labels: {severity: page, job: firn}
             exp_annotations:
-              summary: "one more node down, and there is no majority"
-              description: "Bring a node back or let a new one join before anything else."
+              summary: "The cluster loses quorum if one more node fails"
+              description: "Restore a failed node, or remove it and join a new one, before any other maintenance."
 
-  # Everything is down after a minute, and after six nothing is scraped any more.
+  # All nodes fail after 1 minute. After 6 minutes the job has no targets.
   - interval: 5s
     input_series:
       - {series: 'up{job="firn", instance="a"}', values: '1x12 0x60 stale'}
@@ -41,14 +41,14 @@ tests:
       - {eval_time: 1m, alertname: FirnNobodyAnswers}
       - eval_time: 3m
         alertname: FirnNobodyAnswers
-        exp_alerts: &nobody
+        exp_alerts: &all_down
           - exp_labels: {severity: page, job: firn}
             exp_annotations:
-              summary: "no server answers"
-              description: "Look at the machines and the network first, then at the servers' logs. If nothing is scraped at all, look at Prometheus's targets."
-      - {eval_time: 12m, alertname: FirnNobodyAnswers, exp_alerts: *nobody}
+              summary: "All FirnDB servers are unreachable"
+              description: "Check the hosts and the network first, then the server logs. If the job has no targets, check the scrape configuration of Prometheus."
+      - {eval_time: 12m, alertname: FirnNobodyAnswers, exp_alerts: *all_down}
 
-  # Two nodes lead: for a moment one may not know yet that it does no more.
+  # Two leaders. A brief overlap is normal after an election and must not fire the alert.
   - interval: 5s
     input_series:
       - {series: 'firn_raft_is_leader{job="firn", instance="a"}', values: '1x100'}
@@ -60,10 +60,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: firn}
             exp_annotations:
-              summary: "two clusters answer under one name"
-              description: "Each takes writes that the other does not have. `firn cluster status` on every node says to which one it belongs. Send clients to one of them, export from the other what is missing, and let its nodes join with empty directories."
+              summary: "More than one leader: this job contains separate clusters"
+              description: "Unless the job scrapes several clusters on purpose, their data is diverging. Run `firn cluster status` on every node to see which cluster it belongs to. Send all clients to one cluster and export the missing data from the other. Only then rejoin the other cluster's nodes with empty data directories."
 
-  # A leader that is not there for a while.
+  # The leader fails, and another node is elected 45 seconds later.
   - interval: 5s
     input_series:
       - {series: 'firn_raft_is_leader{job="firn", instance="a"}', values: '1x5 0x20'}
@@ -75,11 +75,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: firn}
             exp_annotations:
-              summary: "no node leads: nothing can be written, nor read with certainty"
-              description: "A majority must be up and able to reach each other's peer addresses. `firn cluster status` on any node says what it sees."
+              summary: "The cluster has no leader: writes and linearizable reads fail"
+              description: "A majority of the voters must be running and able to reach each other's peer addresses. Run `firn cluster status` on any node to see its view of the cluster."
       - {eval_time: 80s, alertname: FirnNoLeader}
 
-  # Two in a hundred requests are refused.
+  # 2% of requests are rejected, and later the disk fills up.
   - interval: 5s
     input_series:
       - {series: 'firn_requests_total{job="firn", instance="a", proto="http", op="put", code="ok"}', values: '0+98x200'}
@@ -92,18 +92,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: firn, code: overloaded}
             exp_annotations:
-              summary: "2% of requests end with overloaded"
-              description: "docs/api/errors.md says what each code means and what helps."
+              summary: "2% of requests fail with overloaded"
+              description: "See docs/api/errors.md for the cause of this error code and what to do."
       - {eval_time: 4m, alertname: FirnDiskFull}
       - eval_time: 10m
         alertname: FirnDiskFull
         exp_alerts:
           - exp_labels: {severity: page, job: firn, instance: a}
             exp_annotations:
-              summary: "a refuses writes: its disk is full"
-              description: "Deletes still work; they give space back after compaction."
+              summary: "a rejects writes: its disk is full"
+              description: "Add disk space or delete data. Deletes still work and free space after compaction."
 
-  # The place of the backups cannot be reached for a while.
+  # The backup storage is unreachable for 10 minutes.
   - interval: 30s
     input_series:
       - {series: 'firn_backup_late{job="firn", instance="a"}', values: '0x10 1x20 0x10'}
@@ -115,6 +115,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: firn}
             exp_annotations:
-              summary: "backups are late: the newest writes exist only where the store is"
-              description: "The log of the node that leads says why. Nothing need be done but to make the place reachable: it goes on by itself."
+              summary: "Backups are overdue: recent writes are not backed up"
+              description: "The log of the leader, or of the single server, shows the cause. Backups resume automatically once the backup storage is reachable."
       - {eval_time: 18m, alertname: FirnBackupLate}

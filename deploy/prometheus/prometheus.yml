@@ -1,4 +1,5 @@
-# Scrapes the cluster of deploy/compose. Elsewhere: your addresses under `targets`, the rest as it is.
+# Scrapes the cluster in deploy/compose. For your own cluster, list its HTTP addresses under `targets`.
+# Keep the job name: the alerts and the dashboard select `job="firn"`.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
