@@ -1,5 +1,5 @@
-//! Scans over much that does not exist: they leap over ranges that somebody has learnt to be void, or learn them (see
-//! [`voids`](crate::tree::voids)).
+//! Lets scans skip long runs of deleted keys. A scan either seeks past a range that is already known to be empty, or
+//! finds the extent of the range and records it (see [`voids`](crate::tree::voids)).
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use crate::table::merge::visible::View;
 use crate::tree::TreeState;
 use crate::tree::voids::{Leap, Learning, Range, after};
 
-/// After so many keys in a row that do not exist it is looked for a leap.
+/// Number of consecutive deleted keys after which a scan pauses and tries to skip ahead.
 pub(super) const PATIENCE: u64 = 128;
-/// Where there is none to be had, it is looked again after many more.
+/// Upper limit of the pause interval, in keys. The interval grows while no skip is possible.
 const MOST_PATIENCE: u64 = 1 << 16;
 
-/// What a scan met at its pauses.
+/// State that a scan keeps between its pauses.
 #[derive(Debug)]
 pub(super) struct Pauses {
-    /// Entries that it had returned at the last one.
+    /// Number of entries that the scan had returned at its last pause.
     entries: u64,
-    /// Where it leapt to since.
+    /// Target of the last skip, if no entry has been returned since.
     leapt_to: Option<Vec<u8>>,
     patience: u64,
 }
@@ -36,7 +36,7 @@ impl Default for Pauses {
     }
 }
 
-/// A range that is being learnt, and the instant of which it is asked what exists there.
+/// A deleted range that is being discovered, with the tree state, sequence number and time at which it is probed.
 struct Lesson<'a> {
     learning: Learning<'a>,
     state: Arc<TreeState>,
@@ -45,7 +45,7 @@ struct Lesson<'a> {
 }
 
 impl Scan {
-    /// Goes on after a pause to the next entry; `false` at the end.
+    /// Resumes a paused scan and advances to the next entry. Returns `false` at the end.
     #[cold]
     pub(super) fn go_on(&mut self) -> Result<bool> {
         loop {
@@ -90,7 +90,8 @@ impl Scan {
         } = *self.inner.view();
         let at = self.inner.position();
         let leap = || self.tree.voids.leap(at, reverse, snapshot, now_ms);
-        // What expired is there for those without a time. An old snapshot is not worth a walk of the newest state.
+        // A scan that ignores expiry (`now_ms == 0`) sees keys that the probe would not. For a scan at an old snapshot,
+        // probing the newest state is not worth the cost.
         let may_learn = now_ms > 0 && self.pin.is_none() && self.core.schedule.is_some();
         leap().or_else(|| {
             if !may_learn || !self.learn(self.pauses.leapt_to.as_deref().unwrap_or(at)) {
@@ -100,8 +101,9 @@ impl Scan {
         })
     }
 
-    /// Learns what range without a key begins at `start`. Returns whether it did: only one is learnt at a time, and
-    /// what is known already is of no use to this scan if it did not leap there. It would learn the same again.
+    /// Discovers and records the deleted range that begins at `start`. Returns `false` without doing so if another
+    /// discovery is running, or if a range is already recorded here: this scan could not use that range, and would only
+    /// find the same one again.
     fn learn(&self, start: &[u8]) -> bool {
         let now_ms = self.core.env.clock.unix_ms();
         if self.tree.voids.is_known(self.inner.position(), now_ms) {
@@ -118,8 +120,8 @@ impl Scan {
         let reverse = self.inner.view().reverse;
         let commit = self.core.lock_commit();
         let seqno = commit.last_seqno;
-        // The picture of now: what was put before the beginning is in it, and what is missing in it had expired before
-        // the time is read, or was deleted by this number.
+        // Pin the current state under the commit lock, so that it holds every earlier put. Any key missing from it
+        // either expired before the clock is read below, or was deleted at or before `seqno`.
         let state = self.tree.pin_state();
         let now_ms = self.core.env.clock.unix_ms();
         let learning = self.tree.voids.begin(start, reverse, seqno, now_ms)?;
@@ -133,11 +135,11 @@ impl Scan {
 
     fn end_lesson(&self, start: &[u8], lesson: Lesson<'_>) {
         let walked = self.walk(start, &lesson);
-        // Errors are for those who need what cannot be read.
+        // Ignore errors: a read that needs the unreadable data reports them.
         lesson.learning.end(walked.ok());
     }
 
-    /// The range that begins at `start` and has no key for who reads at that instant, unpublished operations too.
+    /// Returns the range from `start` that has no live key as of `lesson`, counting unpublished operations too.
     fn walk(&self, start: &[u8], lesson: &Lesson<'_>) -> Result<Range> {
         let view = self.inner.view();
         let from = Bound::Included(start.to_vec());
@@ -188,7 +190,7 @@ mod tests {
     use super::*;
     use crate::{Db, Options};
 
-    /// A scan sees what was deleted after it began, whoever looks for the end of a range meanwhile.
+    /// A scan still sees a key that is deleted after the scan began, while a deleted range is being discovered.
     #[test]
     fn what_is_deleted_during_a_lesson_is_seen_by_older_scans() {
         for reverse in [false, true] {

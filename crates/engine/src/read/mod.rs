@@ -1,16 +1,16 @@
-//! Reads: one key, several keys, ranges.
+//! Point reads, multi-gets and range scans.
 //!
-//! A point read walks the sources of a tree from the newest to the oldest (active memtable,
-//! immutable memtables, L0 files by age, one file of each deeper level) and stops at the first that
-//! knows the key. Filters rule most tables out for the price of one cache line. Range tombstones of
-//! a source apply to everything in older sources and, by sequence number, in the same one.
+//! A point read searches the sources of a tree from newest to oldest (active memtable, immutable memtables, L0 files by
+//! age, one file of each deeper level) and stops at the first that has the key. Bloom filters rule out most tables at
+//! the cost of one cache line each. A source's range tombstones apply to everything in older sources and, by sequence
+//! number, to entries of the same source.
 //!
-//! What reads lose because they have to ask several tables is estimated from one of 64, and summed up
-//! for each tree: once the sum reaches the price of a compaction that takes one away, it is picked
-//! (see `compaction::pick`).
+//! One read in 64 is sampled to estimate the cost of probing several tables. This *read debt* is summed per tree. Once
+//! it reaches the cost of a compaction that would remove a sorted run, that compaction is picked (see
+//! `compaction::pick`).
 //!
-//! A read loads the tree's picture first and the published number second: what the number allows is
-//! then in the picture, and nothing in the picture can go away under it (see `snapshot`).
+//! A read loads the tree state first and the published sequence number second. The state then holds everything that the
+//! read needs at that sequence number, and none of it can be freed during the read (see `snapshot`).
 
 mod leap;
 pub mod multi_get;
@@ -40,26 +40,26 @@ use crate::table::sstable::{ReadOptions, Table, TableIter, Way, key_hash};
 use crate::tree::version::{KeyRange, Level};
 use crate::tree::{Levels, TableFile, TableSlot, Tree, TreeState};
 
-/// The newest version of a key, before its value is made.
+/// The newest visible version of a key, before its value is materialized.
 #[derive(Debug)]
 pub enum Found<'a> {
-    /// In a memtable of the picture.
+    /// Found in a memtable; borrows from the tree state.
     Memtable(Trailer, &'a [u8]),
-    /// In a table.
+    /// Found in an SSTable.
     Table(Trailer, Value),
 }
 
-/// So many tables are asked side by side.
+/// Number of tables whose filters are prefetched together.
 const TOGETHER: usize = 4;
 
-/// A table that a point read asks.
+/// A table that a point read will probe.
 struct Candidate<'s> {
     file: &'s Arc<TableFile>,
     open: Option<Guard<Option<Arc<Table>>>>,
 }
 
 impl<'s> Candidate<'s> {
-    /// Has the memory of the filter fetched.
+    /// Creates the candidate and prefetches its filter's cache line.
     #[inline]
     fn new(file: &'s Arc<TableFile>, hash: u64) -> Self {
         let open = file.table().map(TableSlot::borrow_unnoted);
@@ -82,13 +82,13 @@ impl<'s> Candidate<'s> {
     }
 }
 
-/// The most that [`EXPECTED`] says.
+/// Bound on the absolute value of [`EXPECTED`].
 const EXPECTATION: i8 = 4;
 
 thread_local! {
-    /// Whether the filters of the oldest tables let pass most of the keys that this thread looked for, in
-    /// whatever tree: above zero if so. Then their index is searched while the line of the filter is waited for, for
-    /// nothing if that says no.
+    /// Saturating counter that is positive if the oldest table's filter has recently passed most of this thread's
+    /// lookups, in any tree. Lookups then search that table's index speculatively while the filter's cache line loads.
+    /// The search is wasted if the filter rejects the key.
     static EXPECTED: Cell<i8> = const { Cell::new(0) };
 }
 
@@ -134,12 +134,12 @@ impl Core {
             return Ok(None);
         }
         let hash = key_hash(key);
-        // Of L0 it is not asked whether a file's range has the key: the filter costs no more than that.
+        // Skip the key range check for L0 files: a filter probe is no more expensive.
         let deeper = &state.levels.levels()[1..LEVELS];
         let deeper = deeper.iter().filter_map(|level| level.find(key));
         let mut files = state.levels.files(0).iter().chain(deeper).peekable();
         loop {
-            // Their filters are waited for together.
+            // Prefetch the filters of the whole batch, so that the cache misses overlap.
             let mut candidates = [const { None }; TOGETHER];
             let mut count = 0_usize;
             for (candidate, file) in candidates.iter_mut().zip(&mut files) {
@@ -149,7 +149,7 @@ impl Core {
             let Some(last) = count.checked_sub(1) else {
                 return Ok(None);
             };
-            // And so is the index of the oldest one, which most likely has the key.
+            // Also start the index search in the oldest table, which most likely has the key.
             let is_oldest = count < TOGETHER || files.peek().is_none();
             let mut way = match &candidates[last] {
                 Some(candidate) if is_oldest && EXPECTED.get() > 0 => candidate.way(key),
@@ -171,8 +171,8 @@ impl Core {
         }
     }
 
-    /// Asks one table, and raises `covered` by its range tombstones. Returns whether its filter let the
-    /// key pass, too.
+    /// Looks up `key` in one table and raises `covered` to the table's newest range tombstone over the key. Returns
+    /// whether the filter passed the key, and the version found.
     #[inline]
     fn probe(
         &self,
@@ -209,7 +209,7 @@ impl Core {
         Ok((true, found))
     }
 
-    /// Reads a key of a tree in a picture of it, at a sequence number.
+    /// Reads `key` from the given state of `tree` at sequence number `snapshot`.
     pub fn get_at(
         self: &Arc<Self>,
         tree: &Tree,
@@ -235,7 +235,7 @@ impl Core {
         Ok(entry)
     }
 
-    /// Reads a key as it is now.
+    /// Reads `key` at the latest published sequence number.
     pub fn get_now(self: &Arc<Self>, tree: &Tree, key: &[u8]) -> Result<Option<Entry>> {
         self.check_tree(tree)?;
         let state = tree.state();
@@ -243,8 +243,8 @@ impl Core {
         self.get_at(tree, &state, key, snapshot)
     }
 
-    /// Notes what reads lost because they had to ask several tables, and looks for a compaction that
-    /// ends that if it has become worth it.
+    /// Adds `bytes` to the tree's read debt, the cost of probing several tables. Schedules a compaction check once the
+    /// debt has grown enough.
     #[cold]
     pub(crate) fn note_read_loss(self: &Arc<Self>, tree: &Tree, bytes: u64) {
         if bytes == 0 {
@@ -256,8 +256,8 @@ impl Core {
         }
     }
 
-    /// Reads a key as it is now, or at `at_least` if that is later: possibly what is not published
-    /// yet.
+    /// Reads `key` at the latest published sequence number, or at `at_least` if that is greater. The result may be an
+    /// unpublished write.
     pub fn get_at_least(
         self: &Arc<Self>,
         tree: &Tree,
@@ -265,7 +265,7 @@ impl Core {
         at_least: SeqNo,
     ) -> Result<Option<Entry>> {
         self.check_tree(tree)?;
-        // The picture first: what it lost by then, something published by then had replaced.
+        // Load the state first: any version that it has dropped was superseded by one that is already published.
         let state = tree.state();
         let snapshot = self.snapshots.published().max(at_least);
         self.get_at(tree, &state, key, snapshot)
@@ -293,8 +293,7 @@ impl Core {
         Ok(exists.then_some(trailer.seqno()))
     }
 
-    /// Whether the memtables of a picture know anything of `key` (its own entries or a range
-    /// tombstone over it).
+    /// Whether any memtable of `state` has an entry for `key` or a range tombstone that covers it.
     pub fn memtables_know(&self, state: &TreeState, key: &[u8]) -> bool {
         let waiting = state.immutables.iter().map(|i| &i.memtable);
         std::iter::once(&state.active)
@@ -304,8 +303,8 @@ impl Core {
             })
     }
 
-    /// Makes what the user gets of a version: nothing for a tombstone or an expired value, the blob
-    /// for a pointer.
+    /// Converts a stored version into the entry that the user sees. Returns `None` for a tombstone or an expired value,
+    /// and follows a blob pointer.
     pub(crate) fn materialize(
         &self,
         levels: &Levels,
@@ -351,7 +350,7 @@ impl Core {
         Ok(Value::from(value))
     }
 
-    /// Opens a scan at `snapshot` over a picture that the scan keeps.
+    /// Opens a scan of `state` at `snapshot`. The scan keeps `state` alive.
     pub fn scan_at(
         self: &Arc<Self>,
         tree: &Arc<Tree>,
@@ -365,7 +364,7 @@ impl Core {
             .inspect_err(|e| self.note_error(e))
     }
 
-    /// The same regardless of what has expired.
+    /// Like [`scan_at`](Self::scan_at), but also returns expired entries.
     pub fn scan_regardless(
         self: &Arc<Self>,
         tree: &Arc<Tree>,
@@ -433,7 +432,7 @@ impl Core {
             }
             let mut read = ReadOptions::default();
             if deepest == Some(number) {
-                // Most of what the scan will return is here: soon it will need the next block too.
+                // Most results come from the deepest level, so the scan will probably need the next block too.
                 read.seek_bytes = SEEK_BYTES;
             }
             let files = RunFiles::Level(Arc::clone(level), part);
@@ -470,28 +469,28 @@ impl Core {
     }
 }
 
-/// One read of so many is looked at for what it lost.
+/// One in this many reads is sampled for read debt.
 const SAMPLE: u64 = 64;
-/// What a point read loses to a table that it asks in vain, and a scan to one more source, as bytes of
-/// compaction. Estimates from two cores at 2.8 GHz, lz4 and 100-byte values: a byte takes a background
-/// thread some 4 ns; a filter that says no costs a read some 0.03 us; a source costs a scan of ten entries
-/// 2 us (it took 9 us over three sources and 6 over one). These are four times as much, because the reader
-/// is waited for and the background is not. They decide when work is done, never what a read returns.
+/// Read debt, in bytes of compaction, for one extra table probed by a point read and for one extra source in a scan.
+/// Estimated on two cores at 2.8 GHz with LZ4 and 100-byte values: compaction takes about 4 ns per byte, a negative
+/// filter probe about 0.03 us, and an extra source 2 us in a ten-entry scan (9 us with three sources, 6 us with one).
+/// The constants are four times those costs, because foreground latency matters more than background work. They affect
+/// only when compaction runs, never what a read returns.
 pub(crate) const GET_LOSS_BYTES: u64 = 32;
 const SCAN_LOSS_BYTES: u64 = 2 << 10;
 
-/// What a seek in the deepest level reads from its file, where the cache has nothing: two blocks mostly. More than
-/// half of the scans of ten entries need the second, and a call costs more than copying it.
+/// Bytes read on a block cache miss by a seek in the deepest level: usually two blocks. More than half of all ten-entry
+/// scans need the second block, and another system call costs more than copying it.
 const SEEK_BYTES: usize = 4 << 10;
 
-/// Of which kind the bounds of a scan are, while a [`KeyRange`] has their keys.
+/// Remembers the kind of a scan's start bound while a [`KeyRange`] owns the keys of the bounds.
 struct Bounds {
     start_excluded: bool,
     has_start: bool,
 }
 
 impl Bounds {
-    /// A range that contains every key of a scan, by which files are chosen, made of its bounds.
+    /// Moves the bounds into a range that contains every key of the scan. The range is used to select files.
     fn take(start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) -> (KeyRange, Self) {
         let bounds = Self {
             start_excluded: matches!(start, Bound::Excluded(_)),
@@ -515,7 +514,7 @@ impl Bounds {
         (range, bounds)
     }
 
-    /// The bounds that [`take`](Self::take) was given.
+    /// Rebuilds the bounds that were passed to [`take`](Self::take).
     fn give_back(&self, range: KeyRange) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let start = match (self.has_start, self.start_excluded) {
             (false, _) => Bound::Unbounded,
@@ -531,7 +530,7 @@ impl Bounds {
     }
 }
 
-/// The kind in a stored trailer.
+/// Decodes the kind of a stored trailer. An unknown kind is corruption.
 fn stored_kind(dir: &std::path::Path, trailer: Trailer) -> Result<Kind> {
     trailer
         .kind()
@@ -546,7 +545,7 @@ fn split_expiry<'a>(dir: &std::path::Path, raw: &'a [u8]) -> Result<(u64, &'a [u
     Ok((u64::from_le_bytes(*expiry), rest))
 }
 
-/// Which keys a scan returns, and how.
+/// The key range and direction of a scan.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -567,13 +566,13 @@ fn split_expiry<'a>(dir: &std::path::Path, raw: &'a [u8]) -> Result<(u64, &'a [u
 /// ```
 #[derive(Clone, Debug)]
 pub struct ScanOptions {
-    /// Where the range starts.
+    /// Lower bound of the range.
     pub start: Bound<Vec<u8>>,
-    /// Where it ends.
+    /// Upper bound of the range.
     pub end: Bound<Vec<u8>>,
-    /// From the end to the start.
+    /// Return keys in descending order.
     pub reverse: bool,
-    /// Leave values out; large values are then not read at all.
+    /// Omit values. Blob files are then not read at all.
     pub keys_only: bool,
 }
 
@@ -614,7 +613,7 @@ impl ScanOptions {
         }
     }
 
-    /// The same, from the end to the start.
+    /// Makes the scan return keys in descending order.
     #[must_use]
     pub fn reverse(self) -> Self {
         Self {
@@ -623,7 +622,7 @@ impl ScanOptions {
         }
     }
 
-    /// The same, without values.
+    /// Makes the scan omit values.
     #[must_use]
     pub fn keys_only(self) -> Self {
         Self {
@@ -636,13 +635,13 @@ impl ScanOptions {
 /// Files in key order that do not overlap.
 #[derive(Debug)]
 pub enum RunFiles {
-    /// Some of a level, which costs the same however many they are.
+    /// A slice of a level. Creating it takes constant time, whatever the number of files.
     Level(Arc<Level<TableSlot>>, Range<usize>),
-    /// These.
+    /// An explicit list of files.
     List(Vec<Arc<TableFile>>),
 }
 
-/// Files as a sorted run.
+/// A sorted run whose tables are opened on demand.
 pub struct Run {
     core: Arc<Core>,
     files: RunFiles,
@@ -775,8 +774,8 @@ impl InternalIterator for Source {
     }
 }
 
-/// A scan over a range of keys at one instant, in one direction. It keeps the memtables and files
-/// that it reads alive until it is dropped.
+/// A consistent, one-directional scan over a range of keys. It keeps the memtables and files that it reads alive until
+/// it is dropped.
 pub struct Scan {
     core: Arc<Core>,
     tree: Arc<Tree>,
@@ -784,7 +783,7 @@ pub struct Scan {
     inner: VisibleIter<MergingIter<Source>>,
     pin: Option<SeqNo>,
     keys_only: bool,
-    /// The present value, if it was read from a blob file.
+    /// The current value, if it was read from a blob file.
     blob: Option<Value>,
     entries: u64,
     pauses: Pauses,
@@ -810,13 +809,13 @@ impl Scan {
         Ok(more)
     }
 
-    /// Lets [`Scan::next_allowed`] make so many steps in all, see [`VisibleIter::allow`].
+    /// Sets the total step budget of [`Scan::next_allowed`]; see [`VisibleIter::allow`].
     pub(crate) fn allow(&mut self, steps: u64) -> Result<()> {
         let allowed = self.inner.allow(steps);
         allowed.inspect_err(|e| self.core.note_error(e))
     }
 
-    /// See [`VisibleIter::next_allowed`].
+    /// Advances within the step budget; see [`VisibleIter::next_allowed`].
     pub(crate) fn next_allowed(&mut self) -> Result<Moved> {
         self.blob = None;
         let moved = self.inner.next_allowed();
@@ -827,7 +826,7 @@ impl Scan {
         Ok(moved)
     }
 
-    /// Has the present entry.
+    /// Counts the current entry and loads its value from a blob file if needed.
     #[inline]
     fn take(&mut self) -> Result<()> {
         self.entries += 1;
@@ -839,13 +838,13 @@ impl Scan {
         Ok(())
     }
 
-    /// The key.
+    /// The current key.
     #[inline]
     pub fn key(&self) -> &[u8] {
         self.inner.key()
     }
 
-    /// The value; empty if only keys were asked for.
+    /// The current value; empty in a keys-only scan.
     #[inline]
     pub fn value(&self) -> &[u8] {
         match &self.blob {
@@ -861,18 +860,18 @@ impl Scan {
         self.inner.kind().is_typed()
     }
 
-    /// The sequence number of the operation that wrote it.
+    /// The sequence number of the operation that wrote the current entry.
     pub fn version(&self) -> SeqNo {
         self.inner.trailer().seqno()
     }
 
-    /// When it ceases to exist, in Unix milliseconds, if ever.
+    /// The current entry's expiry time in Unix milliseconds, if it has one.
     pub fn expires_at_ms(&self) -> Option<u64> {
         self.inner.expires_at_ms()
     }
 
-    /// Continues elsewhere: the following [`Scan::next`] goes to the first key at or after `key` (at
-    /// or before it in a reverse scan) that is inside of the bounds.
+    /// Repositions the scan: the next [`Scan::next`] moves to the first key within the bounds that is at or after `key`
+    /// (at or before `key` in a reverse scan).
     pub fn seek(&mut self, key: &[u8]) -> Result<()> {
         self.blob = None;
         self.pauses = Pauses::default();
@@ -912,7 +911,7 @@ impl IntoIterator for Scan {
     }
 }
 
-/// A scan as an iterator of copies. Ends after an error.
+/// Adapts a scan to an iterator of owned key/value pairs. Ends after the first error.
 #[derive(Debug)]
 pub struct Pairs {
     scan: Scan,

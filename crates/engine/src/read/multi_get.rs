@@ -1,8 +1,8 @@
-//! Several keys of one tree at one instant.
+//! Reads several keys of one tree at one sequence number.
 //!
-//! The order of sources is that of a point read (see `read`), but each is asked for all keys that are
-//! still open before the next one: tables do one step for all keys (see `table::sstable::multi`), and the
-//! blocks that they must read are in the order of the file.
+//! Sources are searched in the same order as in a point read (see `read`), but each source is searched for all pending
+//! keys before the next. A table runs each lookup step for the whole batch (see `table::sstable::multi`) and reads
+//! uncached blocks in file order.
 
 use std::sync::Arc;
 
@@ -15,26 +15,25 @@ use crate::read::{Found, GET_LOSS_BYTES};
 use crate::table::sstable::{Wanted, key_hash};
 use crate::tree::{TableFile, Tree, TreeState};
 
-/// Fewer keys are read one by one.
+/// Up to this many keys are read with individual point reads.
 const FEW: usize = 3;
-/// So many keys at most go together: what they hold on the way stays in the processor's caches.
+/// Maximum keys per batch, so that the lookup state stays in the CPU caches.
 const MANY: usize = 256;
 
-/// A key without an answer.
+/// A key whose lookup is still pending.
 struct Open<'k> {
-    /// Its place in the answer.
+    /// Index of the key in the results.
     place: usize,
     key: &'k [u8],
     hash: u64,
-    /// The newest range tombstone over it in the sources that were asked.
+    /// Sequence number of the newest range tombstone over the key in the sources searched so far.
     covered: SeqNo,
-    /// Tables that were asked.
+    /// Number of tables probed.
     probed: u64,
 }
 
 impl Core {
-    /// Reads keys of a tree in a picture of it, at a sequence number. The answers come in the order of
-    /// the keys.
+    /// Reads `keys` from the given state of `tree` at sequence number `snapshot`. Results are in the order of `keys`.
     pub fn multi_get_at(
         self: &Arc<Self>,
         tree: &Tree,
@@ -68,7 +67,7 @@ impl Core {
         let waiting = state.immutables.iter().map(|i| &i.memtable);
         let memtables = std::iter::once(&state.active).chain(waiting);
         let memtables: Vec<_> = memtables.filter(|m| !m.is_empty()).collect();
-        // The keys that no memtable so far has, where they stand, and what covers them.
+        // Keys not yet found in a memtable, each with its result index and its newest covering range tombstone.
         let mut left: Vec<&[u8]> = keys.to_vec();
         let mut places: Vec<(usize, SeqNo)> =
             (0..keys.len()).map(|place| (place, SeqNo::ZERO)).collect();
@@ -138,8 +137,8 @@ impl Core {
         Ok(answers)
     }
 
-    /// Asks the tables for the open keys, which ascend, and gives `answer` what is found and not
-    /// covered.
+    /// Searches the SSTables for the pending keys, which must be sorted. Calls `answer` for each version found that no
+    /// range tombstone covers.
     fn ask_tables<'k>(
         &self,
         state: &TreeState,
@@ -147,7 +146,7 @@ impl Core {
         snapshot: SeqNo,
         answer: &mut impl FnMut(&Open<'k>, Found<'static>) -> Result<()>,
     ) -> Result<()> {
-        // Those without an answer are kept at the front, in order.
+        // The first `left` elements of `open` are the pending keys, in order.
         let mut left = open.len();
         let mut wanted = Vec::with_capacity(left);
         let mut ask = |file: &Arc<TableFile>, open: &mut [Open<'k>]| -> Result<bool> {
@@ -210,10 +209,10 @@ impl Core {
     }
 }
 
-/// The place of a key that has its answer.
+/// Value of `Open::place` for a key that has been resolved.
 const DONE: usize = usize::MAX;
 
-/// Moves the keys without an answer to the front, in order; returns how many.
+/// Moves the pending keys to the front, preserving their order, and returns their count.
 fn keep_open(open: &mut [Open<'_>]) -> usize {
     let mut left = 0;
     for i in 0..open.len() {

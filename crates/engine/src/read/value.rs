@@ -1,4 +1,4 @@
-//! What a read returns: a value that may be a slice of a cached block, and its version and expiry.
+//! Results of a read: a value, which may be a slice of a cached block, with its version and expiry.
 
 use std::fmt;
 use std::ops::Deref;
@@ -30,20 +30,21 @@ impl Value {
         Repr::Owned(bytes.into()).into()
     }
 
-    /// The same bytes, typed or not.
+    /// Sets whether the value is typed.
     #[must_use]
     pub(crate) fn typed(self, is_typed: bool) -> Self {
         Self { is_typed, ..self }
     }
 
-    /// Whether a server wrote it that keeps more than bytes under its keys: the first byte says what this is.
+    /// Whether the value is typed: the server wrote it for a data type other than plain bytes, which the first byte
+    /// identifies.
     #[doc(hidden)]
     #[inline]
     pub fn is_typed(&self) -> bool {
         self.is_typed
     }
 
-    /// The same bytes without the first `n` (all of them if it is shorter).
+    /// Drops the first `n` bytes, or all bytes if the value is shorter.
     #[must_use]
     pub(crate) fn skip(self, n: usize) -> Self {
         match self.repr {
@@ -53,7 +54,7 @@ impl Value {
         }
     }
 
-    /// The bytes, copied unless this is the only holder of a copy already.
+    /// Converts into a vector. Copies the bytes unless this value is their only owner.
     pub fn into_vec(self) -> Vec<u8> {
         match self.repr {
             Repr::Owned(bytes) => bytes.into_vec(),
@@ -130,13 +131,13 @@ impl<T: AsRef<[u8]> + ?Sized> PartialEq<T> for Value {
 
 impl Eq for Value {}
 
-/// A value with what else is stored of its key.
+/// A value with its metadata.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// The value.
     pub value: Value,
-    /// The sequence number of the operation that wrote it; what compare-and-set checks.
+    /// The sequence number of the operation that wrote the value. Compare-and-set checks this.
     pub version: SeqNo,
-    /// When it ceases to exist, in Unix milliseconds, if ever.
+    /// Expiry time in Unix milliseconds, if any.
     pub expires_at_ms: Option<u64>,
 }

@@ -1,23 +1,21 @@
-//! Watch: every committed batch from a version on, in order, whole, without gaps or repetitions.
+//! Watches: stream every committed batch from a given version on, whole and in order, without gaps or duplicates.
 //!
 //! ```text
 //!  commit ─► log segments ──► sync ─► Feed::advance ─► watches wake
 //!               │  │
-//!  far behind ──┘  └── near the end: the ring, read once for all (see [`crate::core::feed`])
+//!  far behind ──┘  └── near the end: the shared ring buffer (see [`crate::core::feed`])
 //! ```
 //!
-//! 1. `Watch::open` finds the segment that holds the wanted version by the first number of each,
-//!    and begins there; a watch from now on begins at the end of the log.
-//! 2. [`Watch::step`] takes the next record: from the ring if that has it, else from the segments,
-//!    until it meets the ring. The switch needs no care: both are the log, and a watch knows the
-//!    number that it wants next.
-//! 3. The filter is applied to the operations of the record; a batch of which nothing is left is
-//!    passed over.
-//! 4. At the end of what is durable the watch waits for the next sync.
+//! 1. `Watch::open` finds the WAL segment that holds the start version, using the first sequence number of each
+//!    segment. A watch without a start version begins at the end of the WAL.
+//! 2. [`Watch::step`] takes the next record from the shared ring buffer, or from the segments until it catches up with
+//!    the ring. Switching is safe because both hold the same records and the watch tracks the next sequence number that
+//!    it needs.
+//! 3. The filter is applied to the record's operations. A batch with no matching operation is skipped.
+//! 4. At the end of the durable WAL, the watch waits for the next fsync.
 //!
-//! What a watch is told, and how it ends, is on the page of [`Watch`]. Where the log is somebody else's, the batches
-//! are those that were applied, which is to say durable elsewhere, and [`crate::core::feed`] keeps the newest ones in
-//! memory.
+//! [`Watch`] documents the guarantees and errors. With an external (replicated) log, a watch returns the applied
+//! batches, which are already durable in that log. [`crate::core::feed`] keeps the newest of them in memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,24 +30,24 @@ use crate::base::key::{Kind, NamespaceId, SeqNo, prefix_end};
 use crate::core::feed::{Committed, DropRecord, Held, Ring, WakeFn};
 use crate::core::{Core, RECORD_BATCH, RECORD_DROP};
 
-/// Most bytes of records that the ring keeps.
+/// Maximum size of the records in the ring buffer, in bytes.
 const RING_BYTES: usize = 8 << 20;
 
 /// What to watch. The default is everything, from now on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// The first version to be told; `None`: what is committed from now on.
+    /// The first version to return. `None` starts with the next commit.
     pub from: Option<SeqNo>,
-    /// The namespace of this name only.
+    /// Watch only this namespace.
     pub namespace: Option<String>,
-    /// Keys from here on (inclusive).
+    /// Lower bound of the watched keys (inclusive).
     pub start: Option<Vec<u8>>,
-    /// Keys up to here (exclusive).
+    /// Upper bound of the watched keys (exclusive).
     pub end: Option<Vec<u8>>,
 }
 
 impl WatchOptions {
-    /// Every version from this one on.
+    /// Watches every change from `version` on.
     pub fn from(version: SeqNo) -> Self {
         Self {
             from: Some(version),
@@ -57,7 +55,7 @@ impl WatchOptions {
         }
     }
 
-    /// The namespace of this name only.
+    /// Restricts the watch to one namespace.
     #[must_use]
     pub fn namespace(self, name: impl Into<String>) -> Self {
         Self {
@@ -66,7 +64,7 @@ impl WatchOptions {
         }
     }
 
-    /// Keys with this prefix only.
+    /// Restricts the watch to keys with this prefix.
     #[must_use]
     pub fn prefix(self, prefix: &[u8]) -> Self {
         Self {
@@ -77,53 +75,53 @@ impl WatchOptions {
     }
 }
 
-/// What a key, a range or a namespace has become.
+/// A change to a key, a key range or a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
-    /// The key has this value.
+    /// A key was written.
     Put {
         /// The key.
         key: &'a [u8],
-        /// Its value.
+        /// The new value.
         value: &'a [u8],
-        /// When it ceases to exist, in Unix milliseconds. No event will say so.
+        /// Expiry time in Unix milliseconds. No event is emitted when the key expires.
         expires_at_ms: Option<u64>,
     },
-    /// The key does not exist.
+    /// A key was deleted.
     Delete {
         /// The key.
         key: &'a [u8],
     },
-    /// No key in the range exists. As it was written: a filter may want a part of it only.
+    /// A key range was deleted. The range is reported as written, not clipped to the watch's filter.
     DeleteRange {
         /// The first key of the range.
         start: &'a [u8],
-        /// The first key behind it.
+        /// The end of the range (exclusive).
         end: &'a [u8],
     },
-    /// The namespace does not exist, with everything in it.
+    /// The namespace was dropped with all its keys.
     DropNamespace,
 }
 
 /// One change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchEvent<'a> {
-    /// Its sequence number: the version of the key from now on.
+    /// The sequence number of the change, which is the key's new version.
     pub version: SeqNo,
-    /// In which namespace.
+    /// The name of the namespace.
     pub namespace: &'a str,
-    /// What.
+    /// The change itself.
     pub change: Change<'a>,
 }
 
-/// What a step of a watch came to.
+/// The result of [`Watch::step`].
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// A batch with at least one event that the filter wants.
+    /// A batch with at least one event that matches the filter.
     Batch(WatchBatch),
-    /// A batch was passed over: the filter wants nothing of it.
+    /// A batch was skipped because none of its events matches the filter.
     Passed,
-    /// There is no more that is durable.
+    /// The watch has read all durable batches.
     CaughtUp,
 }
 
@@ -154,29 +152,29 @@ impl Filter {
     }
 }
 
-/// The events of one batch that the filter wants. They take effect together.
+/// The events of one atomic batch that match the filter.
 #[derive(Clone, Debug)]
 pub struct WatchBatch {
     record: Arc<Committed>,
     filter: Arc<Filter>,
-    /// Operations before this one were told before.
+    /// Operations before this sequence number precede the watch's start and are omitted.
     from: SeqNo,
 }
 
 impl WatchBatch {
-    /// The version of the batch: that of its last operation, whether or not the filter wants it. A
-    /// watch from the next version on follows it without gap or repetition.
+    /// The version of the batch's last operation, whether or not that operation matches the filter. A watch that starts
+    /// at the next version resumes without gaps or duplicates.
     pub fn version(&self) -> SeqNo {
         self.record.last
     }
 
-    /// The whole batch as it is in the log, whatever the filter wants.
+    /// The whole batch as stored in the log, unfiltered.
     #[doc(hidden)]
     pub fn record(&self) -> &Committed {
         &self.record
     }
 
-    /// Bytes that it holds in memory.
+    /// Memory held by the batch, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.record.bytes()
     }
@@ -190,7 +188,7 @@ impl WatchBatch {
         }
     }
 
-    /// The events from a place on that [`Events::place`] told.
+    /// Resumes iteration at a cursor returned by [`Events::place`].
     pub fn events_at(&self, place: Place) -> Events<'_> {
         let source = match place.0 {
             PlaceIn::Batch(next, left) => {
@@ -206,7 +204,7 @@ impl WatchBatch {
     }
 }
 
-/// A place among the events of a batch: for who cannot hold an iterator while it waits.
+/// A cursor into the events of a batch, for callers that cannot hold an iterator while they wait.
 #[derive(Clone, Copy, Debug)]
 pub struct Place(PlaceIn);
 
@@ -231,13 +229,13 @@ enum Source<'a> {
 }
 
 impl Events<'_> {
-    /// Whether the value of the event that was told last is typed, see [`Value::is_typed`](crate::Value::is_typed).
+    /// Whether the value of the last event returned is typed; see [`Value::is_typed`](crate::Value::is_typed).
     #[doc(hidden)]
     pub fn is_typed(&self) -> bool {
         self.is_typed
     }
 
-    /// Where it is.
+    /// Returns a cursor for the iterator's current position.
     pub fn place(&self) -> Place {
         Place(match &self.source {
             Source::Batch(next, operations) => PlaceIn::Batch(*next, operations.left()),
@@ -251,7 +249,7 @@ impl<'a> Source<'a> {
         if record.kind == RECORD_DROP {
             return Self::Drop(record.names.first().map(|(id, _)| *id));
         }
-        // It was decoded when it was read from the log.
+        // The payload was validated when it was read from the log.
         match BatchReader::new(&record.payload) {
             Ok(batch) => Self::Batch(batch.base, batch.operations()),
             Err(_) => Self::Drop(None),
@@ -319,9 +317,9 @@ impl<'a> Iterator for Events<'a> {
     }
 }
 
-/// An open changefeed: an iterator that waits, or [`Watch::step`] and [`Watch::on_ready`] for those
-/// that must not. It holds nothing back: neither writers nor, beyond the configured bytes and age,
-/// the log. After an error it goes on at the same place when asked again.
+/// An open changefeed. Use it as a blocking iterator, or call [`Watch::step`] and [`Watch::on_ready`] to avoid
+/// blocking. A watch never slows writers, and does not retain the WAL beyond the configured size and age. After an
+/// error, the next call retries from the same position.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -338,39 +336,39 @@ impl<'a> Iterator for Events<'a> {
 /// # Ok::<(), firn_engine::Error>(())
 /// ```
 ///
-/// # What it tells
+/// # Guarantees
 ///
-/// * **Only what is durable**, whatever the durability that a write asked for: no power loss takes
-///   back what a watch has seen, nor the version that it begins after (the log is synced for that).
-///   A write that was acknowledged as durable was offered to watches before; a buffered one follows
-///   within [`Options::background_sync`](crate::base::options::Options::background_sync).
-/// * **What is told is published**: a read after it sees it.
-/// * **Batches whole, in order**, each operation with its version; [`WatchBatch::version`] is that of
-///   the last operation. A range delete is one event; a put carries its expiry.
-/// * **Expiry emits nothing**: the put said when the key will cease to exist.
-/// * **A dropped namespace is one event**, in its place in the history. Making a namespace emits
-///   nothing; the first event in it names it. A filter by namespace follows the name.
+/// * **Only durable writes are returned**, whatever durability the writer chose. Power loss cannot undo a batch that a
+///   watch has returned, nor the version that it starts after (opening a watch syncs the WAL if needed). A durable
+///   write is available to watches before it is acknowledged; a buffered write follows within
+///   [`Options::background_sync`](crate::base::options::Options::background_sync).
+/// * **Returned batches are published**: a later read sees them.
+/// * **Batches are whole and in order.** Each operation has its own version, and [`WatchBatch::version`] is that of the
+///   last one. A range delete is one event. A put carries its expiry time.
+/// * **Expiry emits no event**: the put already gave the expiry time.
+/// * **Dropping a namespace emits one event**, in commit order. Creating a namespace emits none; its name appears with
+///   its first event. A namespace filter matches by name.
 ///
-/// # How it ends
+/// # Errors
 ///
-/// [`Error::WatchTooOld`] if the log that it wants was given up (it was too slow, or away for too
-/// long, or the log was repaired): read the state at a snapshot and watch from there. Failed reads
-/// and damage of the log are errors that name the file. When the database is closed or its log has
-/// failed, it says so after the last durable batch. Nothing is skipped silently: numbers have no
-/// gaps, and each record must follow the one before.
+/// [`Error::WatchTooOld`] means that the part of the log that the watch needs is gone, because the consumer was too
+/// slow or absent for too long, or because the log was repaired. Read the state at a snapshot and watch from there. I/O
+/// errors and log corruption name the file. If the database is closed or its WAL has failed, the watch reports that
+/// after the last durable batch. Nothing is skipped silently: sequence numbers have no gaps, and each record must
+/// follow the previous one.
 pub struct Watch {
     core: Arc<Core>,
     id: u64,
     filter: Arc<Filter>,
-    /// The number of the next operation.
+    /// Sequence number of the next operation.
     next: SeqNo,
-    /// Where its record begins, or before that.
+    /// WAL position at or before the record that holds `next`.
     at: Lsn,
-    /// Its record is the first one at `at`.
+    /// Whether that record is the first one at `at`.
     exact: bool,
-    /// Reads the segments, while the ring does not have what is next.
+    /// Reads the WAL segments while the ring buffer does not have the next record.
     behind: Option<Tail>,
-    /// The epoch that was seen before the last look.
+    /// The feed's epoch at the start of the last step.
     seen: u64,
     position: Arc<AtomicU64>,
 }
@@ -409,8 +407,8 @@ impl Watch {
         }
         let (next, at, behind) = core.locate(options.from)?;
         if !behind && at > core.feed.durable() && core.poisoned.lock().is_none() {
-            // Where it begins must not be lost: versions would be given out again, and who comes
-            // back would never hear of them.
+            // Make the start position durable. Otherwise a crash could reassign earlier versions, and a client that
+            // resumes from here would miss those writes.
             core.sync_log(core.log()?, at)?;
         }
         let (id, position) = core.feed.enter(next);
@@ -427,15 +425,15 @@ impl Watch {
         })
     }
 
-    /// The next version that it will look at: everything before it was told or passed over. A watch
-    /// from this version on goes on where this one is.
+    /// The next version to examine. All earlier versions were returned or filtered out, so a new watch from this
+    /// version resumes where this one is.
     pub fn next_version(&self) -> SeqNo {
         self.next
     }
 
-    /// Takes the next batch, without waiting for one. It may read from the disk.
+    /// Returns the next batch without waiting for new commits. May read from disk.
     ///
-    /// Errors: see [how it ends](Watch#how-it-ends).
+    /// Errors: see [`Watch`](Watch#errors).
     pub fn step(&mut self) -> Result<Step> {
         self.seen = self.core.feed.epoch();
         let fetched = self.fetch();
@@ -473,8 +471,7 @@ impl Watch {
         Ok(Step::Batch(batch))
     }
 
-    /// Waits on this thread until there may be more than the last step found, for at most `time`;
-    /// whether there may.
+    /// Blocks for at most `time` until there may be new batches since the last step. Returns `false` on timeout.
     pub fn wait(&self, time: Option<Duration>) -> bool {
         let (feed, env) = (&self.core.feed, &self.core.env);
         if !env.exec.is_stepped() {
@@ -492,14 +489,14 @@ impl Watch {
         true
     }
 
-    /// Runs `wake` once there may be more than the last step found: now, on this thread, if that is
-    /// so already, else on the thread that synced the log or applied an entry. It must not block. In place of one that
-    /// was left here before; dropped with the watch.
+    /// Calls `wake` once there may be new batches since the last step: immediately on this thread if that is already
+    /// so, otherwise on the thread that syncs the WAL or applies an entry. `wake` must not block. It replaces any
+    /// earlier callback and is dropped with the watch.
     pub fn on_ready(&self, wake: WakeFn) {
         self.core.feed.on_wake(self.id, self.seen, wake);
     }
 
-    /// Lets go of memory that only makes it quick, when it will not be asked for a while.
+    /// Frees the read buffer. Call this when the watch will be idle for a while.
     pub fn rest(&mut self) {
         if let Some(tail) = &mut self.behind {
             tail.rest();
@@ -538,7 +535,7 @@ impl Watch {
             let record = match tail.next(log, durable) {
                 Ok(Some(record)) => record,
                 Ok(None) => {
-                    // What comes next begins here: from now on the ring has it.
+                    // Caught up: the next record starts here, so switch to the ring buffer.
                     if self.exact {
                         self.at = tail.at();
                         self.behind = None;
@@ -575,7 +572,7 @@ impl Watch {
 impl Iterator for Watch {
     type Item = Result<WatchBatch>;
 
-    /// The next batch, waiting for one; never `None`.
+    /// Blocks until the next batch is available. Never returns `None`.
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             match self.step() {
@@ -590,7 +587,7 @@ impl Iterator for Watch {
     }
 }
 
-/// The numbers of a record.
+/// The first and last sequence number of a record.
 #[derive(Clone, Copy)]
 struct Header {
     first: SeqNo,
@@ -628,9 +625,9 @@ impl Header {
 
 enum FromRing {
     Record(Arc<Committed>),
-    /// There is no more that is durable.
+    /// No further record is durable.
     End,
-    /// It is no longer in the ring.
+    /// The record is no longer in the ring buffer.
     Behind,
 }
 
@@ -639,17 +636,17 @@ impl Core {
         RING_BYTES.min(self.settings.given.memory_bytes / 64)
     }
 
-    /// Bytes of batches that are kept in memory for watches where the log is somebody else's.
+    /// Bytes of batches kept in memory for watches when the log is external.
     pub(crate) fn history_limit(&self) -> usize {
         let given = &self.settings.given;
         let granted = usize::try_from(given.changefeed_bytes).unwrap_or(usize::MAX);
         granted.min(given.memory_bytes / 16).max(self.ring_limit())
     }
 
-    /// The version that a watch begins with, where to read for it, and whether that is behind the
-    /// end of the log.
+    /// Returns a watch's first version, the WAL position to read from, and whether that position is before the end of
+    /// the WAL.
     fn locate(&self, from: Option<SeqNo>) -> Result<(SeqNo, Lsn, bool)> {
-        // What the history ends with was published.
+        // Everything in the history is already published.
         let known = self.external.as_ref().map(|external| {
             let history = external.history.lock();
             (history.first(), history.next)
@@ -696,7 +693,8 @@ impl Core {
         })
     }
 
-    /// Keeps the log from a version on, up to so many bytes, until it is told another one or the disk is full.
+    /// Retains up to `most` bytes of the WAL from version `from` on, until the next call or until the disk is full.
+    /// `others` replaces the configured number of bytes retained for watches.
     pub fn keep_log(&self, from: SeqNo, (most, others): (u64, u64)) -> Result<()> {
         if self.external.is_none() {
             let from = match from {
@@ -727,7 +725,7 @@ impl Core {
         Ok(next)
     }
 
-    /// The number of the first operation in a segment; `None` if it has none or is gone.
+    /// The sequence number of a segment's first operation; `None` if the segment is empty or was removed.
     fn first_of_segment(&self, log: &Log, segment: u32, end: Lsn) -> Result<Option<SeqNo>> {
         if let Some(first) = self.feed.first_of(segment) {
             return Ok(Some(first));
@@ -758,8 +756,8 @@ impl Core {
         }
     }
 
-    /// The record that holds `seqno` from the ring; reads it into the ring if that ends there. If
-    /// `exact`, the record is the first one at `at`, and the ring may begin there.
+    /// Returns the record that holds `seqno` from the ring buffer, reading it from the WAL if the ring ends just before
+    /// it. `exact` means that the record is the first one at `at`, so the ring can be restarted there.
     fn ring_record(
         &self,
         log: &Log,
@@ -773,7 +771,8 @@ impl Core {
             return Ok(FromRing::Behind);
         }
         if slot.as_ref().is_some_and(|ring| ring.newest.next < seqno) {
-            // Nobody has read up to here: it may be far. Those before it find themselves behind.
+            // The ring ends before `seqno`, possibly long before: restart it here. Slower watches fall back to the
+            // segments.
             *slot = None;
         }
         let ring = slot.get_or_insert_with(|| Ring::new(at, seqno));
@@ -858,7 +857,7 @@ impl Core {
         })
     }
 
-    /// The name of a namespace that a record which ends at `after` writes to.
+    /// Returns the name of namespace `id`, which is written by the record that ends at `after`.
     fn name_of(&self, log: &Log, id: NamespaceId, after: Lsn) -> Result<Arc<str>> {
         if let Some(tree) = self.trees.load().get(id) {
             return Ok(Arc::clone(&tree.name));
@@ -866,8 +865,8 @@ impl Core {
         if let Some(name) = self.feed.dropped_name(id) {
             return Ok(name);
         }
-        // It was dropped before the database was opened, and before where recovery began: its drop
-        // record is further on.
+        // The namespace was dropped before the point where recovery began. Its name is in its drop record, later in the
+        // WAL.
         let mut tail = Tail::new(after);
         let mut found = None;
         while found.is_none() {
@@ -893,7 +892,7 @@ impl Core {
     }
 }
 
-/// Figures about watches.
+/// Collects watch statistics.
 pub(crate) fn stats(core: &Core) -> WatchStats {
     let (watches, lowest) = core.feed.watches();
     let newest = core.snapshots.published().0;
