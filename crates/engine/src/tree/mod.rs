@@ -1,12 +1,11 @@
-//! One tree: the memtables and levels of one namespace, and how readers get hold of them.
+//! The LSM tree of one namespace: its memtables and levels, and how readers access them.
 //!
-//! Readers load [`TreeState`], an immutable picture, without a lock and read from it as long as they
-//! like; whoever changes the tree (rotation of the memtable, end of a flush, end of a compaction)
-//! builds a new picture and swaps it in under [`Tree::update`].
+//! Readers load an immutable [`TreeState`] without a lock and may keep it as long as they need. Memtable rotation,
+//! flush and compaction build a new state and swap it in with [`Tree::update`].
 //!
-//! **Invariants.** Only the holder of the commit lock inserts into `active` or rotates it. For every
-//! key, everything in `active` is newer than everything in `immutables`, which are ordered newest
-//! first and are all newer than L0, and so on down the levels.
+//! **Invariants.** Only the holder of the commit lock inserts into `active` or rotates it. For every key, everything in
+//! `active` is newer than everything in `immutables`, which are ordered newest first and are all newer than L0, and so
+//! on down the levels.
 
 pub mod overview;
 pub mod read_debt;
@@ -30,24 +29,24 @@ use crate::tree::read_debt::ReadDebt;
 use crate::tree::version::{LevelFile, Version};
 use crate::tree::voids::Voids;
 
-/// The levels of a tree, with what reads the files behind them.
+/// The levels of a tree, with a reader slot for each file.
 pub type Levels = Version<TableSlot, BlobSlot>;
 
 /// An SSTable in a level.
 pub type TableFile = LevelFile<TableSlot>;
 
-/// The open table behind a file.
+/// Holds the reader of an SSTable while the file is open.
 pub type TableSlot = Slot<Table>;
 
-/// The open blob file behind a file.
+/// Holds the reader of a blob file while the file is open.
 pub type BlobSlot = Slot<BlobFile>;
 
-/// What reads a file, if it is open. Files that have not been read for long are closed, so that indexes and filters
-/// stay within the memory budget, and open files within their number.
+/// Holds a file's reader while the file is open. Files that have not been read recently are closed, to keep indexes and
+/// filters within the memory budget and open files within their limit.
 #[derive(Debug)]
 pub struct Slot<T> {
     open: ArcSwapOption<T>,
-    /// It was read since the clock hand last passed.
+    /// Reference bit for CLOCK eviction: the file was read since the clock hand last passed.
     used: AtomicBool,
 }
 
@@ -61,41 +60,42 @@ impl<T> Default for Slot<T> {
 }
 
 impl<T> Slot<T> {
-    /// What reads the file, if it is open.
+    /// Returns the reader if the file is open, and marks it as used.
     #[inline]
     pub fn get(&self) -> Option<Arc<T>> {
         arc_swap::Guard::into_inner(self.borrow())
     }
 
-    /// The same, cheaply and for a short time.
+    /// Like [`get`](Self::get), but cheaper. Hold the guard only briefly.
     #[inline]
     pub fn borrow(&self) -> arc_swap::Guard<Option<Arc<T>>> {
         self.note_use();
         self.borrow_unnoted()
     }
 
-    /// The same for one who may not read it after all, and does [`note_use`](Self::note_use) if so.
+    /// Like [`borrow`](Self::borrow), but does not mark the file as used. The caller must call
+    /// [`note_use`](Self::note_use) if it goes on to read the file.
     #[inline]
     pub fn borrow_unnoted(&self) -> arc_swap::Guard<Option<Arc<T>>> {
         self.open.load()
     }
 
-    /// Notes that it is read.
+    /// Marks the file as recently used.
     #[inline]
     pub fn note_use(&self) {
-        // Written only when it changes: readers on all cores share this line.
+        // Store only on change: readers on all cores share this cache line.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
     }
 
-    /// What reads the file, without counting as a read.
+    /// Returns the reader without marking the file as used.
     pub fn peek(&self) -> Option<Arc<T>> {
         self.open.load_full()
     }
 
-    /// Puts the open file in, unless another thread was first; returns what is in, and
-    /// whether it is the given one.
+    /// Installs `opened` unless another thread has installed a reader first. Returns the installed reader and whether
+    /// it is `opened`.
     pub fn install(&self, opened: Arc<T>) -> (Arc<T>, bool) {
         let none: Option<Arc<T>> = None;
         let before = self.open.compare_and_swap(&none, Some(Arc::clone(&opened)));
@@ -106,64 +106,64 @@ impl<T> Slot<T> {
         }
     }
 
-    /// Whether it was read since this was last asked.
+    /// Returns and clears the used flag.
     pub fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)
     }
 
-    /// Takes the open file out. Who reads it still has it.
+    /// Empties the slot. Threads that already hold the reader can keep using it.
     pub fn close(&self) -> Option<Arc<T>> {
         self.open.swap(None)
     }
 }
 
-/// A memtable that takes no more writes and waits for its flush.
+/// A memtable that accepts no more writes and is waiting to be flushed.
 #[derive(Debug)]
 pub struct Immutable {
     /// The memtable.
     pub memtable: Arc<Memtable>,
-    /// Every operation of its tree up to here is in it or in something older.
+    /// All of the tree's operations up to this sequence number are in this memtable or in older sources.
     pub last_seqno: SeqNo,
-    /// Where the oldest log record that it needs starts.
+    /// Start of the oldest WAL record that the memtable needs.
     pub first_lsn: Lsn,
-    /// The log must be durable up to here before it may be flushed, if it has other trees' records: an
-    /// SSTable must never hold half of a batch whose other half, in another tree, is lost with the log.
+    /// If the WAL has records of other trees, it must be durable up to here before the flush. An SSTable must never
+    /// hold half of a batch whose other half, in another tree, can be lost with the WAL.
     pub end_lsn: Lsn,
 }
 
-/// What a reader sees of a tree.
+/// An immutable view of a tree's memtables and levels.
 #[derive(Clone, Debug)]
 pub struct TreeState {
-    /// Takes the writes.
+    /// The memtable that receives writes.
     pub active: Arc<Memtable>,
-    /// Wait for their flush, newest first.
+    /// Memtables waiting to be flushed, newest first.
     pub immutables: Vec<Arc<Immutable>>,
     /// The SSTables and blob files.
     pub levels: Arc<Levels>,
 }
 
-/// No log record is needed by an empty memtable.
+/// Value of `active_first_lsn` while the active memtable is empty and needs no WAL record.
 const NO_LSN: u64 = u64::MAX;
 
 /// The tree of one namespace.
 pub struct Tree {
-    /// The namespace's number.
+    /// The namespace's ID.
     pub id: NamespaceId,
-    /// Its name.
+    /// The namespace's name.
     pub name: Arc<str>,
     state: ArcSwap<TreeState>,
     change: Mutex<()>,
     /// Where the first record in the active memtable starts. Written under the commit lock.
     active_first_lsn: AtomicU64,
-    /// Its active memtable deletes, and `overview` knows since when.
+    /// The active memtable contains deletes, and `overview` has recorded the time of the first.
     deletes: AtomicBool,
-    /// Set when the namespace is dropped; handles to it then answer that it does not exist.
+    /// Set when the namespace is dropped. Handles to it then report that it does not exist.
     dropped: AtomicBool,
-    /// A flush of this tree is running: they go one at a time, oldest first.
+    /// Whether a flush is running. A tree flushes one memtable at a time, oldest first.
     pub flushing: AtomicBool,
-    /// What reads have lost to its shape.
+    /// Accumulated cost of reads that had to search several sorted runs.
     pub read_debt: ReadDebt,
-    /// Where nothing exists.
+    /// Key ranges known to contain no live key.
     pub voids: Voids,
     chunks: Arc<ChunkPool>,
 }
@@ -196,18 +196,18 @@ impl Tree {
         }
     }
 
-    /// The present picture, cheaply, for the length of one operation.
+    /// Borrows the current state. Cheap; hold the guard for one operation only.
     #[inline]
     pub fn state(&self) -> arc_swap::Guard<Arc<TreeState>> {
         self.state.load()
     }
 
-    /// The present picture, to keep.
+    /// Returns the current state for long-term use.
     pub fn pin_state(&self) -> Arc<TreeState> {
         self.state.load_full()
     }
 
-    /// Swaps in a new picture made from the present one.
+    /// Applies `change` to a copy of the current state and swaps the copy in.
     pub fn update(&self, change: impl FnOnce(&mut TreeState)) {
         let _one_at_a_time = self.change.lock();
         let mut state = TreeState::clone(&self.state.load());
@@ -215,8 +215,8 @@ impl Tree {
         self.state.store(Arc::new(state));
     }
 
-    /// Notes that a record starting at `lsn` went into the active memtable. Under the commit lock. Returns whether it
-    /// is the first one there.
+    /// Records that the WAL record at `lsn` went into the active memtable. Returns whether it is the memtable's first
+    /// record. The caller must hold the commit lock.
     #[inline]
     pub fn note_record(&self, lsn: Lsn) -> bool {
         let is_first = self.active_first_lsn.load(Ordering::Relaxed) == NO_LSN;
@@ -226,19 +226,19 @@ impl Tree {
         is_first
     }
 
-    /// Notes that the active memtable deletes. Returns whether that is news.
+    /// Records that the active memtable contains deletes. Returns `true` if that was not yet recorded.
     #[inline]
     pub fn note_deletes(&self) -> bool {
         !self.deletes.load(Ordering::Relaxed) && !self.deletes.swap(true, Ordering::Relaxed)
     }
 
-    /// The next delete is news again.
+    /// Clears the flag set by [`note_deletes`](Self::note_deletes).
     pub fn forget_deletes(&self) {
         self.deletes.store(false, Ordering::Relaxed);
     }
 
-    /// Retires the active memtable, unless it is empty; returns whether it did. Under the commit
-    /// lock; `last_seqno` and `end_lsn` are the newest assigned.
+    /// Makes the active memtable immutable unless it is empty, and returns whether it did. The caller must hold the
+    /// commit lock. `last_seqno` and `end_lsn` are the latest assigned values.
     pub fn rotate(&self, last_seqno: SeqNo, end_lsn: Lsn) -> bool {
         let first_lsn = self.active_first_lsn.load(Ordering::Relaxed);
         if first_lsn == NO_LSN {
@@ -254,13 +254,13 @@ impl Tree {
                 end_lsn,
             };
             state.immutables.insert(0, Arc::new(retired));
-            // Inside of the swap: whoever asks what log is needed must find it here or there.
+            // Reset under the `change` lock, so that `needs_log_from` finds the LSN either here or in `immutables`.
             self.active_first_lsn.store(NO_LSN, Ordering::Relaxed);
         });
         true
     }
 
-    /// Where the log starts that each of its memtables needs.
+    /// Returns the oldest WAL position that each non-empty memtable needs.
     pub fn needs_log_from(&self) -> Vec<Lsn> {
         let _no_rotation = self.change.lock();
         let state = self.state.load();
@@ -281,14 +281,15 @@ impl Tree {
         state.active.memory_bytes() + waiting
     }
 
-    /// Whether the namespace is gone.
+    /// Whether the namespace has been dropped.
     pub fn is_dropped(&self) -> bool {
         self.dropped.load(Ordering::Acquire)
     }
 
-    /// Marks the namespace as gone. Returns the memory of its memtables, once.
+    /// Marks the namespace as dropped. The first call returns the bytes of memtable memory to release from the budget;
+    /// later calls return 0.
     pub fn set_dropped(&self) -> usize {
-        // Whoever has flushed one of them takes it off the count, or finds the mark.
+        // Under this lock, a concurrent flush either releases its memtable's bytes itself or sees the flag.
         let _no_change = self.change.lock();
         match self.dropped.swap(true, Ordering::AcqRel) {
             true => 0,
@@ -296,7 +297,8 @@ impl Tree {
         }
     }
 
-    /// Replaces a memtable that is in the files now by these. Returns the memory that is to be taken off the count.
+    /// Removes a flushed memtable and installs the levels that now hold its data. Returns the bytes to release from the
+    /// memory budget.
     pub fn finish_flush(
         &self,
         flushed: &Arc<Immutable>,

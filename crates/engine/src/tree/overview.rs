@@ -1,13 +1,12 @@
-//! What is known of all trees together, kept up to date tree by tree: nobody looks at all of them because one has
-//! changed.
+//! Scheduling state for all trees. It is updated incrementally, so a change to one tree never requires a pass over all.
 //!
-//! * *Compaction.* Trees that may need one. A tree is looked at when its levels have changed, when reads have lost
-//!   much to them, when something in it expires, and when a snapshot lets go of its tombstones.
-//! * *Flushes.* Trees with memtables that wait for theirs.
-//! * *Log.* Where the oldest record of each memtable starts.
-//! * *Deletes.* Trees whose active memtable deletes, and since when.
+//! * *Compaction.* Trees that may need one. A tree becomes a candidate when its levels change, when its read debt
+//!   grows, when some of its data expires, and when a snapshot that kept its tombstones alive is released.
+//! * *Flushes.* Trees with immutable memtables.
+//! * *WAL.* The position of each memtable's oldest record.
+//! * *Deletes.* Trees whose active memtable contains deletes, with the time of the first.
 //!
-//! Its lock is the innermost: nothing else is done under it.
+//! The lock is the innermost in the lock order and protects only this bookkeeping.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,45 +19,45 @@ use crate::base::key::{NamespaceId, SeqNo};
 use crate::compaction::pick::Later;
 use crate::tree::Tree;
 
-/// So many trees are looked at before one of them is compacted: the most urgent of these goes first.
+/// Maximum number of candidate trees examined at once. The most urgent of them is compacted first.
 const LOOKED_AT: usize = 64;
 
-/// How the levels of a tree are.
+/// The compaction backlog of a tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shape {
-    /// Files of L0.
+    /// Number of L0 files.
     pub l0_files: usize,
-    /// Bytes that compaction is behind.
+    /// Pending compaction work, in bytes.
     pub debt_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     shapes: BTreeMap<NamespaceId, Shape>,
-    /// By number of files of L0, how many trees have so many.
+    /// Maps an L0 file count to the number of trees with that count.
     l0_files: BTreeMap<usize, usize>,
     debt_bytes: u64,
-    /// Trees that may need a compaction, each once.
+    /// Trees that may need a compaction, without duplicates.
     candidates: VecDeque<NamespaceId>,
     is_candidate: BTreeSet<NamespaceId>,
     by_time: BTreeSet<(u64, NamespaceId)>,
     by_seqno: BTreeSet<(SeqNo, NamespaceId)>,
-    /// What each tree has in these two: one of each, however often it was looked at since.
+    /// Each tree's entries in `by_time` and `by_seqno`. A tree has at most one entry in each.
     rests: BTreeMap<NamespaceId, Later>,
-    /// Trees with immutable memtables, and the bytes of these.
+    /// Trees with immutable memtables, with the size of those memtables in bytes.
     retired: BTreeMap<NamespaceId, (Arc<Tree>, u64)>,
     retired_bytes: u64,
-    /// Of these, those for which no flush was submitted since the last memtable was retired or flushed.
+    /// Trees in `retired` for which no flush has been submitted since their last rotation or flush.
     due: Vec<Arc<Tree>>,
-    /// Of how many memtables of a tree the oldest record starts there.
+    /// Number of memtables per (position of the oldest WAL record, tree).
     needs: BTreeMap<(Lsn, NamespaceId), usize>,
-    /// In order; each tree is there once.
+    /// Trees whose active memtable contains deletes, ordered by the time of the first. No duplicates.
     deleting: VecDeque<(Duration, NamespaceId)>,
-    /// When a timer will look, by the monotonic clock.
+    /// When the pending timer fires, on the monotonic clock.
     alarm: Option<Duration>,
 }
 
-/// See the module's page.
+/// Tracks which trees need a flush or a compaction, and which part of the WAL they need.
 #[derive(Debug, Default)]
 pub struct Overview(Mutex<Inner>);
 
@@ -128,20 +127,20 @@ impl Inner {
 impl Overview {
     // ---- compaction -----------------------------------------------------------------------------
 
-    /// The levels of a tree have changed.
+    /// Records a change to a tree's levels and makes the tree a compaction candidate.
     pub fn reshaped(&self, id: NamespaceId, shape: Shape) {
         let mut inner = self.0.lock();
         inner.set_shape(id, shape);
         inner.look_at(id);
     }
 
-    /// A tree may need a compaction for another reason.
+    /// Makes a tree a compaction candidate.
     pub fn look_at(&self, id: NamespaceId) {
         self.0.lock().look_at(id);
     }
 
-    /// Trees that may need a compaction, at this time and with this oldest snapshot. Each is forgotten unless it is
-    /// [given back](Self::look_at).
+    /// Removes and returns a batch of compaction candidates, given the current time and the oldest snapshot. Call
+    /// [`look_at`](Self::look_at) to requeue a tree.
     pub fn take_candidates(&self, now_ms: u64, oldest: SeqNo) -> Vec<NamespaceId> {
         let mut inner = self.0.lock();
         while let Some(&(at_ms, id)) = inner.by_time.first()
@@ -164,7 +163,7 @@ impl Overview {
         taken
     }
 
-    /// Nothing is to be done for a tree before this.
+    /// Defers a tree's next compaction check until `later`, replacing any earlier deferral.
     pub fn rest_until(&self, id: NamespaceId, later: Later) {
         let mut inner = self.0.lock();
         inner.end_rest(id);
@@ -175,18 +174,18 @@ impl Overview {
         }
     }
 
-    /// When something expires next for which a tree is to be looked at, in Unix milliseconds.
+    /// The earliest expiry time that will make a tree a candidate, in Unix milliseconds.
     pub fn next_expiry(&self) -> Option<u64> {
         self.0.lock().by_time.first().map(|(at_ms, _)| *at_ms)
     }
 
-    /// Whether a tree waited for older snapshots than this to go.
+    /// Whether a deferred tree becomes a candidate now that `oldest` is the oldest snapshot.
     pub fn waited_for(&self, oldest: SeqNo) -> bool {
         let inner = self.0.lock();
         inner.by_seqno.first().is_some_and(|(at, _)| *at <= oldest)
     }
 
-    /// The most files of L0 that a tree has, and the bytes that compaction is behind in all.
+    /// Returns the highest L0 file count of any tree and the total compaction debt.
     pub fn shape(&self) -> Shape {
         let inner = self.0.lock();
         Shape {
@@ -200,44 +199,45 @@ impl Overview {
 
     // ---- flushes --------------------------------------------------------------------------------
 
-    /// A memtable of a tree was retired, or one that was is flushed.
+    /// Updates a tree's entry after a memtable rotation or a finished flush.
     pub fn note_retired(&self, tree: &Arc<Tree>) {
         self.0.lock().set_retired(tree);
     }
 
-    /// Trees with memtables to flush since this was last asked.
+    /// Takes the trees that have become due for a flush since the last call.
     pub fn take_due(&self) -> Vec<Arc<Tree>> {
         std::mem::take(&mut self.0.lock().due)
     }
 
-    /// Those of them that had to wait.
+    /// Requeues trees whose flush could not start yet.
     pub fn give_back_due(&self, trees: Vec<Arc<Tree>>) {
         self.0.lock().due.extend(trees);
     }
 
-    /// Whether `is` says so of a tree with memtables that wait for their flush.
+    /// Whether any tree with immutable memtables satisfies the predicate `is`.
     pub fn any_retired(&self, mut is: impl FnMut(&Tree) -> bool) -> bool {
         self.0.lock().retired.values().any(|(tree, _)| is(tree))
     }
 
-    /// Bytes of memtables that wait for their flush.
+    /// Total size of all immutable memtables, in bytes.
     pub fn retired_bytes(&self) -> u64 {
         self.0.lock().retired_bytes
     }
 
     // ---- log ------------------------------------------------------------------------------------
 
-    /// The first record of a memtable starts at `lsn`.
+    /// Records that a memtable needs the WAL from `lsn` on.
     pub fn note_need(&self, lsn: Lsn, id: NamespaceId) {
         *self.0.lock().needs.entry((lsn, id)).or_default() += 1;
     }
 
-    /// A memtable whose first record starts at `lsn` needs no log any more.
+    /// Records that the memtable whose first record is at `lsn` no longer needs the WAL.
     pub fn end_need(&self, lsn: Lsn, id: NamespaceId) {
         self.0.lock().end_need(lsn, id);
     }
 
-    /// Where the oldest record starts that a memtable needs, and whose it is; not counting one of them.
+    /// Returns the oldest WAL position that a memtable needs, and its tree. Ignores one memtable that matches
+    /// `without`.
     pub fn oldest_need(&self, without: Option<(Lsn, NamespaceId)>) -> Option<(Lsn, NamespaceId)> {
         let inner = self.0.lock();
         let mut needs = inner
@@ -249,7 +249,7 @@ impl Overview {
         needs.find(counts).map(|(need, _)| need)
     }
 
-    /// Whether memtables of several trees need the log.
+    /// Whether memtables of more than one tree need the WAL.
     pub fn do_several_need(&self) -> bool {
         let inner = self.0.lock();
         let mut ids = inner.needs.keys().map(|(_, id)| *id);
@@ -259,17 +259,17 @@ impl Overview {
 
     // ---- deletes --------------------------------------------------------------------------------
 
-    /// The active memtable of a tree deletes from now on.
+    /// Records the first delete in a tree's active memtable.
     pub fn note_deletes(&self, id: NamespaceId, now: Duration) {
         self.0.lock().deleting.push_back((now, id));
     }
 
-    /// Since when the first of them does.
+    /// The time of the oldest recorded delete.
     pub fn deletes_since(&self) -> Option<Duration> {
         self.0.lock().deleting.front().map(|(since, _)| *since)
     }
 
-    /// Those whose active memtable deletes since then or longer; they are forgotten.
+    /// Removes and returns the trees whose first delete was recorded at or before `since`.
     pub fn take_deleting(&self, since: Duration) -> Vec<NamespaceId> {
         let mut inner = self.0.lock();
         let count = inner.deleting.partition_point(|(at, _)| *at <= since);
@@ -278,7 +278,8 @@ impl Overview {
 
     // ---- all ------------------------------------------------------------------------------------
 
-    /// Whether a timer is to be set for `at`: none is that fires about then or earlier.
+    /// Returns `true` if the caller must start a timer for `at`, because no pending timer fires earlier or within a
+    /// second after it.
     pub fn set_alarm(&self, at: Duration) -> bool {
         const ABOUT: Duration = Duration::from_secs(1);
         let mut inner = self.0.lock();
@@ -289,13 +290,13 @@ impl Overview {
         !is_set
     }
 
-    /// A timer that was set for `at` has fired.
+    /// Records that the timer set for `at` has fired.
     pub fn end_alarm(&self, at: Duration) {
         let mut inner = self.0.lock();
         inner.alarm = inner.alarm.filter(|&alarm| alarm != at);
     }
 
-    /// A tree is gone, but for its need of the log.
+    /// Removes the compaction and flush state of a dropped tree. Its WAL positions remain registered.
     pub fn forget(&self, tree: &Arc<Tree>) {
         let mut inner = self.0.lock();
         inner.set_shape(tree.id, Shape::default());
@@ -303,7 +304,7 @@ impl Overview {
         inner.set_retired(tree);
     }
 
-    /// A tree that is gone needs no log any more.
+    /// Releases the WAL positions of a dropped tree.
     pub fn forget_needs(&self, tree: &Tree, needs: &[Lsn]) {
         let mut inner = self.0.lock();
         for &lsn in needs {

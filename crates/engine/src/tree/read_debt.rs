@@ -1,18 +1,18 @@
-//! What reads of a tree have lost by asking several sources where one could know it all.
+//! Read debt: the extra cost that reads of a tree pay for searching several sorted runs instead of one.
 //!
-//! It is counted in bytes that compaction could have moved meanwhile, and adds up until a source is taken away:
-//! `compaction::pick` weighs it against the price of that.
+//! The debt is measured in bytes that compaction could have rewritten in the same time. It accumulates until a
+//! compaction removes a run; `compaction::pick` weighs it against the cost of that compaction.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Less is not worth looking for a compaction.
+/// Minimum debt, in bytes, that triggers a compaction check.
 const LEAST_DEBT: u64 = 32 << 10;
 
-/// The debt of a tree. Many threads add.
+/// The read debt of one tree. Updated concurrently by readers.
 #[derive(Debug)]
 pub struct ReadDebt {
     bytes: AtomicU64,
-    /// It is worth looking for a compaction when the debt has come to this.
+    /// Debt at which the next compaction check is triggered.
     due: AtomicU64,
 }
 
@@ -26,12 +26,12 @@ impl Default for ReadDebt {
 }
 
 impl ReadDebt {
-    /// In bytes.
+    /// The current debt, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Adds what some reads lost. Returns whether it is time to look for a compaction: each time that the debt has
+    /// Adds `bytes` to the debt. Returns `true` if a compaction check is due, which happens each time the debt has
     /// grown by half.
     pub fn add(&self, bytes: u64) -> bool {
         let debt = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -44,7 +44,7 @@ impl ReadDebt {
         debt >= due && set(due)
     }
 
-    /// Forgets the debt, but for what is `left` of it: a source is being taken away.
+    /// Reduces the debt to `left(debt)`. Called when a compaction is about to remove a sorted run.
     pub fn settle(&self, left: impl FnOnce(u64) -> u64) {
         let left = left(self.bytes());
         self.bytes.store(left, Ordering::Relaxed);

@@ -1,7 +1,7 @@
-//! The trees of a database by number and by name: an immutable picture.
+//! An immutable map of a database's trees, indexed by ID and by name.
 //!
-//! Whoever adds or removes one makes the next picture. It shares all but two of the parts that both orders are cut
-//! into, so that this costs little however many trees there are.
+//! Adding or removing a tree creates a new map. Both indexes are partitioned, and the new map shares all but one
+//! partition of each with the old one, so an update is cheap even with many trees.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use crate::base::key::NamespaceId;
 use crate::table::sstable::key_hash;
 use crate::tree::Tree;
 
-/// Numbers in a part, and parts by name.
+/// Number of IDs per partition, and number of partitions of the name index.
 const PART: usize = 256;
-/// So many names are one part.
+/// Up to this many trees, the name index has a single partition.
 const FEW: usize = 64;
 
-/// Trees in a part; by name they are in order.
+/// A partition of the name index, sorted by name.
 type Part = Arc<[Arc<Tree>]>;
 
-/// See the module's page.
+/// The trees of a database, indexed by ID and by name.
 #[derive(Clone, Debug, Default)]
 pub struct Trees {
-    /// Part `n` has the numbers from `n * PART` on, up to the last that is there.
+    /// Partition `n` holds the IDs from `n * PART` on, up to the highest one in use.
     by_id: Vec<Arc<[Option<Arc<Tree>>]>>,
-    /// One part, or [`PART`] by the hash of the name.
+    /// A single partition, or [`PART`] partitions selected by the hash of the name.
     by_name: Vec<Part>,
     count: usize,
 }
@@ -32,31 +32,31 @@ fn place(id: NamespaceId) -> (usize, usize) {
 }
 
 impl Trees {
-    /// The tree of this number.
+    /// Looks up a tree by ID.
     #[inline]
     pub fn get(&self, id: NamespaceId) -> Option<&Arc<Tree>> {
         let (part, at) = place(id);
         self.by_id.get(part)?.get(at)?.as_ref()
     }
 
-    /// The tree of this name.
+    /// Looks up a tree by name.
     pub fn by_name(&self, name: &str) -> Option<&Arc<Tree>> {
         let part = self.by_name.get(self.part_of(name))?;
         let at = part.binary_search_by(|tree| (*tree.name).cmp(name)).ok()?;
         part.get(at)
     }
 
-    /// All, by number.
+    /// Iterates over all trees in ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Tree>> {
         self.by_id.iter().flat_map(|part| part.iter().flatten())
     }
 
-    /// How many there are.
+    /// Number of trees.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
+    /// Whether there are no trees.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -103,7 +103,7 @@ impl Trees {
         self.by_name[part] = names.into();
     }
 
-    /// Takes a tree out.
+    /// Removes a tree.
     pub fn remove(&mut self, id: NamespaceId) {
         let Some(tree) = self.get(id).cloned() else {
             return;
@@ -111,7 +111,7 @@ impl Trees {
         let (part, at) = place(id);
         let mut slots = self.by_id[part].to_vec();
         slots[at] = None;
-        // Numbers are never given out again: what is left of those that came and went must not add up.
+        // IDs are never reused, so trim trailing empty slots to keep dropped namespaces from leaking memory.
         let end = slots.iter().rposition(Option::is_some);
         slots.truncate(end.map_or(0, |last| last + 1));
         self.by_id[part] = slots.into();

@@ -1,20 +1,20 @@
-//! Ranges of a tree in which nothing exists, learnt by reads that stepped over all that was deleted there.
+//! Deleted ranges (*voids*): key ranges of a tree that a scan has found to contain no live key.
 //!
-//! The first key behind many deleted ones costs a step for each of them, until compaction has dropped them: for ever
-//! where nobody writes enough for a flush. A queue is this pattern. So whoever meets many in a row finds out where they
-//! end, and notes the range here; those who come later leap over it. What is physically there does not matter, nor
-//! what flush and compaction do with it: a void is about what readers see.
+//! Reaching the first live key after many deleted ones costs one step per tombstone until compaction drops them, which
+//! never happens if there are too few writes to trigger a flush. Queues have this pattern. A scan that meets many
+//! consecutive deleted keys therefore finds where they end and records the range here, and later scans skip it. A void
+//! describes what readers see, so it is independent of what is stored and of flushes and compactions.
 //!
-//! A void holds for readers at its sequence number or a later one, and at its time or a later one. Within it there may
-//! be any deletes since, but nothing was put: writers see to that, under the commit lock ([`Voids::fill`]).
+//! A void is valid for readers at or after both its sequence number and its time. Later deletes inside it are harmless.
+//! A put inside it shrinks or splits it: writers report puts under the commit lock ([`Voids::fill`]).
 //!
-//! # How a range is learnt
+//! # Discovering a range
 //!
-//! 1. *Begin*, under the commit lock: from now on writers say what they put beyond the start ([`Voids::begin`]). What
-//!    they put before is in the tree. The number is the last one that was given out.
-//! 2. *Walk* from the start to the next key that exists at that number, unpublished operations included. What is
-//!    deleted meanwhile was there for readers in between.
-//! 3. *End* ([`Learning::end`]): the void ends there, or where something was put meanwhile.
+//! 1. *Begin*, under the commit lock ([`Voids::begin`]). From now on, writers report puts beyond the start key; earlier
+//!    puts are already in the tree. The void gets the last assigned sequence number.
+//! 2. *Scan* from the start to the next key that is live at that sequence number, counting unpublished operations. A
+//!    key deleted during this scan still counts as live, because readers at intermediate sequence numbers see it.
+//! 3. *End* ([`Learning::end`]). The void ends at that key, or at a nearer key that was put in the meantime.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -22,10 +22,10 @@ use parking_lot::Mutex;
 
 use crate::base::key::{SeqNo, window};
 
-/// So many ranges of a tree are known.
+/// Maximum number of recorded ranges per tree.
 const MOST: usize = 16;
 
-/// From the first key to before the second; `None`: to the last there is.
+/// Start key (inclusive) and end key (exclusive). `None` means unbounded.
 pub type Range = (Vec<u8>, Option<Vec<u8>>);
 
 fn is_before_end(key: &[u8], end: Option<&[u8]>) -> bool {
@@ -37,9 +37,9 @@ struct Void {
     range: Range,
     seqno: SeqNo,
     now_ms: u64,
-    /// It was learnt from its end to its start.
+    /// The range was discovered by a reverse scan.
     reverse: bool,
-    /// When it was of use last, by the count of uses.
+    /// Value of `Inner::uses` when the range was last used, for LRU eviction.
     used: u64,
 }
 
@@ -60,30 +60,30 @@ impl Void {
 #[derive(Debug, Default)]
 struct Inner {
     known: Vec<Void>,
-    /// The one that is being learnt: its range may only become smaller.
+    /// The range being discovered. It can only shrink.
     learning: Option<Void>,
     uses: u64,
 }
 
-/// See the module's page.
+/// The known deleted ranges of one tree.
 #[derive(Debug, Default)]
 pub struct Voids {
-    /// Nothing is known or being learnt if this is false: one load for writers.
+    /// False if no range is recorded or being discovered, so that writers pay only one load.
     any: AtomicBool,
-    /// The first eight bytes of the keys of all ranges lie between these.
+    /// Bounds on the first eight bytes of the keys in all ranges.
     least: AtomicU64,
     greatest: AtomicU64,
     inner: Mutex<Inner>,
 }
 
 impl Voids {
-    /// Whether writers have to say what they put. Under the commit lock.
+    /// Whether writers must report their puts. The caller must hold the commit lock.
     #[inline]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }
 
-    /// A key was put. Under the commit lock.
+    /// Reports a put of `key`. The caller must hold the commit lock.
     pub fn fill(&self, key: &[u8]) {
         let prefix = window(key, 0);
         if self.least.load(Ordering::Relaxed) <= prefix
@@ -95,8 +95,8 @@ impl Voids {
         }
     }
 
-    /// Begins to learn a range from `start` on, or in reverse up to `start`. Under the commit lock; `last` is the
-    /// newest number given out. `None` if another one is being learnt.
+    /// Starts discovering a range from `start` on, or up to `start` if `reverse`. Returns `None` if another discovery
+    /// is running. The caller must hold the commit lock; `last` is the last assigned sequence number.
     pub fn begin(
         &self,
         start: &[u8],
@@ -142,17 +142,17 @@ impl Voids {
         self.summarize(&inner);
     }
 
-    /// Whether a range that has `key` is known, if only for later readers than somebody who asks at this time.
+    /// Whether a recorded range contains `key` at time `now_ms`, whatever the range's sequence number.
     pub fn is_known(&self, key: &[u8], now_ms: u64) -> bool {
         let inner = self.inner.lock();
-        // One of the future was learnt before the clock was set back.
+        // Ignore ranges from the future: they were recorded before the clock was set back.
         let is_of_use = |void: &Void| void.now_ms <= now_ms && void.contains(key);
         inner.known.iter().any(is_of_use)
     }
 
-    /// Where a reader that stands on `key`, in such a range, finds the next key that may exist: at or after that in the
-    /// direction of the read. In reverse it is the first key of the range, or the last but one there is. `None` if no
-    /// range has the key.
+    /// Returns where a reader at `key` can resume, past all adjacent recorded ranges that are valid for it. A forward
+    /// scan resumes at the end of the range, a reverse scan at its first key. Returns `None` if no such range contains
+    /// `key`.
     pub fn leap(&self, key: &[u8], reverse: bool, seqno: SeqNo, now_ms: u64) -> Option<Leap> {
         if !self.any() {
             return None;
@@ -162,7 +162,7 @@ impl Voids {
         let uses = inner.uses;
         let mut leap = None;
         let mut at = key.to_vec();
-        // From one to the next that it touches; each is used once at most.
+        // Follow adjacent ranges, using each at most once.
         for _ in 0..inner.known.len() {
             let holds = |void: &&mut Void| {
                 void.used != uses && void.holds_for(seqno, now_ms) && void.contains(&at)
@@ -182,12 +182,12 @@ impl Voids {
         leap
     }
 
-    /// Forgets all.
+    /// Discards all ranges, including the one being discovered.
     pub fn clear(&self) {
         let mut inner = self.inner.lock();
         inner.known.clear();
         if let Some(void) = &mut inner.learning {
-            // Nothing is before this.
+            // No key sorts before the empty key, so the range becomes empty.
             void.range.1 = Some(Vec::new());
         }
         self.summarize(&inner);
@@ -206,12 +206,12 @@ impl Voids {
     }
 }
 
-/// A range that is being learnt.
+/// Guard for a discovery in progress. Dropping it cancels the discovery.
 #[derive(Debug)]
 pub struct Learning<'a>(Option<&'a Voids>);
 
 impl Learning<'_> {
-    /// In this range no key was found that exists. `None` if nothing is to be noted.
+    /// Ends the discovery. `walked` is the range found to have no live key, or `None` to record nothing.
     pub fn end(mut self, walked: Option<Range>) {
         if let Some(voids) = self.0.take() {
             voids.end(walked);
@@ -221,23 +221,23 @@ impl Learning<'_> {
 
 impl Drop for Learning<'_> {
     fn drop(&mut self) {
-        // Not after the end: what is being learnt by then is another one's.
+        // Do nothing after `end`: a discovery in progress by then belongs to another scan.
         if let Some(voids) = self.0.take() {
             voids.end(None);
         }
     }
 }
 
-/// Where a reader goes on.
+/// Where a scan resumes after skipping a deleted range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leap {
-    /// At this key, or behind it in the direction of the read.
+    /// At this key, or the next one in the direction of the scan.
     To(Vec<u8>),
-    /// Nowhere: nothing more exists.
+    /// No live key remains in the direction of the scan.
     End,
 }
 
-/// The next key there can be.
+/// Returns the immediate successor of `key`.
 pub fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
@@ -247,20 +247,20 @@ impl Inner {
         if let Some(void) = &mut self.learning
             && void.contains(key)
         {
-            // The walk comes to this key from its start.
+            // Keep the part between the start of the discovery and this key.
             match void.reverse {
                 false => void.range.1 = Some(key.to_vec()),
                 true => void.range.0 = after(key),
             }
         }
-        // Several may have the key, learnt at several numbers.
+        // Several ranges, recorded at different sequence numbers, may contain the key.
         while let Some(at) = self.known.iter().position(|void| void.contains(key)) {
             let mut before = self.known.swap_remove(at);
             let mut behind = before.clone();
             before.range.1 = Some(key.to_vec());
             behind.range.0 = after(key);
-            // Where the walk began most was deleted; behind what is put there is little perhaps. If nobody leapt over
-            // it since, it is not kept: who puts one key after the other would cut it each time.
+            // Most tombstones are in the part where the discovery began. Keep the far part only if a scan has used it
+            // since the last split; otherwise a writer of sequential keys would split it on every put.
             let (begins, mut ends) = match before.reverse {
                 false => (before, behind),
                 true => (behind, before),
@@ -285,8 +285,8 @@ impl Inner {
         self.known.push(void);
     }
 
-    /// Joins ranges that touch. Not with the one that is added next: its number may not be published yet, and until
-    /// then readers need what is known.
+    /// Merges ranges that touch or overlap. Call this before adding a new range: its sequence number may not be
+    /// published yet, and until it is, readers still need the older ranges.
     fn join(&mut self) {
         self.known.sort_by(|a, b| a.range.0.cmp(&b.range.0));
         let mut joined: Vec<Void> = Vec::new();
@@ -307,12 +307,12 @@ impl Inner {
     }
 }
 
-/// Whether a range that begins at `start` leaves a gap behind one that ends at `end`.
+/// Whether there is a gap between a range that ends at `end` and one that begins at `start`.
 fn is_behind(start: &[u8], end: Option<&[u8]>) -> bool {
     end.is_some_and(|end| start > end)
 }
 
-/// Whether `a` is the later end.
+/// Whether end bound `a` is at or after end bound `b`.
 fn is_behind_end(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
     match (a, b) {
         (None, _) => true,
@@ -354,8 +354,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
-        /// A set of keys stands for the tree; each step takes a sequence number. A read may leap over no key that is
-        /// there, and does not stay where it is.
+        /// A set of keys models the tree, and each step takes one sequence number. A skip must make progress and must
+        /// not pass over a live key.
         #[test]
         fn nobody_leaps_over_what_exists(steps in proptest::collection::vec(step(), 1..80)) {
             let voids = Voids::default();
@@ -423,7 +423,7 @@ mod tests {
         let leap = |seqno, now_ms| voids.leap(b"c", false, SeqNo(seqno), now_ms);
         assert_eq!(leap(7, 100), Some(Leap::To(b"x".to_vec())));
         assert_eq!((leap(6, 100), leap(7, 99)), (None, None));
-        // The next range touches it: who sees both leaps at once.
+        // The next range is adjacent: a reader that can use both skips them in one call.
         let learning = voids.begin(b"x", false, SeqNo(9), 100).unwrap();
         learning.end(Some((b"x".to_vec(), Some(b"z".to_vec()))));
         assert_eq!(leap(8, 100), Some(Leap::To(b"x".to_vec())));

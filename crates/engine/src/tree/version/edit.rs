@@ -1,7 +1,7 @@
-//! One durable change of the trees, and its bytes.
+//! Version edits: durable changes to the trees, and their encoding.
 //!
-//! An edit is all or nothing: it is one frame of the manifest. It says which files come and go,
-//! which namespaces, and up to where the logs are no longer needed.
+//! An edit is atomic because it is a single manifest frame. It lists the files and namespaces that are added and
+//! removed, and the position before which the logs are no longer needed.
 //!
 //! ```text
 //! edit      format u8 (1) | field*
@@ -18,20 +18,19 @@
 //!          19 applied position   term varint | index varint
 //!          20 next namespace     varint
 //!          21 end of snapshot    (empty)
-//!          22 applied state      bytes, whose meaning is the replicated log's
-//!          24 level of formats   varint (see `formats`); absent: 1
+//!          22 applied state      bytes, opaque state of the replicated log
+//!          24 format version     varint (see `formats`); absent: 1
 //!         128 log whole from     varint
 //! file      number, file bytes, raw bytes, entries, tombstones, range tombstones varint
 //!           | smallest bytes | largest bytes | flags u8 (1: the largest is exclusive)
 //!           | min seqno, max seqno varint | n varint, n times: blob number, count, bytes varint
 //!           | field* (same rule for unknown tags)
 //! field of a file
-//!         128 when its entries expire, see [`Expiry`]; of a table of an older build it may be missing
+//!         128 expiry histogram, see [`Expiry`]; may be missing for tables from older builds
 //! ```
 //!
-//! A reader that meets an unknown tag below 128 must not open the database: the field changes what
-//! the others mean. An unknown tag from 128 on may be skipped. **Stored on disk: tags are never
-//! changed or used again.**
+//! An unknown tag below 128 changes the meaning of other fields, so the reader must refuse to open the database. An
+//! unknown tag of 128 or more may be skipped. **Stored on disk: never change or reuse a tag.**
 
 use std::fmt;
 use std::sync::Arc;
@@ -64,103 +63,102 @@ mod tag {
     pub(super) const FORMAT_LEVEL: u32 = 24;
     pub(super) const LOG_WHOLE_FROM: u32 = 128;
     pub(super) const FIRST_OPTIONAL: u32 = 128;
-    /// A field of an SSTable.
+    /// Tag of a field inside an SSTable's metadata.
     pub(super) const FILE_EXPIRY: u32 = 128;
 }
 
 const FLAG_LARGEST_EXCLUSIVE: u8 = 1;
 
-/// The position of the last replicated command whose effect the SSTables have.
+/// The position of the last replicated command whose effect is in the SSTables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Applied {
-    /// The term of its leader.
+    /// The Raft term of the log entry.
     pub term: u64,
-    /// Its log index.
+    /// The index of the log entry.
     pub index: u64,
 }
 
-/// One part of an edit.
+/// One operation of an edit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A new, empty namespace.
+    /// Creates an empty namespace.
     CreateNamespace {
-        /// Its number, never used before.
+        /// The namespace's ID, never used before.
         id: NamespaceId,
-        /// Its name, which no other namespace has.
+        /// The namespace's name, which must be unique.
         name: String,
     },
-    /// A namespace and all its files go.
+    /// Removes a namespace and all its files.
     DropNamespace {
-        /// Which.
+        /// The namespace's ID.
         id: NamespaceId,
     },
-    /// An SSTable is put into a level. After a removal of the same file in the same edit: it moves.
+    /// Adds an SSTable to a level. Moves the file if the same edit removed it earlier.
     AddFile {
-        /// In this namespace.
+        /// The file's namespace.
         namespace: NamespaceId,
-        /// Into this level.
+        /// The target level.
         level: usize,
-        /// The file.
+        /// The file's metadata.
         meta: FileMeta,
     },
-    /// An SSTable is taken out of a level.
+    /// Removes an SSTable from a level.
     RemoveFile {
-        /// In this namespace.
+        /// The file's namespace.
         namespace: NamespaceId,
-        /// Out of this level.
+        /// The file's level.
         level: usize,
-        /// The file.
+        /// The file number.
         id: FileId,
     },
-    /// A new blob file. The same edit adds an SSTable that refers to it. It leaves without an
-    /// operation of its own when no SSTable refers to it any more.
+    /// Adds a blob file. The same edit adds an SSTable that refers to it. There is no removal operation: a blob file is
+    /// dropped once no SSTable refers to it.
     AddBlob {
-        /// In this namespace.
+        /// The file's namespace.
         namespace: NamespaceId,
-        /// The file.
+        /// The file's metadata.
         meta: BlobMeta,
     },
-    /// The SSTables have all operations of this namespace up to this one.
+    /// Records that the SSTables contain all of a namespace's operations up to a sequence number.
     Flushed {
-        /// In this namespace.
+        /// The namespace.
         namespace: NamespaceId,
-        /// The last operation.
+        /// The last flushed sequence number.
         seqno: SeqNo,
     },
 }
 
-/// One durable change of the trees.
+/// One atomic, durable change to the trees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionEdit {
-    /// Files and namespaces, applied in this order.
+    /// File and namespace operations, applied in order.
     pub ops: Vec<Op>,
-    /// Files from this number on were never made. The version set fills it in.
+    /// The next unused file number. Set by the version set.
     pub next_file: Option<FileId>,
-    /// Namespaces from this number on were never made. The version set fills it in.
+    /// The next unused namespace ID. Set by the version set.
     pub next_namespace: Option<NamespaceId>,
-    /// No SSTable has a later operation.
+    /// Upper bound of the sequence numbers in all SSTables.
     pub last_seqno: Option<SeqNo>,
     /// The lowest log position that recovery needs.
     pub log_start: Option<u64>,
-    /// The SSTables have what the log had before this position, and the log may have lost it.
+    /// The WAL may have gaps before this position. The SSTables contain that data.
     pub log_whole_from: Option<u64>,
-    /// The last replicated command that the SSTables have.
+    /// The last replicated command whose effect is in the SSTables.
     pub applied: Option<Applied>,
-    /// What the replicated log wants to know of itself as of `applied`; the engine gives it no
-    /// meaning.
+    /// State of the replicated log as of `applied`. Opaque to the engine.
     pub applied_state: Option<Arc<[u8]>>,
-    /// The database has this level of formats, or a later one.
+    /// Raises the database's format version to at least this value.
     pub format_level: Option<u16>,
-    /// The edits so far describe the whole state: the end of what a new manifest starts with.
+    /// Marks the end of the full state snapshot at the start of a manifest.
     pub snapshot_end: bool,
 }
 
-/// Why bytes are no edit.
+/// Why an edit could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// At this offset of the payload they are malformed.
+    /// The payload is malformed at this offset.
     Malformed(usize, String),
-    /// They are of a newer format, which this says.
+    /// The edit uses a newer format. The string names the unknown part.
     Unknown(String),
 }
 
@@ -230,7 +228,7 @@ fn get_file(r: &mut Reader<'_>) -> Option<Result<FileMeta, DecodeError>> {
     meta.largest_exclusive = flags & FLAG_LARGEST_EXCLUSIVE != 0;
     meta.min_seqno = SeqNo(r.varint_u64()?);
     meta.max_seqno = SeqNo(r.varint_u64()?);
-    // The count is not trusted with an allocation: each reference takes three bytes at least.
+    // Do not preallocate from the untrusted count. Each reference consumes at least three bytes of input.
     for _ in 0..r.varint_u64()? {
         let (file, count, bytes) = (FileId(r.varint_u64()?), r.varint_u64()?, r.varint_u64()?);
         meta.blob_refs.push(BlobRef { file, count, bytes });
@@ -319,7 +317,7 @@ impl VersionEdit {
         }
     }
 
-    /// Appends the bytes. REQUIRES: levels are below [`LEVELS`].
+    /// Appends the encoded edit to `out`. REQUIRES: levels are below [`LEVELS`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_u8(out, FORMAT);
         let mut body = Vec::new();
@@ -358,7 +356,7 @@ impl VersionEdit {
         }
     }
 
-    /// Reads an edit; it takes all of `bytes`.
+    /// Decodes an edit that occupies all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let malformed = |at: usize, what: &str| DecodeError::Malformed(at, what.to_owned());
@@ -390,7 +388,7 @@ impl VersionEdit {
         Ok(edit)
     }
 
-    /// Takes one field. `None` if its body does not parse.
+    /// Decodes one field into `self`. Returns `None` if its body does not parse.
     fn field(&mut self, tag: u32, r: &mut Reader<'_>) -> Option<Result<(), DecodeError>> {
         let namespace = |r: &mut Reader<'_>| r.varint_u32().map(NamespaceId);
         match tag {
@@ -619,7 +617,7 @@ pub(crate) mod tests {
         let mut out = Vec::new();
         sample().encode(&mut out);
         for cut in 1..out.len() {
-            // A cut between fields is a shorter edit; the frame around it knows the length.
+            // Truncation between fields yields a valid, shorter edit; the enclosing frame's length detects that.
             let _ = VersionEdit::decode(&out[..cut]);
         }
     }

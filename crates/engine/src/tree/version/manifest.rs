@@ -1,4 +1,4 @@
-//! The manifest: the log of version edits, and the file that says which manifest is in use.
+//! The manifest (the log of version edits) and CURRENT, the file that names the active manifest.
 //!
 //! ```text
 //! CURRENT          the name of the manifest in use, then a line feed
@@ -8,27 +8,27 @@
 //! frame            length u32 | masked crc32c u32 | payload: one edit (see `tree::version::edit`)
 //! ```
 //!
-//! A frame's checksum covers the file number, the frame's offset, the length and the payload, so
-//! that a frame is valid in one place only. Integers are little-endian.
+//! A frame's checksum covers the file number, the frame's offset, the length and the payload, so a frame is valid only
+//! at its original position. Integers are little-endian.
 //!
-//! A manifest starts with edits that describe the whole state (the last of them carries
-//! `snapshot_end`); the changes since follow. It is written and synced before CURRENT names it:
+//! A manifest starts with a snapshot: edits that describe the whole state, the last of which carries `snapshot_end`.
+//! Later changes follow. A new manifest is written and synced before CURRENT names it:
 //!
 //! 1. write and sync `MANIFEST-n`, sync the directory;
 //! 2. write and sync `CURRENT.tmp`, rename it to `CURRENT`, sync the directory;
-//! 3. remove the manifest before it.
+//! 3. remove the previous manifest.
 //!
-//! A crash before the rename leaves the old manifest in use, after it the new one; both describe
-//! the same state. What is left over is removed at the next open.
+//! A crash before the rename leaves the old manifest active, and a crash after it the new one. Both describe the same
+//! state. The next open removes leftover files.
 //!
-//! # Where a manifest ends
+//! # Torn writes and corruption
 //!
-//! An edit is durable when [`ManifestWriter::append`] has synced its frame; the next frame is
-//! written only after that. After each sync an empty edit, the *seal*, is written where the next
-//! frame will take its place, and is not synced. So a frame that is damaged and has a valid frame
-//! anywhere behind it was durable once: that is corruption. A damaged frame with nothing valid
-//! behind it is the write that was under way when the power failed: the end. The seal closes the
-//! gap that this rule would leave for damage of the very last edit.
+//! An edit is durable once [`ManifestWriter::append`] has synced its frame, and the next frame is written only after
+//! that. So an invalid frame that is followed by any valid frame was once durable, which means corruption. An invalid
+//! frame with nothing valid after it is a write torn by power loss, and ends the manifest.
+//!
+//! That rule alone would miss corruption of the last edit. Each sync is therefore followed by an unsynced empty edit,
+//! the *seal*, which the next frame overwrites.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ use crate::tree::version::edit::{DecodeError, VersionEdit};
 /// Length of the header, in bytes.
 pub const HEADER_BYTES: u64 = 24;
 const FRAME_HEADER_BYTES: usize = 8;
-/// Operations in one edit of the initial description.
+/// Maximum operations per edit in the initial snapshot.
 const OPS_PER_EDIT: usize = 256;
 
 fn header(id: FileId) -> Vec<u8> {
@@ -87,12 +87,12 @@ fn frame_at(bytes: &[u8], id: FileId, offset: usize) -> Option<&[u8]> {
     let stored = get_u32(bytes, offset + 4)?;
     let start = offset + FRAME_HEADER_BYTES;
     let payload = bytes.get(start..start.checked_add(len)?)?;
-    // An edit has at least its format byte; zeros are no frame.
+    // An edit has at least its format byte, so zeroed space is never a valid frame.
     (len > 0 && frame_crc(id, offset as u64, payload) == stored).then_some(payload)
 }
 
-/// A manifest that is appended to. After an error of [`ManifestWriter::append`] it is unknown
-/// whether the edit is durable: the writer must not be used again.
+/// Appends edits to a manifest. After [`ManifestWriter::append`] fails, the edit may or may not be durable, and the
+/// writer must not be used again.
 #[derive(Debug)]
 pub struct ManifestWriter {
     file: Arc<dyn File>,
@@ -102,8 +102,8 @@ pub struct ManifestWriter {
 }
 
 impl ManifestWriter {
-    /// Writes manifest `id` with a description of the whole state; durable on return but for its
-    /// name, and not yet in use (see [`set_current`]). `state` may be large: it is split.
+    /// Writes manifest `id` with a snapshot of the whole state, split into several edits if it is large. On return the
+    /// contents are durable but the directory entry is not, and the manifest is not yet active (see [`set_current`]).
     pub fn create(fs: &dyn Fs, dir: &Path, id: FileId, mut state: VersionEdit) -> Result<Self> {
         let path = dir.join(names::manifest_name(id));
         let file = fs.open(&path, OpenMode::Create)?;
@@ -128,17 +128,17 @@ impl ManifestWriter {
         })
     }
 
-    /// Its number.
+    /// The manifest's file number.
     pub fn id(&self) -> FileId {
         self.id
     }
 
-    /// Its length, in bytes.
+    /// The manifest's length, in bytes.
     pub fn file_bytes(&self) -> u64 {
         self.offset
     }
 
-    /// How much of it describes the state at its beginning, in bytes.
+    /// Length of the header and the initial snapshot, in bytes.
     pub fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }
@@ -152,22 +152,22 @@ impl ManifestWriter {
         self.offset += bytes.len() as u64;
         bytes.clear();
         put_frame(&mut bytes, self.id, self.offset, &VersionEdit::default())?;
-        // The edit is durable already; without its seal only less damage would be told from a
-        // torn write.
+        // Ignore errors: the edit is already durable. Without the seal, corruption of this edit would merely look like
+        // a torn write.
         let _ = self.file.write_at(&bytes, self.offset);
         Ok(())
     }
 }
 
-/// Puts manifest `id` into use; durable on return. After an error either manifest may be in use.
+/// Makes manifest `id` the active one; durable on return. After an error, either manifest may be active.
 pub fn set_current(fs: &dyn Fs, dir: &Path, id: FileId) -> Result<()> {
-    // The manifest's own name must be durable before anything names it.
+    // The manifest's directory entry must be durable before CURRENT refers to it.
     fs.sync_dir(dir)?;
     let line = format!("{}\n", names::manifest_name(id));
     Ok(fs.write_whole(&dir.join(names::CURRENT), line.as_bytes())?)
 }
 
-/// The number of the manifest in use. Errors: CURRENT is damaged.
+/// Returns the number of the active manifest. Fails if CURRENT is corrupt.
 pub fn read_current(fs: &dyn Fs, dir: &Path) -> Result<FileId> {
     let path = dir.join(names::CURRENT);
     let file = fs.open(&path, OpenMode::Read)?;
@@ -182,20 +182,20 @@ pub fn read_current(fs: &dyn Fs, dir: &Path) -> Result<FileId> {
     }
 }
 
-/// How a manifest was read.
+/// Summary of a manifest read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReport {
     /// Number of edits, seals not counted.
     pub edits: u64,
-    /// Where the valid part ends.
+    /// Offset at which the valid frames end.
     pub end: u64,
-    /// Bytes behind it: a write that was under way when the power failed.
+    /// Bytes after `end`, left by a torn write.
     pub torn_bytes: u64,
 }
 
-/// Reads manifest `id` and gives every edit, with the offset of its frame, to `each`.
+/// Reads manifest `id` and calls `each` with every edit and the offset of its frame.
 ///
-/// Errors: damage (see the module's page), a format of a newer build, or what `each` says.
+/// Errors: corruption (a torn last frame is not an error), a newer format, or an error returned by `each`.
 pub fn read(
     fs: &dyn Fs,
     dir: &Path,
@@ -368,7 +368,7 @@ mod tests {
             want.extend(payload);
         }
         assert_eq!(bytes_of(&fs, &dir), want);
-        // The checksums themselves, so that a change of the function is noticed too.
+        // Pin the checksum values too, to detect a change of the checksum function.
         assert_eq!(want[20..24], GOLDEN_HEADER_CRC.to_le_bytes());
         assert_eq!(want[28..32], GOLDEN_FRAME_CRC.to_le_bytes());
     }
@@ -417,7 +417,7 @@ mod tests {
         assert_eq!(read_current(&fs, &dir).unwrap(), ID);
     }
 
-    /// Cut anywhere, the state's description is damage; behind it, edits are lost from the end only.
+    /// Truncation inside the snapshot is corruption. Truncation after it loses only trailing edits.
     #[test]
     fn every_truncation() {
         let (fs, dir) = world();

@@ -1,29 +1,26 @@
-//! What the trees consist of: immutable pictures of the levels, how they change, and how the change
-//! is made durable.
+//! Versions: immutable descriptions of a tree's files, and how changes to them are made durable.
 //!
-//! A [`Version`] is one namespace's tree at one moment: for every level its SSTables, and the blob
-//! files that they refer to. It never changes; readers hold an `Arc` of it for as long as they like.
-//! A flush or compaction describes its effect as a [`VersionEdit`](crate::tree::version::edit::VersionEdit),
-//! which [`crate::tree::version::set::VersionSet`] first logs to the manifest
-//! ([`crate::tree::version::manifest`]) and then applies, publishing the next version.
+//! A [`Version`] lists one namespace's SSTables by level, and the blob files that they refer to. It never changes, so
+//! readers may hold an `Arc` of it indefinitely. A flush or compaction describes its effect as a
+//! [`VersionEdit`](crate::tree::version::edit::VersionEdit). [`crate::tree::version::set::VersionSet`] logs the edit to
+//! the manifest ([`crate::tree::version::manifest`]), then applies it and publishes the next version.
 //!
 //! # Invariants of a version ([`Version::check`])
 //!
-//! * L0: files in order of age, newest first. Two files whose key ranges overlap have disjoint
-//!   ranges of sequence numbers, so that the first of them that knows a key has the newest entry.
-//! * L1 and below: files in key order whose key ranges do not overlap. All entries of a user key
-//!   in such a level are in one file.
-//! * For every user key, each entry in a level is newer than every entry in a deeper level.
-//!   (Not visible in the metadata; [`crate::compaction::pick`] keeps it.)
-//! * Every blob file that an SSTable refers to is in the version. A blob file to which no SSTable
-//!   refers any more leaves the version by itself, with the edit that took the last reference.
+//! * L0: files are ordered newest first. Two files whose key ranges overlap have disjoint ranges of sequence numbers,
+//!   so the first file that has a key has its newest entry.
+//! * L1 and below: files are in key order and do not overlap. Within a level, all entries of a user key are in one
+//!   file.
+//! * For every user key, each entry in a level is newer than every entry in a deeper level. (The metadata cannot show
+//!   this; [`crate::compaction::pick`] maintains it.)
+//! * Every blob file that an SSTable refers to is in the version. The edit that removes the last reference to a blob
+//!   file also removes the file from the version.
 //!
-//! # The life of a file
+//! # File lifecycle
 //!
-//! Files are shared between successive versions through `Arc`. An edit that removes a file marks it
-//! obsolete once the manifest no longer needs it; when the last version that has it goes away, the
-//! drop calls the [`Purger`], which deletes it. A process that dies in between leaves an orphan,
-//! which recovery finds because no version has it.
+//! Successive versions share files through `Arc`. An edit that removes a file marks it obsolete once the manifest no
+//! longer needs it. Dropping the last version that has the file calls the [`Purger`], which deletes it. A crash in
+//! between leaves an orphan, which recovery detects because no version lists it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -50,31 +47,31 @@ pub enum FileClass {
     Blob,
 }
 
-/// Called with a file that nobody refers to any more. It runs inside a drop, on any thread: it
-/// must only queue the deletion.
+/// Called for an obsolete file once nothing refers to it. Runs inside a drop on any thread, so it must only queue the
+/// deletion.
 pub type Purger = Arc<dyn Fn(FileId, FileClass) + Send + Sync>;
 
-/// What an SSTable takes from a blob file.
+/// An SSTable's references to one blob file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlobRef {
     /// The blob file.
     pub file: FileId,
-    /// Number of values.
+    /// Number of referenced values.
     pub count: u64,
-    /// Their bytes, in the measure of [`BlobMeta::value_bytes`].
+    /// Bytes referenced, measured like [`BlobMeta::value_bytes`].
     pub bytes: u64,
 }
 
-/// What the manifest knows about an SSTable.
+/// An SSTable's metadata in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileMeta {
-    /// Its number, which names the file.
+    /// The file number.
     pub id: FileId,
-    /// Its length on disk.
+    /// File size, in bytes.
     pub file_bytes: u64,
     /// Keys and values before compression, in bytes.
     pub raw_bytes: u64,
-    /// Number of entries, tombstones included, range tombstones not.
+    /// Number of entries, including point tombstones but not range tombstones.
     pub entry_count: u64,
     /// Number of entries that are tombstones.
     pub tombstone_count: u64,
@@ -84,20 +81,20 @@ pub struct FileMeta {
     pub smallest: Box<[u8]>,
     /// The greatest user key of an entry or end of a range tombstone.
     pub largest: Box<[u8]>,
-    /// `largest` is the end of a range tombstone, which itself is not in the file's range.
+    /// Whether `largest` is exclusive, because it is the end of a range tombstone.
     pub largest_exclusive: bool,
-    /// The smallest sequence number in it, range tombstones included.
+    /// The smallest sequence number, including range tombstones.
     pub min_seqno: SeqNo,
-    /// The greatest sequence number in it, range tombstones included.
+    /// The greatest sequence number, including range tombstones.
     pub max_seqno: SeqNo,
-    /// The blob files it refers to, by ascending number.
+    /// References to blob files, by ascending file number.
     pub blob_refs: Vec<BlobRef>,
-    /// When its entries expire, if that is known: see [`LevelFile::expiry`].
+    /// Expiry histogram of the entries, if known; see [`LevelFile::expiry`].
     pub expiry: Option<Expiry>,
 }
 
 impl FileMeta {
-    /// That of a table with these contents.
+    /// Builds the metadata from a table's properties and range tombstones.
     pub(crate) fn of_table(
         id: FileId,
         file_bytes: u64,
@@ -132,7 +129,7 @@ impl FileMeta {
         }
     }
 
-    /// Whether both are of the same table. One may know more of when it expires.
+    /// Whether both describe the same table. Ignores `expiry`, which may be known in only one of them.
     pub fn is_same_table(&self, other: &Self) -> bool {
         let without = |meta: &Self| Self {
             expiry: None,
@@ -141,7 +138,7 @@ impl FileMeta {
         without(self) == without(other)
     }
 
-    /// Bytes of keys and values, in blob files too.
+    /// Bytes of keys and values, including values in blob files.
     pub fn value_bytes(&self) -> u64 {
         let blobs = self.blob_refs.iter().map(|blob| blob.bytes);
         blobs.fold(self.raw_bytes, u64::saturating_add)
@@ -157,7 +154,7 @@ impl FileMeta {
         }
     }
 
-    /// Whether the key range has `key`.
+    /// Whether the file's key range contains `key`.
     #[inline]
     pub fn covers(&self, key: &[u8]) -> bool {
         self.smallest[..] <= *key && !self.ends_before(key)
@@ -168,18 +165,18 @@ impl FileMeta {
         !self.ends_before(&other.smallest) && !other.ends_before(&self.smallest)
     }
 
-    /// Whether `self` has every sequence number after those of `older`.
+    /// Whether all sequence numbers of `self` are greater than those of `older`.
     pub fn is_newer_than(&self, older: &Self) -> bool {
         self.min_seqno > older.max_seqno
     }
 
-    /// Tombstones of both sorts.
+    /// Number of point and range tombstones.
     pub fn tombstones(&self) -> u64 {
         self.tombstone_count
             .saturating_add(self.range_tombstone_count)
     }
 
-    /// Whether the fields can be true together.
+    /// Checks that the fields are consistent with each other.
     pub fn check(&self) -> Result<(), String> {
         let wrong = |what: &str| Err(format!("SSTable {}: {what}", self.id));
         match self.smallest.cmp(&self.largest) {
@@ -204,13 +201,13 @@ impl FileMeta {
     }
 }
 
-/// What the manifest knows about a blob file. Which part of it is garbage follows from the
-/// references of the live SSTables and is not stored.
+/// A blob file's metadata in the manifest. The amount of garbage is not stored; it is derived from the references of
+/// the live SSTables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlobMeta {
-    /// Its number, which names the file.
+    /// The file number.
     pub id: FileId,
-    /// Its length on disk.
+    /// File size, in bytes.
     pub file_bytes: u64,
     /// Number of values written to it.
     pub value_count: u64,
@@ -218,15 +215,15 @@ pub struct BlobMeta {
     pub value_bytes: u64,
 }
 
-/// A range of user keys, in which `end` may be in (as in most files) or out (as in ranges that
-/// users give, and in files that end with a range tombstone).
+/// A range of user keys. `end` is inclusive for most files, and exclusive for user-supplied ranges and for files that
+/// end with a range tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     /// The first key.
     pub start: Vec<u8>,
-    /// The last key; `None` for no limit.
+    /// The upper bound; `None` if unbounded.
     pub end: Option<Vec<u8>>,
-    /// Whether `end` itself is out.
+    /// Whether `end` is exclusive.
     pub end_exclusive: bool,
 }
 
@@ -240,7 +237,7 @@ impl KeyRange {
         }
     }
 
-    /// From `start` (all keys if `None`) to before `end` (to the last key if `None`).
+    /// The range from `start` (inclusive) to `end` (exclusive). `None` means unbounded.
     pub fn of_user(start: Option<&[u8]>, end: Option<&[u8]>) -> Self {
         Self {
             start: start.unwrap_or_default().to_vec(),
@@ -275,12 +272,12 @@ impl KeyRange {
         !self.ends_before(&other.start) && !other.ends_before(&self.start)
     }
 
-    /// Whether it and the file's range have a key in common.
+    /// Whether this range overlaps the file's key range.
     pub fn overlaps_file(&self, meta: &FileMeta) -> bool {
         !self.ends_before(&meta.smallest) && !meta.ends_before(&self.start)
     }
 
-    /// Whether the file's range lies inside.
+    /// Whether this range contains the file's whole key range.
     pub fn contains_file(&self, meta: &FileMeta) -> bool {
         self.start[..] <= meta.smallest[..]
             && match &self.end {
@@ -293,7 +290,7 @@ impl KeyRange {
             }
     }
 
-    /// Grows it to contain the file's range.
+    /// Extends this range to contain the file's key range.
     pub fn extend(&mut self, meta: &FileMeta) {
         if meta.smallest[..] < self.start[..] {
             self.start = meta.smallest.to_vec();
@@ -313,20 +310,20 @@ impl KeyRange {
     }
 }
 
-/// More range tombstones of a table are not kept beside it.
+/// Maximum number of range tombstone fragments that a `LevelFile` caches.
 const MOST_KNOWN_RANGES: usize = 4096;
 
-/// An SSTable that some version has. `T` is what reads it: see [`LevelFile::table`].
+/// An SSTable that belongs to one or more versions. `T` is its reader type; see [`LevelFile::table`].
 pub struct LevelFile<T = ()> {
-    /// What the manifest knows about it.
+    /// The file's metadata in the manifest.
     pub meta: FileMeta,
-    /// An input of a running compaction: no other may take it. Set and cleared by
-    /// [`crate::compaction::run`] under the work lock.
+    /// Set while the file is an input of a running compaction, so that no other compaction picks it.
+    /// [`crate::compaction::run`] sets and clears it under the work lock.
     pub being_compacted: AtomicBool,
     table: OnceLock<T>,
-    /// What was found out because the manifest does not say it.
+    /// Expiry histogram computed later, if the manifest has none.
     expiry: OnceLock<Expiry>,
-    /// Its range tombstones, if the table was opened since and they are not many.
+    /// The file's range tombstones, cached once the table has been opened, unless there are too many.
     range_tombstones: OnceLock<Arc<RangeTombstones>>,
     /// See [`LevelFile::covered_bytes`].
     covered_bytes: AtomicU64,
@@ -335,7 +332,7 @@ pub struct LevelFile<T = ()> {
 }
 
 impl<T> LevelFile<T> {
-    /// A file that `purger` is told of when it is obsolete and no longer used.
+    /// Creates the file's handle. `purger` is called once the file is obsolete and unused.
     pub fn new(meta: FileMeta, purger: Option<Purger>) -> Self {
         Self {
             meta,
@@ -349,14 +346,14 @@ impl<T> LevelFile<T> {
         }
     }
 
-    /// Its opened table, if somebody opened it. One atomic load.
+    /// Returns the table's reader, if it has been opened. Costs one atomic load.
     #[inline]
     pub fn table(&self) -> Option<&T> {
         self.table.get()
     }
 
-    /// Its opened table; opens it with `open` the first time. Two threads that meet here may both
-    /// open it; one result is dropped.
+    /// Returns the table's reader, creating it with `open` on first use. If two threads race, both may call `open` and
+    /// one result is dropped.
     pub fn table_or_open<E>(&self, open: impl FnOnce(&FileMeta) -> Result<T, E>) -> Result<&T, E> {
         if let Some(table) = self.table.get() {
             return Ok(table);
@@ -365,18 +362,18 @@ impl<T> LevelFile<T> {
         Ok(self.table.get_or_init(|| table))
     }
 
-    /// When its entries expire. `None` of a table of an older build at which nobody has looked yet.
+    /// Returns the expiry histogram. `None` for a table from an older build that has not been examined yet.
     pub fn expiry(&self) -> Option<&Expiry> {
         self.meta.expiry.as_ref().or_else(|| self.expiry.get())
     }
 
-    /// Notes when its entries expire, if nobody knew.
+    /// Sets the expiry histogram if it is not known yet.
     pub fn set_expiry(&self, expiry: Expiry) {
-        // Whoever was first found out the same.
+        // If another thread was first, it computed the same value.
         let _ = self.expiry.set(expiry);
     }
 
-    /// What a manifest is to say of it: all that is known.
+    /// Returns the metadata to write to a new manifest, including an expiry histogram computed later.
     pub fn described(&self) -> FileMeta {
         FileMeta {
             expiry: self.expiry().cloned(),
@@ -384,7 +381,7 @@ impl<T> LevelFile<T> {
         }
     }
 
-    /// Whether nothing in it exists at a time: there are tombstones only, and what has expired.
+    /// Whether the file has only tombstones and expired entries at time `now_ms`.
     pub fn is_gone_at(&self, now_ms: u64) -> bool {
         let dead = |expiry: &Expiry| {
             expiry.last_ms() <= now_ms
@@ -393,39 +390,39 @@ impl<T> LevelFile<T> {
         self.expiry().is_some_and(dead)
     }
 
-    /// The bytes of keys and values that have expired at a time, in blob files too.
+    /// Bytes of keys and values that have expired at `now_ms`, including values in blob files.
     pub fn expired_bytes(&self, now_ms: u64) -> u64 {
         self.expiry().map_or(0, |expiry| expiry.bytes_at(now_ms))
     }
 
-    /// Its range tombstones, if they are known: what they delete can then be dropped unread.
+    /// Returns the cached range tombstones, if any. Files that they cover can be dropped without being read.
     pub fn range_tombstones(&self) -> Option<&RangeTombstones> {
         self.range_tombstones.get().map(|set| &**set)
     }
 
-    /// Makes its range tombstones known, unless they are many: they stay in memory.
+    /// Caches the file's range tombstones in memory, unless there are too many.
     pub fn set_range_tombstones(&self, set: &Arc<RangeTombstones>) {
         if !set.is_empty() && set.len() <= MOST_KNOWN_RANGES {
             self.range_tombstones.get_or_init(|| Arc::clone(set));
         }
     }
 
-    /// About how many bytes its range tombstones deleted from files below it that they did not delete as a whole.
+    /// Estimated bytes that this file's range tombstones delete in older files that they cover only partly.
     pub fn covered_bytes(&self) -> u64 {
         self.covered_bytes.load(Acquire)
     }
 
-    /// Notes that.
+    /// Sets [`LevelFile::covered_bytes`].
     pub fn set_covered_bytes(&self, bytes: u64) {
         self.covered_bytes.store(bytes, Release);
     }
 
-    /// Whether a running compaction has it as an input.
+    /// Whether the file is an input of a running compaction.
     pub fn is_being_compacted(&self) -> bool {
         self.being_compacted.load(Acquire)
     }
 
-    /// Has the file deleted when its last user is gone.
+    /// Marks the file for deletion once the last reference to it is dropped.
     pub fn mark_obsolete(&self) {
         self.obsolete.store(true, Release);
     }
@@ -438,7 +435,7 @@ impl<T> LevelFile<T> {
 
 impl<T> Drop for LevelFile<T> {
     fn drop(&mut self) {
-        // The table goes first, so that the file is closed before it is deleted.
+        // Drop the reader first, so that the file is closed before it is deleted.
         self.table.take();
         if *self.obsolete.get_mut()
             && let Some(purger) = &self.purger
@@ -467,9 +464,9 @@ impl<T> fmt::Debug for LevelFile<T> {
     }
 }
 
-/// A blob file that some version has. `B` is what reads it.
+/// A blob file that belongs to one or more versions. `B` is its reader type.
 pub struct BlobFile<B = ()> {
-    /// What the manifest knows about it.
+    /// The file's metadata in the manifest.
     pub meta: BlobMeta,
     reader: OnceLock<B>,
     obsolete: AtomicBool,
@@ -477,7 +474,7 @@ pub struct BlobFile<B = ()> {
 }
 
 impl<B> BlobFile<B> {
-    /// A file that `purger` is told of when it is obsolete and no longer used.
+    /// Creates the file's handle. `purger` is called once the file is obsolete and unused.
     pub fn new(meta: BlobMeta, purger: Option<Purger>) -> Self {
         Self {
             meta,
@@ -487,8 +484,8 @@ impl<B> BlobFile<B> {
         }
     }
 
-    /// Its reader; opens it with `open` the first time. Two threads that meet here may both open
-    /// it; one result is dropped.
+    /// Returns the file's reader, creating it with `open` on first use. If two threads race, both may call `open` and
+    /// one result is dropped.
     pub fn reader_or_open<E>(&self, open: impl FnOnce(&BlobMeta) -> Result<B, E>) -> Result<&B, E> {
         if let Some(reader) = self.reader.get() {
             return Ok(reader);
@@ -497,7 +494,7 @@ impl<B> BlobFile<B> {
         Ok(self.reader.get_or_init(|| reader))
     }
 
-    /// Has the file deleted when its last user is gone.
+    /// Marks the file for deletion once the last reference to it is dropped.
     pub fn mark_obsolete(&self) {
         self.obsolete.store(true, Release);
     }
@@ -520,7 +517,7 @@ impl<B> fmt::Debug for BlobFile<B> {
     }
 }
 
-/// A blob file as one version sees it.
+/// A blob file with its reference counts in one version.
 pub struct BlobState<B = ()> {
     /// The file.
     pub file: Arc<BlobFile<B>>,
@@ -577,11 +574,11 @@ impl<B> fmt::Debug for BlobState<B> {
     }
 }
 
-/// The files of one level, and an index of their ends for searching.
+/// The files of one level, with a search index over their bounds.
 ///
-/// All keys of the level's bounds share `common` bytes; `ends` holds for every file the eight bytes
-/// of its largest key after those, as an integer that orders like the bytes, and `starts` those of its
-/// smallest. A search touches these dense arrays and only among equal prefixes the keys themselves.
+/// All file bounds of the level start with the prefix `common`. For each file, `ends` holds the next eight bytes of its
+/// largest key as an order-preserving integer, and `starts` those of its smallest key. A search uses these dense arrays
+/// and compares full keys only to break ties.
 pub struct Level<T = ()> {
     files: Vec<Arc<LevelFile<T>>>,
     common: Box<[u8]>,
@@ -592,15 +589,13 @@ pub struct Level<T = ()> {
     sorted: bool,
 }
 
-/// Among so many files and fewer, those that end before a key are counted: without branches that the
-/// processor would guess wrong, that is faster than halving.
+/// Up to this many files, a branch-free linear count is faster than a binary search, whose branches are mispredicted.
 const COUNTED: usize = 32;
 
-/// Orders two strings of the same length, which are usually equal and not long.
+/// Compares two byte strings of equal length, which are usually short and equal.
 ///
-/// Not by a comparison of slices as long as it can be helped: the C library's reads 32 bytes with a mask,
-/// and where an empty slice's pointer leads nowhere, an EPYC took some 80 ns to find that nothing of them
-/// was wanted.
+/// Avoids slice comparison where possible. The C library's `memcmp` uses a masked 32-byte load, which took about 80 ns
+/// on an EPYC for the dangling pointer of an empty slice.
 #[inline]
 fn order_of_heads(a: &[u8], b: &[u8]) -> Ordering {
     match (a.last_chunk::<8>(), b.last_chunk::<8>()) {
@@ -617,7 +612,7 @@ fn order_of_heads(a: &[u8], b: &[u8]) -> Ordering {
 }
 
 impl<T> Level<T> {
-    /// Puts the files into the order of level `number`: L0 newest first, others by key.
+    /// Builds level `number`, sorting the files: newest first in L0, by key in other levels.
     fn new(number: usize, mut files: Vec<Arc<LevelFile<T>>>) -> Self {
         let bytes = files
             .iter()
@@ -676,12 +671,12 @@ impl<T> Level<T> {
         self.files.is_empty()
     }
 
-    /// The length of all files on disk.
+    /// Total size of the files on disk, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether the files are in key order and do not overlap: all but those of L0.
+    /// Whether the files are in key order and do not overlap. True for every level except L0.
     pub fn is_sorted(&self) -> bool {
         self.sorted
     }
@@ -701,8 +696,8 @@ impl<T> Level<T> {
         }
     }
 
-    /// How many files end before `key` by their prefixes, and the key's own prefix; or else the
-    /// position of a key that does not begin as all others do.
+    /// Returns the number of files whose `ends` value is below the key's eight-byte prefix, and that prefix. If the key
+    /// does not start with `common`, returns its final position as `Err`.
     #[inline]
     fn look_up(&self, key: &[u8]) -> Result<(usize, u64), usize> {
         debug_assert!(self.sorted || self.files.is_empty());
@@ -710,7 +705,7 @@ impl<T> Level<T> {
         match order_of_heads(&key[..head], &self.common[..head]) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.files.len()),
-            // A key that ends inside the common bytes is before all of them, or equal to all.
+            // A proper prefix of `common` sorts before every file bound.
             Ordering::Equal if key.len() < self.common.len() => return Err(0),
             Ordering::Equal => {}
         }
@@ -723,8 +718,8 @@ impl<T> Level<T> {
         Ok((low, wanted))
     }
 
-    /// The position of the first file from `low` on that does not end before `key`, whose prefix is
-    /// `wanted`; no file from `low` on ends before it by its prefix.
+    /// Returns the position of the first file from `low` on that does not end before `key`, comparing full keys where
+    /// `ends` equals `wanted`, the key's prefix. No `ends` value from `low` on may be below `wanted`.
     #[inline]
     fn among_equal(&self, low: usize, wanted: u64, key: &[u8]) -> usize {
         if self.ends.get(low) != Some(&wanted) {
@@ -734,7 +729,7 @@ impl<T> Level<T> {
         low + self.files[low..low + equal].partition_point(|f| f.meta.ends_before(key))
     }
 
-    /// The one file whose range has `key`. REQUIRES: not L0.
+    /// Returns the file whose key range contains `key`. REQUIRES: not L0.
     #[inline]
     pub fn find(&self, key: &[u8]) -> Option<&Arc<LevelFile<T>>> {
         if self.files.is_empty() {
@@ -770,7 +765,7 @@ impl<T> fmt::Debug for Level<T> {
     }
 }
 
-/// One namespace's tree at one moment. See the module's page.
+/// An immutable list of one namespace's SSTables and blob files.
 pub struct Version<T = (), B = ()> {
     levels: [Arc<Level<T>>; LEVELS],
     blobs: Arc<[BlobState<B>]>,
@@ -855,7 +850,7 @@ impl<T, B> Version<T, B> {
         self.levels.iter().all(|level| level.is_empty())
     }
 
-    /// Checks the invariants of the module's page that the metadata shows.
+    /// Checks the version invariants that the metadata can show: file order, overlap and uniqueness.
     pub fn check(&self) -> Result<(), String> {
         let mut ids = std::collections::BTreeSet::new();
         for (number, file) in self.all_files() {
@@ -912,8 +907,8 @@ impl<T, B> fmt::Debug for Version<T, B> {
     }
 }
 
-/// Makes the next version out of one: files are removed and added one by one, then
-/// [`VersionBuilder::finish`] sorts and checks. Levels that nobody touches are shared.
+/// Builds the next version from a base version. Remove and add files, then call [`VersionBuilder::finish`] to sort and
+/// validate. Unchanged levels are shared with the base.
 pub struct VersionBuilder<T = (), B = ()> {
     base: Arc<Version<T, B>>,
     levels: [Option<BTreeMap<FileId, Arc<LevelFile<T>>>>; LEVELS],
@@ -922,18 +917,18 @@ pub struct VersionBuilder<T = (), B = ()> {
     purger: Option<Purger>,
 }
 
-/// What [`VersionBuilder::finish`] made.
+/// The result of [`VersionBuilder::finish`].
 pub struct Built<T = (), B = ()> {
     /// The next version.
     pub version: Version<T, B>,
-    /// The SSTables that it no longer has.
+    /// SSTables that are not in the new version.
     pub removed: Vec<Arc<LevelFile<T>>>,
-    /// The blob files that it no longer has.
+    /// Blob files that are not in the new version.
     pub removed_blobs: Vec<Arc<BlobFile<B>>>,
 }
 
 impl<T, B> VersionBuilder<T, B> {
-    /// Starts from `base`; files that it makes have the given purger.
+    /// Starts from `base`. Added files get `purger`.
     pub fn new(base: Arc<Version<T, B>>, purger: Option<Purger>) -> Self {
         Self {
             base,
@@ -964,7 +959,7 @@ impl<T, B> VersionBuilder<T, B> {
         })
     }
 
-    /// Takes a file out of a level.
+    /// Removes a file from a level.
     pub fn remove_file(&mut self, number: usize, id: FileId) -> Result<(), String> {
         if number >= LEVELS {
             return Err(format!("there is no level {number}"));
@@ -980,7 +975,7 @@ impl<T, B> VersionBuilder<T, B> {
         }
     }
 
-    /// Puts a file into a level. A file that was removed before, in the same build, moves.
+    /// Adds a file to a level. A file that this builder removed earlier is moved.
     pub fn add_file(&mut self, number: usize, meta: FileMeta) -> Result<(), String> {
         if number >= LEVELS {
             return Err(format!("there is no level {number}"));
@@ -1014,7 +1009,7 @@ impl<T, B> VersionBuilder<T, B> {
         Ok(())
     }
 
-    /// Sorts, counts blob references, checks. The error says what is inconsistent.
+    /// Sorts the levels, counts blob references and validates the result. An error describes the inconsistency.
     pub fn finish(mut self) -> Result<Built<T, B>, String> {
         let mut levels = self.base.levels.clone();
         let touched: Vec<usize> = (0..LEVELS).filter(|&n| self.levels[n].is_some()).collect();
