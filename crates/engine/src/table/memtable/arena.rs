@@ -1,19 +1,17 @@
-//! The memory of a memtable: chunks that only grow and are freed together, and the layout of the
-//! entries in them.
+//! The memtable's arena allocator, and the memory layout of its entries.
 //!
-//! An [`Arena`] hands out memory from two bump pointers, one for entries (aligned to 8 bytes), one
-//! for tree nodes (aligned to 256). Chunks start small, so that a thousand nearly empty namespaces
-//! are cheap, and grow to 1 MiB; what is large against the current chunk size gets a chunk of its
-//! own. Nothing is freed before the arena is dropped, and dropping it walks chunks, not entries. All
-//! but small chunks are the system's pages, so that the memory of a flushed memtable leaves the
-//! process: the general allocator would keep it, in pieces. Those of the most frequent size come from
-//! a pool and go back there, if there is one.
+//! An [`Arena`] has two bump pointers: one for entries (aligned to 8 bytes) and one for tree nodes (aligned to 256).
+//! Chunks start small, so that a thousand nearly empty namespaces are cheap, and grow to 1 MiB. An allocation that is
+//! large relative to the current chunk size gets its own chunk. Nothing is freed until the arena is dropped, which
+//! visits chunks, not entries. All but the small chunks are pages mapped from the OS, so that a flushed memtable's
+//! memory leaves the process instead of fragmenting the heap. Full-size chunks are recycled through a pool, if there is
+//! one.
 //!
 //! An entry is written once, before it is published, and not changed after (except `next`):
 //!
 //! ```text
 //!            +-------------+-------------+-------------+
-//!            |    depth    |    jump     |    next     |       only in versions over another
+//!            |    depth    |    jump     |    next     |       only in linked versions
 //!            +-------------+-------------+-------------+
 //!  Entry --> | seqno 56  . flags 3 . kind 5            |       trailer
 //!            | key_len u32        | value_len u32      |
@@ -23,15 +21,14 @@
 //!            +-----------------------------------------+
 //! ```
 //!
-//! All versions of a key form a list, newest first. The first version to arrive has no links; each
-//! version put over another has `next`, the next older one, and `jump`, one much older, so that
-//! the version visible to an old snapshot is found in a logarithmic number of steps however hot the
-//! key is (E. W. Myers, "An applicative random-access stack", 1983; `depth` decides where `jump`
-//! goes). When an older version arrives below one without links, that one gets a *twin*: an entry
-//! with links that says the same by pointing at the same bytes, and takes its place.
+//! The versions of a key form a list, newest first. The first version inserted has no links. Each version added on top
+//! of another has `next`, the next older version, and `jump`, a much older one. An old snapshot therefore finds its
+//! version in a logarithmic number of steps, however hot the key is (E. W. Myers, "An applicative random-access stack",
+//! 1983; `depth` determines the target of `jump`). If an older version must go below an entry without links, that entry
+//! is replaced by a *twin*: an entry with links that points to the same key and value bytes.
 //!
-//! Invariants: `next` and `jump` lead to strictly smaller sequence numbers of the same key; `jump`
-//! leads only to entries with links (or to the entry itself, which means nowhere).
+//! Invariants: `next` and `jump` lead to strictly smaller sequence numbers of the same key. `jump` leads only to
+//! entries with links, or to the entry itself, which means that there is no jump.
 #![allow(
     unsafe_code,
     reason = "a bump allocator and inline, variable-length entries"
@@ -54,14 +51,14 @@ use crate::table::memtable::pool::{ChunkPool, POOLED_BYTES};
 /// Alignment of tree nodes: the low eight bits of their addresses are free for tags.
 pub(super) const NODE_ALIGN: usize = 256;
 const ENTRY_ALIGN: usize = 8;
-/// Chunk sizes stop growing here.
+/// Maximum size of a regular chunk, in bytes.
 const MAX_CHUNK: usize = POOLED_BYTES;
-/// First chunk for entries and for nodes.
+/// Initial chunk sizes for entries and for nodes, in bytes.
 const MIN_ENTRY_CHUNK: usize = 512;
 const MIN_NODE_CHUNK: usize = 256;
-/// Chunks from this size on are pages of the system.
+/// Chunks of at least this size are mapped from the OS instead of the heap.
 const PAGES_CHUNK: usize = 64 << 10;
-/// Keys up to this length are copied into each version; longer ones are pointed at.
+/// Keys up to this length are copied into each version; longer keys are shared by pointer.
 const COPY_KEY: usize = 32;
 
 /// The version has `Links` before its header.
@@ -77,7 +74,7 @@ pub(super) struct Header {
     trailer: u64,
     key_len: u32,
     value_len: u32,
-    /// Takes no room.
+    /// Zero-sized; lets the loom tests check that the entry was written before it is read.
     written: Written,
 }
 
@@ -88,24 +85,24 @@ struct Links {
     next: AtomicPtr<Header>,
 }
 
-/// Where the next allocation of one alignment comes from.
+/// Bump allocation state for one alignment.
 struct Bump {
     free: *mut u8,
     left: usize,
     allocated: usize,
     min_chunk: usize,
-    /// What is larger than this share of a chunk gets its own.
+    /// An allocation larger than the chunk size divided by this gets its own chunk.
     large_share: usize,
 }
 
 /// Memory for many entries or nodes, freed with the arena.
 enum Chunk {
     Heap(NonNull<u8>, Layout),
-    /// Gives them back when it is dropped.
+    /// Unmapped when dropped.
     Pages(Pages),
 }
 
-/// Memory that only grows. Not shared: the tree's writer owns it.
+/// A grow-only allocator. Not shared: the tree's writer owns it.
 pub(super) struct Arena {
     chunks: Chunks,
     entries: Bump,
@@ -142,7 +139,7 @@ impl Bump {
 }
 
 impl Arena {
-    /// With a pool its chunks come from there, as far as it has some.
+    /// Creates an empty arena. Full-size chunks come from `pool` while it has any.
     pub(super) fn new(pool: Option<Arc<ChunkPool>>) -> Self {
         Self {
             chunks: Chunks {
@@ -177,7 +174,7 @@ impl Arena {
         Self::take(&mut self.chunks, &mut self.entries, size, ENTRY_ALIGN)
     }
 
-    /// `size` must be a multiple of `align`, which is the same in all calls for one bump.
+    /// Allocates from `bump`. `size` must be a multiple of `align`, which must be the same in all calls for one `bump`.
     #[inline]
     fn take(chunks: &mut Chunks, bump: &mut Bump, size: usize, align: usize) -> NonNull<u8> {
         if size > bump.left {
@@ -204,7 +201,7 @@ impl Arena {
         }
     }
 
-    /// The first version of a key, without links.
+    /// Allocates the first version of a key, without links.
     pub(super) fn first(
         &mut self,
         key: &[u8],
@@ -213,8 +210,8 @@ impl Arena {
     ) -> NonNull<Header> {
         let (key_len, value_len) = lengths(key, value);
         let entry = self.entry(size_of::<Header>() + key.len() + value[0].len() + value[1].len());
-        // SAFETY: the allocation is large enough for the header, the key and the value and aligned
-        // for the header; nobody else knows of it yet.
+        // SAFETY: the allocation is large enough for the header, the key and the value, is aligned for the header, and
+        // is not shared yet.
         unsafe {
             let header = entry.cast::<Header>();
             header.write(Header {
@@ -228,7 +225,7 @@ impl Arena {
         }
     }
 
-    /// A version with links, to be put over `next`, an entry of the same key.
+    /// Allocates a version with links, to go on top of `next`, an entry of the same key.
     pub(super) fn over(
         &mut self,
         next: Entry<'_>,
@@ -272,12 +269,12 @@ impl Arena {
         }
     }
 
-    /// An entry that says the same as `of`, which has no links, and has `next` below it.
+    /// Allocates a twin of `of`, which has no links: an equivalent entry whose next older version is `next`.
     pub(super) fn twin(&mut self, of: Entry<'_>, next: Entry<'_>) -> NonNull<Header> {
         let entry =
             self.entry(size_of::<Links>() + size_of::<Header>() + 2 * size_of::<*const u8>());
-        // SAFETY: as in `over`, with two addresses after the header. The bytes they lead to live as
-        // long as the arena.
+        // SAFETY: as in `over`, with two pointers after the header. The bytes that they point to live as long as the
+        // arena.
         unsafe {
             let header = link(entry, next);
             let old = of.header();
@@ -297,7 +294,7 @@ impl Arena {
 }
 
 impl Chunks {
-    /// A new chunk of at least `bytes`, with arbitrary content, and how many it has.
+    /// Allocates an uninitialized chunk of at least `bytes`. Returns its address and actual size.
     #[cold]
     fn add(&mut self, bytes: usize, align: usize) -> (NonNull<u8>, usize) {
         // Cannot fail: `bytes` is at most two u32 lengths and a header, `align` a power of two.
@@ -363,7 +360,7 @@ fn lengths(key: &[u8], value: [&[u8]; 2]) -> (u32, u32) {
 ///
 /// `to` must be valid for writes of that many bytes.
 unsafe fn copy(to: NonNull<u8>, bytes: &[u8]) -> NonNull<u8> {
-    // SAFETY: the caller's promise; `bytes` cannot overlap memory that was just allocated.
+    // SAFETY: guaranteed by the caller; `bytes` cannot overlap memory that was just allocated.
     unsafe {
         ptr::copy_nonoverlapping(bytes.as_ptr(), to.as_ptr(), bytes.len());
         to.add(bytes.len())
@@ -376,15 +373,15 @@ unsafe fn copy(to: NonNull<u8>, bytes: &[u8]) -> NonNull<u8> {
 ///
 /// `entry` must be valid for writes of the links and the header, and aligned to 8.
 unsafe fn link(entry: NonNull<u8>, next: Entry<'_>) -> NonNull<Header> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `entry` is aligned and valid for these writes.
     unsafe {
         let links = entry.cast::<Links>();
         let header = links.add(1).cast::<Header>();
         let (depth, jump) = match next.links() {
-            // The first with links: nowhere to jump.
+            // The first entry with links has no jump target.
             None => (0, header.as_ptr().cast_const()),
             Some(below) => {
-                // Two equal jumps in a row become one; otherwise the shortest jump there is.
+                // Combine two consecutive jumps of equal length into one; otherwise jump to `next`.
                 let near = Entry::from_raw(NonNull::new_unchecked(below.jump.cast_mut()));
                 let (near_depth, far) = near
                     .links()
@@ -423,9 +420,9 @@ pub(super) struct Entry<'a> {
 impl<'a> Entry<'a> {
     /// # Safety
     ///
-    /// `header` must come from an arena that lives at least as long as `'a`, and the writing of the
-    /// entry must happen before this call: either in this thread, or in another that stored the
-    /// pointer with release order into the place from which it was loaded with acquire order.
+    /// `header` must come from an arena that lives at least as long as `'a`. The write of the entry must happen before
+    /// this call: either on this thread, or on another thread that published the pointer with a release store that this
+    /// thread read with an acquire load.
     #[inline]
     pub(super) const unsafe fn from_raw(header: NonNull<Header>) -> Self {
         Self {
@@ -441,7 +438,7 @@ impl<'a> Entry<'a> {
 
     #[inline]
     fn header(self) -> &'a Header {
-        // SAFETY: `from_raw`'s promise; headers do not change once written.
+        // SAFETY: guaranteed by the contract of `from_raw`; headers do not change once written.
         let header = unsafe { self.header.as_ref() };
         header.written.check();
         header
@@ -510,7 +507,7 @@ impl<'a> Entry<'a> {
         Some(unsafe { Self::from_raw(next) })
     }
 
-    /// Puts `next` below this version.
+    /// Sets the next older version.
     ///
     /// REQUIRES: the entry has links; one writer at a time.
     pub(super) fn set_next(self, next: Entry<'_>) {
@@ -519,12 +516,12 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Whether it can have older versions below it.
+    /// Whether the entry has links, and so can point to older versions.
     pub(super) fn is_linked(self) -> bool {
         self.links().is_some()
     }
 
-    /// The newest version at or below `snapshot`, of this one and those below it.
+    /// Returns the newest version at or below `snapshot`, searching this version and older ones.
     #[inline]
     pub(super) fn visible(self, snapshot: SeqNo) -> Option<Self> {
         let mut entry = self;
@@ -542,7 +539,7 @@ impl<'a> Entry<'a> {
         Some(entry)
     }
 
-    /// Orders `key` against this entry's key.
+    /// Compares `key` with this entry's key.
     #[inline]
     pub(super) fn cmp_key(self, key: &[u8]) -> Order {
         key.cmp(self.key())

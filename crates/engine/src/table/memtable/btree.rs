@@ -1,36 +1,34 @@
-//! The sorted structure of a memtable: a B+-tree in which readers take no lock and never wait.
+//! The memtable's sorted index: a B+-tree whose readers are lock-free.
 //!
-//! **Shape.** Leaves hold up to `L` user keys, inner nodes up to `I` children. Beside each pointer
-//! stands a *window*: eight bytes of the key as a big-endian integer, so that most comparisons touch
-//! no key. A node's window starts after `skip` bytes that all its keys share.
+//! **Shape.** Leaves hold up to `L` user keys, inner nodes up to `I` children. Each pointer is stored with a *window*:
+//! eight bytes of the key as a big-endian integer, so that most comparisons do not touch the key. A node's windows
+//! start after the `skip` bytes that all its keys share.
 //!
-//! **Leaf.** Slots are filled in order of arrival and never change their key while the leaf lives;
-//! one word, `order`, holds the number of keys and their sorted order, four bits each. Storing it
-//! publishes a new key (the permutation word of Masstree: Mao, Kohler, Morris, EuroSys 2012). A new
-//! version of a key replaces the slot's pointer to the head of the key's list.
+//! **Leaf.** Slots are filled in insertion order and keep their key for the life of the leaf. One word, `order`, holds
+//! the number of keys and their sorted order, four bits each. Storing it publishes a new key (the permutation word of
+//! Masstree: Mao, Kohler, Morris, EuroSys 2012). A new version of a key replaces the slot's pointer to the head of the
+//! key's version list.
 //!
-//! **Inner node.** Its separators never change. Its child pointers change only to a node that has
-//! taken over exactly the same range of keys.
+//! **Inner node.** Separators never change. A child pointer changes only to a node that covers exactly the same key
+//! range.
 //!
-//! **Split.** The writer builds the new leaves, a new copy of the inner node above them (and above
-//! that, as far as splits reach), and publishes them all by one store of one child pointer or of
-//! the root. The replaced nodes still say what they said, so a reader inside one goes on.
+//! **Split.** The writer builds the new leaves and a copy of their parent (and of further ancestors that split), then
+//! publishes them all with a single store to a child pointer or the root. Replaced nodes are left unchanged, so a
+//! reader inside one can continue.
 //!
-//! **Reuse.** Replaced nodes are used again for new ones, of the same type. So that a reader cannot
-//! be fooled, each life of a node has a number, its *generation*, which is also in the low bits of
-//! every pointer to it. A reader that has read what it wanted checks that the node's generation is
-//! still the pointer's, and starts again at the root if not, which means that a writer has split
-//! nodes meanwhile: it never waits for a writer that stands still. A node is not used again once
-//! its generations are used up, so a number never means two lives.
+//! **Reuse.** Replaced nodes are recycled as new nodes of the same type. Each reuse increments the node's *generation*,
+//! which is also stored in the low bits of every pointer to the node. After reading a node, a reader checks that its
+//! generation still matches the pointer's, and restarts from the root if not. A restart implies that a writer made
+//! progress, so a stalled writer never blocks a reader. A node is not recycled after its last generation, which rules
+//! out ABA problems.
 //!
-//! **Memory order.** A reuse stores the new generation, then a release fence, then the node's other
-//! fields; a reader loads fields, then an acquire fence, then the generation. If it read any field
-//! of the new life, it sees the new generation. Nodes and entries are published by release stores
-//! and reached by acquire loads. All node fields are atomics; entries are not written after
-//! publication, but for `next`, an atomic.
+//! **Memory order.** A reuse stores the new generation, issues a release fence, then stores the node's other fields. A
+//! reader loads fields, issues an acquire fence, then loads the generation. If it read any field written after the
+//! reuse, it sees the new generation. Nodes and entries are published by release stores and reached by acquire loads.
+//! All node fields are atomics. Entries are immutable after publication, except for the atomic `next`.
 //!
-//! What a reader sees: each insert that returned before the reader's call (for a cursor: before its
-//! last seek) and any of the later ones.
+//! A reader sees every insert that returned before the read began (for a cursor: before its last seek), and may see
+//! later ones.
 #![allow(
     unsafe_code,
     reason = "nodes are shared with readers that take no lock"
@@ -53,21 +51,20 @@ use crate::base::sync::{
 use crate::table::memtable::arena::{Arena, Entry, Header};
 use crate::table::memtable::pool::ChunkPool;
 
-/// So much of an entry is fetched: its header, a short key and a short value.
+/// Bytes of an entry to prefetch: the header, a short key and a short value.
 const ENTRY_BYTES: usize = 192;
-/// Most slots in a leaf: the order word has room for fifteen and their number.
+/// Maximum slots in a leaf: the order word has room for fifteen slots and the count.
 const MAX_LEAF: usize = 15;
-/// Most children of an inner node.
+/// Maximum children of an inner node.
 const MAX_INNER: usize = 63;
-/// Levels of inner nodes. A level is added when the root has no room, so that each multiplies the
-/// number of leaves by half a node's children at least: with four children, the least allowed, by
-/// two.
+/// Maximum levels of inner nodes. A level is added when the root is full, so each level multiplies the number of leaves
+/// by at least half the fanout: by two at the minimum fanout of four.
 const MAX_HEIGHT: usize = 24;
-/// The generation that is a node's last.
+/// A node with this generation is not recycled again.
 const LAST_GENERATION: u32 = 127;
-/// Replaced nodes rest until this many others were replaced, so that readers seldom meet a reuse.
+/// A replaced node is recycled only after this many more have been replaced, so that readers rarely have to restart.
 const RESTING: usize = if cfg!(all(test, loom)) { 0 } else { 4 };
-/// In an inner node's skip: that a search must first compare the skipped bytes.
+/// Flag in an inner node's `skip`: a search must first compare the skipped bytes.
 const VERIFY: u32 = 1 << 31;
 
 #[repr(C, align(256))]
@@ -85,14 +82,14 @@ struct Inner<const I: usize> {
     generation: AtomicU32,
     skip: AtomicU32,
     len: AtomicUsize,
-    /// `window[i]` and `separator[i]`: the smallest key below `child[i]`. Those of 0 are not used:
-    /// the first child has no lower bound here.
+    /// `window[i]` and `separator[i]` describe the smallest key under `child[i]`. Index 0 is unused: the first child
+    /// has no lower bound in this node.
     window: [AtomicU64; I],
     separator: [AtomicPtr<Header>; I],
     child: [AtomicPtr<u8>; I],
 }
 
-/// A pointer to a node: bit 0 tells a leaf, bits 1 to 7 are the generation.
+/// A tagged node pointer: bit 0 is set for a leaf, and bits 1 to 7 hold the generation.
 type Link = *mut u8;
 
 fn link_to_leaf<const L: usize>(leaf: &Leaf<L>) -> Link {
@@ -132,7 +129,7 @@ fn order_slot(order: u64, rank: usize) -> usize {
     (order >> (4 * rank)) as usize & 0xf
 }
 
-/// `order` with the next free slot put at `rank`.
+/// Returns `order` with the next free slot inserted at `rank`.
 fn order_insert(order: u64, rank: usize) -> u64 {
     let len = order_len(order);
     let slots = order & !(0xf << 60);
@@ -143,12 +140,12 @@ fn order_insert(order: u64, rank: usize) -> u64 {
     slots | (len as u64 + 1) << 60
 }
 
-/// The order of `len` keys whose slots are sorted.
+/// The order word for `len` keys whose slots are already sorted.
 fn order_sorted(len: usize) -> u64 {
     0x0edc_ba98_7654_3210 & ((1 << (4 * len)) - 1) | (len as u64) << 60
 }
 
-/// Where a key is, or belongs, in a leaf.
+/// The position of a key in a leaf, or its insertion point.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     /// Number of keys in the leaf that are smaller.
@@ -168,13 +165,13 @@ impl<const L: usize> Leaf<L> {
         }
     }
 
-    /// The newest version of the key in a slot. `None` only in a node that is being used again, or
-    /// in a slot that never was in use.
+    /// Returns the newest version of the key in a slot. `None` only if the node is being recycled or the slot was never
+    /// used.
     #[inline]
     fn entry(&self, slot: usize) -> Option<Entry<'_>> {
         let entry = NonNull::new(self.entry.get(slot)?.load(Ordering::Acquire))?;
-        // SAFETY: entries are stored with release order after they were written, and are of the
-        // tree's arena, which outlives the node that lies in it.
+        // SAFETY: entries are published with a release store after they are written, and belong to the tree's arena,
+        // which outlives the nodes allocated in it.
         Some(unsafe { Entry::from_raw(entry) })
     }
 
@@ -183,7 +180,7 @@ impl<const L: usize> Leaf<L> {
         self.entry(order_slot(order, rank))
     }
 
-    /// `None` if the node is being used again.
+    /// Searches the leaf for `key`. May return `None` if the node is being recycled.
     #[inline]
     fn find(&self, order: u64, key: &[u8]) -> Option<Place<'_>> {
         let len = order_len(order).min(L);
@@ -200,7 +197,7 @@ impl<const L: usize> Leaf<L> {
                 found: None,
             });
         }
-        // Keys with equal windows are neighbours in the order: a binary search among them.
+        // Keys with equal windows are adjacent in the order, so binary search among them.
         let (mut low, mut high) = (less, less + equal.count_ones() as usize);
         while low < high {
             let middle = usize::midpoint(low, high);
@@ -223,13 +220,13 @@ impl<const L: usize> Leaf<L> {
         })
     }
 
-    /// Fills the next free slot and publishes it at `rank`. Writer only; not when full.
+    /// Fills the next free slot and publishes it at `rank`. REQUIRES: the writer lock is held and the leaf is not full.
     fn push(&self, order: u64, rank: usize, key: &[u8], entry: NonNull<Header>) {
         let window = window(key, self.skip.load(Ordering::Relaxed) as usize);
         self.push_window(order, rank, window, entry);
     }
 
-    /// The same with the key's window in this leaf.
+    /// Like `push`, given the key's window in this leaf.
     fn push_window(&self, order: u64, rank: usize, window: u64, entry: NonNull<Header>) {
         let slot = order_len(order);
         self.window[slot].store(window, Ordering::Relaxed);
@@ -262,7 +259,8 @@ impl<const I: usize> Inner<I> {
         Some(unsafe { Entry::from_raw(entry) })
     }
 
-    /// The index of the child in whose range `key` is. Some index if the node is being used again.
+    /// Returns the index of the child whose range contains `key`. The result is arbitrary if the node is being
+    /// recycled.
     #[inline]
     fn find(&self, key: &[u8]) -> usize {
         let len = self.len();
@@ -271,7 +269,7 @@ impl<const I: usize> Inner<I> {
         }
         let skip = self.skip.load(Ordering::Relaxed);
         if skip & VERIFY != 0 {
-            // All separators share the skipped bytes; does the key?
+            // All separators share the skipped bytes. Check whether the key does too.
             let skip = (skip & !VERIFY) as usize;
             let Some(first) = self.separator(1) else {
                 return 0;
@@ -284,9 +282,8 @@ impl<const I: usize> Inner<I> {
             }
         }
         let wanted = window(key, (skip & !VERIFY) as usize);
-        // The last child whose separator's window is smaller, in two passes: how many of every eighth
-        // are, and how many behind the last of these. Within a pass no comparison waits for another,
-        // and none is a branch.
+        // Find the last child whose separator has a smaller window, in two passes: count over every eighth window, then
+        // within the selected group of eight. The comparisons of a pass are independent and branch-free.
         let smaller = |i: usize| {
             let less = self.window[i].load(Ordering::Relaxed) < wanted;
             usize::from(i < len) & usize::from(less)
@@ -325,13 +322,13 @@ impl<const I: usize> Inner<I> {
 #[derive(Clone, Copy)]
 pub(super) struct Sorted {
     pub(super) entry: NonNull<Header>,
-    /// Differs only if the key differs.
+    /// Eight bytes of the key. Entries with equal keys have equal windows.
     pub(super) window: u64,
-    /// The window at the key's beginning.
+    /// The window at offset 0 of the key.
     pub(super) first_window: u64,
 }
 
-/// What entries for [`Tree::load`] are, those counted that are there twice.
+/// Statistics of the entries passed to [`Tree::load`], including duplicates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counts {
     pub(super) tombstones: usize,
@@ -351,7 +348,7 @@ const NO_STEP: Step = Step {
     index: 0,
 };
 
-/// The bounds of the keys below a node: separators above it.
+/// The bounds of the keys under a node, taken from the separators of its ancestors.
 #[derive(Clone, Copy)]
 struct Bounds<'a> {
     low: Option<Entry<'a>>,
@@ -368,7 +365,7 @@ impl Bounds<'_> {
     }
 }
 
-/// What only the writer that holds the lock may touch.
+/// State protected by the writer lock.
 struct Writer<const L: usize, const I: usize> {
     arena: Arena,
     resting_leaves: VecDeque<NonNull<Leaf<L>>>,
@@ -380,7 +377,7 @@ struct Writer<const L: usize, const I: usize> {
 // SAFETY: its pointers are to nodes and entries of the arena that it owns.
 unsafe impl<const L: usize, const I: usize> Send for Writer<L, I> {}
 
-/// Counters that readers may see at any time. Written under the lock.
+/// Counters that are written under the writer lock and read without it.
 struct Counters {
     entries: AtomicUsize,
     keys: AtomicUsize,
@@ -390,7 +387,7 @@ struct Counters {
     bytes: AtomicUsize,
 }
 
-/// The tree; `L` is at most 15, `I` at most 63, both at least 2.
+/// The B+-tree. `L` must be in 2..=15 and `I` in 4..=63.
 pub(super) struct Tree<const L: usize, const I: usize> {
     root: AtomicPtr<u8>,
     counters: Counters,
@@ -450,16 +447,16 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         (min <= max).then_some((SeqNo(min), SeqNo(max)))
     }
 
-    /// The leaf that a link leads to.
+    /// Dereferences a link to a leaf.
     #[inline]
     fn leaf(&self, link: Link) -> &Leaf<L> {
         debug_assert!(is_leaf(link));
-        // SAFETY: links come from the root or a validated child pointer; this one says leaf. The
-        // node's memory holds leaves until the arena is dropped with `self`. All fields are atomic.
+        // SAFETY: links come from the root or a validated child pointer, and this one is tagged as a leaf. The node's
+        // memory holds a leaf until the arena is dropped with `self`. All fields are atomic.
         unsafe { &*link.map_addr(|a| a & !0xff).cast::<Leaf<L>>() }
     }
 
-    /// The inner node that a link leads to.
+    /// Dereferences a link to an inner node.
     #[inline]
     fn inner(&self, link: Link) -> &Inner<I> {
         debug_assert!(!is_leaf(link));
@@ -469,19 +466,19 @@ impl<const L: usize, const I: usize> Tree<L, I> {
 
     #[inline]
     fn entry(&self, raw: NonNull<Header>) -> Entry<'_> {
-        // SAFETY: raw pointers that writer and cursors keep were got from entries of this tree,
-        // which live as long as it.
+        // SAFETY: the raw pointers held by the writer and by cursors come from entries of this tree, which live as long
+        // as the tree.
         unsafe { Entry::from_raw(raw) }
     }
 
-    /// Whether all that was loaded from the leaf before this call was of the life of `link`.
+    /// Whether the leaf still has the generation of `link`. If so, all earlier loads from it were valid.
     #[inline]
     fn leaf_unchanged(&self, link: Link) -> bool {
         fence(Ordering::Acquire);
         self.leaf(link).generation.load(Ordering::Relaxed) == generation(link)
     }
 
-    /// Child `index` of an inner node; `None` if the node was used again, or has no such child.
+    /// Returns child `index` of an inner node, or `None` if the node was recycled or has no such child.
     #[inline]
     fn child(&self, inner: Link, index: usize) -> Option<Link> {
         let node = self.inner(inner);
@@ -516,7 +513,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         }
     }
 
-    /// Adds a version of a key. One that is there already (same key, same sequence number) stays.
+    /// Inserts a version of a key. Does nothing if a version with the same key and sequence number exists.
     pub(super) fn insert(&self, key: &[u8], seqno: SeqNo, kind: Kind, value: [&[u8]; 2]) {
         let trailer = Trailer::new(seqno, kind);
         let mut writer = self.writer.lock();
@@ -539,7 +536,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             .store(writer.arena.allocated(), Ordering::Relaxed);
     }
 
-    /// Writes an entry that nobody sees until it is given to [`Tree::load`].
+    /// Writes an entry to the arena. It is invisible until it is passed to [`Tree::load`].
     pub(super) fn write_entry(
         &self,
         key: &[u8],
@@ -552,22 +549,21 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         writer.arena.first(key, trailer, [value, &[]])
     }
 
-    /// Puts entries into the tree, which takes no other writes meanwhile. Of those with the same
-    /// key and sequence number the first counts. Looks at few of the entries: they lie all over the
-    /// memory.
+    /// Bulk-loads entries. The tree must receive no other writes meanwhile. Among entries with the same key and
+    /// sequence number, the first wins. Dereferences as few entries as possible, because they are scattered in memory.
     ///
     /// # Safety
     ///
-    /// The entries must be what `write_entry` of this tree returned, each given once.
+    /// Each entry must have been returned by this tree's `write_entry`, and must be passed only once.
     ///
-    /// REQUIRES: ascending keys, ascending trailers for a key, and the tree was empty before
-    /// (else each entry is inserted, and copied).
+    /// REQUIRES: keys ascend, and trailers ascend within a key. If the tree is not empty, each entry is copied and
+    /// inserted individually.
     pub(super) unsafe fn load(&self, sorted: impl Iterator<Item = Sorted>, counts: &Counts) {
         let mut writer = self.writer.lock();
         let writer = &mut *writer;
         let was_empty = self.root.load(Ordering::Relaxed).is_null();
         let (mut entries, mut tombstones) = (0, counts.tombstones);
-        // The first version of the latest key, and its versions so far, newest first.
+        // The first entry of the current key, and the head of its version list so far.
         let mut latest: Option<(Sorted, Entry<'_>)> = None;
         for sorted in sorted {
             let entry = self.entry(sorted.entry);
@@ -611,8 +607,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             .store(writer.arena.allocated(), Ordering::Relaxed);
     }
 
-    /// Adds a key that is greater than all others.
-    /// `first_window` is the window at the key's beginning.
+    /// Appends a key that is greater than all others. `first_window` is the window at offset 0 of the key.
     fn append(&self, writer: &mut Writer<L, I>, first_window: u64, entry: Entry<'_>) {
         self.count_key();
         if let Some((leaf, _)) = writer.last {
@@ -669,7 +664,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 return true;
             }
         }
-        // The lock is held: no node changes or is used again during the descent.
+        // The writer lock is held, so no node changes or is recycled during the descent.
         let mut link = self.root.load(Ordering::Relaxed);
         if link.is_null() {
             let entry = writer.arena.first(key, trailer, value);
@@ -712,7 +707,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         keys.store(keys.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Puts a version into the list of versions whose newest, `head`, stands in `slot`.
+    /// Inserts a version into the list whose newest entry, `head`, is stored in `slot`.
     fn insert_version(
         &self,
         writer: &mut Writer<L, I>,
@@ -721,7 +716,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         trailer: Trailer,
         value: [&[u8]; 2],
     ) -> bool {
-        // Almost always the new one is the newest. Else find the two between which it belongs.
+        // The new version is almost always the newest. Otherwise, find its neighbours in the list.
         let (mut above, mut below) = (None, Some(head));
         while let Some(entry) = below
             && entry.seqno() > trailer.seqno()
@@ -741,7 +736,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             None => slot.store(new.raw().as_ptr(), Ordering::Release),
             Some(above) if above.is_linked() => above.set_next(new),
             Some(above) => {
-                // The oldest has no room for a link: its twin takes its place.
+                // The oldest entry has no links, so replace it with a twin that has.
                 let twin = self.entry(writer.arena.twin(above, new));
                 let mut over = None;
                 let mut entry = head;
@@ -759,7 +754,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         true
     }
 
-    /// A leaf with these entries, in order, at most `L`. Not published.
+    /// Builds an unpublished leaf from at most `L` sorted entries.
     fn new_leaf<'a>(
         &'a self,
         writer: &mut Writer<L, I>,
@@ -773,12 +768,12 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             let leaf = unsafe { leaf.as_ref() };
             let generation = leaf.generation.load(Ordering::Relaxed);
             leaf.generation.store(generation + 1, Ordering::Relaxed);
-            // Who reads anything stored below sees the new generation.
+            // A reader that sees any of the stores below also sees the new generation.
             fence(Ordering::Release);
             leaf
         } else {
             let memory = writer.arena.node::<Leaf<L>>();
-            // SAFETY: memory for a leaf, known to nobody else; it lives as long as the tree.
+            // SAFETY: freshly allocated, unshared memory for a leaf; it lives as long as the tree.
             unsafe {
                 memory.write(Leaf::empty());
                 memory.as_ref()
@@ -795,8 +790,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         leaf
     }
 
-    /// An inner node with these children (the first one's separator is not used), at most `I`.
-    /// Not published.
+    /// Builds an unpublished inner node with at most `I` children. The first child's separator is ignored.
     fn new_inner<'a>(
         &'a self,
         writer: &mut Writer<L, I>,
@@ -810,19 +804,19 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             let inner = unsafe { inner.as_ref() };
             let generation = inner.generation.load(Ordering::Relaxed);
             inner.generation.store(generation + 1, Ordering::Relaxed);
-            // Who reads anything stored below sees the new generation.
+            // A reader that sees any of the stores below also sees the new generation.
             fence(Ordering::Release);
             inner
         } else {
             let memory = writer.arena.node::<Inner<I>>();
-            // SAFETY: memory for an inner node, known to nobody else; it lives as long as the tree.
+            // SAFETY: freshly allocated, unshared memory for an inner node; it lives as long as the tree.
             unsafe {
                 memory.write(Inner::empty());
                 memory.as_ref()
             }
         };
-        // All keys that come here share `shared` bytes. If the separators share so much more that
-        // windows after those bytes tell nothing apart, skip what they share, and verify it.
+        // All keys that reach this node share `shared` bytes. If the separators' windows at that offset are all equal,
+        // skip the separators' longer common prefix instead, and make searches verify it.
         let shared = bounds.shared();
         let mut skip = shared as u32;
         let key = |index: usize| {
@@ -880,8 +874,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         let order = leaf.order.load(Ordering::Relaxed);
         let bounds = self.bounds(path);
         let new = self.entry(entry);
-        // Runs of ascending (descending) keys: the old leaf stays, full, and the new key starts a
-        // new one. Told by the leaf's two latest keys, or by the end of the tree.
+        // For ascending or descending inserts, keep the old leaf full and start a new leaf with the new key. The
+        // pattern is detected from the leaf's last two inserts, or from an insert at the end of the tree.
         let ascending = rank == L
             && (bounds.high.is_none()
                 || order_slot(order, L - 1) == L - 1 && order_slot(order, L - 2) == L - 2);
@@ -930,7 +924,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             )
         };
         if bounds.high.is_none() {
-            // The rightmost leaf was split: the right one is the rightmost now.
+            // The rightmost leaf was split, so its right half is the new rightmost leaf.
             let last = self.leaf(right);
             let order = last.order.load(Ordering::Relaxed);
             writer.last = last
@@ -938,7 +932,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 .map(|entry| (NonNull::from(last), entry.raw()));
         }
         let replaced_inners = self.publish(writer, path, left, separator, right);
-        // Only now: a node that readers can still reach from the root must not be used again.
+        // Recycle only after publishing: a node must not be reused while it is reachable from the root.
         if replaced && leaf.generation.load(Ordering::Relaxed) < LAST_GENERATION {
             writer.resting_leaves.push_back(NonNull::from(leaf));
         }
@@ -950,8 +944,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         }
     }
 
-    /// Puts `left` and, from `separator` on, `right` in the place of the child that `path` leads
-    /// to. Returns the inner nodes that were replaced.
+    /// Replaces the child that `path` leads to with `left` and `right`, split at `separator`. Returns the inner nodes
+    /// that were replaced.
     fn publish<'p>(
         &self,
         writer: &mut Writer<L, I>,
@@ -968,7 +962,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             let old_child = inner.child[index].load(Ordering::Relaxed);
             let bounds = self.bounds(above);
             if len == I && index == len - 1 && left == old_child && bounds.high.is_none() {
-                // Ascending keys: the full node stays and a new one starts.
+                // Ascending inserts: keep the full node and start a new one.
                 let bounds = Bounds {
                     low: Some(self.entry(separator)),
                     high: None,
@@ -1028,27 +1022,27 @@ impl<const L: usize, const I: usize> Tree<L, I> {
     }
 }
 
-/// A position in a tree, which it keeps alive.
+/// A position in a tree. Keeps the tree alive.
 ///
-/// It holds a copy of the current leaf's pointers and the path to it. Where a node on the path was
-/// used again meanwhile, it finds its way from the root by the last key it saw.
+/// The cursor holds a copy of the current leaf's pointers and the path to that leaf. If a node on the path is recycled,
+/// the cursor seeks again from the root using the last key that it saw.
 pub(super) struct Cursor<const L: usize, const I: usize> {
     tree: Arc<Tree<L, I>>,
     /// The inner nodes from the root to the leaf, and the child taken in each.
     path: [Step; MAX_HEIGHT],
     height: usize,
-    /// The leaf's keys in order: the newest version of each when it was visited.
+    /// The newest version of each key in the leaf, in key order, as of when the leaf was copied.
     heads: [Option<NonNull<Header>>; L],
     len: usize,
     position: usize,
-    /// The current version of the key at `position`; `None`: not valid.
+    /// The current version of the key at `position`; `None` if the cursor is invalid.
     current: Option<NonNull<Header>>,
     /// If `newer_known`: the versions of the current key that are newer than the current, newest
     /// first.
     newer: Vec<NonNull<Header>>,
     newer_known: bool,
-    /// While it goes forward from leaf to leaf: entries of the next one, in any order, for their memory to be
-    /// fetched, one at each step. Some may be null, or of a leaf that is no longer there.
+    /// During forward iteration: the entries of the next leaf, in any order. Each step prefetches one. The pointers may
+    /// be null or come from a replaced leaf.
     ahead: [*const Header; L],
     is_ahead: bool,
 }
@@ -1065,7 +1059,7 @@ impl<const L: usize, const I: usize> fmt::Debug for Cursor<L, I> {
     }
 }
 
-/// Where to descend to, and which of a leaf's keys to stand on.
+/// The target of a descent.
 #[derive(Clone, Copy)]
 enum Target<'a> {
     First,
@@ -1096,8 +1090,8 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         self.current.map(|raw| self.tree.entry(raw))
     }
 
-    /// Descends below `link`, which is at depth `height` of the path, and copies the leaf. `None`
-    /// if a node was used again.
+    /// Descends from `link`, which is at depth `height` of the path, and copies the leaf. Returns `None` if a node was
+    /// recycled.
     fn descend(&mut self, mut link: Link, target: Target<'_>) -> Option<()> {
         while !is_leaf(link) {
             let inner = self.tree.inner(link);
@@ -1147,14 +1141,14 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// To the leaf beside the current one. `None` if a node was used again; else whether there is
-    /// one. The leaf's copy is replaced only if so.
+    /// Moves to the adjacent leaf. Returns whether there is one, or `None` if a node was recycled. The copy of the
+    /// current leaf is replaced only on success.
     fn step_leaf(&mut self, forward: bool) -> Option<bool> {
         let mut depth = self.height;
         while let Some(above) = depth.checked_sub(1) {
             let Step { inner, index } = self.path[above];
             let len = self.tree.inner(inner).len();
-            // Validates `len`, too: loaded before.
+            // This generation check also validates `len`, which was loaded before it.
             self.tree.child(inner, index)?;
             let beside = if forward {
                 Some(index + 1)
@@ -1173,7 +1167,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         Some(false)
     }
 
-    /// To the first key of the next leaf, or to no key.
+    /// Moves to the first key of the next leaf, or invalidates the cursor if there is none.
     #[cold]
     fn next_leaf(&mut self) {
         let Some(last) = self.len.checked_sub(1).and_then(|last| self.heads[last]) else {
@@ -1189,11 +1183,11 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
                 None => {}
             }
             before_retry();
-            // Lost the way. The first key after `last` may be in this leaf or the next.
+            // A node was recycled, so seek again. The first key after `last` may be in this leaf or the next.
             let tree = Arc::clone(&self.tree);
             let key = tree.entry(last).key();
             self.descend_from_root(Target::At(key));
-            // Keys never go away: it stands on `last`.
+            // Keys are never removed, so the cursor is now at `last`.
             self.position += 1;
             if self.position < self.len {
                 break self.stand();
@@ -1201,8 +1195,8 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// Notes what the leaf after this one has, and has the one after that fetched: entries lie where they
-    /// came, and whoever reads all of them (a flush) would wait for the memory of each.
+    /// Copies the next leaf's entry pointers and prefetches the leaf after it. Entries are laid out in insertion order,
+    /// so a full scan such as a flush would otherwise take a CPU cache miss on each.
     fn look_ahead(&mut self) {
         self.ahead = [ptr::null(); L];
         self.is_ahead = true;
@@ -1213,7 +1207,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         let len = self.tree.inner(inner).len();
         let child = |index| (index < len).then(|| self.tree.child(inner, index))?;
         if let Some(beside) = child(index + 1) {
-            // It may be used again meanwhile: then what is fetched is of no use.
+            // The leaf may be recycled concurrently, which only makes the prefetches useless.
             let entries = &self.tree.leaf(beside).entry;
             for (ahead, entry) in self.ahead.iter_mut().zip(entries) {
                 *ahead = entry.load(Ordering::Relaxed);
@@ -1224,7 +1218,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// To the last key of the previous leaf, or to no key. Returns whether there is one.
+    /// Moves `position` to the last key of the previous leaf. Returns `false` if there is none.
     #[cold]
     fn previous_leaf(&mut self) -> bool {
         self.is_ahead = false;
@@ -1246,7 +1240,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// To the newest version of the key at `position`, which is less than `len`.
+    /// Moves to the newest version of the key at `position`, which must be less than `len`.
     #[inline]
     fn stand(&mut self) {
         self.current = self.heads[self.position];
@@ -1257,7 +1251,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// To the oldest version of the key at `position`, which is less than `len`.
+    /// Moves to the oldest version of the key at `position`, which must be less than `len`.
     fn stand_on_oldest(&mut self) {
         self.stand();
         let Some(mut raw) = self.current else { return };
@@ -1303,7 +1297,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// Moves `position` to the key before; false if there is none.
+    /// Moves `position` to the previous key. Returns `false` if there is none.
     fn step_back(&mut self) -> bool {
         if self.position > 0 {
             self.position -= 1;
@@ -1340,8 +1334,8 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
     pub(super) fn prev(&mut self) {
         let Some(current) = self.current else { return };
         if !self.newer_known {
-            // The list may have changed below its head since, but not among the versions that are
-            // newer than the current by their numbers, other than by late arrivals.
+            // Collect the versions that are newer than the current one. Since the leaf was copied, this part of the
+            // list can have changed only through out-of-order inserts.
             let seqno = self.tree.entry(current).seqno();
             let mut above = self.heads[self.position];
             while let Some(raw) = above.filter(|&raw| self.tree.entry(raw).seqno() > seqno) {
@@ -1359,7 +1353,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// To the newest version of the key before the current one.
+    /// Moves to the newest version of the previous key.
     pub(super) fn prev_key(&mut self) {
         if self.current.is_none() {
             return;
@@ -1371,8 +1365,8 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
     }
 
-    /// To the newest version at or below `snapshot` among the current one and those below it.
-    /// False, without a move, if there is none.
+    /// Moves to the newest version at or below `snapshot`, searching the current version and older ones. Returns
+    /// `false` without moving if there is none.
     pub(super) fn seek_version(&mut self, snapshot: SeqNo) -> bool {
         let Some(current) = self.current else {
             return false;

@@ -1,13 +1,13 @@
-//! Filling an empty memtable with many entries at once, in any order: recovery's way.
+//! Bulk-loads an empty memtable with unsorted entries. Used by recovery.
 //!
-//! 1. [`Loader::push`] copies an entry to where it will stay, in the memtable's arena, and notes its
-//!    address and a *window*, eight bytes of its key as an integer that orders like them.
-//! 2. [`Loader::take_run`] hands out what was noted so far, for another thread to sort while more is
-//!    pushed. Sorting seldom looks at more than windows.
-//! 3. [`Loader::finish`] merges the sorted runs and appends the keys to the tree in ascending order:
-//!    no search, full nodes, nothing copied again.
+//! 1. [`Loader::push`] copies an entry to its final location in the memtable's arena, and records its address and a
+//!    *window*: eight bytes of its key as an order-preserving integer.
+//! 2. [`Loader::take_run`] hands out the entries recorded so far, for another thread to sort while pushing continues.
+//!    Sorting rarely needs more than the windows.
+//! 3. [`Loader::finish`] merges the sorted runs and appends the keys to the tree in ascending order. This needs no
+//!    searches or further copies, and produces full nodes.
 //!
-//! Until then nobody sees the entries.
+//! The entries are invisible until the last step.
 #![allow(unsafe_code, reason = "entries are known by their addresses")]
 
 use std::cmp::Ordering as Order;
@@ -20,9 +20,9 @@ use crate::table::memtable::arena::{Entry, Header};
 use crate::table::memtable::btree::{Counts, Sorted, Tree};
 use crate::table::memtable::{INNER, LEAF, Memtable};
 
-/// Entries in a run: their notes fit into a processor's cache.
+/// Entries per run: few enough that their addresses and windows fit in the CPU cache.
 const RUN: usize = 1 << 16;
-/// While there are at most so many notes, they are made anew when the common prefix gets shorter.
+/// Up to this many entries, windows are recomputed as soon as the common prefix shrinks.
 const FEW: usize = 1 << 10;
 
 /// An entry that was written and is not yet in the tree.
@@ -32,18 +32,18 @@ struct Loaded {
     entry: NonNull<Header>,
 }
 
-/// Entries of one memtable that wait to be sorted, or are sorted.
+/// A batch of one memtable's entries that is sorted as a unit.
 pub struct Run {
     tree: Arc<Tree<LEAF, INNER>>,
     entries: Vec<Loaded>,
-    /// Windows begin after so many bytes, which all keys of the run share.
+    /// Length of the prefix that all keys of the run share. Windows start after it.
     common: usize,
-    /// The present windows are not all of `common`.
+    /// Some windows were computed for a different value of `common`.
     stale: bool,
 }
 
-// SAFETY: its pointers are to entries of the tree that it keeps alive, which nobody changes and
-// whose writing happened before the run was handed to another thread.
+// SAFETY: the pointers refer to entries of the tree that the run keeps alive. The entries are immutable and were
+// written before the run was handed to another thread.
 unsafe impl Send for Run {}
 
 impl fmt::Debug for Run {
@@ -69,7 +69,7 @@ impl Run {
         unsafe { Entry::from_raw(loaded.entry) }
     }
 
-    /// Makes the windows anew, after `common` bytes.
+    /// Recomputes the windows at offset `common`.
     fn set_common(&mut self, common: usize) {
         if self.common == common && !self.stale {
             return;
@@ -90,7 +90,7 @@ impl Run {
         })
     }
 
-    /// Brings the entries into the order of their keys.
+    /// Sorts the entries by key, then by trailer.
     pub fn sort(&mut self) {
         self.set_common(self.common);
         let mut entries = std::mem::take(&mut self.entries);
@@ -99,7 +99,7 @@ impl Run {
     }
 }
 
-/// Fills one memtable, to which nobody else writes meanwhile.
+/// Bulk-loads one memtable, which must receive no other writes meanwhile.
 #[derive(Debug)]
 pub struct Loader {
     run: Run,
@@ -107,7 +107,7 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// For an empty memtable.
+    /// Creates a loader for an empty memtable.
     pub fn new(memtable: &Memtable) -> Self {
         Self {
             run: Run::new(&memtable.tree, usize::MAX),
@@ -119,7 +119,7 @@ impl Loader {
         }
     }
 
-    /// Adds a version of a key, once [`finish`](Self::finish) was called.
+    /// Adds a version of a key. It becomes visible when [`finish`](Self::finish) is called.
     ///
     /// # Panics
     ///
@@ -150,7 +150,8 @@ impl Loader {
         counts.max_seqno = counts.max_seqno.max(seqno.0);
     }
 
-    /// What is to be sorted elsewhere, now and then; it must come back to [`finish`](Self::finish).
+    /// Returns a run once enough entries have accumulated. The caller must sort it and pass it to
+    /// [`finish`](Self::finish).
     pub fn take_run(&mut self) -> Option<Run> {
         (self.run.entries.len() >= RUN).then(|| self.take_any_run())
     }
@@ -160,11 +161,11 @@ impl Loader {
         std::mem::replace(&mut self.run, next)
     }
 
-    /// Puts everything into the memtable: what was pushed last and the sorted runs.
+    /// Inserts the sorted `runs` and the remaining pushed entries into the memtable.
     ///
     /// # Panics
     ///
-    /// If a run is of another memtable's.
+    /// If a run belongs to another memtable.
     pub fn finish(self, runs: Vec<Run>) {
         let mut all = self.run;
         all.sort();
@@ -172,7 +173,7 @@ impl Loader {
             runs.iter().all(|run| Arc::ptr_eq(&run.tree, &all.tree)),
             "a run of another memtable"
         );
-        // A run's prefix may be one that later keys do not share, and an empty run knows none.
+        // Find the prefix common to all runs. Each run's prefix covers only its own keys, and an empty run has none.
         let filled = || runs.iter().chain([&all]).filter(|r| !r.entries.is_empty());
         let mut common = filled().map(|run| run.common).min().unwrap_or(0);
         if let Some(first) = filled().next().and_then(|run| run.entries.first()) {
@@ -189,9 +190,9 @@ impl Loader {
             all.entries.append(&mut run.entries);
         }
         let mut entries = std::mem::take(&mut all.entries);
-        // The stable sort finds the runs that are in order and merges them.
+        // The stable sort detects the sorted runs and merges them.
         entries.sort_by(|a, b| all.order(a, b));
-        // Of a key's first eight bytes those that all share, and from the window the rest.
+        // Rebuild each key's first eight bytes from the common prefix and the window, without reading the entry.
         let Some(first) = entries.first() else { return };
         let shared = window(&all.entry(first).key()[..common], 0);
         let sorted = entries.iter().map(|loaded| Sorted {
@@ -202,8 +203,7 @@ impl Loader {
                 _ => shared,
             },
         });
-        // SAFETY: `write_entry` of this tree made each of them, they are in order, and each is in one
-        // run, once.
+        // SAFETY: this tree's `write_entry` created every entry, the entries are sorted, and each appears exactly once.
         unsafe { all.tree.load(sorted, &self.counts) };
     }
 }

@@ -1,9 +1,9 @@
-//! Every interleaving of readers and writers of a tiny tree, up to a bound on preemptions, under the
-//! memory model: `cargo xtask loom`.
+//! Model-checks the interleavings of readers and writers on a tiny tree, up to a preemption bound. Run with `cargo
+//! xtask loom`.
 //!
-//! Nodes hold two keys, so that one insert splits, and rest not at all before they are used again,
-//! so that the next one reuses. Beside what the tests assert, the model fails when a reader reaches
-//! a node or an entry whose writing did not happen before.
+//! Leaves hold two keys, so one insert causes a split. Replaced nodes are recycled without delay, so the next split
+//! reuses one. In addition to the assertions, the model fails if a reader reaches a node or entry without a
+//! happens-before relation to its write.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn filled(keys: &[&str]) -> Arc<Tiny> {
     tree
 }
 
-/// Reads the newest version of a key at or below `snapshot`. An entry that is found is whole.
+/// Reads the newest version of a key at or below `snapshot`, and checks that the entry is fully written.
 fn get(tree: &Tiny, key: &str, snapshot: u64) -> Option<u64> {
     let entry = tree.head(key.as_bytes())?.visible(SeqNo(snapshot))?;
     assert_eq!(entry.key(), key.as_bytes());
@@ -46,7 +46,7 @@ fn get(tree: &Tiny, key: &str, snapshot: u64) -> Option<u64> {
     Some(entry.seqno().0)
 }
 
-/// The same for the newest versions of keys that are looked for together.
+/// Like `get`, for the newest versions of several keys in one batched lookup.
 fn get_many<const N: usize>(tree: &Tiny, keys: [&str; N]) -> [Option<u64>; N] {
     let mut seen = [None; N];
     tree.heads(&keys.map(str::as_bytes), &mut Vec::new(), |at, head| {
@@ -59,7 +59,7 @@ fn get_many<const N: usize>(tree: &Tiny, keys: [&str; N]) -> [Option<u64>; N] {
     seen
 }
 
-/// All keys, in order of the walk. Entries are whole, no (key, number) comes twice.
+/// Scans the tree and returns all versions in ascending order. Checks that entries are fully written and unique.
 fn walk(tree: &Arc<Tiny>, forward: bool) -> Vec<(String, u64)> {
     let mut cursor = Cursor::new(Arc::clone(tree));
     if forward {
@@ -92,7 +92,7 @@ fn has(seen: &[(String, u64)], keys: &[&str]) {
     }
 }
 
-/// Runs `reader` beside one writer that inserts `new` into a tree of `old`; then checks the tree.
+/// Runs `reader` concurrently with one writer that inserts `new` into a tree of `old`, then checks the tree.
 fn beside_inserts(
     old: &'static [&'static str],
     new: &'static [&'static str],
@@ -154,7 +154,7 @@ fn a_split_beside_walks() {
     });
 }
 
-/// The second split uses the leaf again that the first one replaced.
+/// The second split recycles the leaf that the first one replaced.
 #[test]
 fn a_leaf_that_is_used_again_beside_gets() {
     beside_inserts(&["b", "f"], &["d", "e"], |tree| {
@@ -182,7 +182,7 @@ fn a_leaf_that_is_used_again_beside_a_walk_backward() {
     });
 }
 
-/// Two splits below an inner node: the second uses the node again that the first replaced.
+/// Two splits below an inner node: the second recycles the node that the first replaced.
 #[test]
 fn an_inner_node_that_is_used_again_beside_gets() {
     // Leaves: b | d h (after a split).
@@ -200,7 +200,7 @@ fn leaves_that_are_split_and_used_again_beside_keys_together() {
         let [b, d, f] = get_many(tree, ["b", "d", "f"]);
         assert_eq!((b, f), (Some(1), Some(1)));
         assert!(d.is_none_or(|seqno| seqno == 2));
-        // What was seen stays.
+        // A key that was visible once stays visible.
         assert!(d.is_none() || get(tree, "d", 9) == d);
     });
 }
@@ -226,7 +226,7 @@ fn an_inner_node_that_is_used_again_beside_a_walk_backward() {
     });
 }
 
-/// What was there before a seek is found by it, whatever came after.
+/// A lookup finds every insert that happened before it, despite later inserts.
 #[test]
 fn a_reader_sees_what_another_thread_finished() {
     model(|| {
@@ -247,7 +247,7 @@ fn a_reader_sees_what_another_thread_finished() {
     });
 }
 
-/// Versions above, below and between: the list's head is replaced, an old entry by its twin.
+/// Inserts newer, older and intermediate versions, which replace the list's head or an entry with its twin.
 #[test]
 fn versions_of_a_key_beside_a_get() {
     for late in [[7, 3], [3, 7], [3, 4]] {

@@ -1,22 +1,22 @@
-//! The newest entries of one namespace, sorted, in memory, until they are flushed to an SSTable.
+//! The memtable: holds a namespace's newest entries, sorted in memory, until they are flushed to an SSTable.
 //!
-//! A [`Memtable`] maps each user key to the list of its versions, newest first. Its parts:
+//! A [`Memtable`] maps each user key to the list of its versions, newest first. Its parts are:
 //!
-//! 1. `arena`: memory that only grows, in which keys, values and tree nodes lie; it is what
-//!    [`Memtable::memory_bytes`] counts and what is freed as a whole.
-//! 2. `btree`: the order of the keys; inserts take a short lock, reads take none and never wait.
-//! 3. `load`: many entries at once into an empty one, sorted on the way.
-//! 4. `pool`: memory of flushed memtables, for the next ones.
-//! 5. `ranges`: range tombstones, beside the entries.
-//! 6. Here: the counters, and the iterator.
+//! 1. `arena`: grow-only memory for keys, values and tree nodes. [`Memtable::memory_bytes`] counts it, and it is freed
+//!    as a whole.
+//! 2. `btree`: the sorted index. Inserts take a short lock; reads are lock-free.
+//! 3. `load`: bulk loading of an empty memtable.
+//! 4. `pool`: recycles the memory of flushed memtables.
+//! 5. `ranges`: range tombstones, stored separately from the entries.
+//! 6. This file: the counters and the iterator.
 //!
-//! Readers see every insert that returned before they began (an iterator: before its last seek),
-//! and perhaps later ones; which entries are *visible* is decided above by sequence number.
+//! Readers see every insert that returned before they began (for an iterator: before its last seek), and may see later
+//! ones. Higher layers decide *visibility* by sequence number.
 //!
-//! Invariants: a (key, sequence number) is there at most once; versions of a key are in descending
-//! order of sequence number, in whatever order they arrived; nothing is removed.
+//! Invariants: each (key, sequence number) appears at most once; a key's versions are in descending order of sequence
+//! number, whatever the insertion order; nothing is removed.
 //!
-//! After a crash nothing of it is left: it is built again from the WAL.
+//! A memtable is not durable: recovery rebuilds it from the WAL.
 
 mod arena;
 mod btree;
@@ -38,7 +38,7 @@ use crate::table::range_del::{RangeTombstone, RangeTombstones};
 pub use self::load::{Loader, Run};
 pub use self::pool::ChunkPool;
 
-/// Keys in a leaf: four cache lines.
+/// Keys per leaf. A leaf occupies four cache lines.
 const LEAF: usize = 15;
 /// Children of an inner node.
 const INNER: usize = 63;
@@ -47,7 +47,7 @@ const INNER: usize = 63;
 #[derive(Debug)]
 pub struct Memtable {
     tree: Arc<Tree<LEAF, INNER>>,
-    /// Made for the first of them.
+    /// Allocated when the first range tombstone is added.
     ranges: OnceLock<Box<Ranges>>,
 }
 
@@ -63,7 +63,7 @@ impl Memtable {
         Self::of(None)
     }
 
-    /// The same with the memory of others that were dropped.
+    /// An empty memtable that recycles its memory through `pool`.
     pub fn in_pool(pool: &Arc<ChunkPool>) -> Self {
         Self::of(Some(Arc::clone(pool)))
     }
@@ -75,8 +75,8 @@ impl Memtable {
         }
     }
 
-    /// Adds a version of a key. Versions may come in any order. If the key has one of the same
-    /// sequence number already, that one stays and nothing is added.
+    /// Inserts a version of a key. Versions may arrive in any order. Does nothing if the key already has a version with
+    /// this sequence number.
     ///
     /// # Panics
     ///
@@ -94,16 +94,16 @@ impl Memtable {
         self.tree.insert(key, seqno, kind, value);
     }
 
-    /// The newest version of a key at or below `snapshot`, a tombstone included. Range tombstones
-    /// are not looked at. The time grows with the logarithm of the number of newer versions.
+    /// Returns the newest version of a key at or below `snapshot`, which may be a tombstone. Ignores range tombstones.
+    /// Takes time logarithmic in the number of newer versions.
     #[inline]
     pub fn get(&self, key: &[u8], snapshot: SeqNo) -> Option<(Trailer, &[u8])> {
         let entry = self.tree.head(key)?.visible(snapshot)?;
         Some((entry.trailer(), entry.value()))
     }
 
-    /// [`get`](Self::get) for many keys, which is faster than one by one. `found` is told of each, by its
-    /// place in `keys`; `ways` is room to work in.
+    /// Batched [`get`](Self::get), faster than individual calls. Calls `found` with the index and result of each key.
+    /// `ways` is scratch space.
     pub(crate) fn get_many<'a>(
         &'a self,
         keys: &[&[u8]],
@@ -117,18 +117,17 @@ impl Memtable {
         });
     }
 
-    /// The sequence number of the newest version of a key. Range tombstones are not looked at.
+    /// The sequence number of the newest version of a key. Ignores range tombstones.
     pub fn latest_seqno(&self, key: &[u8]) -> Option<SeqNo> {
         Some(self.tree.head(key)?.seqno())
     }
 
-    /// Bytes of memory allocated for keys, values and their order, used or not yet used, and those
-    /// of range tombstones.
+    /// Bytes allocated for keys, values, the index and range tombstones, including unused arena space.
     pub fn memory_bytes(&self) -> usize {
         self.tree.memory_bytes() + self.ranges.get().map_or(0, |ranges| ranges.bytes())
     }
 
-    /// Number of entries, all versions and tombstones counted, range tombstones not.
+    /// Number of entries, including all versions and point tombstones but not range tombstones.
     pub fn entry_count(&self) -> usize {
         self.tree.entry_count()
     }
@@ -183,32 +182,32 @@ impl Memtable {
         }
     }
 
-    /// Whether it has range tombstones: one load. Ask this first.
+    /// Whether the memtable has range tombstones. Costs one load, so check this before querying them.
     #[inline]
     pub fn has_range_tombstones(&self) -> bool {
         self.ranges.get().is_some()
     }
 
-    /// All range tombstones as one set, which is made for the call.
+    /// Builds a single set of all range tombstones.
     pub fn range_tombstones(&self) -> Arc<RangeTombstones> {
-        // No reader is that old, so that none may be left out.
+        // With an empty list of snapshots, every sequence number is kept.
         Arc::new(self.range_tombstones_at(&[]))
     }
 
-    /// Those that readers at these numbers see, which ascend, or at any number after the last one. As
-    /// [`Self::range_tombstones`].
+    /// Like [`Self::range_tombstones`], but keeps only what is visible at the ascending snapshots `readers` or at any
+    /// later sequence number.
     pub(crate) fn range_tombstones_at(&self, readers: &[SeqNo]) -> RangeTombstones {
         let ranges = self.ranges.get();
         ranges.map_or_else(RangeTombstones::default, |ranges| ranges.seen_at(readers))
     }
 
-    /// The newest number, not newer than `snapshot`, of a range tombstone that covers `key`. The time grows with the
-    /// logarithm of their number, however many came since the last call.
+    /// Returns the sequence number of the newest range tombstone at or below `snapshot` that covers `key`. Takes time
+    /// logarithmic in the number of range tombstones, however many were added since the last call.
     pub fn covering(&self, key: &[u8], snapshot: SeqNo) -> Option<SeqNo> {
         self.ranges.get()?.covering(key, snapshot)
     }
 
-    /// Sets that have, together, the range tombstones that a reader at `snapshot` sees. They are few, and ready.
+    /// Returns a few prebuilt sets that together contain the range tombstones visible at `snapshot`.
     pub fn range_tombstone_sets(&self, snapshot: SeqNo) -> Vec<Arc<RangeTombstones>> {
         let ranges = self.ranges.get();
         ranges.map_or_else(Vec::new, |ranges| ranges.sets(snapshot))
@@ -219,23 +218,21 @@ impl Memtable {
     }
 }
 
-/// Walks the entries of a memtable in both directions. Its moves do not fail.
+/// A bidirectional iterator over a memtable. Its moves never fail.
 #[derive(Debug)]
 pub struct MemtableIter {
     cursor: Cursor<LEAF, INNER>,
 }
 
 impl MemtableIter {
-    /// To the newest entry of the user key before the current one. REQUIRES: valid. The way
-    /// backwards for those who look for visible versions: unlike
-    /// [`prev`](InternalIterator::prev) it does not visit all versions.
+    /// Moves to the newest entry of the previous user key. REQUIRES: valid. Unlike [`prev`](InternalIterator::prev),
+    /// this does not visit every version, so it suits a reverse search for visible versions.
     pub fn prev_key(&mut self) {
         self.cursor.prev_key();
     }
 
-    /// To the newest version at or below `snapshot` among the current entry and the older ones of
-    /// its key; false, without a move, if there is none. REQUIRES: valid. Logarithmic in the
-    /// number of versions passed over.
+    /// Moves to the newest version at or below `snapshot`, searching the current entry and older versions of its key.
+    /// Returns `false` without moving if there is none. REQUIRES: valid. Logarithmic in the number of versions skipped.
     pub fn seek_version(&mut self, snapshot: SeqNo) -> bool {
         self.cursor.seek_version(snapshot)
     }

@@ -1,11 +1,10 @@
-//! Chunks of flushed memtables, kept for the next ones.
+//! Recycles the arena chunks of flushed memtables.
 //!
-//! A chunk that comes from the system costs the zeroing of its pages, and one that goes back there
-//! the lock that every page fault of the process takes. A [`ChunkPool`] lets the memtable that fills
-//! take what the flushed one gave up, at most one memtable's worth, which was part of the process a
-//! moment ago. (Values that get chunks of their own do not take from it; memory is then larger by what
-//! waits here.) Every [`LINGER`] what was not needed since the last time goes back to the system, until
-//! the pool is empty.
+//! Getting a chunk from the OS costs zeroing its pages, and returning one takes the lock that every page fault of the
+//! process needs. A [`ChunkPool`] passes a flushed memtable's chunks to the active memtable instead. It holds at most
+//! one memtable's worth, which the process was already using. (Large values that get their own chunks bypass the pool,
+//! so pooled chunks then add to memory use.) Every [`LINGER`], chunks that were not needed since the previous trim
+//! return to the OS, until the pool is empty.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -15,15 +14,15 @@ use firn_io::exec::{Executor, Priority, give_way};
 use firn_io::pages::Pages;
 use parking_lot::Mutex;
 
-/// Chunks of this size are kept; there are smaller and larger ones, but few.
+/// Size of pooled chunks, in bytes. Chunks of other sizes are rare and are not pooled.
 pub(super) const POOLED_BYTES: usize = 1 << 20;
-/// How long a chunk may lie unused.
+/// Interval between trims of unused chunks.
 const LINGER: Duration = Duration::from_millis(500);
 
 /// Memory for the memtables of one database, shared by all of them.
 pub struct ChunkPool {
     exec: Arc<dyn Executor>,
-    /// Chunks that are kept at most.
+    /// Maximum number of pooled chunks.
     most: usize,
     state: Mutex<State>,
 }
@@ -31,7 +30,7 @@ pub struct ChunkPool {
 #[derive(Default)]
 struct State {
     chunks: Vec<Pages>,
-    /// The least number of chunks since the last trim: so many lie idle.
+    /// Minimum size of the pool since the last trim, which is the number of idle chunks.
     idle: usize,
     /// A trim is queued.
     armed: bool,
@@ -47,7 +46,7 @@ impl fmt::Debug for ChunkPool {
 }
 
 impl ChunkPool {
-    /// An empty pool that keeps at most so many bytes.
+    /// Creates an empty pool that holds at most `bytes`.
     pub fn new(bytes: usize, exec: Arc<dyn Executor>) -> Arc<Self> {
         Arc::new(Self {
             exec,
@@ -56,7 +55,7 @@ impl ChunkPool {
         })
     }
 
-    /// A chunk with arbitrary content, if there is one.
+    /// Takes a chunk from the pool, if there is one. Its content is arbitrary.
     pub(super) fn take(&self) -> Option<Pages> {
         let mut state = self.state.lock();
         let chunk = state.chunks.pop();
@@ -64,7 +63,7 @@ impl ChunkPool {
         chunk
     }
 
-    /// Keeps as many of the chunks as it may; drops the others.
+    /// Adds chunks up to the pool's limit and frees the rest.
     pub(super) fn give(self: &Arc<Self>, mut chunks: Vec<Pages>) {
         let arm = {
             let mut state = self.state.lock();
@@ -87,7 +86,7 @@ impl ChunkPool {
         self.exec.submit_after(LINGER, Priority::Low, Box::new(job));
     }
 
-    /// Gives back what was not needed since the last time.
+    /// Frees the chunks that were not needed since the last trim.
     fn trim(pool: &Weak<Self>) {
         let Some(pool) = pool.upgrade() else { return };
         let (idle, arm) = {
@@ -105,7 +104,7 @@ impl ChunkPool {
     }
 }
 
-/// Without the lock, and one by one: it takes the system a tenth of a millisecond for each.
+/// Frees chunks one by one, yielding in between, because each takes the OS about 0.1 ms. Call without the lock.
 fn give_back(chunks: Vec<Pages>) {
     for chunk in chunks {
         drop(chunk);
@@ -141,7 +140,7 @@ mod tests {
             clock.advance(LINGER);
             while exec.run_one() {}
         };
-        // They came since the last trim.
+        // Chunks added since the last trim are kept.
         pass();
         assert_eq!(held(&pool), 3);
         // One of the three was needed.
@@ -151,7 +150,7 @@ mod tests {
         assert_eq!(held(&pool), 1);
         pass();
         assert_eq!(held(&pool), 0);
-        // It is at rest, and wakes again.
+        // An empty pool stops its timer, and `give` restarts it.
         assert!(!pool.state.lock().armed);
         pool.give(vec![taken]);
         pass();

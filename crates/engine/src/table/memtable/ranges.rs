@@ -1,20 +1,20 @@
-//! The range tombstones of a memtable, ready to be asked while more of them come.
+//! The range tombstones of a memtable, which can be queried while more are added.
 //!
-//! One fragmented set would have to be made anew for every tombstone. There are several, oldest first, each at
-//! least four times as large as the one behind it: a new tombstone is a set of its own, and what is too large for its
-//! place is merged with what is before it. So a tombstone is copied a logarithmic number of times, and a reader
-//! asks a logarithmic number of sets.
+//! A single fragmented set would have to be rebuilt for every new tombstone. Instead there are several sets, oldest
+//! first, each at least four times as large as the next. A new tombstone starts as its own set, and a set that breaks
+//! the ratio is merged into its predecessor. So each tombstone is copied a logarithmic number of times, and a reader
+//! queries a logarithmic number of sets.
 //!
 //! ```text
-//!   settled: the newest number only          recent: all numbers
+//!   settled: newest seqno only               recent: all seqnos
 //!   [4096]        [512]        [128]         [64] [64]  [16]  [3]  [1]
 //! ```
 //!
-//! Where tombstones are nested (a queue is trimmed by a range that always begins at the same key), all numbers of all
-//! fragments would be quadratically many. Sets that are no longer *recent* keep the newest number of each fragment.
-//! Readers at an older snapshot than that get a set of their own, made of the list of all tombstones and kept for the
-//! next one at the same snapshot. Who reads at the newest number, as nearly all do, never needs it, unless some two
-//! hundred range deletes came since that number was read.
+//! With nested tombstones (a queue trimmed by ranges that all start at the same key), keeping every sequence number in
+//! every fragment would take quadratic space. Sets that are no longer *recent* therefore keep only the newest sequence
+//! number of each fragment. A reader at an older snapshot gets a dedicated set, which is built from the list of all
+//! tombstones and cached for that snapshot. Reads at the latest sequence number, the common case, need this only if
+//! about 200 range deletes arrive after they load that number.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,16 +25,16 @@ use parking_lot::Mutex;
 use crate::base::key::SeqNo;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 
-/// Sets of so many tombstones are whole: they wait to be settled.
+/// A recent set with this many tombstones is full, and is not merged further until it is settled.
 const WHOLE: usize = if cfg!(test) { 4 } else { 64 };
-/// So many whole sets are recent.
+/// Maximum number of full sets that remain recent.
 const RECENT: usize = 3;
-/// How many times as large as the set behind it a set is at least.
+/// Minimum size ratio between a set and the next newer one.
 const RATIO: usize = 4;
-/// For so many snapshots a set is kept.
+/// Number of old snapshots for which a dedicated set is cached.
 const PAST: usize = 4;
 
-/// See the module's page.
+/// The range tombstones of one memtable.
 #[derive(Debug, Default)]
 pub(super) struct Ranges {
     bytes: AtomicUsize,
@@ -44,38 +44,38 @@ pub(super) struct Ranges {
 
 #[derive(Debug, Default)]
 struct All {
-    /// As they came.
+    /// All tombstones, in insertion order.
     list: Vec<RangeTombstone>,
-    /// What readers at old snapshots asked for, the last one at the end.
+    /// LRU cache of the sets built for old snapshots, most recently used last.
     past: Vec<(SeqNo, Arc<RangeTombstones>)>,
 }
 
 /// All tombstones, in sets.
 #[derive(Clone, Debug, Default)]
 struct Runs {
-    /// Oldest first.
+    /// Sets that keep only the newest sequence number per fragment, oldest first.
     settled: Vec<Run>,
-    /// The newest number in `settled`.
+    /// The greatest sequence number in `settled`.
     settled_at: SeqNo,
-    /// Newer than those, oldest first.
+    /// Sets newer than `settled` that keep all sequence numbers, oldest first.
     recent: Vec<Run>,
 }
 
 #[derive(Clone, Debug)]
 struct Run {
-    /// Of so many tombstones.
+    /// Number of tombstones merged into the set.
     count: usize,
     set: Arc<RangeTombstones>,
 }
 
 impl Run {
-    /// Whether it is too small to stay before `next`.
+    /// Whether this set is too small relative to `next`, so that the two must be merged.
     fn yields_to(&self, next: &Self) -> bool {
         self.count < RATIO * next.count
     }
 }
 
-/// Merges the last sets until each is large enough for its place, or `limit` is reached.
+/// Merges the last two sets until the size ratio holds or the older one has `limit` tombstones.
 fn settle(
     runs: &mut Vec<Run>,
     limit: usize,
@@ -95,12 +95,12 @@ fn settle(
 }
 
 impl Ranges {
-    /// Bytes of memory, about.
+    /// Approximate memory use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Adds one. Readers who begin afterwards see it.
+    /// Adds a tombstone. Reads that begin afterwards see it.
     pub(super) fn add(&self, tombstone: RangeTombstone) {
         let bytes = tombstone.start.len() + tombstone.end.len() + size_of::<RangeTombstone>();
         let mut all = self.all.lock();
@@ -120,15 +120,15 @@ impl Ranges {
             });
             settle(&mut runs.settled, usize::MAX, RangeTombstones::merge_newest);
         }
-        // Mostly there are none, and later ones are newer than what they saw.
+        // Drop cached sets that would have to include this tombstone. Usually there are none.
         all.past.retain(|(snapshot, _)| *snapshot < tombstone.seqno);
         all.list.push(tombstone);
         self.runs.store(Arc::new(runs));
-        // Twice: the fragmented sets have copies of the bounds.
+        // Count twice: the fragmented sets hold copies of the bounds.
         self.bytes.fetch_add(2 * bytes, Ordering::Relaxed);
     }
 
-    /// The newest number, not newer than `snapshot`, of a tombstone that covers `key`.
+    /// Returns the sequence number of the newest tombstone at or below `snapshot` that covers `key`.
     pub(super) fn covering(&self, key: &[u8], snapshot: SeqNo) -> Option<SeqNo> {
         let runs = self.runs.load();
         if runs.settled_at > snapshot {
@@ -138,7 +138,7 @@ impl Ranges {
         sets.filter_map(|run| run.set.covering(key, snapshot)).max()
     }
 
-    /// Sets that have, together, what a reader at `snapshot` sees.
+    /// Returns sets that together contain the tombstones visible at `snapshot`.
     pub(super) fn sets(&self, snapshot: SeqNo) -> Vec<Arc<RangeTombstones>> {
         let runs = self.runs.load();
         if runs.settled_at > snapshot {
@@ -148,7 +148,7 @@ impl Ranges {
         sets.map(|run| Arc::clone(&run.set)).collect()
     }
 
-    /// What a reader at an old snapshot sees.
+    /// Returns the dedicated set for an old snapshot, building it if needed.
     #[cold]
     fn as_of(&self, snapshot: SeqNo) -> Arc<RangeTombstones> {
         let mut all = self.all.lock();
@@ -169,19 +169,19 @@ impl Ranges {
         set
     }
 
-    /// All of them in one set: what readers at `numbers` see, ascending, and at any number after the last one.
+    /// Builds one set of the tombstones visible at the ascending snapshots `numbers` or at any later sequence number.
     pub(super) fn seen_at(&self, numbers: &[SeqNo]) -> RangeTombstones {
         RangeTombstones::seen_at(&self.all.lock().list, numbers)
     }
 
-    /// The least and the greatest number.
+    /// The smallest and the greatest sequence number.
     pub(super) fn seqnos(&self) -> Option<(SeqNo, SeqNo)> {
         let all = self.all.lock();
         let seqnos = || all.list.iter().map(|tombstone| tombstone.seqno);
         Some((seqnos().min()?, seqnos().max()?))
     }
 
-    /// How many fragments with how many numbers the sets have.
+    /// Returns the number of sets and the total count of sequence numbers in their fragments.
     #[cfg(test)]
     fn weight(&self) -> (usize, usize) {
         let runs = self.runs.load();
@@ -215,7 +215,7 @@ mod tests {
         }
         let (sets, numbers) = ranges.weight();
         assert!(sets < 16, "{sets}");
-        // One for each, and what is recent.
+        // One sequence number per tombstone, plus those in the recent sets.
         assert!(numbers < 2 * n as usize, "{numbers}");
         assert_eq!(ranges.seen_at(&[SeqNo(n)]).iter_raw().count(), 1);
         assert_eq!(
@@ -239,7 +239,7 @@ mod tests {
                 let one = tombstone(&[start], &[start + len], i as u64 + 1);
                 all.push(one.clone());
                 ranges.add(one);
-                // While more come: what was made for the past stays right.
+                // Sets cached for old snapshots stay correct as more tombstones are added.
                 let whole = RangeTombstones::from_unfragmented(all.clone());
                 for &snapshot in &snapshots {
                     let snapshot = SeqNo(snapshot.min(i as u64 + 1));

@@ -1,4 +1,4 @@
-//! The memtable against a sorted map, with small nodes too, so that a few keys make a deep tree.
+//! Tests the memtable against a sorted map. Small nodes are tested too, so that a few keys make a deep tree.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use std::cmp::Reverse;
@@ -58,8 +58,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs the steps. Iterator moves are compared only while nothing was inserted since its last
-/// seek, since it may or may not see what came later; in between it must stay in order.
+/// Runs the steps. Cursor moves are compared with the model only if nothing was inserted since the last seek, because
+/// the cursor may or may not see later inserts. Otherwise it must still return valid entries.
 fn run<const L: usize, const I: usize>(steps: Vec<Step>) {
     let tree = Arc::new(Tree::<L, I>::new(None));
     let mut model = Model::new();
@@ -173,7 +173,7 @@ fn run<const L: usize, const I: usize>(steps: Vec<Step>) {
         at = got;
     }
     check(&tree, &model);
-    // Many at once are found as one by one, those that are not there too.
+    // A batched lookup matches individual lookups, including for absent keys.
     let mut keys: Vec<Vec<u8>> = model.into_keys().map(|(key, _)| key).collect();
     keys.extend((0..8_u8).map(|byte| vec![byte; 3]));
     let keys: Vec<&[u8]> = keys.iter().rev().map(Vec::as_slice).collect();
@@ -186,7 +186,7 @@ fn run<const L: usize, const I: usize>(steps: Vec<Step>) {
     assert_eq!(told, keys.len());
 }
 
-/// Every entry, forward and backward, and every key by point reads.
+/// Checks every entry by forward scan, backward scan and point read.
 fn check<const L: usize, const I: usize>(tree: &Arc<Tree<L, I>>, model: &Model) {
     let mut cursor = Cursor::new(Arc::clone(tree));
     cursor.seek_to_first();
@@ -235,7 +235,7 @@ proptest! {
     }
 }
 
-/// A small generator, so that a test says which numbers it had.
+/// A small deterministic generator (splitmix64), so that failures are reproducible.
 fn random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -364,8 +364,8 @@ fn range_tombstones_are_kept_apart() {
     assert!(memtable.get(b"c", SeqNo::MAX).is_none());
 }
 
-/// Writers insert; readers check that whatever was announced is there, and that iteration is in
-/// order and misses nothing announced before it began.
+/// Writers insert keys and announce them. Readers check that every announced key is found, and that a scan is in order
+/// and misses no key announced before it began.
 fn stress<const L: usize, const I: usize>(writers: u64, keys_each: u64) {
     let tree = Arc::new(Tree::<L, I>::new(None));
     let key_of = |writer: u64, n: u64| {
@@ -395,7 +395,7 @@ fn stress<const L: usize, const I: usize>(writers: u64, keys_each: u64) {
                         let key = key_of(writer, n);
                         tree.insert(&key, SeqNo(2 * n + 2), Kind::Put, [&key, &[]]);
                         if n % 4 == 0 {
-                            // Below and above: the middle and the end of the list.
+                            // Insert an older and a newer version, to cover both ends of the version list.
                             tree.insert(&key, SeqNo(2 * n + 1), Kind::Delete, [&[], &[]]);
                             tree.insert(&key, SeqNo(2 * n + 3), Kind::Put, [&[], &key]);
                         }
@@ -425,7 +425,7 @@ fn stress<const L: usize, const I: usize>(writers: u64, keys_each: u64) {
                         cursor.seek(&key);
                         assert_eq!(cursor.entry().unwrap().key(), key);
                     }
-                    // Several together.
+                    // Batched lookup.
                     let mut wanted = Vec::new();
                     for (writer, announced) in (0..writers).zip(announced) {
                         let count = announced.load(Ordering::Acquire);
@@ -496,7 +496,7 @@ fn readers_among_writers() {
     stress::<3, 4>(3, 5_000);
 }
 
-/// What an iterator says, front to back.
+/// Returns all entries in iteration order.
 fn contents(memtable: &Arc<Memtable>) -> Vec<(Vec<u8>, Trailer, Vec<u8>)> {
     let mut entries = memtable.iter();
     entries.seek_to_first().unwrap();
@@ -536,7 +536,7 @@ fn check_load(entries: &[(Vec<u8>, u64, Vec<u8>)], run: usize) {
         (counts, m.min_seqno(), m.max_seqno())
     };
     assert_eq!(figures(&loaded), figures(&inserted));
-    // Every version is found, and it takes further ones.
+    // Every version is found, and the loaded memtable accepts further inserts.
     for (key, seqno, _) in entries {
         let snapshot = SeqNo(*seqno);
         assert_eq!(loaded.get(key, snapshot), inserted.get(key, snapshot));
@@ -557,7 +557,7 @@ proptest! {
         run in 1..200_usize,
         prefix in prop::collection::vec(0..3_u8, 0..20),
     ) {
-        // Of one sequence number there is one value only.
+        // Entries with the same sequence number must have the same value.
         let entries: Vec<_> = entries
             .into_iter()
             .map(|(key, seqno, _)| {

@@ -1,4 +1,4 @@
-//! Many keys at once.
+//! Batched B+-tree lookups.
 
 use std::cmp::Ordering as Order;
 use std::ptr;
@@ -9,7 +9,8 @@ use crate::base::sync::Ordering;
 use crate::table::memtable::arena::Entry;
 use crate::table::memtable::btree::{ENTRY_BYTES, Leaf, Link, Tree, is_leaf, order_len};
 
-/// How far a search has come: a node, and which of its children is next. No node if it begins anew.
+/// State of one search: the current node and the index of the next child. A null link means that the search must
+/// restart.
 #[derive(Clone, Copy)]
 pub(crate) struct Way {
     link: Link,
@@ -24,8 +25,8 @@ impl Way {
 }
 
 impl<const L: usize, const I: usize> Tree<L, I> {
-    /// [`Tree::head`] for many keys: each step of the way down is done for all of them before the next,
-    /// so that the processor waits for the memory of many nodes at once, and then of many entries.
+    /// Batched [`Tree::head`]. Runs each step of the descent for all keys before the next step, so that the CPU cache
+    /// misses on nodes, and then on entries, overlap.
     pub(in crate::table::memtable) fn heads<'a>(
         &'a self,
         keys: &[&[u8]],
@@ -48,10 +49,10 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 }
             }
             for way in ways.iter_mut().filter(|way| way.is_at_inner()) {
-                // It changes just now: from the beginning, below.
+                // If the node was recycled, the search restarts from the root in the loop below.
                 way.link = self.child(way.link, way.index).unwrap_or(ptr::null_mut());
                 if way.is_at_inner() {
-                    // Of an inner node the lines of the windows: a search looks at each.
+                    // Prefetch the inner node: the search reads all cache lines of its windows.
                     prefetch_lines(self.inner(way.link), 1);
                     on_the_way = true;
                 } else if !way.link.is_null() {
@@ -85,20 +86,20 @@ impl<const L: usize, const I: usize> Tree<L, I> {
     }
 }
 
-/// Keys whose entries are fetched together: these stay in the nearest cache until they are read.
+/// Number of keys whose entries are prefetched together: few enough to stay in the L1 cache until they are read.
 const AHEAD: usize = 32;
 
-/// What a leaf has with a key's window.
+/// The result of matching a key's window against a leaf.
 #[derive(Clone, Copy)]
 enum Seen<'a> {
     None,
-    /// One entry, which may be another key's.
+    /// Exactly one entry matches. It may still belong to another key.
     One(Entry<'a>),
     Unsure,
 }
 
 impl<const L: usize> Leaf<L> {
-    /// Looks at the windows alone. Holds if the leaf is unchanged afterwards.
+    /// Matches `key` by window only. The result is valid only if the leaf's generation is unchanged afterwards.
     #[inline]
     fn see(&self, key: &[u8]) -> Seen<'_> {
         let len = order_len(self.order.load(Ordering::Acquire)).min(L);
