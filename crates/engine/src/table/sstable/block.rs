@@ -1,46 +1,42 @@
-//! A data block: some entries in order, prefix-compressed, searchable without decoding them all.
+//! Data blocks: sorted, prefix-compressed entries that can be searched without decoding them all.
 //!
-//! # Bytes, before compression
+//! # Format before compression
 //!
 //! ```text
 //! count varint | restart interval varint | common varint | widths u8 | least sequence number varint
 //! shared      * count     1, 2 or 4 bytes each, by bits 0-1 of `widths` (0, 1 or 2)
-//! suffix len  * count     the same
+//! suffix len  * count     same width as `shared`
 //! value len   * count     1, 2 or 4 bytes each, by bits 2-3
 //! kind        * count     1 byte each
-//! sequence no * count     less the least one; 0 to 7 bytes each, by bits 4-6
+//! sequence no * count     delta from the least; 0 to 7 bytes each, by bits 4-6
 //! (suffix | value) * count
 //! ```
 //!
-//! Every `restart interval`-th entry, from the first on, is a *restart point* and holds its whole
-//! key (shared = 0). The key of any other entry is the first `shared` bytes of **the restart
-//! point's** key, then the suffix. (LevelDB shares with the entry before instead; sharing with the
-//! restart point costs a few bytes, which LZ4 finds again, and lets any entry be decoded alone.)
-//! Since keys ascend, `shared` never grows within an interval, so walking forward can cut and
-//! extend one key buffer. `common` is the number of leading bytes that all keys have in common.
+//! Every `restart interval`-th entry, starting with the first, is a *restart point* and stores its whole key (`shared`
+//! is 0). Any other key is the first `shared` bytes of **the restart point's** key, followed by the suffix. (LevelDB
+//! shares with the previous entry instead. Sharing with the restart point costs a few bytes, which LZ4 recovers, and
+//! lets any entry be decoded on its own.) Because keys ascend, `shared` never grows within an interval, so forward
+//! iteration can truncate and extend one key buffer. `common` is the length of the prefix that all keys share.
 //!
-//! Numbers of one kind lie together, as columnar formats have them: lengths and kinds hardly differ
-//! from entry to entry and compress to nothing, and sequence numbers take no more bytes than their
-//! spread. Before each key and value they cost six bytes of a hundred after LZ4, and its decoder time.
+//! Entry metadata is stored in columns. Lengths and kinds barely vary between entries and compress to almost nothing,
+//! and sequence numbers take only as many bytes as their range needs. Interleaving these fields with the keys and
+//! values cost 6% more space after LZ4, and more decompression time.
 //!
 //! # In memory
 //!
-//! Decoding a block walks its lengths once, checks every one, and builds for each entry the offset of
-//! its suffix and, above it in the same 64 bits, the four bytes of its key that follow the common
-//! ones, as an integer whose order is that of the bytes (a shorter key is filled with zeros). A
-//! search then is a search for an integer among integers that lie next to each other; keys are
-//! compared only where those are equal. Everything after decoding relies on the checks done there
-//! and cannot fail.
+//! Decoding a block validates all lengths in one pass and builds an index with 64 bits per entry. The lower half is the
+//! offset of the entry's suffix. The upper half is the four key bytes after the common prefix, zero-padded, as an
+//! order-preserving integer. A search runs over this dense array and compares keys only to break ties. All later
+//! accesses rely on the validation and cannot fail.
 //!
-//! All of it is one run of bytes, the *image*, so that a cached block is one allocation of exactly
-//! its size:
+//! The decoded form is one byte string, the *image*, so a cached block is a single allocation of exactly its size:
 //!
 //! ```text
 //! layout (see `Layout::put`), 36 bytes | the block | index: count x u64
 //! ```
 //!
-//! [`BlockBuf`] makes images, in a buffer that serves again and again; [`View`] reads them. A block that is
-//! searched once gets none: see `skim`.
+//! [`BlockBuf`] builds images in a reusable buffer, and [`View`] reads them. A block that is searched only once gets no
+//! image: see `skim`.
 
 mod skim;
 
@@ -55,14 +51,13 @@ use crate::base::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::base::prefetch::prefetch_span;
 use crate::table::sstable::stored::{self, Bad};
 
-/// The least bytes of an entry: three lengths and a kind.
+/// Minimum size of an entry: three lengths and a kind.
 const MIN_ENTRY_BYTES: usize = 4;
-/// The most bytes before the columns.
+/// Maximum size of the header before the columns.
 const MAX_HEAD_BYTES: usize = 3 * 5 + 1 + 10;
-/// So much of an entry is fetched ahead: a short key and a short value.
+/// Bytes of an entry to prefetch: a short key and a short value.
 const BODY_BYTES: usize = 128;
-/// No block is larger: one entry with the longest key and value fits, with room for a block's worth
-/// of entries before it.
+/// Maximum block size: one entry with the longest key and value, preceded by a block's worth of other entries.
 pub(crate) const MAX_BLOCK_BYTES: usize = MAX_VALUE_BYTES + 2 * MAX_KEY_BYTES + (16 << 20);
 
 /// How many leading bytes `a` and `b` have in common.
@@ -83,7 +78,7 @@ pub(crate) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     n
 }
 
-/// How many bytes numbers up to `largest` take each in a column of lengths, as `widths` has it.
+/// Returns the `widths` code (log2 of the byte width) for a column of lengths up to `largest`.
 #[inline]
 fn length_width(largest: usize) -> u8 {
     match largest {
@@ -102,7 +97,7 @@ fn put_lengths(out: &mut Vec<u8>, lengths: impl Iterator<Item = u32>, width: u8)
     }
 }
 
-/// What the columns say of an entry that is being built.
+/// The column values of an entry in a block under construction.
 #[derive(Clone, Copy, Debug)]
 struct Added {
     shared: u32,
@@ -122,7 +117,7 @@ pub(crate) struct BlockBuilder {
     restart_interval: u32,
     /// Entries until the next restart point.
     left: u32,
-    /// Where the key of the current restart point is.
+    /// Byte range of the current restart point's key in `bodies`.
     restart_key: (usize, usize),
     first_key_len: usize,
     longest_key: usize,
@@ -165,14 +160,14 @@ impl BlockBuilder {
         (key, value, seqno)
     }
 
-    /// Bytes of the block if it were finished now, or a few more.
+    /// Approximate size of the block if it were finished now, in bytes.
     pub(crate) fn len(&self) -> usize {
         let (key, value, seqno) = self.widths();
         let each = (2 << key) + (1 << value) + 1 + seqno;
         MAX_HEAD_BYTES / 2 + self.entries.len() * each + self.bodies.len()
     }
 
-    /// Appends an entry, which comes after all before it.
+    /// Appends an entry, which must sort after all previous ones.
     #[inline]
     pub(crate) fn add(&mut self, key: &[u8], trailer: u64, value: &[u8]) {
         let restart = self.left == 0;
@@ -240,7 +235,7 @@ impl BlockBuilder {
     }
 }
 
-/// Where the parts of an entry are.
+/// An entry's trailer and the offsets of its parts in the block.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Entry {
     pub(crate) trailer: u64,
@@ -252,23 +247,22 @@ pub(crate) struct Entry {
     pub(crate) end: usize,
 }
 
-/// Where the columns of a decoded block are, and what is said once for all entries.
+/// The header fields and column offsets of a decoded block.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Layout {
-    /// How many entries.
+    /// Number of entries.
     count: u32,
     /// Entries from one restart point to the next.
     restart_interval: u32,
-    /// How many bytes all keys have in common at their start.
+    /// Length of the prefix that all keys share.
     common: u32,
-    /// Bytes of the block; the index follows.
+    /// Length of the block, in bytes. The index follows it.
     len: u32,
     /// Where the columns start.
     columns: u32,
-    /// Where the bodies start: the first is the first key.
+    /// Offset of the suffixes and values, which begin with the first key.
     bodies: u32,
-    /// Widths of a length in a key's columns and in the values', as logarithms, and of a sequence
-    /// number in bytes.
+    /// Column widths: log2 of the byte width for key and value lengths, and the byte width for sequence numbers.
     key_width: u8,
     value_width: u8,
     seqno_width: u8,
@@ -276,10 +270,10 @@ pub(crate) struct Layout {
     seqno: u64,
 }
 
-/// Bytes of an image before the block.
+/// Length of the image header that precedes the block.
 pub(crate) const IMAGE_HEADER_BYTES: usize = 36;
 
-/// A length from a column that starts at `column`.
+/// Reads element `i` of the length column at offset `column`.
 #[inline]
 fn length(bytes: &[u8], column: usize, width: u8, i: usize) -> usize {
     if width == 0 {
@@ -299,8 +293,7 @@ fn wide_length(bytes: &[u8], column: usize, width: u8, i: usize) -> usize {
 }
 
 impl Layout {
-    /// Reads what comes before the columns from the first bytes of a block of `block_len` bytes, and checks that
-    /// there is room for the columns.
+    /// Parses the header from the first bytes of a block of `block_len` bytes, and checks that the columns fit.
     #[inline]
     fn read(bytes: &[u8], block_len: usize) -> Result<Self, &'static str> {
         const SHORT: &str = "the block is too short";
@@ -335,7 +328,7 @@ impl Layout {
             count,
             restart_interval,
             common,
-            // Below `MAX_BLOCK_BYTES`, all three.
+            // All three are at most `MAX_BLOCK_BYTES`.
             len: block_len as u32,
             columns: columns as u32,
             bodies: bodies as u32,
@@ -358,7 +351,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Writes it to the start of an image.
+    /// Writes the layout to the header of an image.
     fn put(&self, image: &mut [u8]) {
         let numbers = [
             self.count,
@@ -376,7 +369,7 @@ impl Layout {
         }
     }
 
-    /// Reads it from an image; that of a block without entries if there is no image.
+    /// Reads the layout from an image. An empty image gives the layout of an empty block.
     #[inline]
     pub(crate) fn of(image: &[u8]) -> Self {
         let Some(header) = image.first_chunk::<IMAGE_HEADER_BYTES>() else {
@@ -402,7 +395,7 @@ impl Layout {
         }
     }
 
-    /// How many entries.
+    /// Number of entries.
     #[inline]
     pub(crate) fn count(&self) -> usize {
         self.count as usize
@@ -432,7 +425,7 @@ impl Layout {
         self.columns as usize + (count << (self.key_width + 1)) + (count << self.value_width)
     }
 
-    /// How far a sequence number is above the least.
+    /// The delta between entry `i`'s sequence number and the block's smallest.
     #[inline]
     fn seqno_above(&self, bytes: &[u8], i: usize) -> u64 {
         let width = usize::from(self.seqno_width);
@@ -451,7 +444,7 @@ impl Layout {
     /// Where the suffix of entry `i` starts.
     #[inline]
     fn offset(&self, bytes: &[u8], i: usize) -> usize {
-        // There is a place in the index for every entry.
+        // The index has an element for every entry.
         get_u32(bytes, self.len as usize + 8 * i).unwrap_or_default() as usize
     }
 
@@ -465,7 +458,7 @@ impl Layout {
         self.entry_between(bytes, i, self.offset(bytes, i), end)
     }
 
-    /// The same for the entry after one that ends at `start`.
+    /// Like `entry`, given the offset `start` at which the previous entry ends.
     #[inline]
     pub(crate) fn entry_from(&self, bytes: &[u8], i: usize, start: usize) -> Entry {
         let end = start + self.suffix_len(bytes, i) + self.value_len(bytes, i);
@@ -486,8 +479,7 @@ impl Layout {
     }
 }
 
-/// The four bytes at `offset` as an integer in the order of bytes; those at and after `len` count
-/// as zero.
+/// Reads four bytes at `offset` as a big-endian integer. Only the first `len` bytes count; the rest read as zero.
 #[inline]
 fn ordered_prefix(bytes: &[u8], offset: usize, len: usize) -> u32 {
     let word = match bytes.get(offset..).and_then(|b| b.first_chunk()) {
@@ -510,26 +502,27 @@ fn first_window(bytes: &[u8], skip: usize) -> u32 {
     (window(bytes, skip) >> 32) as u32
 }
 
-/// What a search for one key in a block found.
+/// The result of searching a block for one key.
 #[derive(Debug)]
 pub(crate) enum Found {
-    /// This entry.
+    /// The newest visible version of the key.
     Entry(Entry),
-    /// The key's visible version is not in the block, nor in a later one.
+    /// Neither this block nor a later one has a visible version of the key.
     Nothing,
-    /// Nor is it certain that it is not in the next block, if the separator is the key.
+    /// The search passed the last entry. If the block's separator equals the key, the next block may have a visible
+    /// version.
     PastEnd,
 }
 
-/// A buffer that has grown beyond this is given back after use.
+/// A buffer larger than this is freed instead of reused.
 const KEPT_BYTES: usize = 1 << 20;
 
-/// Decodes blocks, one after the other, in the same buffer.
+/// A reusable buffer for decoding blocks.
 #[derive(Default)]
 pub(crate) struct BlockBuf {
-    /// Its length is the most that was ever needed, so that it need not be filled again.
+    /// Keeps its largest length so far, so that it need not be zeroed again.
     bytes: Vec<u8>,
-    /// The length of the image in it; 0 if there is none.
+    /// Length of the current image; 0 if there is none.
     len: usize,
 }
 
@@ -553,7 +546,7 @@ impl BlockBuf {
         self.build(len).map_err(Bad::Damaged)
     }
 
-    /// Forgets the block, and returns the place of the next one, which has `len` bytes.
+    /// Discards the current block and returns the space for the next one, of `len` bytes.
     #[inline]
     fn room_for(&mut self, len: usize) -> &mut [u8] {
         self.len = 0;
@@ -562,7 +555,7 @@ impl BlockBuf {
         }
         let end = IMAGE_HEADER_BYTES + len;
         if self.bytes.len() < end {
-            // With room for the index of a usual block.
+            // Leave room for the index of a typical block.
             self.bytes.resize(end + end / 4, 0);
         }
         &mut self.bytes[IMAGE_HEADER_BYTES..end]
@@ -574,23 +567,23 @@ impl BlockBuf {
         &self.bytes[..self.len]
     }
 
-    /// Memory that it takes.
+    /// Memory use, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Forgets the block.
+    /// Discards the current block.
     pub(crate) fn clear(&mut self) {
         self.len = 0;
     }
 
-    /// The block in it, without entries if there is none.
+    /// A view of the current block, which is empty if there is none.
     #[inline]
     pub(crate) fn view(&self) -> View<'_> {
         View::new(self.image())
     }
 
-    /// Checks the block of `len` bytes that lies behind the header, and makes the image complete.
+    /// Validates the block of `len` bytes after the image header, then writes the header and the index.
     fn build(&mut self, len: usize) -> Result<(), &'static str> {
         let block_end = IMAGE_HEADER_BYTES + len;
         let block = &self.bytes[IMAGE_HEADER_BYTES..block_end];
@@ -604,7 +597,7 @@ impl BlockBuf {
         let (header, bytes) = front.split_at_mut(IMAGE_HEADER_BYTES);
         let (index, _) = index[..8 * layout.count()].as_chunks_mut::<8>();
         if layout.key_width == 0 && layout.value_width == 0 {
-            // Every column of lengths is one of bytes, and known to be as long as the index.
+            // Fast path: all length columns have one-byte elements, and `Layout::read` has checked that they fit.
             let (shared, rest) = bytes[layout.columns as usize..].split_at(layout.count());
             let (suffix, rest) = rest.split_at(layout.count());
             let value = &rest[..layout.count()];
@@ -629,7 +622,7 @@ impl BlockBuf {
     }
 }
 
-/// Checks the lengths of a block, each entry's (shared, suffix, value), and writes the index.
+/// Validates each entry's (shared, suffix, value) lengths and writes the index.
 #[inline]
 fn build_index(
     bytes: &[u8],
@@ -684,23 +677,23 @@ fn build_index(
     Ok(())
 }
 
-/// The block in an image.
+/// Read access to the block in an image.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
     /// The block and its index.
     bytes: &'a [u8],
-    /// Of each entry, a prefix of its key (upper half) and its offset.
+    /// For each entry, four bytes of its key (upper half) and its offset (lower half).
     index: &'a [[u8; 8]],
     layout: Layout,
 }
 
-/// Of a place in the index, the prefix.
+/// Extracts the key bytes from an index element.
 #[inline]
 fn prefix_in(place: &[u8; 8]) -> u32 {
     (u64::from_le_bytes(*place) >> 32) as u32
 }
 
-/// Where in the image the value of an entry starts and ends.
+/// The start and end of an entry's value, as offsets into the image.
 #[inline]
 pub(crate) fn in_image(entry: &Entry) -> (usize, usize) {
     (
@@ -709,7 +702,7 @@ pub(crate) fn in_image(entry: &Entry) -> (usize, usize) {
     )
 }
 
-/// The block in an image, and what comes behind it: enough to follow offsets that were checked.
+/// The image without its header: the block and its index. Entry offsets are relative to this slice.
 #[inline]
 pub(crate) fn block_bytes(image: &[u8]) -> &[u8] {
     image.get(IMAGE_HEADER_BYTES..).unwrap_or_default()
@@ -728,7 +721,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// How many entries.
+    /// Number of entries.
     #[inline]
     pub(crate) fn count(&self) -> usize {
         self.index.len()
@@ -748,7 +741,7 @@ impl<'a> View<'a> {
         &self.bytes[offset..offset + self.layout.suffix_len(self.bytes, restart)]
     }
 
-    /// The part of an entry's key that it stores itself.
+    /// The unshared suffix of an entry's key.
     #[inline]
     pub(crate) fn suffix(&self, entry: &Entry) -> &'a [u8] {
         &self.bytes[entry.suffix..entry.value]
@@ -770,8 +763,7 @@ impl<'a> View<'a> {
         key.extend_from_slice(self.suffix(entry));
     }
 
-    /// Orders the key of entry `i` against one that starts with the block's common prefix and goes
-    /// on with `tail`.
+    /// Compares the key of entry `i` with the key that consists of the block's common prefix and `tail`.
     #[inline]
     fn cmp_tail(&self, i: usize, entry: &Entry, tail: &[u8]) -> Ordering {
         let common = self.layout.common as usize;
@@ -787,12 +779,13 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The entries (from, to) whose prefix is that of a key, which is at least as long as the common prefix.
+    /// Returns the range of entries whose indexed key bytes match those of `key`. The key must be at least as long as
+    /// the common prefix.
     #[inline]
     fn same_prefix(&self, key: &[u8]) -> (usize, usize) {
         let wanted = first_window(key, self.layout.common as usize);
         let from = self.index.partition_point(|p| prefix_in(p) < wanted);
-        // Usually none or one: look at a few before halving the rest.
+        // Usually at most one entry matches, so scan a few before falling back to binary search.
         let rest = &self.index[from..];
         let same = |p: &[u8; 8]| prefix_in(p) == wanted;
         let near = rest.iter().take(8).take_while(|p| same(p)).count();
@@ -802,8 +795,8 @@ impl<'a> View<'a> {
         (from, from + rest.partition_point(same))
     }
 
-    /// The first of the entries `low..high` at or after (common prefix and `tail`, `trailer`); with
-    /// it, if it is one of them, the entry and whether its key ends in `tail`.
+    /// Binary-searches `low..high` for the first entry at or after (common prefix + `tail`, `trailer`). Returns its
+    /// index and, if that is below `high`, the entry and whether its key matches.
     #[inline]
     fn halve(
         &self,
@@ -825,15 +818,14 @@ impl<'a> View<'a> {
                 low = middle + 1;
             } else {
                 high = middle;
-                // The last one that ends up here is the one returned.
+                // The entry stored here last is the result.
                 found = Some((entry, order == Ordering::Equal));
             }
         }
         (low, found)
     }
 
-    /// The number of the first entry at or after (`key`, `trailer`); the number of entries if there
-    /// is none.
+    /// Returns the index of the first entry at or after (`key`, `trailer`), or the number of entries if there is none.
     #[inline]
     pub(crate) fn lower_bound(&self, key: &[u8], trailer: u64) -> usize {
         let n = self.count();
@@ -855,7 +847,7 @@ impl<'a> View<'a> {
         self.get_among(self.candidates(key), key, trailer)
     }
 
-    /// The entries (from, to) that may be of `key`, by what the index has of them.
+    /// Returns the range of entries that may match `key`, using only the index.
     #[inline]
     pub(crate) fn candidates(&self, key: &[u8]) -> (usize, usize) {
         if key.len() < self.layout.common as usize {
@@ -864,13 +856,13 @@ impl<'a> View<'a> {
         self.same_prefix(key)
     }
 
-    /// Has what [`get_among`](Self::get_among) reads of the first candidate fetched, and its value.
+    /// Prefetches the first candidate's value and what [`get_among`](Self::get_among) reads for it.
     #[inline]
     pub(crate) fn prefetch(&self, (from, to): (usize, usize)) {
         if from < to {
             let layout = &self.layout;
             let base = self.bytes.as_ptr();
-            // Its places in the columns.
+            // The candidate's element in each column.
             let (columns, count) = (layout.columns as usize, layout.count());
             let (key_width, value_width) = (layout.key_width, layout.value_width);
             for at in [
@@ -892,8 +884,8 @@ impl<'a> View<'a> {
 
     /// [`get`](Self::get) among the [`candidates`](Self::candidates).
     ///
-    /// What the keys of the block have in common is compared last, and with the restart point of
-    /// the entry found, not with the first key: that spares a cache line.
+    /// The common prefix is compared last, against the restart point of the entry found instead of the block's first
+    /// key. That saves a cache line.
     #[inline]
     pub(crate) fn get_among(&self, range: (usize, usize), key: &[u8], trailer: u64) -> Found {
         let Some((head, tail)) = key.split_at_checked(self.layout.common as usize) else {
@@ -950,7 +942,7 @@ mod tests {
         key
     }
 
-    /// The payloads that a block can have, with their compression.
+    /// Returns the block's uncompressed and LZ4 payloads, each with its compression code.
     fn payloads(bytes: &[u8]) -> [(Vec<u8>, u8); 2] {
         let compressed = lz4_flex::block::compress_prepend_size(bytes);
         [
@@ -968,7 +960,7 @@ mod tests {
         let (found, read) = buf.skim((&payload, lz4), &[10], u64::MAX).unwrap();
         assert!(matches!(found, Found::Entry(e) if read[e.value..e.end] == [10; 100]));
         assert!(read.len() < bytes.len() / 2, "{}", read.len());
-        // What an earlier block left in the buffer does not stand in for what this one lacks.
+        // Leftover bytes of an earlier block must not hide that this block is truncated.
         buf.unpack(&payload, lz4).unwrap();
         let mut short = payload[..4].to_vec();
         short.extend(lz4_flex::block::compress(&bytes[..bytes.len() - 50]));
@@ -983,8 +975,7 @@ mod tests {
             (b"apt".to_vec(), 0x0400, b"xyz".to_vec()),
         ];
         let expected = [
-            // 3 entries, a restart point every 2, 2 bytes in common, sequence numbers from 2 on in a
-            // byte each.
+            // 3 entries, restart interval 2, common prefix of 2 bytes, one-byte sequence number deltas from base 2.
             &[3, 2, 2, 0x10, 2][..],
             &[0, 4, 0],
             &[5, 1, 3],
@@ -1006,7 +997,7 @@ mod tests {
             (long.clone(), 0x0101, vec![8; 200]),
         ];
         let bytes = build(&entries, 16);
-        // Two bytes a length of a key, four of a value, seven a sequence number.
+        // Widths: two bytes per key length, four per value length, seven per sequence number.
         assert_eq!(bytes[3], 0x79);
         let buf = BlockBuf::decode(&bytes).unwrap();
         let block = buf.view();
@@ -1015,7 +1006,7 @@ mod tests {
             assert_eq!(&key_of(&block, i), key);
             assert_eq!((entry.trailer, block.value(&entry)), (*trailer, &value[..]));
         }
-        // One sequence number needs no bytes.
+        // If all sequence numbers are equal, their column is empty.
         let one = vec![
             (b"a".to_vec(), 0x0501, b"1".to_vec()),
             (b"b".to_vec(), 0x0501, b"2".to_vec()),
@@ -1031,7 +1022,7 @@ mod tests {
         ];
         let mut bytes = build(&one, 16);
         assert!(BlockBuf::decode(&bytes).is_ok());
-        // Three numbers, the widths, a varint of eight bytes, three columns of lengths, the kinds.
+        // Skip three header fields, the widths, an eight-byte varint, three length columns and the kinds.
         let above = 4 + 8 + 3 * 2 + 2;
         assert_eq!(bytes[above..above + 2], [1, 0]);
         bytes[above] = 2;

@@ -1,30 +1,31 @@
-//! When the entries of a table cease to exist, in a few steps: how much of it is worth nothing by which time.
+//! A small histogram of a table's expiry times: how many bytes have expired by a given time.
 //!
 //! ```text
-//! entries that expire varint | (time varint, less that of the step before | bytes varint)*
+//! expiring entry count varint | (time varint, as a delta from the previous step | bytes varint)*
 //! ```
 //!
-//! At a time (Unix milliseconds, the last of a second or so) all of the bytes of its step have expired. They are those
-//! of keys and values, in blob files too.
+//! Each step has a time in Unix milliseconds, rounded up to about a second, by which all of its bytes have expired. The
+//! bytes are those of keys and values, including values in blob files.
 
 use firn_io::codec::{Reader, put_varint_u64};
 
-/// Times are rounded up to the last millisecond of so many, a power of two: what is written together has one step.
+/// Time granularity in milliseconds, a power of two. Times are rounded up to the end of a unit, so that entries written
+/// together share a step.
 const UNIT_MS: u64 = 1 << 10;
-/// So many steps are stored.
+/// Maximum number of stored steps.
 const STEPS: usize = 8;
 
-/// See the module's page.
+/// Histogram of the expiry times of a table's entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Expiry {
-    /// Entries that expire.
+    /// Number of entries that have an expiry time.
     pub count: u64,
-    /// By ascending time: the time, and the bytes that expire up to it and after the one before.
+    /// Pairs of (time, bytes that expire after the previous step and by this time), in ascending order.
     pub steps: Vec<(u64, u64)>,
 }
 
 impl Expiry {
-    /// Notes bytes that expire at a time.
+    /// Records `bytes` that expire at `at_ms`.
     pub(crate) fn add(&mut self, at_ms: u64, bytes: u64) {
         let at_ms = at_ms | (UNIT_MS - 1);
         match self.steps.last_mut() {
@@ -41,7 +42,7 @@ impl Expiry {
         self.join(2 * STEPS);
     }
 
-    /// Joins the smallest neighbours until there are at most so many steps.
+    /// Merges the smallest adjacent steps until at most `most` remain.
     fn join(&mut self, most: usize) {
         while self.steps.len() > most {
             let pairs = self.steps.windows(2).map(|pair| pair[0].1 + pair[1].1);
@@ -52,19 +53,19 @@ impl Expiry {
         }
     }
 
-    /// Ends it: few steps are left.
+    /// Reduces the histogram to the number of steps that is stored.
     pub(crate) fn finish(mut self) -> Self {
         self.join(STEPS);
         self
     }
 
-    /// The bytes that have expired at a time.
+    /// Bytes that have expired by `now_ms`.
     pub fn bytes_at(&self, now_ms: u64) -> u64 {
         let gone = self.steps.iter().take_while(|step| step.0 <= now_ms);
         gone.map(|step| step.1).fold(0, u64::saturating_add)
     }
 
-    /// When all that expires has expired; 0 if nothing does.
+    /// The time by which all expiring entries have expired; 0 if there are none.
     pub fn last_ms(&self) -> u64 {
         self.steps.last().map_or(0, |step| step.0)
     }
@@ -79,7 +80,7 @@ impl Expiry {
         }
     }
 
-    /// Takes all of the bytes.
+    /// Decodes a histogram that occupies all of `bytes`.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let mut expiry = Self {

@@ -1,5 +1,4 @@
-//! The filter: a blocked Bloom filter over the user keys, which answers "certainly not here" at the
-//! price of one cache line.
+//! A blocked Bloom filter over the user keys. It rules out an absent key at the cost of one cache line.
 //!
 //! ```text
 //! version u8 (1) | probes u8 | zeros u16 | line count u32 | lines: 64 bytes each
@@ -29,7 +28,7 @@ const PROBES_PER_WORD: u32 = 7;
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 const MAX_PROBES: u32 = 14;
 
-/// The hash of a key for the filters, computed once for all tables that are asked.
+/// Hashes a key for filter probes. A lookup computes this once for all tables.
 #[inline]
 pub fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(key)
@@ -52,14 +51,14 @@ fn line_of(hash: u64, lines: usize) -> usize {
     ((u128::from(hash) * lines as u128) >> 64) as usize
 }
 
-/// Hashes of keys that wait for their number to be known. In pieces: a vector that grows is copied, and
-/// what it was copied from stays with the allocator.
+/// Buffers key hashes until the key count, and so the filter size, is known. Stored in chunks, because a growing vector
+/// is copied and the allocator retains the old buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Hashes {
     pieces: Vec<Vec<u64>>,
 }
 
-/// Hashes in a piece.
+/// Hashes per chunk.
 const PIECE: usize = 16 << 10;
 
 impl Hashes {
@@ -67,7 +66,7 @@ impl Hashes {
         match self.pieces.last_mut() {
             Some(piece) if piece.len() < PIECE => piece.push(hash),
             _ => {
-                // The first one grows: most tables of a small database have few keys.
+                // The first chunk starts small: most tables of a small database have few keys.
                 let room = if self.pieces.is_empty() { 64 } else { PIECE };
                 let mut piece = Vec::with_capacity(room);
                 piece.push(hash);
@@ -83,12 +82,12 @@ impl Hashes {
 }
 
 impl Filter {
-    /// A filter of keys with these hashes (repetitions do no harm), with `bits_per_key` bits each.
+    /// Builds a filter from key hashes, with `bits_per_key` bits each. Duplicates are harmless.
     pub(crate) fn build(hashes: &Hashes, bits_per_key: u32) -> Self {
         let bits = hashes.len() as u64 * u64::from(bits_per_key);
         let count = bits.div_ceil(512).clamp(1, u64::from(u32::MAX)) as usize;
-        // ln 2 probes per bit are the best for an unblocked filter; a line whose share of keys is
-        // above the average wants less, which is why this rounds down.
+        // An unblocked filter is optimal with ln 2 probes per bit. Round down, because lines with more keys than
+        // average do better with fewer probes.
         let probes = (bits_per_key * 69 / 100).clamp(1, MAX_PROBES);
         let mut filter = Self {
             lines: vec![Line([0; 8]); count],
@@ -109,13 +108,13 @@ impl Filter {
                     left = left.saturating_sub(PROBES_PER_WORD);
                 }
             }
-            // A large filter takes several milliseconds.
+            // Yield: building a large filter takes several milliseconds.
             give_way();
         }
         filter
     }
 
-    /// Has the line that [`may_contain`](Self::may_contain) reads fetched.
+    /// Prefetches the cache line that [`may_contain`](Self::may_contain) reads.
     #[inline]
     pub(crate) fn prefetch(&self, hash: u64) {
         if let Some(line) = self.lines.get(line_of(hash, self.lines.len())) {
@@ -123,7 +122,7 @@ impl Filter {
         }
     }
 
-    /// Whether the key with this hash may be in the table; `false` is certain.
+    /// Whether the key with this hash may be in the table. There are no false negatives.
     #[inline]
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
         let Some(Line(line)) = self.lines.get(line_of(hash, self.lines.len())) else {
@@ -218,7 +217,7 @@ mod tests {
             .collect();
         let bytes = Filter::build(&kept(&hashes), 10).encode();
         assert_eq!(bytes[..8], [1, 6, 0, 0, 1, 0, 0, 0]);
-        // By the formula of the module's page, step by step.
+        // Recompute the bits from the formula in the module documentation.
         let mut line = [0_u8; 64];
         for h in hashes {
             let m = h.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -228,7 +227,7 @@ mod tests {
             }
         }
         assert_eq!(bytes[8..], line);
-        // And as they came out when the format was made.
+        // Pin the bytes that the first version of the format produced.
         assert_eq!(firn_io::checksum::crc32c(&bytes), GOLDEN_CRC);
     }
 

@@ -1,4 +1,4 @@
-//! The footer: the last 80 bytes of an SSTable, which say where everything but the data is.
+//! The footer: the last 80 bytes of an SSTable, which locate the metadata blocks.
 //!
 //! ```text
 //!  0  index             offset u64, stored length u64
@@ -10,9 +10,8 @@
 //! 72  magic             "FIRNSST" 0
 //! ```
 //!
-//! Data blocks fill the file from its start to the filter (or whatever comes first of the others),
-//! and the other blocks follow each other without a gap up to the footer, so that every byte of the
-//! file is under a checksum.
+//! Data blocks fill the file from its start to the first metadata block. The metadata blocks follow without gaps up to
+//! the footer, so every byte of the file is covered by a checksum.
 
 use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::{Reader, put_u32, put_u64};
@@ -20,11 +19,11 @@ use firn_io::codec::{Reader, put_u32, put_u64};
 use crate::base::names::{FORMAT_VERSION, SSTABLE_MAGIC};
 use crate::table::sstable::stored::ENVELOPE_BYTES;
 
-/// Its length.
+/// Length of the footer.
 pub(crate) const FOOTER_BYTES: usize = 80;
 const CHECKED_BYTES: usize = 68;
 
-/// Where a block is.
+/// The offset and stored length of a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Handle {
     pub(crate) offset: u64,
@@ -99,7 +98,7 @@ impl Footer {
                 "the checksum of the footer does not match",
             ));
         }
-        // Checked after the checksum: a flipped bit is damage, not a newer version.
+        // Check the version after the checksum, so that a flipped bit is reported as corruption.
         if version == 0 || version > FORMAT_VERSION {
             return Err(BadFooter::Version(version));
         }
@@ -110,7 +109,7 @@ impl Footer {
             range_tombstones: some(range_tombstones),
             properties,
         };
-        // In the order in which they are written.
+        // The metadata blocks must be contiguous, in the order in which they are written.
         let mut end = footer.data_bytes();
         for handle in footer.blocks() {
             if handle.offset != end || handle.len <= ENVELOPE_BYTES as u64 {

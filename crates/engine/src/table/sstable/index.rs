@@ -1,20 +1,19 @@
-//! The index block: for every data block, how long it is and a key that separates it from the next.
+//! The index block: holds each data block's length and a key that separates it from the next block.
 //!
 //! ```text
 //! block count varint | common length varint | common bytes | (stored length varint, tail length varint, tail)*
 //! ```
 //!
-//! Data blocks lie one after the other from the start of the file, so lengths give offsets. The
-//! separator of a block is `common` followed by its tail: a key that is at or after the last key of
-//! the block and before the first key of the next (unless a key's versions cross from the one to
-//! the other: then it is that key). It is as short as can be.
+//! Data blocks are contiguous from the start of the file, so their lengths give their offsets. A block's separator is
+//! `common` followed by its tail. It is a short key that is at or after the block's last key and before the next
+//! block's first key. If a key's versions span both blocks, the separator is that key.
 //!
 //! # In memory
 //!
-//! Of each tail the first eight bytes are kept as an integer in the order of bytes, eight blocks to a
-//! [`Group`] that has their integers in one cache line and their places in the next. A search goes
-//! down a pyramid of every eighth integer, every 64th and so on, the upper steps of which stay in the
-//! processor's caches, and looks at what tails have beyond eight bytes only where integers are equal.
+//! The first eight bytes of each tail are kept as an order-preserving integer. A [`Group`] covers eight blocks, with
+//! their integers in one cache line and their offsets in the next. A search descends a static tree, the *pyramid*,
+//! whose levels hold every 8th integer, every 64th and so on. The upper levels stay in the CPU caches. Tail bytes
+//! beyond the first eight are compared only to break ties.
 
 use firn_io::codec::{Reader, put_bytes, put_varint_u64};
 
@@ -24,7 +23,7 @@ use crate::table::cache::Hint;
 use crate::table::sstable::block::common_prefix;
 use crate::table::sstable::stored::ENVELOPE_BYTES;
 
-/// Blocks in a group, and the step of the pyramid.
+/// Blocks per group, and the fanout of the pyramid.
 const FANOUT: usize = 8;
 
 /// Collects separators while a table is written.
@@ -45,7 +44,7 @@ impl IndexBuilder {
         self.blocks.len()
     }
 
-    /// About how many bytes the block will have.
+    /// Approximate size of the index block, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.keys.len() + 4 * self.blocks.len()
     }
@@ -96,26 +95,26 @@ pub(crate) fn separator<'a>(last: &'a [u8], next: &'a [u8], room: &'a mut Vec<u8
     last
 }
 
-/// Eight blocks. Eight of the longest that there can be are shorter than 4 GiB.
+/// Index entries of eight blocks. Offsets fit in 32 bits, because eight blocks of maximum size are under 4 GiB.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Group {
-    /// The first eight bytes of each tail; behind the last block, the greatest integer.
+    /// The first eight bytes of each tail, padded with `u64::MAX` after the last block.
     prefixes: [u64; FANOUT],
     /// Where the first block starts in the file.
     base: u64,
-    /// Where each block ends, from `base` on.
+    /// Where each block ends, relative to `base`.
     ends: [u32; FANOUT],
-    /// How many bytes each tail has, at most eight.
+    /// Length of each tail, capped at eight.
     lens: [u8; FANOUT],
-    /// Where each block is in the cache.
+    /// Each block's last known slot in the block cache.
     hints: [Hint; FANOUT],
 }
 
 /// Two cache lines.
 const _: () = assert!(size_of::<Group>() == 128);
 
-/// Eight prefixes of a step of the pyramid, in one cache line; behind the last one, the greatest integer.
+/// One cache line of a pyramid level: eight prefixes, padded with `u64::MAX` after the last.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Line([u64; FANOUT]);
@@ -131,23 +130,23 @@ impl Line {
     }
 }
 
-/// A decoded index. See the module's page.
+/// A decoded index block.
 #[derive(Debug)]
 pub(crate) struct Index {
     common: Vec<u8>,
     groups: Vec<Group>,
-    /// The first prefix of every group, of every eighth group and so on, the longest array last.
+    /// The first prefix of every group, of every eighth group and so on. The smallest level comes first.
     pyramid: Vec<Vec<Line>>,
     len: usize,
     data_end: u64,
-    /// What tails have beyond eight bytes; of block `i` it ends at `long_ends[i]`. Both are empty if
-    /// no tail is that long.
+    /// The tail bytes beyond the first eight, concatenated. Those of block `i` end at `long_ends[i]`. Both vectors are
+    /// empty if no tail is that long.
     long: Vec<u8>,
     long_ends: Vec<u32>,
 }
 
 impl Index {
-    /// Decodes an index whose blocks lie in the first `data_bytes` of the file and fill them.
+    /// Decodes an index whose blocks must exactly fill the first `data_bytes` of the file.
     pub(crate) fn decode(bytes: &[u8], data_bytes: u64) -> Result<Self, &'static str> {
         const CUT: &str = "the index is cut off";
         const OUTSIDE: &str = "the index has a block outside of the data";
@@ -225,7 +224,7 @@ impl Index {
         self.len
     }
 
-    /// Where block `i` is, and its stored length.
+    /// The offset and stored length of block `i`.
     #[inline]
     pub(crate) fn block(&self, i: usize) -> (u64, usize) {
         let (group, i) = (&self.groups[i / FANOUT], i % FANOUT);
@@ -234,7 +233,7 @@ impl Index {
         (group.base + u64::from(start), len as usize)
     }
 
-    /// Where block `i` is in the cache.
+    /// The block cache hint of block `i`.
     #[inline]
     pub(crate) fn hint(&self, i: usize) -> &Hint {
         &self.groups[i / FANOUT].hints[i % FANOUT]
@@ -245,8 +244,8 @@ impl Index {
         self.data_end
     }
 
-    /// The end of the last block from `i` on that ends at or before `offset`; that of block `i` if
-    /// there is none. Takes time by the number of blocks between.
+    /// Returns the end of the last block from `i` on that ends at or before `offset`, or the end of block `i` if there
+    /// is none. Linear in the number of blocks passed.
     pub(crate) fn end_within(&self, mut i: usize, offset: u64) -> u64 {
         let mut end = self.end(i);
         // Whole groups first. A group starts where the one before it ends.
@@ -263,8 +262,8 @@ impl Index {
         end
     }
 
-    /// The start of the first block up to `i` that starts at or after `offset`; that of block `i` if
-    /// there is none. Takes time by the number of blocks between.
+    /// Returns the start of the first block up to `i` that starts at or after `offset`, or the start of block `i` if
+    /// there is none. Linear in the number of blocks passed.
     pub(crate) fn start_within(&self, mut i: usize, offset: u64) -> u64 {
         while let Some(before) = (i / FANOUT).checked_sub(1)
             && self.groups[before].base >= offset
@@ -288,7 +287,7 @@ impl Index {
         self.groups[i / FANOUT].prefixes[i % FANOUT]
     }
 
-    /// How many of the first eight bytes the tail of block `i` has, and what it has beyond them.
+    /// Returns the length of block `i`'s tail, capped at eight, and its bytes beyond the first eight.
     #[inline]
     fn rest(&self, i: usize) -> (usize, &[u8]) {
         let len = usize::from(self.groups[i / FANOUT].lens[i % FANOUT]);
@@ -325,7 +324,7 @@ impl Index {
         self.find_on(self.descend(key), key)
     }
 
-    /// [`find`](Self::find) on from what [`descend`](Self::descend) said.
+    /// Completes [`find`](Self::find), given the result of [`descend`](Self::descend).
     #[inline]
     pub(crate) fn find_on(&self, way: Result<usize, usize>, key: &[u8]) -> usize {
         match way {
@@ -334,9 +333,9 @@ impl Index {
         }
     }
 
-    /// The way of [`find`](Self::find) down to a group, whose memory is fetched: the number of its
-    /// first block, for [`find_from`](Self::find_from). An error is the answer of `find`, for a key
-    /// that has not what all separators have in common.
+    /// First phase of [`find`](Self::find): descends the pyramid to a group and prefetches it. Returns the group's
+    /// first block, for [`find_from`](Self::find_from). If the key lacks the separators' common prefix, returns the
+    /// final result of `find` as `Err`.
     #[inline]
     pub(crate) fn descend(&self, key: &[u8]) -> Result<usize, usize> {
         let n = self.len;
@@ -347,10 +346,10 @@ impl Index {
             return Err(if *head < self.common[..] { 0 } else { n });
         }
         let wanted = window(key, self.common.len());
-        // Of the entries below one, all before the last smaller one are smaller too.
+        // At each level, follow the last entry that is smaller than the key: all earlier subtrees are smaller too.
         let mut from = 0;
         for step in &self.pyramid {
-            // A table without blocks has no line.
+            // The pyramid of a table without blocks has no lines.
             let Some(Line(part)) = step.get(from / FANOUT) else {
                 break;
             };
@@ -363,7 +362,7 @@ impl Index {
         Ok(from)
     }
 
-    /// The rest of the way; see [`descend`](Self::descend).
+    /// Second phase of the search, from the group found by [`descend`](Self::descend).
     #[inline]
     fn find_from(&self, from: usize, key: &[u8]) -> usize {
         let n = self.len;
@@ -381,7 +380,7 @@ impl Index {
         }
     }
 
-    /// The same among blocks from `low` on whose tails begin with the same eight bytes as `tail`.
+    /// Breaks ties among the blocks from `low` on whose tails have the same first eight bytes as `tail`.
     fn find_among_equals(&self, low: usize, wanted: u64, tail: &[u8]) -> usize {
         let rest = rest_of(tail);
         if self.rest(low) >= rest {
@@ -403,7 +402,7 @@ impl Index {
     }
 }
 
-/// As [`Index::rest`], of a tail that is looked for.
+/// Like [`Index::rest`], for the tail of a search key.
 #[inline]
 fn rest_of(tail: &[u8]) -> (usize, &[u8]) {
     (tail.len().min(8), tail.get(8..).unwrap_or_default())

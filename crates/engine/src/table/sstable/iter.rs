@@ -1,14 +1,13 @@
-//! Walks the entries of an SSTable in both directions.
+//! A bidirectional iterator over an SSTable.
 //!
-//! The iterator holds its current block, so that a move inside of it touches nothing shared. Blocks
-//! come from the block cache; where one is missing and the walk is sequential, a window of several is
-//! read from the file by one call, which doubles the longer the walk lasts, and the kernel is asked
-//! to have the next large one ready. Blocks of a window are decoded without asking the cache.
+//! The iterator holds its current block, so moves within a block touch no shared state. Blocks come from the block
+//! cache. On a miss during sequential iteration, one call reads a readahead *window* of several blocks. The window
+//! doubles as the scan continues, and the kernel is advised to prefetch the next window once it is large. Blocks in the
+//! window are decoded without a cache lookup.
 //!
-//! What a walk reads is decoded into a buffer of the iterator, and copied into the cache if that wants
-//! it; a long walk puts nothing into a cache that is full. A reader that asks for no caching
-//! (compaction, verification of copies) goes past the cache from the start. The buffers of iterators
-//! that ended serve the next ones of their thread.
+//! Blocks are decoded into the iterator's own buffer, and copied into the cache if it admits them. A long scan never
+//! evicts from a full cache. With `fill_cache` off (compaction, verification of copies), the cache is bypassed
+//! entirely. Buffers of dropped iterators are reused by later iterators on the same thread.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -24,24 +23,22 @@ use crate::table::iterator::InternalIterator;
 use crate::table::sstable::block::{BlockBuf, Entry, Layout, View, block_bytes};
 use crate::table::sstable::reader::Table;
 
-/// The first and the largest window, in bytes.
+/// Initial and maximum size of the readahead window, in bytes.
 const MIN_WINDOW_BYTES: usize = 8 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 10;
-/// Windows from this size on are announced to the kernel.
+/// From this window size on, the kernel is advised to prefetch the next window.
 const ANNOUNCED_BYTES: usize = 64 << 10;
-/// A walk over more blocks than this is long.
+/// A scan that has crossed this many blocks caches further blocks only in free space.
 const LONG_WALK_BLOCKS: u32 = 128;
 
-/// How an iterator reads.
+/// Caching and readahead options of an iterator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// Look into the block cache, and put what was read there. Without it the cache is neither
-    /// asked nor filled.
+    /// Use the block cache. If false, the cache is neither consulted nor filled.
     pub fill_cache: bool,
-    /// Read this many bytes at once from the first block on; 0: only where the walk turns out to be
-    /// sequential.
+    /// Minimum bytes per read, from the first block on. With 0, readahead starts only once access is sequential.
     pub readahead_bytes: usize,
-    /// Read at least this many bytes where a seek meets a block that is not in the cache.
+    /// Bytes to read when a seek misses the block cache. At least the whole block is read.
     pub seek_bytes: usize,
 }
 
@@ -66,15 +63,15 @@ impl ReadOptions {
     }
 }
 
-/// The block that an iterator stands in.
+/// The iterator's current block.
 enum Current {
-    /// One of the cache.
+    /// A block shared with the cache.
     Shared(Block),
-    /// The one in the iterator's own buffer.
+    /// The block in the iterator's own buffer.
     Own,
 }
 
-/// See the module's page.
+/// A bidirectional iterator over the entries of an SSTable, with readahead.
 pub struct TableIter {
     table: Arc<Table>,
     options: ReadOptions,
@@ -82,19 +79,19 @@ pub struct TableIter {
     buf: BlockBuf,
     /// The number of the current block; `usize::MAX` if there is none.
     block_no: usize,
-    /// Of the current block.
+    /// Layout of the current block.
     layout: Layout,
     i: usize,
     valid: bool,
     entry: Entry,
     key: Vec<u8>,
-    /// Bytes of the file, some blocks long (the buffer may be longer), and where they start.
+    /// The readahead buffer: its first `ahead_len` bytes are the file's contents at `ahead_offset`.
     ahead: Vec<u8>,
     ahead_len: usize,
     ahead_offset: u64,
-    /// How many bytes the next window has; 0 where the walk is not sequential.
+    /// Size of the next readahead window, in bytes; 0 if access is not sequential.
     window: usize,
-    /// Sequential moves from block to block, in the direction `forward`.
+    /// Number of consecutive moves to the adjacent block, in the direction given by `forward`.
     run: u32,
     forward: bool,
 }
@@ -109,7 +106,7 @@ impl fmt::Debug for TableIter {
     }
 }
 
-/// What iterators leave to the next.
+/// Buffers that a dropped iterator leaves for reuse.
 #[derive(Default)]
 struct Buffers {
     buf: BlockBuf,
@@ -117,7 +114,7 @@ struct Buffers {
     key: Vec<u8>,
 }
 
-/// So many are kept in each thread, if they are not larger than that.
+/// Maximum number of buffer sets pooled per thread, and maximum size of a pooled buffer.
 const POOLED: usize = 8;
 const POOLED_BYTES: usize = 32 << 10;
 
@@ -134,7 +131,7 @@ impl Drop for TableIter {
         if buf.memory_bytes().max(ahead.capacity()).max(key.capacity()) > POOLED_BYTES {
             return;
         }
-        // While a thread ends there is no pool.
+        // The pool may already be destroyed if the thread is exiting.
         let _ = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
             if pool.len() < POOLED {
@@ -169,7 +166,7 @@ impl TableIter {
         }
     }
 
-    /// The table that it walks.
+    /// The table being read.
     pub fn table(&self) -> &Arc<Table> {
         &self.table
     }
@@ -188,7 +185,7 @@ impl TableIter {
         View::new(self.image())
     }
 
-    /// The entry after the one that it stands on.
+    /// The entry after the current one.
     #[inline]
     fn entry_after(&self) -> Entry {
         let bytes = block_bytes(self.image());
@@ -211,7 +208,7 @@ impl TableIter {
         } else {
             before.wrapping_sub(1)
         };
-        // A first block is no sequence (and MAX + 1 is 0).
+        // The first block loaded is not a sequential move, although `usize::MAX + 1` wraps to block 0.
         if no == next && before != usize::MAX && forward == self.forward {
             self.run = self.run.saturating_add(1);
             self.window = self.window.max(MIN_WINDOW_BYTES);
@@ -265,8 +262,7 @@ impl TableIter {
         self.ahead_offset <= offset && offset + len as u64 <= end
     }
 
-    /// Reads the stored bytes of a block, and maybe of those that follow in the direction of the
-    /// walk.
+    /// Reads a block's stored bytes, plus any readahead in the direction of iteration.
     fn read_ahead(&mut self, no: usize, offset: u64, len: usize) -> Result<()> {
         let index = self.table.index();
         let end = offset + len as u64;
@@ -307,13 +303,13 @@ impl TableIter {
             }
         }
         if self.options.readahead_bytes > 0 {
-            // It is background work, and begins with many of these.
+            // Yield: this is background work, which starts with many such reads.
             give_way();
         }
         result
     }
 
-    /// Stands on entry `i` of the current block.
+    /// Positions the iterator at entry `i` of the current block.
     #[inline]
     fn stand(&mut self, i: usize) {
         self.i = i;
@@ -326,7 +322,7 @@ impl TableIter {
         self.valid = true;
     }
 
-    /// Stands on `entry`, whose shared bytes the key before begins with.
+    /// Positions the iterator at `entry`. The current key must start with the entry's shared bytes.
     #[inline]
     fn step(&mut self, entry: Entry) {
         self.key.truncate(entry.shared);
@@ -433,7 +429,7 @@ impl InternalIterator for TableIter {
         };
         let entry = self.layout.entry(block_bytes(self.image()), i);
         if entry.shared == self.entry.shared {
-            // The shared bytes are here already (or there are none).
+            // The key buffer already holds the shared bytes, if there are any.
             self.i = i;
             self.step(entry);
         } else {
@@ -473,11 +469,10 @@ impl InternalIterator for TableIter {
                 self.valid = true;
                 (0, self.view().entry(0))
             };
-            // What it shares with its restart point, the current key has too; a restart point
-            // shares nothing.
+            // The current key also has the bytes that the entry shares with its restart point (none if the entry is a
+            // restart point), so compare only the suffix.
             let suffix = &block_bytes(self.image())[entry.suffix..entry.value];
-            // Keys that are neighbours mostly differ in their last byte, which spares the call of a
-            // comparison.
+            // Adjacent keys usually differ in their last byte. Checking it first avoids a `memcmp` call.
             let same = self
                 .key
                 .get(entry.shared..)

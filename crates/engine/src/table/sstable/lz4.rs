@@ -4,45 +4,44 @@
 //!
 //! ```text
 //! token u8: literals (high 4 bits), match (low 4 bits; 4 is added)
-//! | more length of the literals, if 15: bytes that are added, up to the first that is not 255
-//! | literals | offset u16, from 1 | more length of the match, if 15
+//! | extra literal length, if 15: bytes to add, up to and including the first that is not 255
+//! | literals | offset u16, from 1 | extra match length, if 15
 //! ```
 //!
-//! where a match repeats what was put out `offset` bytes before, itself included. The last sequence has
-//! literals alone.
+//! where a match copies the output from `offset` bytes earlier and may overlap itself. The last sequence has only
+//! literals.
 //!
-//! Compressing is left to `lz4_flex`. Its decompression copies byte by byte whenever a match ends close
-//! behind where it came from, which records of like length have all the time: about half of a read of a
-//! large value went there. This one copies a fixed number of bytes, more than are wanted where there is
-//! room (the reference implementation's "wild copy"; what follows overwrites the surplus), and of what is
-//! nearer than that the repeated pattern. It needs no `unsafe`: whatever the bytes say, nothing outside of
-//! `out` is touched.
+//! Compression uses `lz4_flex`. Its decoder copies byte by byte whenever a match ends close to its source, which is
+//! common with records of similar length and took about half the time of reading a large value. This decoder copies
+//! fixed-size chunks, overshooting where there is room (the reference implementation's "wild copy"; later output
+//! overwrites the excess), and expands very short offsets as a repeated pattern. It uses no `unsafe`, so no input can
+//! make it write outside `out`.
 //!
 //! [LZ4 block specification]: https://github.com/lz4/lz4/blob/dev/doc/lz4_Block_format.md
 
-/// Literals and matches up to this length are copied in fixed pieces, where there is room.
+/// Literals and matches up to this length are copied in fixed-size chunks, if there is room.
 const SHORT: usize = 64;
-/// The pieces. No longer, as the processor has to wait where one is read that was written in several.
+/// Chunk size for copies. With larger chunks the CPU stalls when one load spans several recent stores.
 const PIECE: usize = 16;
-/// The pieces of what was put out nearer than one.
+/// Chunk size for matches whose offset is less than `PIECE`.
 const NEAR: usize = 8;
 
-/// Decompresses `bytes` to the front of `out` and returns how long that is; `None` if they are no LZ4 block
-/// or do not fit.
+/// Decompresses `bytes` to the front of `out` and returns the output length. Returns `None` if the input is not a valid
+/// LZ4 block or the output does not fit.
 pub(super) fn decompress(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
     decompress_on(bytes, out, Reached::default(), usize::MAX).map(|reached| reached.end)
 }
 
-/// How far a decompression has come.
+/// Progress of a partial decompression.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reached {
-    /// Bytes that were read.
+    /// Input bytes consumed.
     at: usize,
-    /// Bytes that were put out. What follows them in the output is arbitrary.
+    /// Output bytes produced. The rest of the output buffer is arbitrary.
     pub(super) end: usize,
 }
 
-/// Goes on with a decompression until at least `wanted` bytes are put out, or all that there are.
+/// Continues decompressing until at least `wanted` bytes are produced or the input ends.
 #[inline(always)]
 pub(super) fn decompress_on(
     bytes: &[u8],
@@ -50,8 +49,8 @@ pub(super) fn decompress_on(
     Reached { mut at, mut end }: Reached,
     wanted: usize,
 ) -> Option<Reached> {
-    // Before these there is room for what the first loop does without asking: a token, `SHORT` literals and
-    // an offset to read; `SHORT` literals and a match of `SHORT` bytes, by pieces, to write.
+    // Below these limits the fast loop has room to read a token, `SHORT` literals and an offset, and to write `SHORT`
+    // literals and a `SHORT`-byte match in whole chunks.
     let roomy_in = bytes.len().saturating_sub(SHORT + PIECE);
     let roomy_out = out.len().saturating_sub(2 * SHORT + PIECE);
     while at < roomy_in && end < roomy_out.min(wanted) {
@@ -101,12 +100,12 @@ pub(super) fn decompress_on(
     Some(Reached { at, end })
 }
 
-/// A token with so many literals, or so long a match, has more of the length behind it.
+/// A token with this literal or match length is followed by extra length bytes.
 const MORE_LITERALS: usize = 15;
 const MIN_MATCH: usize = 4;
 const MORE_MATCH: usize = 15 + MIN_MATCH;
 
-/// The length of which `first` is known and the rest begins at `at`.
+/// Adds the extra length bytes at `at` to `first`, the length from the token.
 #[inline(always)]
 fn more(bytes: &[u8], at: &mut usize, first: usize) -> Option<usize> {
     let mut length = first;
@@ -120,7 +119,7 @@ fn more(bytes: &[u8], at: &mut usize, first: usize) -> Option<usize> {
     }
 }
 
-/// Where the match at `at` repeats from and how long it is, if `end` bytes were put out.
+/// Decodes the match at `at` and returns its source position and length. `end` is the current output position.
 #[inline(always)]
 fn repetition(bytes: &[u8], at: &mut usize, token: u8, end: usize) -> Option<(usize, usize)> {
     let offset = u16::from_le_bytes(*bytes.get(*at..)?.first_chunk()?);
@@ -147,8 +146,8 @@ fn copy_all(bytes: &[u8], at: usize, len: usize, out: &mut [u8], end: usize) -> 
     Some(())
 }
 
-/// Puts `len` bytes, at most [`SHORT`], to `end` that repeat what begins at `start`; `None` if there is
-/// nothing. Behind `end` there must be room for [`SHORT`] and a piece.
+/// Copies a match of `len` bytes, at most [`SHORT`], from `start` to `end`. Returns `None` for offset 0. There must be
+/// room for [`SHORT`] bytes and one more chunk after `end`.
 #[inline(always)]
 fn repeat_short(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
     let distance = end - start;
@@ -174,7 +173,7 @@ fn repeat_short(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<
         let mut from = before[start..].iter().cycle();
         let mut pattern = [0; NEAR];
         pattern.fill_with(|| *from.next().unwrap_or(&0));
-        // Whole repetitions, so that the pattern begins anew after each.
+        // Advance by a multiple of the period, so that each copy starts at the beginning of the pattern.
         let step = NEAR - NEAR % distance;
         let mut done = 0;
         while done < len {
@@ -187,7 +186,7 @@ fn repeat_short(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<
     Some(())
 }
 
-/// Copies `N` bytes from `at` to `distance` behind it, which is no less than `N`.
+/// Copies `N` bytes from `at` to `at + distance`. `distance` must be at least `N`.
 #[inline(always)]
 fn repeat_piece<const N: usize>(both: &mut [u8], at: usize, distance: usize) -> Option<()> {
     let piece: [u8; N] = *both.get(at..)?.first_chunk()?;
@@ -195,7 +194,7 @@ fn repeat_piece<const N: usize>(both: &mut [u8], at: usize, distance: usize) -> 
     Some(())
 }
 
-/// Puts `len` bytes to `end` that repeat what begins at `start`; `None` if there is nothing or no room.
+/// Copies a match of `len` bytes from `start` to `end`. Returns `None` for offset 0 or if it does not fit.
 fn repeat(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
     let distance = end - start;
     if distance == 0 || len > out.len().checked_sub(end)? {
@@ -203,8 +202,8 @@ fn repeat(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
     }
     let mut done = 0;
     while done < len {
-        // What lies from `start` on repeats itself every `distance` bytes, of which `end + done` is a
-        // multiple away, as `done` is `distance` times one less than a power of two.
+        // The data from `start` on has period `distance`. `done` is `distance * (2^k - 1)`, so `end + done` is a whole
+        // number of periods from `start`.
         let step = (distance + done).min(len - done);
         out.copy_within(start..start + step, end + done);
         done += step;
@@ -219,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    /// What another decoder makes of it, which says how long the result would be at most.
+    /// Decodes with `lz4_flex` as a reference, into a buffer of `room` bytes.
     fn other(bytes: &[u8], room: usize) -> Option<Vec<u8>> {
         let mut out = vec![0; room];
         let len = lz4_flex::block::decompress_into(bytes, &mut out).ok()?;
@@ -239,23 +238,23 @@ mod tests {
         assert_eq!(ours(&[0], 0), Some(vec![]));
         assert_eq!(ours(&[0x30, 1, 2, 3], 3), Some(vec![1, 2, 3]));
         assert_eq!(ours(&[0x30, 1, 2, 3], 2), None);
-        // Runs: one byte, then three, repeated over themselves.
+        // Overlapping matches with periods of one and three bytes.
         assert_eq!(ours(&[0x11, 7, 1, 0, 0], 6), Some(vec![7; 6]));
         let three = [0x36, 1, 2, 3, 3, 0, 0x10, 9];
         let repeated = [&[1, 2, 3].repeat(5)[..13], &[9]].concat();
         assert_eq!(ours(&three, 99), Some(repeated));
         for bad in [
             &[][..],
-            // More literals than there are.
+            // The literal length exceeds the input.
             &[0x40, 1, 2, 3],
-            // A length without its end.
+            // Unterminated extra length bytes.
             &[0xf0, 255],
             &[0x1f, 7, 1, 0, 255],
-            // No offset, half of one, none at all, one too far.
+            // A truncated offset, a zero offset, and an offset before the start of the output.
             &[0x11, 7, 1],
             &[0x11, 7, 0, 0, 0],
             &[0x11, 7, 2, 0, 0],
-            // Nothing behind a match.
+            // The block ends with a match instead of literals.
             &[0x11, 7, 1, 0],
         ] {
             assert_eq!(ours(bad, 1000), None, "{bad:?}");

@@ -1,11 +1,11 @@
-//! Reads blocks through a mapping of their file, while all of it seems to be in the kernel's memory.
+//! Reads blocks through a memory mapping while the file appears to be fully in the page cache.
 //!
-//! A system call costs more than copying a block. But a mapping does not say whether a read will wait for
-//! the disk, and waits for one page after the other. So blocks are read by calls that do not wait, until many in a
-//! row found everything in memory. From then on one of several still is read so, and if it would have to wait, all
-//! are again.
+//! A system call costs more than copying a block. But a mapping cannot tell whether a read will block on the disk, and
+//! it faults pages in one at a time. So blocks are read with non-blocking system calls until many consecutive reads
+//! have hit the page cache. After that, only a sample of the reads uses a system call. If one of them would block, all
+//! reads go back to system calls.
 //!
-//! Whatever goes wrong with the mapping, the block is read by a call, which says what it is.
+//! If a mapped read fails for any reason, the block is read with a system call, which reports the actual error.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,23 +14,23 @@ use firn_io::fs::{File, MappedReads};
 
 use crate::base::error::Result;
 
-/// So many reads in a row must have found everything in memory.
+/// Consecutive page cache hits required before the mapping is used.
 const TRIALS: u32 = 256;
-/// One of so many reads asks again.
+/// Number of mapped reads between two sampling system calls.
 const SAMPLE: u32 = 32;
-/// Longer reads gain little, and are those of scans, whose pages nobody will need soon.
+/// Maximum size of a mapped read. Larger reads gain little, and come from scans, whose pages are not needed again soon.
 const MOST_BYTES: usize = 16 << 10;
 
 thread_local! {
-    /// Reads through mappings until the next that asks.
+    /// Mapped reads remaining until the next sampling system call.
     static LEFT: Cell<u32> = const { Cell::new(SAMPLE) };
 }
 
-/// See the module's page.
+/// A file mapping, with the state that decides whether to read through it.
 #[derive(Debug)]
 pub(crate) struct Mapped {
     map: Box<dyn MappedReads>,
-    /// Reads in a row that found everything in memory, at most [`TRIALS`].
+    /// Consecutive reads that hit the page cache, capped at [`TRIALS`].
     found: AtomicU32,
 }
 
@@ -43,7 +43,7 @@ impl Mapped {
         })
     }
 
-    /// As [`File::read_at_once`], except that it may rarely wait.
+    /// Like [`File::read_at_once`], except that it may occasionally block.
     #[inline]
     pub(crate) fn read_at_once(
         &self,

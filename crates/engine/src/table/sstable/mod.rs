@@ -1,6 +1,6 @@
 //! SSTables: immutable sorted files of entries.
 //!
-//! # The file
+//! # File format
 //!
 //! ```text
 //!  ┌────────────────────┐ 0
@@ -17,21 +17,19 @@
 //!  └────────────────────┘ end of file
 //! ```
 //!
-//! Every block is stored in an envelope with its compression and a checksum (`stored`). There is no
-//! byte in the file that no checksum covers.
+//! Every block is stored in an envelope with its compression type and a checksum (`stored`). Every byte of the file is
+//! covered by a checksum.
 //!
-//! # Life
+//! # Lifecycle
 //!
-//! 1. [`TableWriter`] writes the file front to back, once, and syncs it.
-//! 2. A version edit names it (see `version`). Before that a crash leaves a file that nobody knows,
-//!    which recovery removes.
-//! 3. [`Table`] reads it: [`Table::get`], [`Table::iter`]. It never changes.
-//! 4. When no version names it any more, it is removed.
+//! 1. [`TableWriter`] writes the file sequentially, once, and syncs it.
+//! 2. A version edit adds it to a tree (see `version`). A crash before that leaves an orphan, which recovery removes.
+//! 3. [`Table`] reads it: [`Table::get`], [`Table::iter`]. The file never changes.
+//! 4. The file is deleted when no version refers to it any more.
 //!
-//! All versions of a user key are next to each other, newest first, and may cross from block to
-//! block. Damage is found when bytes are read, and is an error that names file and offset; no bytes,
-//! whatever they are, make a reader panic, loop, or take more memory than the file's length and the
-//! limit of a block allow.
+//! All versions of a user key are adjacent, newest first, and may span blocks. Corruption is detected on read and
+//! reported as an error with the file and offset. No input can make a reader panic, loop forever, or allocate more
+//! memory than the file's length and the block size limit allow.
 
 pub(crate) mod block;
 pub(crate) mod expiry;

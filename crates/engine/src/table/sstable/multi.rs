@@ -1,12 +1,10 @@
-//! Several keys of one table at once.
+//! Batched lookups in one table.
 //!
-//! One lookup is a chain of steps, each of which waits for memory: a line of the filter, one of the
-//! index, a slot of the cache, the block. For many keys each step is done for all of them before the
-//! next, so that the processor has many of these waits under way at the same time.
+//! A lookup is a chain of dependent CPU cache misses: a filter line, an index line, a block cache slot, the block.
+//! Running each step for all keys before the next step lets these misses overlap.
 //!
-//! Blocks that are not in the cache are read in the order of the file. Those that the kernel has in
-//! memory come first; it is asked for all the others together before the first is waited for, so that
-//! a disk serves them side by side.
+//! Uncached blocks are read in file order, starting with those in the page cache. The kernel is then advised to
+//! prefetch all the others before the first blocking read, so that the disk can serve them in parallel.
 
 use firn_io::fs::Advice;
 
@@ -15,25 +13,25 @@ use crate::base::key::SeqNo;
 use crate::table::cache::Block;
 use crate::table::sstable::reader::{Search, Table, TableEntry, newest_trailer};
 
-/// A key that is looked for.
+/// The state of one key's lookup.
 #[derive(Debug)]
 pub(crate) struct Wanted<'k> {
     pub(crate) key: &'k [u8],
     /// Its [`key_hash`](crate::table::sstable::filter::key_hash).
     pub(crate) hash: u64,
-    /// What was found.
+    /// The result.
     pub(crate) found: Option<TableEntry>,
-    /// What [`Index::descend`](crate::table::sstable::index::Index::descend) said; `Err(NONE)` if the filter
-    /// has let the key pass by.
+    /// The result of [`Index::descend`](crate::table::sstable::index::Index::descend); `Err(NONE)` if the filter
+    /// rejected the key.
     way: std::result::Result<usize, usize>,
-    /// Which block may have it, and that block, if it is cached.
+    /// The number of the block that may have the key, and the block itself if it is cached.
     block: usize,
     cached: Option<Block>,
-    /// Where in it.
+    /// The range of entries in that block that may match.
     candidates: (usize, usize),
 }
 
-/// No block has it.
+/// Block number that means that no block has the key.
 const NONE: usize = usize::MAX;
 
 impl<'k> Wanted<'k> {
@@ -51,8 +49,8 @@ impl<'k> Wanted<'k> {
 }
 
 impl Table {
-    /// For each key, which must ascend, the newest entry that a reader at `snapshot` sees; as
-    /// [`Table::get`] for one. Does not look at range tombstones.
+    /// Batched [`Table::get`]: finds each key's newest entry at `snapshot`. The keys must be sorted. Ignores range
+    /// tombstones.
     pub(crate) fn get_many(&self, wanted: &mut [Wanted<'_>], snapshot: SeqNo) -> Result<()> {
         let newest = newest_trailer(snapshot);
         let index = self.index();
@@ -105,7 +103,7 @@ impl Table {
         Ok(())
     }
 
-    /// Notes what the search in the right block came to.
+    /// Stores the result of a block search in `w`, continuing into later blocks if needed.
     fn take(&self, w: &mut Wanted<'_>, found: Search, snapshot: SeqNo) -> Result<()> {
         w.found = match found {
             Search::Entry(entry) => Some(entry),
@@ -118,8 +116,8 @@ impl Table {
         Ok(())
     }
 
-    /// Reads these blocks and searches each for the key with the number beside it. Returns those that
-    /// are not in the kernel's memory, unless it is to `wait` for them.
+    /// Reads and searches uncached blocks, given as (block number, index in `wanted`). Unless `wait` is set, skips and
+    /// returns the pairs whose block is not in the page cache.
     fn read_missing(
         &self,
         wanted: &mut [Wanted<'_>],
@@ -129,7 +127,7 @@ impl Table {
     ) -> Result<Vec<(usize, usize)>> {
         let newest = newest_trailer(snapshot);
         let mut waits = Vec::new();
-        // Neighbours may be in the same block.
+        // Adjacent keys may be in the same block.
         for same in missing.chunk_by(|(a, _), (b, _)| a == b) {
             let block = same[0].0;
             let mut found = Vec::with_capacity(same.len());

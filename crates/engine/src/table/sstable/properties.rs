@@ -18,7 +18,7 @@
 //! 15  filter bits per key   16  name and version of the writer, as text
 //! 17  distinct user keys
 //! 18  number of the namespace   19  its name           (for repair; missing if not known)
-//! 20  when entries expire, see [`Expiry`] (missing if none does, and in tables of older builds)
+//! 20  expiry histogram, see [`Expiry`] (missing if no entry expires, and in tables of older builds)
 //! ```
 
 use firn_io::codec::{Reader, put_bytes, put_varint_u64};
@@ -28,13 +28,13 @@ use crate::table::sstable::expiry::Expiry;
 
 /// The number of kinds that are counted.
 pub(crate) const KINDS: usize = 8;
-/// Those that every table counts; the others are there if one of them is.
+/// Every table stores counts for this many kinds. The rest are stored only if one of them is non-zero.
 const FIRST_KINDS: usize = 6;
 
-/// What a table says about itself.
+/// Statistics and settings stored in an SSTable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
-    /// Entries of each kind, by the kind's number.
+    /// Number of entries of each kind, indexed by kind code.
     pub kinds: [u64; KINDS],
     /// Bytes of user keys, before compression.
     pub raw_key_bytes: u64,
@@ -44,44 +44,44 @@ pub struct Properties {
     pub seqnos: Option<(SeqNo, SeqNo)>,
     /// The smallest and the largest user key of the entries.
     pub keys: Option<(Vec<u8>, Vec<u8>)>,
-    /// Range tombstones.
+    /// Number of range tombstones.
     pub range_tombstone_count: u64,
-    /// Data blocks.
+    /// Number of data blocks.
     pub block_count: u64,
     /// Bytes of the data blocks as stored.
     pub data_bytes: u64,
-    /// Blob files that the entries point into, with the number of pointers and of bytes there.
+    /// Referenced blob files, each with the number of pointers into it and the bytes that they refer to.
     pub blob_refs: Vec<(FileId, u64, u64)>,
-    /// The compression asked for, by number.
+    /// The configured compression type code.
     pub compression: u64,
-    /// The block size asked for.
+    /// The configured block size, in bytes.
     pub block_bytes: u64,
-    /// The restart interval asked for.
+    /// The configured restart interval.
     pub restart_interval: u64,
     /// Filter bits per key; 0 if there is no filter.
     pub filter_bits_per_key: u64,
-    /// Who wrote it.
+    /// Name and version of the software that wrote the table.
     pub writer: String,
-    /// Distinct user keys.
+    /// Number of distinct user keys.
     pub key_count: u64,
-    /// The namespace that the table was written for: its number and its name.
+    /// ID and name of the namespace that the table was written for.
     pub namespace: Option<(NamespaceId, String)>,
-    /// When its entries expire, if the table says it.
+    /// The expiry histogram, if the table has one.
     pub expiry: Option<Expiry>,
 }
 
 impl Properties {
-    /// All entries.
+    /// Total number of entries.
     pub fn entry_count(&self) -> u64 {
         self.kinds.iter().fold(0, |sum, &n| sum.saturating_add(n))
     }
 
-    /// Entries that are tombstones.
+    /// Number of point tombstones.
     pub fn tombstone_count(&self) -> u64 {
         self.kinds[Kind::Delete as usize]
     }
 
-    /// When the entries expire; `None` if some do and it is not known when.
+    /// Returns the expiry histogram, or `None` if the table has expiring entries but no histogram.
     pub fn known_expiry(&self) -> Option<Expiry> {
         let expiring = [
             Kind::PutExpiring,

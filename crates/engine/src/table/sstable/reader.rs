@@ -1,13 +1,12 @@
-//! Reads an SSTable: point lookups, and the blocks that iterators walk.
+//! Reads an SSTable: point lookups, and block reads for iterators.
 //!
-//! [`Table::open`] reads and checks the footer, the index, the filter, the range tombstones and the
-//! properties, and keeps them. Data blocks are read when they are needed, checked, decompressed,
-//! indexed (see `table::sstable::block`) and put into the block cache.
+//! [`Table::open`] reads, verifies and keeps in memory the footer, index, filter, range tombstones and properties. Data
+//! blocks are read on demand, verified, decompressed, indexed (see `table::sstable::block`) and offered to the block
+//! cache.
 //!
-//! [`Table::get`] asks the filter (one cache line), finds the block in the index (integers in a
-//! row), takes it from the cache, and searches it (integers again). What it returns is a slice of
-//! the cached block: nothing is copied. A block that the cache does not want is decompressed only up
-//! to the entry, which is copied.
+//! [`Table::get`] probes the filter (one cache line), finds the block in the index, gets it from the cache and searches
+//! it. Both searches run over dense integer arrays. The result is a slice of the cached block, not a copy. A block that
+//! the cache does not admit is decompressed only up to the entry, which is copied.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -32,7 +31,7 @@ use crate::table::sstable::salvage::{Parts, Walk};
 use crate::table::sstable::stored::{self, Bad};
 use crate::table::sstable::writer::bounds;
 
-/// What a search for one key in a block came to; see [`Found`].
+/// The result of searching a block for one key; see [`Found`].
 pub(crate) enum Search {
     Entry(TableEntry),
     Nothing,
@@ -40,15 +39,15 @@ pub(crate) enum Search {
 }
 
 impl Block {
-    /// Looks for a key in a shared block; a value that is found is a slice of it.
+    /// Searches a cached block for a key. The value returned is a slice of the block.
     #[inline]
     pub(crate) fn search(self, key: &[u8], newest: u64) -> Search {
         let found = View::new(self.image()).get(key, newest);
         self.into_search(found)
     }
 
-    /// The first step of [`search`](Self::search): the entries that may be of a key. Has the memory
-    /// fetched that the second step reads.
+    /// First phase of [`search`](Self::search): returns the range of entries that may match the key, and prefetches
+    /// what the second phase reads.
     #[inline]
     pub(crate) fn candidates(&self, key: &[u8]) -> (usize, usize) {
         let view = View::new(self.image());
@@ -57,7 +56,7 @@ impl Block {
         range
     }
 
-    /// The second step, among the [`candidates`](Self::candidates) of the same key in this block.
+    /// Second phase of the search, among the key's [`candidates`](Self::candidates) in this block.
     #[inline]
     pub(crate) fn search_among(self, range: (usize, usize), key: &[u8], newest: u64) -> Search {
         let found = View::new(self.image()).get_among(range, key, newest);
@@ -80,7 +79,7 @@ impl Block {
     }
 }
 
-/// What was found in the bytes of a block that is not kept; a value is copied.
+/// Converts the result of searching an uncached block, copying the value.
 #[inline]
 fn copied(found: Found, bytes: &[u8]) -> Search {
     match found {
@@ -99,14 +98,14 @@ pub(crate) const fn newest_trailer(snapshot: SeqNo) -> u64 {
     snapshot.0 << 8 | 0xff
 }
 
-/// Stored bytes beyond this are not kept for the next block.
+/// A read buffer larger than this is freed instead of reused.
 const KEPT_SCRATCH_BYTES: usize = 1 << 20;
 
-/// How far a search has come in a table, see [`Table::way`].
+/// A partly completed index search; see [`Table::way`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Way(std::result::Result<usize, usize>);
 
-/// What a thread reads blocks into.
+/// Per-thread buffers for reading and decoding blocks.
 #[derive(Default)]
 struct Scratch {
     stored: Vec<u8>,
@@ -131,7 +130,7 @@ pub struct TableEntry {
 pub enum TableValue {
     /// A slice of a block that is in the cache.
     Slice(BlockSlice),
-    /// A copy from a block that is not.
+    /// A copy from an uncached block.
     Copy(Box<[u8]>),
 }
 
@@ -147,7 +146,7 @@ impl std::ops::Deref for TableValue {
     }
 }
 
-/// What [`Table::verify`] counted.
+/// Counts reported by [`Table::verify`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableCheck {
     /// Entries read.
@@ -158,7 +157,7 @@ pub struct TableCheck {
     pub bytes: u64,
 }
 
-/// An open SSTable. Threads share it freely.
+/// An open SSTable. Safe to share between threads.
 pub struct Table {
     file: Arc<dyn File>,
     mapped: OnceLock<Mapped>,
@@ -190,7 +189,7 @@ pub(crate) fn bad(file: &dyn File, offset: u64, why: Bad) -> Error {
     }
 }
 
-/// Reads exactly `buf.len()` bytes; a file that ends before is damaged.
+/// Reads exactly `buf.len()` bytes. A short read is reported as corruption.
 pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result<()> {
     let read = file.read_at(buf, offset)?;
     if read < buf.len() {
@@ -217,7 +216,7 @@ pub(crate) fn read_footer(file: &dyn File, file_bytes: u64) -> Result<Footer> {
     })
 }
 
-/// Reads a block that is not data.
+/// Reads and verifies a metadata block.
 pub(crate) fn read_meta(file: &dyn File, handle: Handle) -> Result<Vec<u8>> {
     // The footer was checked against the length of the file.
     let mut bytes = vec![0; handle.len as usize];
@@ -241,7 +240,7 @@ pub(crate) fn decode_range_tombstones(
     const BAD: &str = "the range tombstones are malformed";
     let mut reader = Reader::new(bytes);
     let count = reader.varint_u64().ok_or(BAD)?;
-    // One has at least ten bytes.
+    // Each tombstone takes at least ten bytes.
     if count > reader.remaining() as u64 / 10 {
         return Err(BAD);
     }
@@ -267,7 +266,7 @@ pub(crate) fn decode_range_tombstones(
 }
 
 impl Table {
-    /// Opens a finished table. Every byte that is not data is read and checked.
+    /// Opens a finished table. Reads and verifies everything except the data blocks.
     pub fn open(file: Arc<dyn File>, id: FileId, cache: Arc<BlockCache>) -> Result<Self> {
         let file_bytes = file.len()?;
         let footer = read_footer(&*file, file_bytes)?;
@@ -316,20 +315,20 @@ impl Table {
         })
     }
 
-    /// Reads blocks through a mapping of the file from now on, where that is faster and can be.
+    /// Enables memory-mapped block reads, if the file can be mapped. The mapping is used only where it is faster.
     pub(crate) fn map(&self) {
         if let Some(mapped) = Mapped::new(&*self.file) {
-            // One that is there stays.
+            // Keep an existing mapping.
             let _ = self.mapped.set(mapped);
         }
     }
 
-    /// Its file's number.
+    /// The file number.
     pub fn id(&self) -> FileId {
         self.id
     }
 
-    /// Its file.
+    /// The underlying file.
     pub fn file(&self) -> &Arc<dyn File> {
         &self.file
     }
@@ -339,7 +338,7 @@ impl Table {
         self.file_bytes
     }
 
-    /// What it contains.
+    /// The table's properties.
     pub fn properties(&self) -> &Properties {
         &self.properties
     }
@@ -354,12 +353,12 @@ impl Table {
         (&self.largest, self.largest_exclusive)
     }
 
-    /// Its range tombstones.
+    /// The table's range tombstones.
     pub fn range_tombstones(&self) -> &Arc<RangeTombstones> {
         &self.range_tombstones
     }
 
-    /// Memory that it holds besides the block cache, in bytes.
+    /// Memory held outside the block cache, in bytes.
     pub fn pinned_bytes(&self) -> usize {
         self.index.memory_bytes()
             + self.filter.as_ref().map_or(0, Filter::memory_bytes)
@@ -367,8 +366,8 @@ impl Table {
             + size_of::<Self>()
     }
 
-    /// Whether the key with this hash (see [`key_hash`](crate::table::sstable::filter::key_hash)) may have
-    /// an entry; `false` is certain.
+    /// Whether the key with this hash (see [`key_hash`](crate::table::sstable::filter::key_hash)) may have an entry.
+    /// There are no false negatives.
     #[inline]
     pub fn may_contain(&self, hash: u64) -> bool {
         self.filter
@@ -376,7 +375,7 @@ impl Table {
             .is_none_or(|filter| filter.may_contain(hash))
     }
 
-    /// Has the memory fetched that [`may_contain`](Self::may_contain) reads.
+    /// Prefetches the cache line that [`may_contain`](Self::may_contain) reads.
     #[inline]
     pub(crate) fn prefetch_filter(&self, hash: u64) {
         if let Some(filter) = &self.filter {
@@ -395,19 +394,19 @@ impl Table {
         }
     }
 
-    /// The first part of a search for a key, through the upper steps of the index. Has the memory fetched
-    /// that the second part reads first.
+    /// First phase of a lookup: descends the upper levels of the index and prefetches what the second phase reads
+    /// first.
     #[inline]
     pub(crate) fn way(&self, key: &[u8]) -> Way {
         Way(self.index.descend(key))
     }
 
-    /// As [`get`](Self::get), for a key that [`may_contain`](Self::may_contain) has let pass.
+    /// Like [`get`](Self::get), for a key that has already passed [`may_contain`](Self::may_contain).
     pub fn get_unfiltered(&self, key: &[u8], snapshot: SeqNo) -> Result<Option<TableEntry>> {
         self.get_on(self.way(key), key, snapshot)
     }
 
-    /// [`get_unfiltered`](Self::get_unfiltered) on from the [`way`](Self::way) of the same key.
+    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`way`](Self::way) for the same key.
     pub(crate) fn get_on(
         &self,
         Way(way): Way,
@@ -438,9 +437,9 @@ impl Table {
         Ok(None)
     }
 
-    /// From block `low` on, which starts with a version of `key` or after all of them: a block
-    /// before which all versions are newer than `newest`, and whose next block starts with none
-    /// that is. (A key with very many versions fills many blocks.)
+    /// Binary-searches the blocks of a key with very many versions. Block `low` must start with a version of `key` or
+    /// after all of them. Returns the last block that starts with a version newer than `newest`, or `low` if there is
+    /// none.
     #[cold]
     fn skip_versions(&self, mut low: usize, key: &[u8], newest: u64) -> Result<usize> {
         // The last block that can start with a version of the key is the first whose separator is
@@ -499,8 +498,8 @@ impl Table {
         self.cache.get(self.id, offset, self.index.hint(i))
     }
 
-    /// Puts block `i` into the cache if it is not there, would push nothing out, and can be read without waiting for
-    /// the disk.
+    /// Loads block `i` into the block cache if it is absent, fits without an eviction, and can be read without blocking
+    /// on the disk.
     pub(crate) fn warm(&self, i: usize) -> Result<()> {
         let ((offset, stored), hint) = (self.index.block(i), self.index.hint(i));
         if self.cache.has(self.id, offset, hint) || !self.cache.has_room(self.id, offset, stored) {
@@ -514,8 +513,8 @@ impl Table {
         Ok(())
     }
 
-    /// Reads block `i`, which is not in the cache, searches it for each key, and puts it into the cache
-    /// if that wants it. `false` if it would have to wait for the disk and is not to `wait`.
+    /// Reads uncached block `i`, searches it for each key, and inserts it into the cache if it is admitted. Returns
+    /// `false` if the read would block and `wait` is not set.
     #[inline(never)]
     pub(crate) fn search_uncached<'k>(
         &self,
@@ -528,7 +527,7 @@ impl Table {
         let offset = self.index.block(i).0;
         let done = self.with_payload(i, wait, |(payload, compression), buf| {
             let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
-            // The index of a usual block takes less than an eighth more.
+            // The index of a typical block adds less than an eighth to its size.
             if self.cache.admits(self.id, offset, len + len / 8) {
                 buf.unpack(payload, compression)?;
                 let block = Block::new(buf.image());
@@ -548,7 +547,7 @@ impl Table {
         Ok(done.is_some())
     }
 
-    /// [`with_payload`](Self::with_payload), and `f` gets the block's image.
+    /// Like [`with_payload`](Self::with_payload), but decodes the block and passes its image to `f`.
     fn with_block<T>(&self, i: usize, wait: bool, f: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
         self.with_payload(i, wait, |(payload, compression), buf| {
             buf.unpack(payload, compression)?;
@@ -556,8 +555,8 @@ impl Table {
         })
     }
 
-    /// Reads block `i` from the file into a buffer of this thread and checks it. `f` gets its payload and compression,
-    /// and a buffer to decode it in. `None` if it would have to wait for the disk and is not to `wait`.
+    /// Reads block `i` into a thread-local buffer and verifies it. Calls `f` with its payload and compression type, and
+    /// a buffer for decoding. Returns `None` if the read would block and `wait` is not set.
     fn with_payload<T>(
         &self,
         i: usize,
@@ -602,7 +601,7 @@ impl Table {
         read_exact(&*self.file, buf, offset)
     }
 
-    /// The same if it is in the kernel's memory; `false` if it may not be.
+    /// Reads a range without blocking on the disk. Returns `false` if it may not be in the page cache.
     #[inline]
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
         match self.mapped.get() {
@@ -611,9 +610,8 @@ impl Table {
         }
     }
 
-    /// Reads the whole table from the file, past the cache, and checks all that can be checked (see
-    /// `table::sstable::salvage`); the first damage is the error. `progress` is told the bytes read since
-    /// the last call.
+    /// Reads the whole table, bypassing the block cache, and runs all checks of `table::sstable::salvage`. Returns the
+    /// first corruption found as the error. Calls `progress` with the bytes read since its last call.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<TableCheck> {
         let mut parts = Parts::read(Arc::clone(&self.file), self.id)?;
         if !parts.damage.is_empty() {

@@ -1,17 +1,15 @@
-//! Reads an SSTable that may be damaged: everything in it that can be read, and what is wrong.
+//! Reads a possibly corrupt SSTable: recovers everything readable and reports the damage.
 //!
-//! [`Parts::read`] reads what is not data and never fails for damage. With the index it knows where
-//! the data blocks are. Without it, it finds them: blocks follow each other from the start of the
-//! file, each ends in a checksum over its offset and bytes, so from a known start the end is where
-//! the bytes up to there and the next four fit together. That is one CRC step a byte and finds all
-//! blocks up to the first damaged one, and behind the data the filter, the range tombstones, the
-//! index and the properties, which tell themselves apart by their form.
+//! [`Parts::read`] reads the metadata and never fails because of corruption. It locates the data blocks from the index
+//! or, without one, by scanning. Blocks are contiguous from the start of the file, and each ends with a checksum over
+//! its offset and bytes. So a block ends where the next four bytes match the checksum of the bytes so far. The scan
+//! costs one CRC step per byte and finds all blocks up to the first corrupt one. After the data it finds the filter,
+//! range tombstones, index and properties, which it identifies by their format.
 //!
-//! [`Walk`] goes through the entries block by block, past the block cache, and checks all that can
-//! be checked: checksums, the order of keys, that separators separate, that the filter knows every
-//! key, that the properties count right. A block that cannot be read is reported with the keys that
-//! may have been in it, and stepped over; so is an entry that is out of order. What is handed out is
-//! in order and of a known kind.
+//! [`Walk`] iterates over the entries block by block, bypassing the block cache. It checks checksums, key order,
+//! separators, that the filter matches every key, and the counts in the properties. An unreadable block is reported
+//! with its possible key range and skipped. An out-of-order entry is also reported and skipped. The entries returned
+//! are in order and have known kinds.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -37,7 +35,7 @@ use crate::table::sstable::stored::{self, ENVELOPE_BYTES};
 /// Bytes of data blocks read at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// What an SSTable consists of, as far as it can be read.
+/// The readable parts of an SSTable.
 pub(crate) struct Parts {
     pub(crate) file: Arc<dyn File>,
     pub(crate) id: FileId,
@@ -45,12 +43,12 @@ pub(crate) struct Parts {
     pub(crate) footer: Option<Footer>,
     pub(crate) index: Option<Index>,
     pub(crate) filter: Option<Filter>,
-    /// `None` if there may have been some and they cannot be read.
+    /// `None` if the table may have range tombstones but they cannot be read.
     pub(crate) range_tombstones: Option<Arc<RangeTombstones>>,
     pub(crate) properties: Option<Properties>,
     /// Offset and stored length of every data block that was found.
     pub(crate) blocks: Vec<(u64, usize)>,
-    /// What is wrong, in the order in which it was found.
+    /// The errors found, in order of discovery.
     pub(crate) damage: Vec<Error>,
 }
 
@@ -61,7 +59,7 @@ impl fmt::Debug for Parts {
 }
 
 impl Parts {
-    /// Reads what is not data. Errors: the disk refuses to tell the length of the file.
+    /// Reads the metadata and locates the data blocks. Fails only if the file's length cannot be determined.
     pub(crate) fn read(file: Arc<dyn File>, id: FileId) -> Result<Self> {
         let file_bytes = file.len()?;
         file.advise(0, 0, Advice::Sequential);
@@ -88,7 +86,7 @@ impl Parts {
         Ok(parts)
     }
 
-    /// Reads the parts that the footer names.
+    /// Reads the metadata blocks that the footer points to.
     fn follow(&mut self, footer: Footer) {
         self.footer = Some(footer);
         self.properties = self.part(footer.properties, Properties::decode);
@@ -145,8 +143,7 @@ impl Parts {
         Error::corruption(self.file.path(), offset, detail)
     }
 
-    /// Finds data blocks without an index; returns where they end, or where the first thing that is
-    /// no data block starts.
+    /// Scans for data blocks without an index. Returns the offset after the last valid one.
     fn find_blocks(&mut self, end: u64) -> u64 {
         let mut offset = 0;
         while offset < end {
@@ -163,7 +160,7 @@ impl Parts {
         offset
     }
 
-    /// Finds the parts that follow the data, without a footer.
+    /// Scans for the metadata blocks after the data, without a footer.
     fn find_meta(&mut self, mut offset: u64, end: u64) {
         let data_bytes = offset;
         while let Some(len) = find_block(&*self.file, offset, end, |_| true) {
@@ -175,7 +172,7 @@ impl Parts {
             let Ok(bytes) = read_meta(&*self.file, handle) else {
                 break;
             };
-            // In the order in which they are written; the last accepts the most.
+            // Try the properties last, because their decoder is the most permissive.
             if let Ok(filter) = Filter::decode(&bytes) {
                 self.filter = Some(filter);
             } else if let Ok(index) = Index::decode(&bytes, data_bytes)
@@ -196,15 +193,14 @@ impl Parts {
         }
     }
 
-    /// The keys that may have been in block `i`: the first (`None`: that of the file) and the last; `None` without
-    /// an index.
+    /// Returns the key range of block `i`, or `None` without an index. The lower bound is `None` for the first block.
     pub(crate) fn bounds_of_block(&self, i: usize) -> Option<(Option<Vec<u8>>, Vec<u8>)> {
         let index = self.index.as_ref()?;
         let before = i.checked_sub(1).map(|before| index.separator(before));
         Some((before, index.separator(i)))
     }
 
-    /// The same for people.
+    /// Formats the key range of block `i` for an error message.
     fn keys_of_block(&self, i: usize) -> String {
         match self.bounds_of_block(i) {
             None => "keys unknown".into(),
@@ -216,7 +212,7 @@ impl Parts {
     }
 }
 
-/// A key for people, cut where it is long.
+/// Formats a key for display, truncating long keys.
 pub(crate) fn show_key(key: &[u8]) -> String {
     const SHOWN: usize = 64;
     if key.len() <= SHOWN {
@@ -235,9 +231,8 @@ fn is_data_block(bytes: &[u8], offset: u64) -> bool {
         .is_ok()
 }
 
-/// The length of the stored block that starts at `offset` and ends at or before `end`, by its
-/// checksum alone. `accept` sees its bytes; by chance, once in four billion, a prefix of a block fits
-/// its checksum.
+/// Finds the length of the stored block that starts at `offset` and ends at or before `end`, using only its checksum.
+/// `accept` must confirm each candidate, because a prefix of a block matches by chance once in four billion positions.
 fn find_block(
     file: &dyn File,
     offset: u64,
@@ -251,7 +246,7 @@ fn find_block(
     let mut crc = crc32c(&offset.to_le_bytes());
     let mut at = 0;
     loop {
-        // `at` bytes are in the checksum; the four behind them are to be compared.
+        // `crc` covers the first `at` bytes. Compare it with the next four.
         while at + 4 <= bytes.len() {
             let stored = bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
             if at > 0
@@ -273,11 +268,11 @@ fn find_block(
     }
 }
 
-/// See the module's page.
+/// Iterates over the readable entries of an SSTable, verifying them and reporting corruption.
 pub(crate) struct Walk {
     parts: Parts,
     next_block: usize,
-    /// Stored bytes of some blocks, and where they start.
+    /// Read buffer with the stored bytes of several blocks, and its file offset.
     chunk: Vec<u8>,
     chunk_offset: u64,
     block: BlockBuf,
@@ -286,11 +281,11 @@ pub(crate) struct Walk {
     entry: Entry,
     key: Vec<u8>,
     started: bool,
-    /// The block before the present one was not read.
+    /// The previous block could not be read.
     gap: bool,
     /// The blocks that could not be read, so far.
     unread: Vec<usize>,
-    /// Something was left out: the properties cannot be compared.
+    /// Some data was skipped, so the counts cannot be compared with the properties.
     incomplete: bool,
     counted: Properties,
     seqnos: Option<(SeqNo, SeqNo)>,
@@ -307,7 +302,7 @@ impl fmt::Debug for Walk {
 }
 
 impl Walk {
-    /// A walk from the first entry on. What [`Parts::damage`] says is not said again.
+    /// Starts before the first entry. Errors already in [`Parts::damage`] are not reported again.
     pub(crate) fn new(parts: Parts) -> Self {
         let data_end = parts
             .blocks
@@ -362,7 +357,7 @@ impl Walk {
         self.block_offset
     }
 
-    /// The number of that block.
+    /// The number of the block that the entry is in.
     pub(crate) fn number(&self) -> u64 {
         self.next_block.saturating_sub(1) as u64
     }
@@ -372,7 +367,7 @@ impl Walk {
         &self.unread
     }
 
-    /// Entries handed out.
+    /// Number of entries returned.
     pub(crate) fn entries(&self) -> u64 {
         self.counted.entry_count()
     }
@@ -382,7 +377,7 @@ impl Walk {
         self.counted.block_count
     }
 
-    /// To the next entry; `false` at the end. `damage` is told what is left out on the way.
+    /// Moves to the next entry and returns `false` at the end. Calls `damage` for each error on the way.
     pub(crate) fn next(&mut self, damage: &mut dyn FnMut(Error)) -> bool {
         loop {
             while self.next_entry < self.block.view().count() {
@@ -461,7 +456,7 @@ impl Walk {
         result
     }
 
-    /// Stands on entry `i` of the block, if it is one that may be there.
+    /// Validates entry `i` of the block and makes it the current entry.
     fn stand(&mut self, i: usize) -> std::result::Result<(), &'static str> {
         let entry = self.block.view().entry(i);
         let mut key = std::mem::take(&mut self.room);
@@ -501,8 +496,8 @@ impl Walk {
         let new_key = !self.started
             || match self.key[..].cmp(key) {
                 Ordering::Less => true,
-                // Not the trailers: the kind takes no part in the order, and a read that asks for
-                // this sequence number finds only one of two entries that have it.
+                // Compare sequence numbers, not trailers. The kind is not part of the order, and a read finds only one
+                // of two entries with the same sequence number.
                 Ordering::Equal
                     if Trailer(self.entry.trailer).seqno() > Trailer(entry.trailer).seqno() =>
                 {
@@ -534,7 +529,7 @@ impl Walk {
         Ok((kind, new_key))
     }
 
-    /// Whether the block that ends now ends after its separator.
+    /// Checks that the last key of the block just finished is not after its separator.
     fn check_separator(&self) -> Option<&'static str> {
         let index = self
             .parts
@@ -579,7 +574,7 @@ impl Walk {
     }
 }
 
-/// The same error, which also says which keys are concerned.
+/// Appends the affected key range to a corruption error.
 fn with_keys(error: Error, keys: &str) -> Error {
     match error {
         Error::Corruption {
@@ -605,7 +600,7 @@ mod tests {
 
     type Item = (Vec<u8>, Trailer, Vec<u8>);
 
-    /// A table of many small blocks with everything that a table can have.
+    /// Builds a table with many small blocks and every kind of metadata block.
     fn table() -> (Vec<u8>, Vec<Item>) {
         let file = file_of(Vec::new());
         let options = TableOptions {

@@ -7,10 +7,9 @@
 //!          if it is 1 (LZ4) or 2 (Zstd):   uncompressed length u32 | compressed bytes
 //! ```
 //!
-//! The checksum is taken over the offset of the block in its file (u64), the payload and the
-//! compression byte, and stored masked. The offset in it makes a block that the disk delivers from
-//! another place of the file as wrong as a damaged one. A block is stored uncompressed where
-//! compression saves less than an eighth: the reader would pay for nothing.
+//! The checksum covers the block's file offset (u64), the payload and the compression byte, and is stored masked.
+//! Including the offset detects misdirected reads and writes. A block is stored uncompressed if compression saves less
+//! than an eighth, which would not be worth the cost of decompressing it.
 
 use std::fmt;
 
@@ -24,10 +23,10 @@ use crate::table::sstable::lz4;
 
 /// Bytes of the envelope after the payload.
 pub(crate) const ENVELOPE_BYTES: usize = 5;
-/// LZ4 cannot expand more than this (a length byte of 255 adds 255 bytes).
+/// Maximum LZ4 expansion ratio: a length byte of 255 adds 255 bytes of output.
 const MAX_LZ4_RATIO: u64 = 255;
 
-/// Compresses, keeping its tables and buffers from call to call.
+/// A compressor that reuses its tables and buffers across calls.
 pub(crate) struct Compressor {
     compression: Compression,
     table: CompressTable,
@@ -43,7 +42,7 @@ impl fmt::Debug for Compressor {
 }
 
 impl Compressor {
-    /// An error if this build cannot compress so.
+    /// Fails if this build does not support the compression.
     pub(crate) fn new(compression: Compression) -> Result<Self> {
         check_supported(compression)?;
         Ok(Self {
@@ -61,7 +60,7 @@ impl Compressor {
         })
     }
 
-    /// The compressed form of `bytes`; `None` if it is not worth it.
+    /// Compresses `bytes`. Returns `None` if compression is off or saves too little.
     pub(crate) fn compress(&mut self, bytes: &[u8]) -> Option<(Compression, &[u8])> {
         let most = bytes.len() - bytes.len() / 8;
         let len = match self.compression {
@@ -90,8 +89,7 @@ impl Compressor {
         (len + 4 < most).then_some((self.compression, &self.out[..len]))
     }
 
-    /// Appends the stored form of `bytes` to `out`, for a place at `offset` of the file; returns
-    /// how long it is.
+    /// Appends the stored form of `bytes` to `out` and returns its length. `offset` is the block's file offset.
     pub(crate) fn store(&mut self, bytes: &[u8], offset: u64, out: &mut Vec<u8>) -> usize {
         let start = out.len();
         let compression = match self.compress(bytes) {
@@ -110,7 +108,7 @@ impl Compressor {
     }
 }
 
-/// Whether this build can read and write it.
+/// Checks that this build supports the compression.
 pub(crate) fn check_supported(compression: Compression) -> Result<()> {
     if compression == Compression::Zstd && !cfg!(feature = "zstd") {
         let detail = "compression with zstd, which this build does not contain";
@@ -119,7 +117,7 @@ pub(crate) fn check_supported(compression: Compression) -> Result<()> {
     Ok(())
 }
 
-/// What follows `bytes`, which are not compressed and stored at `offset`.
+/// Returns the envelope bytes that follow an uncompressed block stored at `offset`.
 pub(crate) fn seal_raw(bytes: &[u8], offset: u64) -> [u8; ENVELOPE_BYTES] {
     let compression = Compression::None as u8;
     let crc = mask(crc32c_append(
@@ -137,7 +135,7 @@ fn seal(out: &mut Vec<u8>, start: usize, compression: Compression, offset: u64) 
     out.len() - start
 }
 
-/// The stored checksum of bytes at a place.
+/// The masked checksum of `bytes` stored at file offset `offset`.
 #[inline]
 pub(crate) fn checksum(bytes: &[u8], offset: u64) -> u32 {
     mask(crc32c_append(crc32c(&offset.to_le_bytes()), bytes))
@@ -168,7 +166,7 @@ pub(crate) fn open(stored: &[u8], offset: u64) -> std::result::Result<(&[u8], u8
     Ok((payload, compression))
 }
 
-/// The length that a payload has uncompressed, if it is at most `max_bytes`.
+/// Returns a payload's uncompressed length. Fails if it exceeds `max_bytes`.
 pub(crate) fn unpacked_len(
     payload: &[u8],
     compression: u8,
@@ -202,7 +200,7 @@ pub(crate) fn unpack_into(
     decompress_into(compressed, compression, out)
 }
 
-/// Decompresses a payload to `out`, replacing what is there, if the result has at most `max_bytes`.
+/// Decompresses a payload, replacing the contents of `out`. Fails if the result would exceed `max_bytes`.
 pub(crate) fn unpack(
     payload: &[u8],
     compression: u8,
@@ -214,7 +212,7 @@ pub(crate) fn unpack(
     unpack_into(payload, compression, out)
 }
 
-/// A payload that is decompressed as far as it is read, if its compression allows that.
+/// Decompresses a payload incrementally, if its compression type supports that.
 pub(crate) struct Unpacking<'a>(State<'a>);
 
 enum State<'a> {
@@ -248,7 +246,7 @@ impl<'a> Unpacking<'a> {
         }))
     }
 
-    /// The first `len` uncompressed bytes, or more.
+    /// Returns at least the first `len` uncompressed bytes.
     pub(crate) fn at_least(&mut self, len: usize) -> std::result::Result<&[u8], Bad> {
         let bytes = match &mut self.0 {
             State::Whole(bytes) => *bytes,
@@ -268,7 +266,7 @@ impl<'a> Unpacking<'a> {
         Ok(bytes)
     }
 
-    /// What is decompressed so far.
+    /// Returns the bytes decompressed so far.
     #[inline]
     pub(crate) fn into_bytes(self) -> &'a [u8] {
         match self.0 {
@@ -281,7 +279,7 @@ impl<'a> Unpacking<'a> {
 const UNREADABLE: &str = "the compressed block cannot be decompressed";
 const TOO_LARGE: &str = "the block is larger than any block may be";
 
-/// Refuses lengths that no compressed bytes of this length can have, before memory is taken for them.
+/// Rejects an uncompressed length that is impossible for this input size, before memory is allocated for it.
 fn check_len(compressed: usize, compression: u8, len: usize) -> std::result::Result<(), Bad> {
     if compression == Compression::Lz4 as u8 {
         if len as u64 > (compressed as u64).saturating_mul(MAX_LZ4_RATIO) + 64 {
@@ -293,7 +291,7 @@ fn check_len(compressed: usize, compression: u8, len: usize) -> std::result::Res
     Ok(())
 }
 
-/// Decompresses bytes whose uncompressed length is known to `out`, replacing what is there.
+/// Decompresses bytes of known uncompressed length `len`, replacing the contents of `out`.
 pub(crate) fn decompress(
     compressed: &[u8],
     compression: u8,
@@ -378,7 +376,7 @@ mod tests {
                 let worth = bytes == &zeros && compression != Compression::None;
                 assert_eq!(stored[len - 5], if worth { compression as u8 } else { 0 });
                 assert!(worth == (len < bytes.len()));
-                // Misdirected.
+                // A block read from the wrong offset is rejected.
                 assert!(matches!(read(stored, 78), Err(Bad::Damaged(_))));
             }
         }

@@ -1,4 +1,4 @@
-//! Tables as a whole, against a sorted list of entries.
+//! Tests whole tables against a sorted list of entries.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use crate::table::sstable::{
     ReadOptions, Table, TableIter, TableOptions, TableSummary, TableWriter, Wanted, key_hash,
 };
 
-/// A file that is a vector.
+/// An in-memory file backed by a vector.
 #[derive(Debug, Default)]
 pub(crate) struct VecFile(pub(crate) Mutex<Vec<u8>>);
 
@@ -127,8 +127,7 @@ fn get(table: &Table, key: &[u8], snapshot: u64) -> Result<Option<(Trailer, Vec<
     Ok(found.map(|entry| (entry.trailer, entry.value.to_vec())))
 }
 
-/// Many keys together are found as one by one, at each of the snapshots, whether their blocks are
-/// cached or not.
+/// Checks that batched lookups match individual lookups at each snapshot, with cached and uncached blocks.
 fn check_many(table: &Table, keys: &[&[u8]], snapshots: &[u64]) {
     let mut keys = keys.to_vec();
     keys.sort_unstable();
@@ -156,7 +155,7 @@ fn dump(iter: &mut TableIter) -> Result<Vec<Item>> {
     Ok(items)
 }
 
-/// All entries, backward, in ascending order.
+/// Reads all entries backward and returns them in ascending order.
 fn dump_backward(iter: &mut TableIter) -> Result<Vec<Item>> {
     let mut items = Vec::new();
     iter.seek_to_last()?;
@@ -235,7 +234,7 @@ fn moves() -> impl Strategy<Value = Vec<Move>> {
     proptest::collection::vec(one, 0..120)
 }
 
-/// Where the move leads in a sorted list; `None` is nowhere.
+/// Applies a move to a position in a sorted list. `None` is the invalid position.
 fn model_move(items: &[Item], at: Option<usize>, step: &Move) -> Option<usize> {
     let to = match step {
         Move::First => Some(0),
@@ -457,7 +456,7 @@ fn a_version_among_many_is_found_by_few_reads() {
             get(&table, b"k", seqno).unwrap().unwrap().0.seqno(),
             SeqNo(seqno)
         );
-        // Two searches by halves, if the version is the first of its block.
+        // Allow two binary searches, needed if the version is the first of its block.
         assert!(table.cache().stats().misses - before < 24);
     }
     for seqno in 10_001..10_400 {
@@ -471,7 +470,7 @@ fn a_version_among_many_is_found_by_few_reads() {
 
 #[test]
 fn two_entries_of_one_operation_are_damage() {
-    // The writer trusts its caller here: no entry but the second differs from a sound table.
+    // The writer does not reject a repeated sequence number. The table is valid except for the second entry.
     let second = (b"k".to_vec(), Trailer::new(SeqNo(7), Kind::Delete), vec![]);
     let (bytes, _) = write(&[put("k", 7, "v"), second], &[], TableOptions::default());
     let table = open(&bytes, 0).unwrap();
@@ -520,8 +519,8 @@ fn golden_bytes_of_range_tombstones() {
 
 #[test]
 fn golden_file() {
-    // The whole of a small table, as it came out when the format was made. If this changes, files
-    // written before cannot be read: raise the format version instead.
+    // Pins the bytes of a small table as the first version of the format produced them. If this changes, existing files
+    // become unreadable: raise the format version instead.
     let items = small_items();
     let options = TableOptions {
         block_bytes: 300,
@@ -530,7 +529,7 @@ fn golden_file() {
         compression: Compression::None,
     };
     let (mut bytes, _) = write(&items, &[tombstone(b"key1", b"key2", 50)], options);
-    // But for the writer's version, in the properties, which may change.
+    // Exclude the writer's version in the properties, which may change.
     let writer = concat!("firn-engine ", env!("CARGO_PKG_VERSION")).as_bytes();
     let at = bytes
         .windows(writer.len())
@@ -580,7 +579,7 @@ fn only_range_tombstones() {
     }
     assert_eq!(table.verify(&mut |_| {}).unwrap().entries, 0);
 
-    // Nothing at all.
+    // An empty table.
     let (bytes, summary) = write(&[], &[], TableOptions::default());
     assert_eq!((summary.entry_count, summary.min_seqno), (0, SeqNo::ZERO));
     let table = open(&bytes, 0).unwrap();
@@ -688,8 +687,7 @@ fn small_items() -> Vec<Item> {
     sorted(items)
 }
 
-/// Reads everything that a damaged table still gives; the first error, or whether an answer was
-/// wrong.
+/// Reads a corrupt table in every way and returns the first error. Panics if a read returns wrong data.
 fn use_damaged(bytes: &[u8], items: &[Item], tombstones: &RangeTombstones) -> Result<()> {
     let table = open(bytes, 1 << 20)?;
     assert_eq!(**table.range_tombstones(), *tombstones);
@@ -755,7 +753,7 @@ fn every_truncation_is_found() {
     for len in 0..good.len() {
         assert_names_place(&open(&good[..len], 0).unwrap_err());
     }
-    // A tail of another table.
+    // Files with their beginning cut off.
     for len in 1..good.len() {
         assert!(open(&good[len..], 0).is_err());
     }
@@ -831,7 +829,7 @@ fn scans_fill_the_cache_and_compactions_do_not() {
     assert!(table.pinned_bytes() > 3000 * 10 / 8);
 }
 
-/// What goes wrong with a mapping is an error, and nothing else is read than by calls.
+/// Mapped reads return the same data and the same errors as reads through system calls.
 #[test]
 fn a_mapped_table_is_read_and_its_damage_found() {
     let value = |i: u64| xxh3_64(&i.to_le_bytes()).to_le_bytes().repeat(4);
@@ -847,7 +845,7 @@ fn a_mapped_table_is_read_and_its_damage_found() {
         let file = OsFs::new().open(&path, OpenMode::Read).unwrap();
         let table = Table::open(file, FileId(7), Arc::new(BlockCache::new(0))).unwrap();
         table.map();
-        // So many that the mapping is used.
+        // Read enough blocks for the mapping to be used.
         for (key, _, value) in &items {
             let found = table.get(key, key_hash(key), SeqNo::MAX).unwrap();
             assert_eq!(&*found.unwrap().value, &value[..]);
@@ -860,14 +858,14 @@ fn a_mapped_table_is_read_and_its_damage_found() {
         found.map(|entry| entry.map(|entry| entry.value.to_vec()))
     };
     let table = open();
-    // A byte of the first block.
+    // Corrupt a byte of the first block.
     file.write_at(&[bytes[100] ^ 1], 100).unwrap();
     for _ in 0..100 {
         assert!(matches!(get(&table, 0), Err(Error::Corruption { .. })));
         assert_eq!(get(&table, 4000).unwrap(), Some(value(4000)));
     }
     file.write_at(&bytes[100..101], 100).unwrap();
-    // The file loses its end.
+    // Truncate the file.
     let table = open();
     file.set_len(bytes.len() as u64 / 2).unwrap();
     for _ in 0..100 {

@@ -1,11 +1,10 @@
-//! Writes an SSTable front to back.
+//! Writes an SSTable sequentially.
 //!
-//! 1. Entries go into a data block; a full block is compressed, sealed, and appended to a buffer.
-//! 2. The buffer goes to the file in large writes, and the kernel is told to start writing them to
-//!    the disk, so that the sync at the end is short.
-//! 3. [`TableWriter::finish`] appends filter, range tombstones, index, properties and footer, and
-//!    syncs the file. The table exists for others only when a version edit names it: a crash before
-//!    that leaves a file that recovery removes.
+//! 1. Entries go into a data block. A full block is compressed, checksummed and appended to a buffer.
+//! 2. The buffer is flushed in large writes, and writeback is started immediately, so that the final sync is short.
+//! 3. [`TableWriter::finish`] appends the filter, range tombstones, index, properties and footer, and syncs the file.
+//!    The table becomes live only when a version edit adds it. A crash before that leaves an orphan, which recovery
+//!    removes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,20 +26,20 @@ use crate::table::sstable::index::{IndexBuilder, separator};
 use crate::table::sstable::properties::Properties;
 use crate::table::sstable::stored::{Compressor, seal_raw};
 
-/// Bytes collected before a write.
+/// Size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// A block of fewer entries than this may grow beyond the size that blocks have, so that an index
-/// does not have an entry for every value of middling size...
+/// A block with fewer entries than this may exceed the target size, so that medium-sized values do not each need an
+/// index entry.
 const MIN_BLOCK_ENTRIES: u32 = 4;
-/// ...up to this multiple.
+/// Such a block may grow to this multiple of the target size.
 const BLOCK_GROWTH: usize = 4;
 
-/// How a table is written.
+/// Options for writing a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableOptions {
-    /// Uncompressed bytes of a data block, about; of one with less than four entries up to four times
-    /// as many. At most 4 MiB.
+    /// Target size of a data block before compression, at most 4 MiB. A block with fewer than four entries may be up to
+    /// four times as large.
     pub block_bytes: usize,
     /// Entries between restart points.
     pub restart_interval: usize,
@@ -57,7 +56,7 @@ impl Default for TableOptions {
 }
 
 impl TableOptions {
-    /// Those of a database, for the bottom level or another.
+    /// Derives the table options from a database's options. `bottom` selects the bottom level's compression.
     pub fn from_options(options: &Options, bottom: bool) -> Self {
         Self {
             block_bytes: options.block_bytes,
@@ -71,24 +70,24 @@ impl TableOptions {
     }
 }
 
-/// What was written.
+/// Statistics and key bounds of a finished table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableSummary {
     /// Length of the file.
     pub file_bytes: u64,
-    /// Length of the data blocks in it.
+    /// Total length of the data blocks.
     pub data_bytes: u64,
-    /// All entries, tombstones included, range tombstones not.
+    /// Number of entries, including point tombstones but not range tombstones.
     pub entry_count: u64,
-    /// Entries that are tombstones.
+    /// Number of point tombstones.
     pub tombstone_count: u64,
-    /// Range tombstones.
+    /// Number of range tombstones.
     pub range_tombstone_count: u64,
     /// The smallest key of entries and range tombstones.
     pub smallest: Vec<u8>,
     /// The largest key of entries and ends of range tombstones.
     pub largest: Vec<u8>,
-    /// Whether `largest` itself is outside: it is the end of a range tombstone and no entry's key.
+    /// Whether `largest` is exclusive: it is the end of a range tombstone and not the key of an entry.
     pub largest_exclusive: bool,
     /// The least sequence number.
     pub min_seqno: SeqNo,
@@ -98,13 +97,13 @@ pub struct TableSummary {
     pub raw_key_bytes: u64,
     /// Bytes of stored values before compression.
     pub raw_value_bytes: u64,
-    /// Blob files pointed into: file, pointers, bytes.
+    /// Referenced blob files, as (file, number of pointers, bytes).
     pub blob_refs: Vec<(FileId, u64, u64)>,
-    /// When entries expire.
+    /// Histogram of the entries' expiry times.
     pub expiry: Expiry,
 }
 
-/// See the module's page.
+/// Builds an SSTable from entries added in internal order.
 pub struct TableWriter {
     out: FileWriter,
     options: TableOptions,
@@ -121,7 +120,7 @@ pub struct TableWriter {
     tombstones: Vec<RangeTombstone>,
     blob_refs: BTreeMap<FileId, (u64, u64)>,
     expiry: Expiry,
-    /// Of the last entry, if it expires.
+    /// Expiry time of the last entry, if any.
     last_expires_at_ms: Option<u64>,
     properties: Properties,
     entry_count: u64,
@@ -141,8 +140,8 @@ impl fmt::Debug for TableWriter {
 }
 
 impl TableWriter {
-    /// A writer to `file`, which is empty and open for writing. An error if this build does not
-    /// know the compression.
+    /// Creates a writer for `file`, which must be empty and writable. Fails if this build does not support the
+    /// compression.
     pub fn new(file: Arc<dyn File>, options: TableOptions) -> Result<Self> {
         let options = TableOptions {
             block_bytes: options.block_bytes.clamp(64, 4 << 20),
@@ -175,8 +174,7 @@ impl TableWriter {
         })
     }
 
-    /// Appends an entry. An error if it does not come after the one before, or if its key or value
-    /// is longer than any may be.
+    /// Appends an entry. Fails if it is out of order, or if its key or value exceeds the size limit.
     pub fn add(&mut self, key: &[u8], trailer: Trailer, value: &[u8]) -> Result<()> {
         if key.len() > MAX_KEY_BYTES || value.len() > MAX_VALUE_BYTES + 64 {
             return Err(too_long(key.len(), value.len()));
@@ -258,8 +256,7 @@ impl TableWriter {
         ))
     }
 
-    /// Adds a range tombstone; in any order, before, between or after entries. An empty range is
-    /// ignored.
+    /// Adds a range tombstone. Tombstones may be added in any order and at any time. An empty range is ignored.
     pub fn add_range_tombstone(&mut self, tombstone: RangeTombstone) -> Result<()> {
         if tombstone.start.len() > MAX_KEY_BYTES || tombstone.end.len() > MAX_KEY_BYTES {
             return Err(too_long(tombstone.start.len().max(tombstone.end.len()), 0));
@@ -272,12 +269,12 @@ impl TableWriter {
         Ok(())
     }
 
-    /// Notes which namespace the table is for, so that repair knows.
+    /// Records the table's namespace, for use by repair.
     pub fn set_namespace(&mut self, id: NamespaceId, name: &str) {
         self.properties.namespace = Some((id, name.to_string()));
     }
 
-    /// Notes that the last entry points to `bytes` bytes in a blob file.
+    /// Records that the last entry points to `bytes` bytes in a blob file.
     pub fn add_blob_ref(&mut self, file: FileId, bytes: u64) {
         let (count, sum) = self.blob_refs.entry(file).or_default();
         *count += 1;
@@ -287,7 +284,7 @@ impl TableWriter {
         }
     }
 
-    /// About how long the file would be if it were finished now.
+    /// Estimated file size if the table were finished now, in bytes.
     pub fn estimated_bytes(&self) -> u64 {
         let written = self.out.position();
         let filter = self.hashes.len() as u64 * u64::from(self.options.filter_bits_per_key) / 8;
@@ -299,7 +296,7 @@ impl TableWriter {
         self.entry_count == 0 && self.tombstones.is_empty()
     }
 
-    /// Entries added.
+    /// Number of entries added.
     pub fn entry_count(&self) -> u64 {
         self.entry_count
     }
@@ -312,8 +309,7 @@ impl TableWriter {
         self.out.write_pieces()
     }
 
-    /// Appends a block that is not compressed. It is not copied if it is long: there are filters of many
-    /// megabytes.
+    /// Appends an uncompressed block. A large block is not copied, because filters can be many megabytes.
     fn append_block(&mut self, bytes: &[u8]) -> Result<Handle> {
         let offset = self.out.position();
         self.out.append(bytes)?;
@@ -324,8 +320,7 @@ impl TableWriter {
         })
     }
 
-    /// Writes what is left and syncs the file (not its directory). A table without entries and
-    /// range tombstones is a valid table.
+    /// Writes the remaining data and the metadata, and syncs the file but not its directory. An empty table is valid.
     pub fn finish(mut self) -> Result<TableSummary> {
         if !self.block.is_empty() {
             self.finish_block()?;

@@ -1,8 +1,8 @@
-//! Looks for one key in a block that is not kept.
+//! Searches for one key in a block that will not be cached.
 //!
-//! Such a block is searched once, so an index of it would not pay, and nobody needs what follows the entry. The
-//! entries are walked from the first on, and the block is decompressed only as far as the walk gets: half of it on
-//! average. The checksum of the whole stored block was checked before.
+//! Such a block is searched only once, so building its index would not pay off. The entries are scanned from the start,
+//! and the block is decompressed only as far as the scan gets: half of it on average. The checksum of the whole stored
+//! block has already been verified.
 
 use std::cmp::Ordering;
 
@@ -12,8 +12,8 @@ use crate::table::sstable::block::{
 use crate::table::sstable::stored::{self, Bad, Unpacking};
 
 impl BlockBuf {
-    /// The newest entry of `key` whose trailer is at most `trailer` in the payload of a stored block, and the bytes
-    /// that the entry's offsets refer to. Afterwards the buffer holds no block.
+    /// Searches a stored block's payload for the newest entry of `key` whose trailer is at most `trailer`. Also returns
+    /// the bytes that the entry's offsets refer to. Afterwards the buffer holds no block.
     #[inline]
     pub(crate) fn skim<'a>(
         &'a mut self,
@@ -35,7 +35,7 @@ fn walk(block: &mut Unpacking<'_>, len: usize, key: &[u8], trailer: u64) -> Resu
     let mut end = layout.bodies as usize;
     let mut bytes = block.at_least(end)?;
     layout.check_seqnos(bytes).map_err(Bad::Damaged)?;
-    // Entries until the next restart point, and the bytes that the last one has in common with `key`.
+    // Entries until the next restart point, and the length of the prefix that the last one shares with `key`.
     let (mut left, mut matched) = (0, 0);
     for i in 0..layout.count() {
         let (start, shared) = (end, layout.shared(bytes, i));
@@ -53,7 +53,7 @@ fn walk(block: &mut Unpacking<'_>, len: usize, key: &[u8], trailer: u64) -> Resu
         }
         left -= 1;
         if shared > matched {
-            // It has the byte by which its restart point is before `key`.
+            // The entry shares the byte at which its restart point sorts before `key`, so it does too.
             continue;
         }
         if bytes.len() < value {
