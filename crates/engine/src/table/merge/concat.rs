@@ -1,18 +1,18 @@
-//! A sorted run of tables that do not overlap, as one iterator.
+//! Iterates over a sorted run of non-overlapping tables as if it were one table.
 //!
-//! 1. A seek finds the one table that may hold the key by binary search over the bounds, which are
-//!    in memory, and only then opens an iterator over that table; the others cost nothing.
-//! 2. A move that leaves a table opens its neighbour. Tables without entries (they hold only range
-//!    tombstones) are passed over.
+//! 1. A seek finds the one table that may hold the key by binary search over the in-memory bounds, and opens only that
+//!    table.
+//! 2. Moving past the end of a table opens the adjacent one. Tables without entries (only range tombstones) are
+//!    skipped.
 //!
-//! Invariants asked of the run: tables are in ascending order, their bounds do not overlap, and all
-//! versions of a key lie in one table.
+//! The run must satisfy these invariants: tables are in ascending order, their bounds do not overlap, and all versions
+//! of a key are in one table.
 
 use crate::base::error::Result;
 use crate::base::key::Trailer;
 use crate::table::iterator::InternalIterator;
 
-/// Where a [`ConcatIter`] gets its tables from.
+/// Provides the tables of a [`ConcatIter`].
 pub trait RunSource: Send {
     /// The iterator over one table.
     type Iter: InternalIterator;
@@ -31,11 +31,11 @@ pub trait RunSource: Send {
     fn open(&mut self, i: usize) -> Result<Self::Iter>;
 }
 
-/// Iterates over all tables of a run. See the module.
+/// Iterates over all tables of a sorted run, opening one at a time.
 #[derive(Debug)]
 pub struct ConcatIter<S: RunSource> {
     source: S,
-    /// The open table; which one is told by `index`.
+    /// The iterator over table `index`, if it is open.
     table: Option<S::Iter>,
     index: usize,
 }
@@ -55,7 +55,7 @@ impl<S: RunSource> ConcatIter<S> {
         &self.source
     }
 
-    /// The iterator over table `i`, kept if it is the open one.
+    /// Returns the iterator over table `i`, reusing the current one if possible.
     fn open(&mut self, i: usize) -> Result<&mut S::Iter> {
         let table = match self.table.take() {
             Some(table) if self.index == i => table,
@@ -65,7 +65,7 @@ impl<S: RunSource> ConcatIter<S> {
         Ok(self.table.insert(table))
     }
 
-    /// To the first entry of the tables from `i` on.
+    /// Moves to the first entry of the tables from `i` on.
     fn first_from(&mut self, mut i: usize) -> Result<()> {
         while i < self.source.len() {
             let table = self.open(i)?;
@@ -79,7 +79,7 @@ impl<S: RunSource> ConcatIter<S> {
         Ok(())
     }
 
-    /// To the last entry of the tables before `i`.
+    /// Moves to the last entry of the tables before `i`.
     fn last_before(&mut self, i: usize) -> Result<()> {
         for i in (0..i).rev() {
             let table = self.open(i)?;
@@ -248,7 +248,7 @@ mod tests {
         }
     }
 
-    /// Cuts behind the keys in `cuts`; a table may have no entries.
+    /// Splits `entries` into tables at the keys in `cuts`. A table may be empty.
     fn cut(entries: &[Entry], cuts: &[Vec<u8>], exclusive: bool) -> Cut {
         let mut run = Cut {
             tables: vec![],

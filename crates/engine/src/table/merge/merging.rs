@@ -1,27 +1,24 @@
-//! Sources that overlap, merged into one stream in internal order.
+//! Merges overlapping sources into one stream in internal order.
 //!
-//! 1. The children stand each on an entry; their positions are kept in a small array sorted by what
-//!    comes next. The first is where the merge stands.
-//! 2. A move moves the first child, then lets it sink to its place. As long as it stays first that
-//!    is one comparison, which is the common case: most entries lie in the oldest level. The array
-//!    holds eight bytes of each key as a number, so that most comparisons touch no key: the first
-//!    eight, or where the keys of all children begin alike, the eight around their first difference.
-//!    The array was measured against a loser tree on such numbers: with 2 to 12 sources that take
-//!    turns evenly it costs 8 to 13 ns a step, the tree 6 to 19 (5 to 9 without branches, which
-//!    leaves no room for a comparison of whole keys); with nine of ten entries in one source 2.4 to
-//!    4.1 ns against 2.4 to 5.7 (5.0 to 8.5).
-//! 3. A change of direction repositions all children but the first around its entry.
-//! 4. *Range tombstones.* An entry is deleted for the reader if a tombstone that its snapshot sees
-//!    covers the key with a greater number. The merge steps over such entries. If the tombstone
-//!    comes from a newer source than the entry, then everything of the older source within the range
-//!    is deleted, and the child *seeks* behind the range: a scan over a million deleted keys costs
-//!    a seek per source. Tombstones of the entry's own source are compared entry by entry.
+//! 1. The valid children are kept in a small array, sorted by their current entries. The first child is the position of
+//!    the merge.
+//! 2. A step advances the first child and reinserts it. If it stays first, that costs one comparison, which is the
+//!    common case because most entries are in the oldest level. The array caches eight bytes of each key as an integer,
+//!    so most comparisons touch no key. These are the first eight bytes or, if all current keys share a prefix, the
+//!    eight around their first difference. The array was benchmarked against a loser tree over the same integers. With
+//!    2 to 12 evenly interleaved sources it costs 8 to 13 ns per step and the tree 6 to 19 (5 to 9 if branch-free,
+//!    which rules out full key comparisons). With 90% of the entries in one source it costs 2.4 to 4.1 ns and the tree
+//!    2.4 to 5.7 (5.0 to 8.5 if branch-free).
+//! 3. A change of direction repositions all other children around the first child's entry.
+//! 4. *Range tombstones.* The merge skips an entry that is covered by a tombstone with a greater sequence number that
+//!    is visible at the snapshot. If the tombstone comes from a newer source, it deletes everything that the older
+//!    source has in the range, so the child *seeks* past the range: skipping a million deleted keys costs one seek per
+//!    source. Tombstones from the entry's own source are checked entry by entry.
 //!
-//! Rank 0 is the newest source. Invariant asked of the sources, which flush and compaction keep:
-//! wherever two sources hold the same key, the newer source's entries and tombstones that cover the
-//! key all have greater numbers than the older one's.
+//! Rank 0 is the newest source. Flush and compaction maintain the required invariant: if two sources hold the same key,
+//! the newer source's entries and covering tombstones all have greater sequence numbers than the older source's.
 //!
-//! With one child and no tombstones every call goes straight to the child.
+//! With one child and no tombstones, every call is delegated to the child.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -32,44 +29,42 @@ use crate::table::iterator::InternalIterator;
 use crate::table::merge::prefix_of;
 use crate::table::range_del::{Fragment, RangeTombstones};
 
-/// So many steps are tried over a deleted range before it is left by a seek, which costs as much as
-/// many steps: short ranges are common too.
+/// Steps to try before seeking past a deleted range. Short ranges are common, and a seek costs as much as many steps.
 const STEPS_BEFORE_SEEK: usize = 4;
 
-/// After so many comparisons of whole keys it is looked what all keys have in common.
+/// Number of full key comparisons after which the common prefix is recomputed.
 const FULL_COMPARISONS: u32 = if cfg!(test) { 2 } else { 64 };
 
-/// So many bytes less than they have in common are left out of the comparison, so that they need not
-/// be looked at again each time that the last of these bytes change.
+/// The stored common prefix is this many bytes shorter than the actual one, so that it need not be recomputed each time
+/// its last bytes change.
 const SLACK_BYTES: usize = 3;
 
-/// What keys have in common beyond this is compared with the rest of them: looking for it takes time with
-/// each seek.
+/// Maximum length of the common prefix, because every seek recomputes it.
 const MAX_COMMON_BYTES: usize = 256;
 
-/// Where a child stands.
+/// A child with the sort key of its current entry.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// [`prefix_of`] the key behind what is common to all; complemented in reverse, so that the
-    /// smaller always comes first.
+    /// [`prefix_of`] the key after the common prefix. Complemented in reverse, so that the smaller value always comes
+    /// first.
     prefix: u64,
     child: u32,
 }
 
-/// Tombstones of one source that has some.
+/// A non-empty set of range tombstones from one source.
 #[derive(Debug)]
 struct RankedTombstones {
-    /// The child whose source they are from.
+    /// Index of the child that reads the same source.
     rank: usize,
     set: Arc<RangeTombstones>,
 }
 
-/// What the tombstones say about an entry.
+/// The result of checking an entry against the range tombstones.
 enum Verdict {
     Live,
-    /// It is deleted by its own source.
+    /// A tombstone from the entry's own source deletes it.
     Deleted,
-    /// Its source is deleted in all fragments from `first` to `last` of set `set`.
+    /// Fragments `first..=last` of set `set` delete everything that the entry's source has in their range.
     RangeDeleted {
         set: usize,
         first: usize,
@@ -77,17 +72,17 @@ enum Verdict {
     },
 }
 
-/// Merges children, newest source first. See the module.
+/// Merges child iterators, ordered newest source first, into one stream in internal order.
 #[derive(Debug)]
 pub struct MergingIter<I> {
     children: Vec<I>,
-    /// The valid children in the order in which they come; unused if `single`.
+    /// The valid children, sorted in iteration order; unused if `single`.
     order: Vec<Slot>,
     /// The child of `order[0]`.
     top: usize,
-    /// The keys of all children in `order` begin so.
+    /// A prefix shared by the current keys of all children in `order`.
     common: Vec<u8>,
-    /// How many times keys were compared in full since `common` was looked for.
+    /// Full key comparisons since `common` was last computed.
     full_comparisons: u32,
     /// One child, no tombstones.
     single: bool,
@@ -96,18 +91,18 @@ pub struct MergingIter<I> {
     snapshot: SeqNo,
     /// Ascending by rank.
     sets: Vec<RankedTombstones>,
-    /// For each child and each set, the fragment near which the child stood last.
+    /// For each child and each set, the fragment index found by the last lookup.
     hints: Vec<usize>,
-    /// For each child: as long as it moves in the present direction, no fragment comes before this
-    /// [`prefix_of`] the key, complemented in reverse.
+    /// For each child, the [`prefix_of`] value (complemented in reverse) below which no fragment lies ahead in the
+    /// current direction. Keys below it need no tombstone lookup.
     clear: Vec<u64>,
-    /// So many more deleted entries and ranges may be stepped over, see [`MergingIter::allow`].
+    /// Remaining budget of deleted entries and ranges to skip; see [`MergingIter::allow`].
     allowance: u64,
-    /// Once that is spent it is as if there were nothing more, see [`MergingIter::pause_after`].
+    /// Whether the iterator becomes invalid when the budget is spent; see [`MergingIter::pause_after`].
     pauses: bool,
-    /// `order` during a pause.
+    /// Holds `order` during a pause.
     paused: Vec<Slot>,
-    /// The key around which a change of direction turns; a buffer in seeks.
+    /// The current key during a change of direction. Also scratch space for seeks.
     pivot: Vec<u8>,
 }
 
@@ -117,10 +112,9 @@ impl<I: InternalIterator> MergingIter<I> {
         Self::build(children, Vec::new(), SeqNo::MAX)
     }
 
-    /// Merges the children, newest source first, for a reader at `snapshot`. `tombstones` are the
-    /// range tombstones of those children's sources that have some, in one set or several, by the number of the
-    /// child, ascending: entries that a tombstone not newer than the snapshot deletes are left out. Entries
-    /// newer than the snapshot are not.
+    /// Merges the children, newest source first, for a reader at `snapshot`. `tombstones` pairs child indexes, in
+    /// ascending order, with the range tombstones of their sources; a child may have any number of sets. Entries
+    /// deleted by a tombstone at or below the snapshot are skipped. Entries newer than the snapshot are still returned.
     pub fn with_tombstones(
         children: Vec<I>,
         tombstones: impl IntoIterator<Item = (usize, Arc<RangeTombstones>)>,
@@ -151,33 +145,32 @@ impl<I: InternalIterator> MergingIter<I> {
         }
     }
 
-    /// Lets it step over so many deleted entries and ranges of them from now on. Once that is
-    /// [spent](Self::is_spent), it stands where it has come to, on a deleted entry perhaps, until it is allowed
-    /// more.
+    /// Sets the budget of deleted entries and ranges to skip. Once it is [spent](Self::is_spent), the iterator stops
+    /// where it is, possibly on a deleted entry, until it gets a new budget.
     ///
     /// # Errors
-    /// Those of the sources.
+    /// Propagates errors from the children.
     pub fn allow(&mut self, steps: u64) -> Result<()> {
         self.pauses = false;
         self.resume(steps)
     }
 
-    /// Has it pause after so many steps over deleted entries and ranges: until it is [resumed](Self::resume) or moved
-    /// elsewhere it is not valid, but has the key where it stands.
+    /// Makes the iterator pause after skipping `steps` deleted entries and ranges. Until it is [resumed](Self::resume)
+    /// or repositioned, it is not valid, but its current key can still be read.
     pub fn pause_after(&mut self, steps: u64) {
         self.pauses = true;
         self.allowance = steps;
     }
 
-    /// Whether it pauses.
+    /// Whether the iterator is paused.
     pub fn is_paused(&self) -> bool {
         !self.paused.is_empty()
     }
 
-    /// Ends a pause, if there is one, up to the next.
+    /// Ends the pause, if any, and continues with a budget of `steps`.
     ///
     /// # Errors
-    /// Those of the sources.
+    /// Propagates errors from the children.
     pub fn resume(&mut self, steps: u64) -> Result<()> {
         self.allowance = steps;
         if self.is_paused() {
@@ -186,12 +179,12 @@ impl<I: InternalIterator> MergingIter<I> {
         self.skip_deleted()
     }
 
-    /// Takes one step off what is allowed.
+    /// Deducts one step from the budget.
     pub fn spend(&mut self) {
         self.allowance = self.allowance.saturating_sub(1);
     }
 
-    /// Whether nothing more is allowed.
+    /// Whether the budget is spent.
     pub fn is_spent(&self) -> bool {
         self.allowance == 0
     }
@@ -237,15 +230,15 @@ impl<I: InternalIterator> MergingIter<I> {
             }
     }
 
-    /// Puts the child at `place`, which has moved, where it belongs among those behind it.
+    /// Reinserts the child at index `place` of `order` among the later children, after it has moved.
     #[inline]
     fn requeue(&mut self, place: usize) {
         let child = self.order[place].child as usize;
         if !self.children[child].valid() {
             self.order.remove(place);
         } else {
-            // The first test matters: comparing zero bytes of an empty vector, whose pointer leads
-            // nowhere, takes the processor's slow path in a memcmp made of masked loads.
+            // Check `is_empty` first: a `memcmp` that uses masked loads takes a slow CPU path on the dangling pointer
+            // of an empty vector.
             if !self.common.is_empty() && !self.children[child].key().starts_with(&self.common) {
                 self.find_common();
             }
@@ -265,8 +258,8 @@ impl<I: InternalIterator> MergingIter<I> {
         self.top = self.order.first().map_or(0, |s| s.child as usize);
     }
 
-    /// Finds what the keys of all children have in common, up to [`MAX_COMMON_BYTES`], and fills the slots
-    /// anew. Their order stays as it is.
+    /// Recomputes the common prefix of the children's keys, up to [`MAX_COMMON_BYTES`], and refills the slots without
+    /// changing their order.
     fn find_common(&mut self) {
         self.full_comparisons = 0;
         self.common.clear();
@@ -274,7 +267,7 @@ impl<I: InternalIterator> MergingIter<I> {
             .order
             .iter()
             .map(|slot| self.children[slot.child as usize].key());
-        // One alone is compared with nothing.
+        // A single child needs no comparisons, and so no common prefix.
         if let Some(first) = keys.next()
             && keys.len() > 0
         {
@@ -296,25 +289,25 @@ impl<I: InternalIterator> MergingIter<I> {
         }
     }
 
-    /// Fills the order after all children were positioned for this direction.
+    /// Rebuilds `order` after all children were positioned for this direction.
     fn rebuild(&mut self, reverse: bool) {
         self.reverse = reverse;
         self.clear.fill(0);
         self.paused.clear();
         if self.pauses {
-            // It must not stand on what is deleted.
+            // Allow at least one step, so that the iterator is never valid on a deleted entry.
             self.allowance = self.allowance.max(1);
         }
         let valid = (0..self.children.len()).filter(|&child| self.children[child].valid());
-        // Their numbers are filled in below.
+        // `find_common` fills in the prefixes below.
         let unordered = valid.map(|child| Slot {
             prefix: 0,
             child: child as u32,
         });
         self.order.clear();
         self.order.extend(unordered);
-        // After a seek all stand near one key: what they have in common is worth knowing at once, or
-        // a short scan would compare whole keys from its first to its last entry.
+        // After a seek all children are near one key. Compute their common prefix now, or a short scan would compare
+        // full keys throughout.
         self.find_common();
         for sorted in 1..self.order.len() {
             let slot = self.order[sorted];
@@ -328,7 +321,7 @@ impl<I: InternalIterator> MergingIter<I> {
         self.top = self.order.first().map_or(0, |s| s.child as usize);
     }
 
-    /// After an error the merge stands nowhere.
+    /// Invalidates the iterator if `result` is an error.
     #[inline]
     fn check<T>(&mut self, result: Result<T>) -> Result<T> {
         if result.is_err() {
@@ -343,7 +336,7 @@ impl<I: InternalIterator> MergingIter<I> {
         self.paused.clear();
     }
 
-    /// Moves every child by `position`, then settles.
+    /// Positions every child with `position`, then rebuilds the order and skips deleted entries.
     fn position(
         &mut self,
         reverse: bool,
@@ -372,15 +365,15 @@ impl<I: InternalIterator> MergingIter<I> {
             if i == self.top {
                 continue;
             }
-            // To the first entry behind the first child's, in internal order...
+            // Move the child to its first entry after the top child's entry, in internal order.
             let comes_first =
                 |child: &I| child.key() == self.pivot && (child.trailer(), self.top) > (trailer, i);
             child.seek(&self.pivot)?;
             while child.valid() && comes_first(child) {
                 child.next()?;
             }
-            // ...and in reverse from there to the last one before the first child's. A memtable may
-            // have got new entries since the seek: they are stepped back over.
+            // In reverse, step back to the last entry before the top child's. Also step back over entries that a
+            // memtable has received since the seek.
             if reverse {
                 if child.valid() {
                     child.prev()?
@@ -395,7 +388,7 @@ impl<I: InternalIterator> MergingIter<I> {
         Ok(())
     }
 
-    /// Moves on while the merge stands on an entry that is deleted.
+    /// Advances past entries that range tombstones delete.
     #[inline]
     fn skip_deleted(&mut self) -> Result<()> {
         if self.sets.is_empty() {
@@ -412,7 +405,7 @@ impl<I: InternalIterator> MergingIter<I> {
             match verdict {
                 Verdict::Live => break,
                 Verdict::Deleted if self.reverse => child.prev()?,
-                // Its older versions are deleted with it.
+                // The tombstone also deletes the key's older versions.
                 Verdict::Deleted => child.next_key()?,
                 Verdict::RangeDeleted { set, first, last } => {
                     let fragments = self.sets[set].set.fragments();
@@ -452,7 +445,7 @@ impl<I: InternalIterator> MergingIter<I> {
         let mut clear = u64::MAX;
         for (i, (RankedTombstones { rank, set }, hint)) in self.sets.iter().zip(hints).enumerate() {
             if *rank > child {
-                break; // older sources delete nothing of newer ones
+                break; // tombstones of older sources cannot delete entries of newer ones
             }
             *hint = first_ending_after(set, key, *hint);
             let fragments = set.fragments();
@@ -506,7 +499,7 @@ fn first_ending_after(set: &RangeTombstones, key: &[u8], hint: usize) -> usize {
     }
 }
 
-/// The last fragment of those that, from `i` on, touch each other and are seen by the snapshot.
+/// Returns the last fragment of the contiguous run from `i` on that is visible at `snapshot`.
 fn run_end(fragments: &[Fragment], mut i: usize, snapshot: SeqNo) -> usize {
     while let Some(next) = fragments.get(i + 1)
         && next.start == fragments[i].end
@@ -517,7 +510,7 @@ fn run_end(fragments: &[Fragment], mut i: usize, snapshot: SeqNo) -> usize {
     i
 }
 
-/// The first fragment of those that, up to `i`, touch each other and are seen by the snapshot.
+/// Returns the first fragment of the contiguous run up to `i` that is visible at `snapshot`.
 fn run_start(fragments: &[Fragment], mut i: usize, snapshot: SeqNo) -> usize {
     while i > 0
         && fragments[i - 1].end == fragments[i].start
@@ -528,7 +521,7 @@ fn run_start(fragments: &[Fragment], mut i: usize, snapshot: SeqNo) -> usize {
     i
 }
 
-/// To the first entry at or after `end`.
+/// Moves `child` to the first entry at or after `end`.
 fn leave_forward(child: &mut impl InternalIterator, end: &[u8]) -> Result<()> {
     for _ in 0..STEPS_BEFORE_SEEK {
         child.next()?;
@@ -539,7 +532,7 @@ fn leave_forward(child: &mut impl InternalIterator, end: &[u8]) -> Result<()> {
     child.seek(end)
 }
 
-/// To the last entry before `start`.
+/// Moves `child` to the last entry before `start`.
 fn leave_backward(child: &mut impl InternalIterator, start: &[u8]) -> Result<()> {
     for _ in 0..STEPS_BEFORE_SEEK {
         child.prev()?;
@@ -581,7 +574,7 @@ impl<I: InternalIterator> InternalIterator for MergingIter<I> {
         if self.sets.is_empty() {
             return self.position(false, |child| child.seek(key));
         }
-        // What newer sources delete around the key need not be read from the older ones.
+        // If a newer source's tombstones cover the key, seek the older sources directly past the deleted range.
         let mut target = std::mem::take(&mut self.pivot);
         target.clear();
         target.extend_from_slice(key);
@@ -665,8 +658,8 @@ impl<I: InternalIterator> InternalIterator for MergingIter<I> {
         if self.reverse {
             self.turn()?;
         }
-        // The children that stand on the same key are the first ones. From the last of them to the
-        // first, each goes on and sinks among those behind it, which are in order.
+        // The children positioned at the current key are at the front. Advance and reinsert them from last to first, so
+        // that the rest of the array is always sorted.
         let mut same = 1;
         while let Some(slot) = self.order.get(same)
             && slot.prefix == self.order[0].prefix
@@ -702,7 +695,7 @@ mod tests {
         )
     }
 
-    /// All entries that no tombstone which the snapshot sees deletes.
+    /// All entries that are not deleted by a tombstone visible at `snapshot`.
     fn live(history: &History, snapshot: SeqNo) -> Vec<Entry> {
         let mut entries = history.entries.clone();
         entries.retain(|e| {
@@ -792,7 +785,7 @@ mod tests {
         assert!(!iter.is_paused() && !iter.valid());
     }
 
-    /// The keys have much in common, first this, then that, and then only one source is left.
+    /// The keys share one long prefix, then another, and finally only one source is left.
     #[test]
     fn keys_that_begin_alike() {
         let mut entries = vec![];
@@ -868,7 +861,7 @@ mod tests {
             end: end.to_vec(),
             seqno: SeqNo(seqno),
         };
-        // From the second key to the last but one, in two parts that overlap.
+        // Two overlapping tombstones cover all keys except the first and the last.
         let set = RangeTombstones::from_unfragmented(vec![
             tombstone(b"1", b"5", 1_000_001),
             tombstone(b"4", &last, 1_000_002),

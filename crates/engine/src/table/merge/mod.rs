@@ -1,4 +1,4 @@
-//! Many sorted sources become one truth.
+//! Combines many sorted sources into one consistent view.
 //!
 //! ```text
 //!   memtable   immutable   L0 table  L0 table   L1 tables    L2 tables      newest to oldest:
@@ -14,8 +14,8 @@
 //! - [`merging`]: sources that overlap, entry by entry, with their range tombstones.
 //! - [`visible`]: newest visible version of each key; tombstones and expired entries left out.
 //!
-//! A compaction uses the first two without range tombstones and `compaction::drop` instead of the
-//! third. All are generic over the iterators below them, so a scan makes no dynamic call.
+//! Compaction uses the first two without range tombstones, and `compaction::drop` instead of the third. All are generic
+//! over their child iterators, so a scan needs no dynamic dispatch.
 
 use crate::base::key::window;
 
@@ -29,7 +29,7 @@ fn prefix_of(key: &[u8]) -> u64 {
     window(key, 0)
 }
 
-/// The source that the tests of this folder merge.
+/// Test iterator, reference model and proptest strategies.
 #[cfg(test)]
 pub(crate) mod testing;
 

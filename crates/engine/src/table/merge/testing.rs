@@ -1,4 +1,4 @@
-//! An iterator over a list, a model to compare with, and strategies for both.
+//! Test support: a vector-backed iterator, a reference model, and proptest strategies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use crate::base::key::{Kind, SeqNo, Trailer};
 use crate::table::iterator::InternalIterator;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 
-/// An entry with everything owned.
+/// An owned entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) key: Vec<u8>,
@@ -36,11 +36,11 @@ pub(crate) fn sort(entries: &mut [Entry]) {
 /// Iterates over a list in internal order; counts its calls.
 pub(crate) struct VecIter {
     entries: Vec<Entry>,
-    /// `entries.len()` where it is not valid.
+    /// `entries.len()` if the iterator is not valid.
     at: usize,
     pub(crate) steps: Arc<AtomicUsize>,
     pub(crate) seeks: Arc<AtomicUsize>,
-    /// Fails when this many more calls were made.
+    /// Number of further calls that succeed before calls start to fail.
     pub(crate) fail_after: Option<usize>,
 }
 
@@ -136,7 +136,7 @@ impl Moves {
     }
 }
 
-/// Few keys, so that they meet: some short, some that differ only behind the eighth byte or later.
+/// Keys from a small set, so that they collide. Some are short, and some differ only after the eighth byte.
 pub(crate) fn key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         proptest::collection::vec(0u8..4, 0..3),
@@ -166,7 +166,7 @@ pub(crate) fn entries(most: usize) -> impl Strategy<Value = Vec<Entry>> {
     })
 }
 
-/// Makes the moves on `iter` and on a plain list, and compares where they stand.
+/// Applies the moves to `iter` and to a reference iterator, and compares their positions after each.
 pub(crate) fn walk_like_model(
     iter: &mut impl InternalIterator,
     entries: &[Entry],
@@ -201,12 +201,12 @@ pub(crate) fn walk_like_model(
 pub(crate) struct History {
     pub(crate) entries: Vec<Entry>,
     pub(crate) tombstones: Vec<RangeTombstone>,
-    /// The number of the last write.
+    /// The sequence number of the last write.
     pub(crate) last: u64,
 }
 
 impl History {
-    /// What a reader sees of `key`: value, version, expiry. By brute force.
+    /// Computes the visible value, version and expiry of `key` by brute force.
     pub(crate) fn get(&self, key: &[u8], snapshot: SeqNo, now_ms: u64) -> Option<Seen> {
         let newest = self
             .entries
@@ -237,7 +237,7 @@ impl History {
         })
     }
 
-    /// What a reader sees of all keys, in order.
+    /// All visible entries, in key order.
     pub(crate) fn all(&self, snapshot: SeqNo, now_ms: u64) -> Vec<Seen> {
         let keys: std::collections::BTreeSet<_> = self.entries.iter().map(|e| &e.key).collect();
         keys.into_iter()
@@ -246,7 +246,7 @@ impl History {
     }
 }
 
-/// What a reader sees of a key.
+/// The visible state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Seen {
     pub(crate) key: Vec<u8>,
@@ -255,7 +255,7 @@ pub(crate) struct Seen {
     pub(crate) expires_at_ms: Option<u64>,
 }
 
-/// At most so many writes, so many in a hundred of which are range deletes. Expiries lie in 0..10.
+/// Generates up to `most` writes, `range_deletes` percent of which are range deletes. Expiry times are in 0..10.
 pub(crate) fn history(most: usize, range_deletes: u32) -> impl Strategy<Value = History> {
     let kind = prop_oneof![
         3 => Just(Kind::Put),
@@ -301,7 +301,7 @@ pub(crate) fn history(most: usize, range_deletes: u32) -> impl Strategy<Value = 
     })
 }
 
-/// Cuts a history before these numbers into sources, newest first: at least one.
+/// Splits a history at the sequence numbers `cuts` into one or more sources, newest first.
 pub(crate) fn split(history: &History, cuts: &[u64]) -> Vec<(Vec<Entry>, RangeTombstones)> {
     let mut cuts = cuts.to_vec();
     cuts.extend([0, u64::MAX]);

@@ -1,17 +1,14 @@
-//! What a reader sees: of each key the newest version that its snapshot sees, if that is a value
-//! which has not expired.
+//! Filters a stream down to what a reader sees: the newest version of each key at the snapshot, unless that version is
+//! a tombstone or has expired.
 //!
-//! Forward, the first version of a key that is not newer than the snapshot decides, and all others
-//! of the key are skipped at once ([`InternalIterator::next_key`]). Key and value are borrowed from
-//! the iterator below; nothing is copied.
+//! Forward, the first version at or below the snapshot decides, and the key's other versions are skipped in one call
+//! ([`InternalIterator::next_key`]). Key and value are borrowed from the inner iterator without copying.
 //!
-//! In reverse the versions of a key come oldest first, so each is copied into a buffer that the next
-//! one overwrites, until another key or a version newer than the snapshot comes: the last one copied
-//! is the newest visible. The iterator below then stands before the key.
+//! In reverse, a key's versions arrive oldest first. Each version at or below the snapshot is copied over the previous
+//! one, so the last copy is the newest visible version. The inner iterator is then positioned before the key.
 //!
-//! An entry whose expiry is not after "now" counts as a tombstone: it hides the older versions of
-//! its key. Entries deleted by range tombstones are left out below, by
-//! [`MergingIter`], which can jump over them.
+//! An entry that expires at or before the read time acts as a tombstone and hides the key's older versions. Entries
+//! deleted by range tombstones are already removed by [`MergingIter`], which can seek past them.
 
 use std::ops::Bound;
 
@@ -21,26 +18,26 @@ use crate::table::iterator::InternalIterator;
 use crate::table::merge::merging::MergingIter;
 use crate::table::merge::prefix_of;
 
-/// Bytes of the expiry before an expiring value.
+/// Length of the expiry timestamp that precedes an expiring value.
 const EXPIRY_BYTES: usize = 8;
 
-/// What to read, and as of when.
+/// The snapshot, time, key range and direction of a read.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// Versions with a greater number are not seen.
+    /// Versions with a greater sequence number are invisible.
     pub snapshot: SeqNo,
-    /// Unix milliseconds; what expires at or before it is not seen.
+    /// Read time in Unix milliseconds. Entries that expire at or before it are invisible.
     pub now_ms: u64,
-    /// Where the keys begin.
+    /// Lower bound of the keys.
     pub start: Bound<Vec<u8>>,
-    /// Where they end.
+    /// Upper bound of the keys.
     pub end: Bound<Vec<u8>>,
-    /// From the greatest key to the smallest.
+    /// Iterate in descending key order.
     pub reverse: bool,
 }
 
 impl View {
-    /// Everything, forward.
+    /// A forward view of all keys.
     pub fn all(snapshot: SeqNo, now_ms: u64) -> Self {
         Self {
             snapshot,
@@ -52,30 +49,30 @@ impl View {
     }
 }
 
-/// Where [`VisibleIter::next_allowed`] came to.
+/// The result of [`VisibleIter::next_allowed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moved {
-    /// To a visible entry.
+    /// The iterator is at a visible entry.
     Found,
-    /// Not yet to one: all before [`VisibleIter::key`] was seen, nothing of it.
+    /// The budget ran out. All keys before [`VisibleIter::key`] have been processed, but not that key itself.
     Spent,
-    /// To the end.
+    /// The iterator reached the end.
     Ended,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// To be positioned by the next move.
+    /// Not positioned yet; the next move seeks.
     New,
-    /// The iterator below stands where the next candidate is.
+    /// The inner iterator is at the next candidate.
     Positioned,
-    /// Forward: it stands on the entry that was returned.
+    /// An entry was returned. In a forward scan, the inner iterator is still at that entry.
     Returned,
-    /// Nothing more comes, or an error came.
+    /// The iterator reached the end or failed.
     Ended,
 }
 
-/// Iterates over the visible entries in one direction. See the module.
+/// Iterates over the visible entries in one direction.
 #[derive(Debug)]
 pub struct VisibleIter<I> {
     iter: I,
@@ -83,21 +80,21 @@ pub struct VisibleIter<I> {
     state: State,
     /// [`prefix_of`] the end bound (forward): keys with a smaller prefix are inside.
     end_prefix: u64,
-    /// Of the current entry.
+    /// Trailer of the current entry.
     trailer: Trailer,
     /// How many bytes of the stored value are the expiry: 0 or 8.
     skip: usize,
     expires_at_ms: u64,
-    /// Reverse: the current entry.
+    /// In a reverse scan, a copy of the current key and value.
     key: Vec<u8>,
     value: Vec<u8>,
-    /// It pauses after so many more keys that do not exist, see [`VisibleIter::pause_after`].
+    /// Deleted or expired keys to skip before the next pause; see [`VisibleIter::pause_after`].
     patience: u64,
     is_paused: bool,
 }
 
 impl<I: InternalIterator> VisibleIter<I> {
-    /// The entries of `iter` that `view` sees. Nothing is read before the first move.
+    /// Iterates over the entries of `iter` that are visible in `view`. Nothing is read before the first move.
     pub fn new(iter: I, view: View) -> Self {
         let end_prefix = match &view.end {
             Bound::Included(end) | Bound::Excluded(end) => prefix_of(end),
@@ -118,22 +115,22 @@ impl<I: InternalIterator> VisibleIter<I> {
         }
     }
 
-    /// What it sees.
+    /// The view that this iterator reads.
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// The iterator below. Forward it stands on the current entry.
+    /// The inner iterator. In a forward scan it is positioned at the current entry.
     pub fn inner(&self) -> &I {
         &self.iter
     }
 
-    /// To the next visible entry in the direction of the view; `false` at the end, and from then on
-    /// until a seek. After an error likewise.
+    /// Moves to the next visible entry in the view's direction. After the end or an error, returns `false` until the
+    /// next seek.
     ///
     /// # Errors
-    /// Those of the sources, and [`Error::Corruption`] for an entry that is none.
-    // A scan spends a third of its time here and in what follows it: a call costs 5 % of a scan.
+    /// Propagates errors from the sources, and returns [`Error::Corruption`] for a malformed entry.
+    // Always inline: a scan spends a third of its time here and in callees, and the call overhead is 5% of a scan.
     #[inline(always)]
     #[allow(clippy::should_implement_trait, reason = "it lends: `Iterator` cannot")]
     pub fn next(&mut self) -> Result<bool> {
@@ -148,11 +145,11 @@ impl<I: InternalIterator> VisibleIter<I> {
         found
     }
 
-    /// Makes the next move go to the first visible entry at or after `key`, in reverse at or before
-    /// `key`, that lies in the bounds.
+    /// Makes the next move go to the first visible entry within the bounds that is at or after `key` (at or before
+    /// `key` in reverse).
     ///
     /// # Errors
-    /// Those of the sources.
+    /// Propagates errors from the sources.
     pub fn seek(&mut self, key: &[u8]) -> Result<()> {
         self.state = State::Ended;
         self.is_paused = false;
@@ -182,7 +179,7 @@ impl<I: InternalIterator> VisibleIter<I> {
         Ok(())
     }
 
-    /// The user key. REQUIRES (as all below): the last move returned `true`.
+    /// The user key. REQUIRES, like the accessors below: the last move returned `true`.
     #[inline]
     pub fn key(&self) -> &[u8] {
         if self.view.reverse {
@@ -198,10 +195,10 @@ impl<I: InternalIterator> VisibleIter<I> {
         self.trailer
     }
 
-    /// What is stored: a value, with or without expiry, here or in a blob file.
+    /// The entry's kind: a value with or without expiry, stored inline or in a blob file.
     #[inline]
     pub fn kind(&self) -> Kind {
-        self.trailer.kind().unwrap_or(Kind::Put) // was decoded before
+        self.trailer.kind().unwrap_or(Kind::Put) // validated by the last move
     }
 
     /// The stored value without the expiry: the user's bytes, or the encoded pointer if the kind
@@ -213,10 +210,10 @@ impl<I: InternalIterator> VisibleIter<I> {
         } else {
             self.iter.value()
         };
-        value.get(self.skip..).unwrap_or_default() // the length was checked before
+        value.get(self.skip..).unwrap_or_default() // the last move checked the length
     }
 
-    /// When it expires, in Unix milliseconds.
+    /// The entry's expiry time in Unix milliseconds, if any.
     #[inline]
     pub fn expires_at_ms(&self) -> Option<u64> {
         (self.skip != 0).then_some(self.expires_at_ms)
@@ -241,7 +238,7 @@ impl<I: InternalIterator> VisibleIter<I> {
                 continue;
             }
             self.trailer = trailer;
-            // Most need no look at their value.
+            // Fast path: a plain put needs no access to its value.
             if trailer.kind() == Some(Kind::Put) {
                 self.skip = 0;
                 self.state = State::Returned;
@@ -262,7 +259,7 @@ impl<I: InternalIterator> VisibleIter<I> {
         Ok(false)
     }
 
-    /// Notes a key that does not exist. Whether it is time to pause.
+    /// Counts a skipped key and returns whether the iterator must pause.
     #[inline]
     fn loses_patience(&mut self) -> bool {
         self.patience = self.patience.saturating_sub(1);
@@ -369,27 +366,27 @@ impl<I: InternalIterator> VisibleIter<I> {
 }
 
 impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
-    /// From now on [`next`](Self::next) may answer `false` although it is not at the end, after about so many keys in
-    /// all that do not exist: [`is_paused`](Self::is_paused) tells, and [`resume`](Self::resume) goes on.
+    /// Makes [`next`](Self::next) return `false` early, after skipping about `steps` deleted or expired keys in total.
+    /// [`is_paused`](Self::is_paused) distinguishes a pause from the end, and [`resume`](Self::resume) continues.
     pub fn pause_after(&mut self, steps: u64) {
         self.patience = steps;
         self.iter.pause_after(steps);
     }
 
-    /// Whether the last move did not come to its end. Then [`position`](Self::position) is known.
+    /// Whether the last move paused. If so, [`position`](Self::position) is valid.
     pub fn is_paused(&self) -> bool {
         self.is_paused || self.iter.is_paused()
     }
 
-    /// The key that comes next, whether it exists or not. REQUIRES: paused.
+    /// The next key to examine, which may be deleted. REQUIRES: paused.
     pub fn position(&self) -> &[u8] {
         self.iter.key()
     }
 
-    /// Goes on after a pause, up to the next one after so many steps.
+    /// Continues after a pause, and pauses again after `steps` more skipped keys.
     ///
     /// # Errors
-    /// As of [`next`](Self::next).
+    /// As for [`next`](Self::next).
     pub fn resume(&mut self, steps: u64) -> Result<bool> {
         self.is_paused = false;
         self.patience = steps;
@@ -402,20 +399,20 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
         self.next()
     }
 
-    /// Lets [`next_allowed`](Self::next_allowed) look at so many keys, deleted entries and ranges from now on, visible
-    /// or not.
+    /// Sets the budget of [`next_allowed`](Self::next_allowed): the number of keys, deleted entries and ranges that it
+    /// may examine, whether visible or not.
     ///
     /// # Errors
-    /// Those of the sources.
+    /// Propagates errors from the sources.
     pub fn allow(&mut self, steps: u64) -> Result<()> {
         self.iter.allow(steps)
     }
 
-    /// As [`next`](Self::next), but stops where what is allowed is spent, never before the key behind the first one:
-    /// from then on only the key may be asked for, or a seek made. REQUIRES: forward.
+    /// Like [`next`](Self::next), but stops when the budget is spent. To guarantee progress, it never stops at the
+    /// view's start key. After it stops, the caller may only read the key or seek. REQUIRES: a forward view.
     ///
     /// # Errors
-    /// As of `next`.
+    /// As for `next`.
     pub fn next_allowed(&mut self) -> Result<Moved> {
         let moved = self.move_allowed();
         self.state = match moved {
@@ -465,7 +462,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     }
 }
 
-/// What a stored entry turned out to be.
+/// The classification of a stored entry.
 enum Decoded {
     Nothing,
     Value,
@@ -473,7 +470,7 @@ enum Decoded {
 }
 
 impl Decoded {
-    /// Notes the expiry; whether it is a value.
+    /// Stores the expiry in `iter` and returns whether the entry is a live value.
     #[inline]
     fn keep<I>(self, iter: &mut VisibleIter<I>) -> bool {
         match self {
@@ -488,8 +485,8 @@ impl Decoded {
     }
 }
 
-/// The expiry, in Unix milliseconds, with which the value of an expiring kind starts; `None` if the
-/// value is too short to have one: damage.
+/// Decodes the expiry time, in Unix milliseconds, at the start of an expiring value. Returns `None` if the value is too
+/// short, which means corruption.
 #[inline]
 pub fn expiry(value: &[u8]) -> Option<u64> {
     value
@@ -497,7 +494,8 @@ pub fn expiry(value: &[u8]) -> Option<u64> {
         .map(|bytes| u64::from_le_bytes(*bytes))
 }
 
-/// The file is not known here; its blocks had good checksums, so it was written so.
+/// Builds the corruption error for a malformed entry. Its file is unknown here. The block's checksum was valid, so the
+/// entry was already malformed when it was written.
 #[cold]
 pub(crate) fn damaged(key: &[u8], trailer: Trailer, what: &str) -> Error {
     let key = key.escape_ascii();
@@ -508,13 +506,13 @@ pub(crate) fn damaged(key: &[u8], trailer: Trailer, what: &str) -> Error {
     )
 }
 
-/// To the last entry of the last key at or before `key`.
+/// Moves to the last entry of the last key at or before `key`.
 fn seek_at_or_before(
     iter: &mut impl InternalIterator,
     key: &[u8],
     buffer: &mut Vec<u8>,
 ) -> Result<()> {
-    // Nothing lies between a key and itself followed by a zero.
+    // Appending a zero byte gives the key's immediate successor.
     buffer.clear();
     buffer.extend_from_slice(key);
     buffer.push(0);
