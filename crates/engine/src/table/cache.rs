@@ -1,33 +1,29 @@
 //! The block cache: decoded blocks of SSTables, shared by all tables of a database.
 //!
-//! The key is (file, offset of the block in it); file numbers are never used again, so an entry can
-//! never be wrong, only useless; what stays of removed files ages out. The value is a
-//! reference-counted [`Block`], so that what a reader holds outlives its eviction. The weight of an
-//! entry is the memory it takes, and the sum of weights stays below the capacity, which may be
-//! changed while the cache is in use (the memory budget shifts between memtables and cache).
+//! The key is (file number, block offset). File numbers are never reused, so an entry is never stale, and blocks of
+//! deleted files simply age out. The value is a reference-counted [`Block`], so a reader can keep using an evicted
+//! block. An entry's weight is its memory use. The total weight stays within the capacity, which can change at run time
+//! as the memory budget shifts between memtables and the cache.
 //!
-//! # How it works
+//! # Design
 //!
-//! Keys are spread over shards, each behind a lock of its own with an equal part of the capacity. A
-//! hit takes the lock for reading, probes a table of small integers (linear probing), clones the
-//! block and notes the use in a counter of two bits. The entries of a shard wait in a queue, in the
-//! order in which they came; at its end one that was used gets another round, others are evicted.
+//! Keys are spread over shards, each with its own lock and an equal share of the capacity. A hit takes the read lock,
+//! probes a hash table of integers (linear probing), clones the block and increments a two-bit use counter. Each shard
+//! evicts in FIFO order, but requeues an entry that has been used (second chance).
 //!
-//! *Hints.* Whoever asks again and again for the same blocks keeps a [`Hint`] for each: the slot in
-//! which it was, or that it is not here. It saves the probe, which is a wait for memory, and a block
-//! that is not here costs no wait for the index. A hint may be out of date, never wrong: what
-//! is in the slot says which block it is.
+//! *Hints.* A table keeps a [`Hint`] for each of its blocks: the slot where the block was last seen, or that it is
+//! absent. For both hits and misses this saves the hash table probe, which is usually a CPU cache miss. A stale hint
+//! never returns the wrong block, because the slot's key is checked.
 //!
-//! *Admission.* As long as there is room everything is kept. Then only what is read for the second
-//! time within about as many misses as there are entries: a block that was not found leaves a
-//! fingerprint among the *ghosts*, a table in which newer ones overwrite others, and is kept when
-//! it comes again (the ghost queue of Johnson and Shasha, *2Q*, VLDB 1994, without the first queue).
-//! So a scan, or reads all over a data set far larger than the cache, push out nothing that is used
-//! again and again; and the miss of a block that would not be used again costs no allocation, no
-//! eviction and no write to memory that is not in the processor's caches. Nor does a block that comes
-//! again push out one that was used since it was last judged: that one gets another round, with half of
-//! its uses, and the newcomer has to come once more. Where all blocks are read equally often, changing
-//! them would cost a tenth of a read and win nothing.
+//! *Admission.* While there is free space, every block is admitted. After that, a block is admitted only on its second
+//! miss within about as many misses as there are entries. The first miss leaves a fingerprint in the *ghost* table,
+//! where newer fingerprints overwrite others (the ghost queue of Johnson and Shasha, *2Q*, VLDB 1994, without the first
+//! queue). So scans, and random reads of a data set far larger than the cache, do not evict hot blocks. A miss on a
+//! block that is not reused costs no allocation, no eviction and no write to memory outside the CPU caches.
+//!
+//! Even a second miss does not evict a block that has been used since it was last considered for eviction. That block
+//! is requeued with half its use count, and the new block must miss again. Under uniform access, replacing blocks would
+//! add a tenth to the cost of a read and gain nothing.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -39,40 +35,39 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use crate::base::key::FileId;
 use crate::base::prefetch::{prefetch_lines, prefetch_span};
 
-/// Memory that a block takes beside its bytes: the allocation's own, and its share of the tables.
+/// Memory overhead per block, in bytes: that of the allocation, and the block's share of the shard's tables.
 const WEIGHT_BESIDE: usize = 32 + 64;
 
-/// So much of the end of a block is fetched ahead: the index that is searched first lies there, eight
-/// bytes for each entry.
+/// Bytes prefetched from the end of a block. The block's index is there (eight bytes per entry) and is searched first.
 const INDEX_BYTES: usize = 256;
 
-/// A decoded data block, shared. What is in it and how it is searched is told in `table::sstable::block`.
+/// A shared, decoded data block. `table::sstable::block` describes its layout and how it is searched.
 #[derive(Clone)]
 pub struct Block(Arc<[u8]>);
 
 impl Block {
-    /// A copy of what `table::sstable::block` made of a block.
+    /// Copies a block image built by `table::sstable::block`.
     pub(crate) fn new(image: &[u8]) -> Self {
         Self(image.into())
     }
 
-    /// What `table::sstable::block` made of a block.
+    /// The block image built by `table::sstable::block`.
     #[inline]
     pub(crate) fn image(&self) -> &[u8] {
         &self.0
     }
 
-    /// Has the memory fetched that a user of the block reads first.
+    /// Prefetches the parts of the block that a lookup reads first.
     #[inline]
     fn prefetch(&self) {
         let image = self.image();
-        // The reference counts lie before the image.
+        // The `Arc`'s reference counts precede the image.
         prefetch_span(image.as_ptr().wrapping_sub(16), 64);
         let index = image.len().saturating_sub(INDEX_BYTES);
         prefetch_span(image.as_ptr().wrapping_add(index), INDEX_BYTES);
     }
 
-    /// Memory that it takes, in bytes.
+    /// Memory charged for this block, in bytes.
     pub fn weight(&self) -> usize {
         self.0.len() + WEIGHT_BESIDE
     }
@@ -84,7 +79,7 @@ impl fmt::Debug for Block {
     }
 }
 
-/// Bytes inside a cached block, which they keep alive.
+/// A byte range of a cached block. Keeps the block alive.
 #[derive(Clone)]
 pub struct BlockSlice {
     block: Block,
@@ -93,7 +88,7 @@ pub struct BlockSlice {
 }
 
 impl BlockSlice {
-    /// The bytes from `start` to `end` of the image of `block`; they must be inside.
+    /// Creates a slice of the block's image from `start` to `end`, which must be in bounds.
     pub(crate) fn new(block: Block, start: usize, end: usize) -> Self {
         debug_assert!(start <= end && end <= block.0.len());
         // Blocks are far smaller than 4 GiB (see `table::sstable::block::MAX_BLOCK_BYTES`).
@@ -104,7 +99,7 @@ impl BlockSlice {
         }
     }
 
-    /// The same bytes without the first `n` (all of them if it is shorter).
+    /// Drops the first `n` bytes, or all bytes if the slice is shorter.
     #[must_use]
     pub fn skip(mut self, n: usize) -> Self {
         self.start = self.end.min(
@@ -142,7 +137,7 @@ struct Key {
 }
 
 impl Key {
-    /// Mixes the two numbers by multiplication; their bits need no stronger hash.
+    /// A multiplicative hash, which is strong enough for file numbers and offsets.
     #[inline]
     fn hash(self) -> u64 {
         let mix = |state: u64, n: u64| {
@@ -154,19 +149,19 @@ impl Key {
     }
 }
 
-/// Where one block is in the cache, kept by the table whose block it is. It is changed only under the
-/// lock of the block's shard.
+/// The last known cache slot of one block, stored by the block's table. Modified only under the lock of the block's
+/// shard.
 #[derive(Debug, Default)]
 pub struct Hint(AtomicU16);
 
-/// What a [`Hint`] says, when it is read.
+/// The decoded value of a [`Hint`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Hinted {
-    /// Nothing: the shard's index knows.
+    /// No information: probe the shard's index.
     Unknown,
-    /// It was in this slot.
+    /// The block was last seen in this slot.
     Slot(usize),
-    /// It is not here, unless somebody with another hint for it has put it here.
+    /// The block is not cached, unless it was inserted through a different hint.
     Absent,
 }
 
@@ -184,12 +179,12 @@ impl Hint {
         }
     }
 
-    /// Whether the block was here when it was last looked for.
+    /// Whether the block was cached at its last lookup.
     pub(crate) fn was_here(&self) -> bool {
         matches!(self.read(), Hinted::Slot(_))
     }
 
-    /// Notes where the block is. A slot whose number is too great for it is not remembered.
+    /// Records the block's slot, or `None` for absent. A slot number that does not fit is stored as unknown.
     #[inline]
     fn note(&self, slot: Option<usize>) {
         let new = match slot {
@@ -199,47 +194,48 @@ impl Hint {
                 _ => Self::UNKNOWN,
             },
         };
-        // Written only when it changes: readers on all cores share this line.
+        // Store only on change: readers on all cores share this cache line.
         if self.0.load(Ordering::Relaxed) != new {
             self.0.store(new, Ordering::Relaxed);
         }
     }
 }
 
-/// An entry of a shard, or a free place for one.
+/// A slot of a shard: either an entry or free.
 struct Slot {
     key: Key,
-    /// `None` where the place is free.
+    /// `None` if the slot is free.
     block: Option<Block>,
     /// The part of the hash that the index holds.
     tag: u32,
-    /// Uses since it was inserted or last got another round, at most [`MAX_USES`].
+    /// Use counter, at most [`MAX_USES`]. Hits increment it and requeueing reduces it.
     uses: AtomicU8,
 }
 
-/// More uses are not told apart.
+/// The use counter saturates at this value.
 const MAX_USES: u8 = 3;
-/// Ghosts that share a row.
+/// Fingerprints per row of the ghost table.
 const GHOST_ROW: usize = 4;
-/// A place in the index without an entry.
+/// Marks an empty bucket of the index.
 const FREE: u64 = 0;
 
-/// See the module's page.
+/// One independently locked part of the cache.
 struct Shard {
     capacity: u64,
     /// The weight of all entries.
     weight: u64,
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Where the slots are: (tag, number of the slot + 1), at the first free place from the tag's
-    /// own on. Its length is a power of two, and at most three quarters are taken.
+    /// Hash table of (tag, slot number + 1) with linear probing. Its length is a power of two and its load factor at
+    /// most 3/4.
     index: Vec<u64>,
-    /// The slots of all entries, the next to be judged first.
+    /// The slots of all entries, with the next eviction candidate first.
     queue: VecDeque<u32>,
-    /// The lower halves of the tags of what was not found and not kept; the upper half tells the row. There is a
-    /// power of two of rows. Each miss looks at another: all of them should stay in the processor's caches.
+    /// Fingerprints of blocks that missed and were not admitted. The upper half of a tag selects the row, and the lower
+    /// half is the fingerprint. The number of rows is a power of two. Each miss reads a different row, so the whole
+    /// table should fit in the CPU caches.
     ghosts: Vec<[AtomicU16; GHOST_ROW]>,
-    /// The last random number, which said which ghost had to go.
+    /// State of the random generator that picks which fingerprint to overwrite.
     random: AtomicU16,
 }
 
@@ -266,7 +262,7 @@ impl Shard {
         self.index.len() - 1
     }
 
-    /// The slots with a tag, in the order in which they are probed.
+    /// Iterates over the slots with this tag, in probe order.
     #[inline]
     fn probe(&self, tag: u32) -> impl Iterator<Item = usize> {
         let mask = self.mask();
@@ -291,8 +287,8 @@ impl Shard {
         self.probe(tag).find(|&slot| self.slots[slot].key == key)
     }
 
-    /// The slot of a key, for one that has a guess which it is; without one it is probed for, unless
-    /// the hint says that this is in vain.
+    /// Returns the slot of a key, trying `guess` first, and updates the hint. Falls back to probing unless the hint
+    /// says that the block is absent.
     #[inline]
     fn confirm(&self, guess: Option<usize>, key: Key, tag: u32, hint: &Hint) -> Option<usize> {
         let guess = guess.filter(|&slot| {
@@ -324,8 +320,7 @@ impl Shard {
         self.take(slot)
     }
 
-    /// Has the memory fetched that [`admits`](Self::admits) reads next of a block that is not here: it
-    /// is read from its file meanwhile.
+    /// Prefetches what [`admits`](Self::admits) will read after a miss, while the block is read from its file.
     #[inline]
     fn prefetch_admission(&self, tag: u32) {
         prefetch_lines(self.ghosts_of(tag), 1);
@@ -334,18 +329,17 @@ impl Shard {
         }
     }
 
-    /// Has the memory of a slot fetched, if there is that slot.
+    /// Prefetches a slot, if it exists.
     #[inline]
     fn prefetch_slot(&self, slot: usize) {
         if let Some(slot) = self.slots.get(slot) {
-            // It may lie across two lines.
+            // A slot may span two cache lines.
             prefetch_lines(&slot.key, 1);
             prefetch_lines(&slot.block, 1);
         }
     }
 
-    /// Has the memory fetched that an insertion with this tag will touch, and of the block that is likely
-    /// evicted for it.
+    /// Prefetches the memory that an insertion with this tag will touch, including that of the likely eviction victim.
     #[inline]
     fn prefetch_insertion(&self, tag: u32) {
         prefetch_lines(&self.index[tag as usize & self.mask()], 1);
@@ -354,19 +348,19 @@ impl Shard {
             && let Some(block) = &slot.block
         {
             prefetch_lines(&self.index[slot.tag as usize & self.mask()], 1);
-            // Its counts, and what the allocator has behind it.
+            // The victim's reference counts, and the allocator's metadata after it.
             let image = block.image();
             prefetch_span(image.as_ptr().wrapping_sub(16), 1);
             prefetch_span(image.as_ptr().wrapping_add(image.len() + 8), 1);
         }
     }
 
-    /// The block of a slot, whose use is noted.
+    /// Returns the block in a slot and counts the use.
     #[inline]
     fn take(&self, slot: usize) -> Option<Block> {
         let slot = &self.slots[slot];
         let uses = slot.uses.load(Ordering::Relaxed);
-        // Written only when it changes: readers on all cores share this line.
+        // Store only on change: readers on all cores share this cache line.
         if uses < MAX_USES {
             slot.uses.store(uses + 1, Ordering::Relaxed);
         }
@@ -382,8 +376,7 @@ impl Shard {
         self.index[place] = u64::from(tag) << 32 | u64::from(slot + 1);
     }
 
-    /// Takes the entry of a slot out of the index, and moves those behind it up, so that no probe
-    /// ends before them.
+    /// Removes a slot from the index by backward-shift deletion, so that no probe sequence ends early.
     fn index_remove(&mut self, tag: u32, slot: u32) {
         let mask = self.mask();
         let wanted = u64::from(tag) << 32 | u64::from(slot + 1);
@@ -403,7 +396,7 @@ impl Shard {
                 break;
             }
             let home = (entry >> 32) as usize & mask;
-            // It may move to the hole unless its home lies behind the hole.
+            // The entry can move into the hole unless its home bucket is after the hole.
             if place.wrapping_sub(home) & mask >= place.wrapping_sub(hole) & mask {
                 self.index[hole] = entry;
                 hole = place;
@@ -418,12 +411,12 @@ impl Shard {
         for entry in old.into_iter().filter(|&entry| entry != FREE) {
             self.index_insert((entry >> 32) as u32, entry as u32 - 1);
         }
-        // About as many as entries.
+        // Keep about as many fingerprints as entries.
         self.ghosts = no_ghosts(len / 2);
     }
 
-    /// Puts a block in; returns its slot, unless it does not fit. What had to go is appended to
-    /// `evicted`, to be dropped without the lock.
+    /// Inserts a block and returns its slot, or `None` if it exceeds the capacity. Evicted blocks are appended to
+    /// `evicted`, so that the caller can drop them after releasing the lock.
     fn insert(
         &mut self,
         key: Key,
@@ -486,7 +479,7 @@ impl Shard {
         }
     }
 
-    /// Takes the blocks with these keys out; `found` gets the last part of those that were here.
+    /// Removes the blocks with these keys. Calls `found` with the third tuple field of each block that was cached.
     fn remove(
         &mut self,
         blocks: &[(Key, u32, usize)],
@@ -500,7 +493,7 @@ impl Shard {
             let block = self.slots[slot].block.take();
             self.weight -= block.as_ref().map_or(0, Block::weight) as u64;
             removed.extend(block);
-            // There are fewer than 2^32.
+            // There are fewer than 2^32 slots.
             self.free.push(slot as u32);
             self.index_remove(tag, slot as u32);
             found(place);
@@ -510,7 +503,7 @@ impl Shard {
             .retain(|&slot| slots[slot as usize].block.is_some());
     }
 
-    /// Whether a block of `weight` that was not found is to be kept; if not, a ghost of it is.
+    /// Whether to admit a block of this weight after a miss. If not, records its fingerprint in the ghost table.
     #[inline]
     fn admits(&self, tag: u32, weight: u64) -> bool {
         if self.weight + weight <= self.capacity {
@@ -520,8 +513,8 @@ impl Shard {
         if row.iter().any(|ghost| ghost.load(Ordering::Relaxed) == tag) {
             return true;
         }
-        // Any of the row has to go: if it were the oldest, blocks that take turns in one row would never be here
-        // when they come again. Readers that do this at the same time may lose a ghost: that costs one more miss.
+        // Overwrite a random fingerprint: with oldest-first replacement, blocks that cycle through one row would never
+        // be admitted. Concurrent readers may lose a fingerprint, which costs one more miss.
         let random = self
             .random
             .load(Ordering::Relaxed)
@@ -532,8 +525,8 @@ impl Shard {
         false
     }
 
-    /// Whether a block of `weight` that comes again may push out the one that is to be judged next, which
-    /// otherwise gets another round.
+    /// Whether a new block of this weight may displace the next eviction candidate. A candidate that has been used is
+    /// requeued instead.
     fn makes_way(&mut self, tag: u32, weight: u64) -> bool {
         if self.weight + weight > self.capacity
             && let Some(&slot) = self.queue.front()
@@ -549,10 +542,10 @@ impl Shard {
         true
     }
 
-    /// The row of ghosts with this tag, if there is one.
+    /// The row of the ghost table for this tag.
     #[inline]
     fn ghosts_of(&self, tag: u32) -> &[AtomicU16; GHOST_ROW] {
-        // By other bits than the index: keys that are neighbours there are not here.
+        // Use different bits than the index, so that keys that collide there do not collide here.
         &self.ghosts[tag.rotate_left(16) as usize & (self.ghosts.len() - 1)]
     }
 }
@@ -563,7 +556,7 @@ fn no_ghosts(count: usize) -> Vec<[AtomicU16; GHOST_ROW]> {
         .collect()
 }
 
-/// How far the lookup of one of several blocks has come, see [`BlockCache::get_many`].
+/// State of one lookup in [`BlockCache::get_many`].
 struct Lookup<'c> {
     shard: RwLockReadGuard<'c, Shard>,
     key: Key,
@@ -573,7 +566,7 @@ struct Lookup<'c> {
 }
 
 impl Lookup<'_> {
-    /// Has the memory of the slot fetched.
+    /// Prefetches the slot.
     fn prefetch(&self) {
         if let Some(slot) = self.slot {
             self.shard.prefetch_slot(slot);
@@ -581,10 +574,10 @@ impl Lookup<'_> {
     }
 }
 
-/// So many blocks are looked up side by side: about as many as the processor can wait for.
+/// Number of interleaved lookups: about as many cache misses as the CPU can have outstanding.
 const TOGETHER: usize = 16;
 
-/// How many pairs of counters there are, so that threads rarely share a cache line.
+/// Number of counter stripes, so that threads rarely share a cache line.
 const STRIPES: usize = 8;
 
 #[derive(Default)]
@@ -596,41 +589,39 @@ struct Counts {
     read_bytes: AtomicU64,
 }
 
-/// What the cache has done and holds.
+/// Block cache statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheStats {
     /// Lookups that found their block.
     pub hits: u64,
-    /// Lookups that did not.
+    /// Lookups that did not find their block.
     pub misses: u64,
-    /// Reads of data blocks from files, by this cache's users: each may bring several blocks.
+    /// File reads of data blocks by tables that use this cache. One read may fetch several blocks.
     pub reads: u64,
-    /// Bytes that these brought, as stored.
+    /// Bytes fetched by those reads, before decompression.
     pub read_bytes: u64,
-    /// Memory held now.
+    /// Current memory use, in bytes.
     pub bytes: u64,
-    /// The most memory it may hold.
+    /// Maximum memory use, in bytes.
     pub capacity_bytes: u64,
-    /// Blocks held now.
+    /// Number of cached blocks.
     pub blocks: u64,
 }
 
-/// The cache. See the module's page.
+/// A sharded, scan-resistant cache of decoded SSTable blocks.
 pub struct BlockCache {
-    /// As many as a power of two.
+    /// The number of shards is a power of two.
     shards: Box<[RwLock<Shard>]>,
     counts: [Counts; STRIPES],
 }
 
-/// A shard has at least this capacity, if there is more than one: a block is kept only by a shard
-/// that it fits into.
+/// Minimum shard capacity if there are several shards. A block is cached only if it fits in its shard.
 const MIN_SHARD_BYTES: u64 = 2 << 20;
-/// There are more than this only so that none is larger than [`MAX_SHARD_BYTES`].
+/// The shard count exceeds this only to keep each shard within [`MAX_SHARD_BYTES`].
 const MAX_SHARDS: u64 = 64;
-/// So that all slots have numbers that fit into a [`Hint`], unless blocks are far below their usual
-/// size.
+/// Keeps slot numbers small enough for a [`Hint`], unless blocks are far smaller than usual.
 const MAX_SHARD_BYTES: u64 = 64 << 20;
-/// That many are enough for a terabyte.
+/// Hard limit on the shard count: enough for a terabyte.
 const MOST_SHARDS: u64 = 16 << 10;
 
 impl BlockCache {
@@ -659,7 +650,7 @@ impl BlockCache {
         (hash >> 32) as usize & (self.shards.len() - 1)
     }
 
-    /// The block at `offset` of `file`, if it is here.
+    /// Returns the block at `offset` of `file`, if it is cached.
     #[inline]
     pub fn get(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
         let found = self.look(file, offset, hint);
@@ -668,7 +659,7 @@ impl BlockCache {
         found
     }
 
-    /// [`get`](Self::get) without counting.
+    /// Like [`get`](Self::get), but does not update the hit and miss counters.
     #[inline]
     fn look(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
         let key = Key { file, offset };
@@ -676,10 +667,10 @@ impl BlockCache {
         shard.read().get(key, tag, hint)
     }
 
-    /// Counts lookups, one of which was of this offset.
+    /// Counts hits and misses. `offset` is that of one of the blocks, and selects the counter stripe.
     #[inline]
     fn count(&self, offset: u64, hits: u64, misses: u64) {
-        // Any spread will do: one hot block is better counted in one place than all in one.
+        // Any distribution will do: even if a hot block always uses one stripe, that beats a single shared counter.
         let counts = &self.counts[(offset >> 10) as usize % STRIPES];
         for (count, n) in [(&counts.hits, hits), (&counts.misses, misses)] {
             if n > 0 {
@@ -688,9 +679,9 @@ impl BlockCache {
         }
     }
 
-    /// [`get`](Self::get) for several blocks of one file, told by offsets. Each step of a lookup is done for up to
-    /// [`TOGETHER`] of them before the next, so that the processor waits for the memory of many at
-    /// once. `found` gets what was found, with its place among the blocks, in their order.
+    /// Like [`get`](Self::get) for several blocks of one file, given by offset. Runs each lookup step for up to
+    /// [`TOGETHER`] blocks before the next step, so that CPU cache misses overlap. Calls `found` with the index and
+    /// result of each block, in order.
     pub(crate) fn get_many(
         &self,
         file: FileId,
@@ -702,7 +693,7 @@ impl BlockCache {
             for (lookup, &(offset, hint)) in lookups.iter_mut().zip(blocks) {
                 let key = Key { file, offset };
                 let (shard, tag) = self.shard(key.hash());
-                // Without waiting: a writer may wait for a shard that is locked here for another block.
+                // Must not block: a writer may be waiting for a shard that this call has locked for another block.
                 *lookup = shard.try_read().map(|shard| {
                     let slot = match hint.read() {
                         Hinted::Slot(slot) => Some(slot),
@@ -737,7 +728,7 @@ impl BlockCache {
                     block.prefetch();
                 }
             }
-            // No lock is held any more when what was found is told.
+            // Release all locks before calling `found`.
             let taken = lookups.map(|lookup| {
                 lookup.map(|Lookup { shard, slot, .. }| slot.and_then(|slot| shard.take(slot)))
             });
@@ -757,7 +748,7 @@ impl BlockCache {
         }
     }
 
-    /// Keeps `block` for later, maybe pushing out others.
+    /// Inserts `block`, evicting other blocks if necessary.
     pub fn insert(&self, file: FileId, offset: u64, hint: &Hint, block: Block) {
         let key = Key { file, offset };
         let (shard, tag) = self.shard(key.hash());
@@ -768,8 +759,8 @@ impl BlockCache {
         drop(shard);
     }
 
-    /// Takes blocks out that will hardly be asked for again, told by file and offset. Returns which of them, by their
-    /// place among the others, were here, ascending. Takes time by the size of the cache, too.
+    /// Removes blocks that are unlikely to be read again, given by file and offset. Returns the ascending indexes of
+    /// those that were cached. Also takes time proportional to the size of the cache.
     pub(crate) fn remove(&self, blocks: &[(FileId, u64)]) -> Vec<usize> {
         let mut by_shard = vec![Vec::new(); self.shards.len()];
         for (place, &(file, offset)) in blocks.iter().enumerate() {
@@ -790,14 +781,14 @@ impl BlockCache {
         found
     }
 
-    /// Has the memory fetched that [`admits`](Self::admits) reads, for a block that is about to be read. (A
-    /// [`get`](Self::get) that found nothing did so, but what it had fetched may be gone again.)
+    /// Prefetches what [`admits`](Self::admits) reads, for a block that is about to be read from its file. A miss in
+    /// [`get`](Self::get) does this too, but those lines may since have left the CPU cache.
     pub(crate) fn prefetch_admission(&self, file: FileId, offset: u64) {
         let (shard, tag) = self.shard(Key { file, offset }.hash());
         shard.read().prefetch_admission(tag);
     }
 
-    /// Whether a block of so many bytes that was not found should be kept, as the page says.
+    /// Applies the admission policy: whether to cache a block of this size after a miss.
     #[inline]
     pub(crate) fn admits(&self, file: FileId, offset: u64, bytes: usize) -> bool {
         let (shard, tag) = self.shard(Key { file, offset }.hash());
@@ -805,14 +796,14 @@ impl BlockCache {
         shard.read().admits(tag, weight) && shard.write().makes_way(tag, weight)
     }
 
-    /// Whether a block is here. That is no use of it.
+    /// Whether a block is cached. Does not count as a use.
     pub(crate) fn has(&self, file: FileId, offset: u64, hint: &Hint) -> bool {
         let key = Key { file, offset };
         let (shard, tag) = self.shard(key.hash());
         hint.read() != Hinted::Absent && shard.read().find(key, tag).is_some()
     }
 
-    /// Whether a block of so many bytes would push nothing out.
+    /// Whether a block of this size fits without an eviction.
     pub(crate) fn has_room(&self, file: FileId, offset: u64, bytes: usize) -> bool {
         let (shard, _) = self.shard(Key { file, offset }.hash());
         let weight = (bytes + WEIGHT_BESIDE) as u64;
@@ -827,7 +818,7 @@ impl BlockCache {
         counts.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Changes the capacity; a smaller one evicts at once.
+    /// Changes the capacity. Shrinking evicts immediately.
     pub fn set_capacity(&self, capacity_bytes: u64) {
         let part = capacity_bytes / self.shards.len() as u64;
         for shard in &self.shards {
@@ -887,7 +878,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps a block without a hint that lasts.
+    /// Inserts a block with a throwaway hint.
     fn put(cache: &BlockCache, file: u64, offset: u64, block: Block) {
         cache.insert(FileId(file), offset, &Hint::default(), block);
     }
@@ -943,14 +934,14 @@ mod tests {
         cache.insert(file, 0, &hint, block(1000));
         assert!(hint.read() == Hinted::Slot(0));
         assert!(cache.get(file, 0, &hint).is_some());
-        // Another takes its place.
+        // Another block takes the slot.
         cache.set_capacity(0);
         cache.set_capacity(1 << 20);
         put(&cache, 2, 0, block(1000));
         assert!(hint.read() == Hinted::Slot(0));
         assert!(cache.get(file, 0, &hint).is_none());
         assert!(hint.read() == Hinted::Absent);
-        // Its new slot is told, also to one who comes too late to put it in.
+        // The hint gets the new slot, even if another caller inserted the block first.
         let late = Hint::default();
         for hint in [&hint, &late] {
             cache.insert(file, 0, hint, block(1000));
@@ -958,12 +949,12 @@ mod tests {
         }
         cache.clear();
         assert!(cache.get(file, 0, &hint).is_none());
-        // The slot of one that was evicted is free.
+        // A hint that points to a freed slot is a miss.
         put(&cache, 1, 0, block(1000));
         cache.set_capacity(0);
         hint.note(Some(0));
         assert!(cache.get(file, 0, &hint).is_none());
-        // A slot that no hint can name is found without one.
+        // A slot number too large for a hint is stored as unknown.
         for (slot, hinted) in [
             (65_533, Hinted::Slot(65_533)),
             (65_534, Hinted::Unknown),
@@ -998,7 +989,7 @@ mod tests {
     #[test]
     fn several_are_found_as_one_by_one() {
         let cache = BlockCache::new(8 << 20);
-        // Every third is here, and another file's of the same offset is not confused with it.
+        // Every third block belongs to file 1. Blocks of other files at the requested offsets must not match.
         for i in 0..300 {
             put(&cache, 1 + i % 3, i * 4096, block(1 + i as usize));
         }
@@ -1029,7 +1020,7 @@ mod tests {
         cache.get_many(FileId(1), &[], |_, _| panic!("nothing was asked for"));
     }
 
-    /// Those whose shard is locked are found when it is free again.
+    /// Blocks in a locked shard are found once the lock is released.
     #[test]
     fn several_beside_writers() {
         let cache = BlockCache::new(4 << 20);
@@ -1053,7 +1044,7 @@ mod tests {
                 told
             });
             asked.recv().unwrap();
-            // It waits, but does not keep the other shard meanwhile.
+            // The reader waits without holding the other shard's lock.
             for _ in 0..1000 {
                 let longest = std::time::Duration::from_secs(60);
                 assert!(cache.shards[1].try_write_for(longest).is_some());
@@ -1066,7 +1057,7 @@ mod tests {
         assert_eq!((stats.hits, stats.misses), (64, 0));
     }
 
-    /// A shard's parts agree with each other.
+    /// Checks that a shard's slots, queue, index and weight are consistent.
     fn check(shard: &Shard) {
         let slots = shard.queue.iter().map(|&i| &shard.slots[i as usize]);
         let weights = slots.map(|s| s.block.as_ref().unwrap().weight() as u64);
@@ -1098,7 +1089,7 @@ mod tests {
             ops in proptest::collection::vec((0_u64..120, 0_u32..40, 0_u8..20), 1..600),
             tags in 1_u32..40,
         ) {
-            // Few tags, so that many keys share their place.
+            // Use few tags, so that many keys collide.
             let tag = |n: u64| (n as u32 % tags).wrapping_mul(0x4000_0001);
             let mut shard = Shard::new(5000);
             let hints: Vec<Hint> = (0..120).map(|_| Hint::default()).collect();
@@ -1144,7 +1135,7 @@ mod tests {
     #[test]
     fn only_what_comes_again_pushes_out() {
         let cache = BlockCache::new(8 << 20);
-        // What readers do: returns whether the block was there.
+        // Reads a block as a table would. Returns whether it was a hit.
         let read = |file: u64, i: u64| {
             let (file, offset) = (FileId(file), i << 10);
             let block = block(1000);
@@ -1159,13 +1150,13 @@ mod tests {
             let found = (0..2000).filter(|&i| read(1, i)).count();
             assert!(round == 0 || found == 2000);
         }
-        // A scan that fills the cache and goes on.
+        // A scan much larger than the cache.
         for i in 0..100_000 {
             assert!(!read(2, i));
         }
         let kept = (0..2000).filter(|&i| read(1, i)).count();
         assert_eq!(kept, 2000);
-        // Other blocks become the ones that are used.
+        // The working set changes.
         for _ in 0..8 {
             (0..6000).for_each(|i| {
                 read(3, i);
@@ -1183,7 +1174,7 @@ mod tests {
         let (mut found, mut kept) = (0, 0);
         for i in 0..200_000 {
             random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-            // Four times as many as there is room for.
+            // The data set is four times the capacity.
             let (file, offset) = (FileId(1), ((random >> 33) % 15_000) << 10);
             let hint = Hint::default();
             let is_here = cache.get(file, offset, &hint).is_some();

@@ -1,15 +1,12 @@
-//! Writes a file from its start to its end in large pieces: what writers of SSTables and blob files share.
+//! A buffered, sequential file writer, shared by the SSTable and blob writers.
 //!
-//! A piece begins and ends at multiples of its size, but for the last one and where something is appended
-//! that is longer than a piece. The kernel keeps what is written at once in as large
-//! units as begin at multiples of *their* size (large folios), and a read of a few kilobytes finds its place
-//! among few large ones a tenth to a seventh faster than among many small ones, as long as the file stays in
-//! memory. Nor is a page that two pieces share written to the disk twice.
+//! Writes are aligned to multiples of the chunk size, except for the last one and around appends larger than a chunk.
+//! Aligned writes let the kernel use large folios in the page cache, which makes small reads of a cached file 10 to 14%
+//! faster. They also avoid writing a page twice because two chunks share it.
 //!
-//! Whoever writes gives way after every [`TURN_BYTES`]: flushes and compactions are the only work that keeps a
-//! processor for many milliseconds, and where they and writers share one, writers would wait for the
-//! kernel's tick (4 ms as a rule). Writers do the same (see `commit`), so that none gets much less than its
-//! share.
+//! The writer yields the CPU every [`TURN_BYTES`]. Flushes and compactions are the only work that runs for many
+//! milliseconds, and foreground writers on the same CPU would otherwise wait for the scheduler tick (usually 4 ms).
+//! Foreground writers yield too (see `commit`), so that each side gets about its share.
 
 use std::sync::Arc;
 
@@ -18,23 +15,23 @@ use firn_io::fs::File;
 
 use crate::base::error::Result;
 
-/// About half a millisecond of a compaction.
+/// Bytes written between two yields: about half a millisecond of compaction.
 const TURN_BYTES: u64 = 64 << 10;
 
 /// A file that is being written.
 pub(crate) struct FileWriter {
     pub(crate) file: Arc<dyn File>,
-    /// What was appended and not yet written.
+    /// Data that has been appended but not yet written.
     pub(crate) buf: Vec<u8>,
-    /// Where `buf` begins in the file.
+    /// File offset of the start of `buf`.
     written: u64,
     piece: usize,
-    /// Where the present turn ends.
+    /// File position at which to yield next.
     turn_ends: u64,
 }
 
 impl FileWriter {
-    /// Writes an empty file in pieces of `piece` bytes.
+    /// Creates a writer for an empty file, with a chunk size of `piece` bytes.
     pub(crate) fn new(file: Arc<dyn File>, piece: usize) -> Self {
         Self {
             file,
@@ -45,12 +42,12 @@ impl FileWriter {
         }
     }
 
-    /// Where the next byte goes.
+    /// File offset of the next byte to append.
     pub(crate) fn position(&self) -> u64 {
         self.written + self.buf.len() as u64
     }
 
-    /// Writes what fills pieces, if there is that much.
+    /// Writes the buffer up to the last chunk boundary, if it holds at least one chunk's worth of data.
     #[inline]
     pub(crate) fn write_pieces(&mut self) -> Result<()> {
         if self.position() >= self.turn_ends {
@@ -62,11 +59,11 @@ impl FileWriter {
         }
         let end = self.position();
         let end = end - end % self.piece as u64;
-        // Between the two is at least the end of a piece, since there are as many bytes as one has.
+        // `end > self.written`: the buffer holds at least `piece` bytes, so it reaches a chunk boundary.
         self.write_until((end - self.written) as usize)
     }
 
-    /// Writes everything.
+    /// Writes all buffered data.
     pub(crate) fn write_all(&mut self) -> Result<()> {
         self.write_until(self.buf.len())
     }
@@ -79,12 +76,12 @@ impl FileWriter {
         self.file.start_writeback(self.written, len as u64);
         self.written += len as u64;
         self.buf.drain(..len);
-        // After something giant it shrinks back.
+        // Shrink the buffer after an oversized append.
         self.buf.shrink_to(2 * self.piece);
         Ok(())
     }
 
-    /// Appends bytes; many are not copied.
+    /// Appends bytes. Slices of a chunk or more are written directly, without a copy.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<()> {
         if bytes.len() < self.piece {
             self.buf.extend_from_slice(bytes);
@@ -118,7 +115,7 @@ mod tests {
     /// Offset and length of each write.
     type Writes = Arc<Mutex<Vec<(u64, u64)>>>;
 
-    /// A writer to a file of memory, what it writes, and the disk.
+    /// Returns a writer to an in-memory file, a log of its writes, and the file system.
     fn writer() -> (FileWriter, Writes, FaultFs) {
         let fs = FaultFs::new(Arc::new(MemFs::new()), 1);
         let writes = Writes::default();
@@ -158,7 +155,7 @@ mod tests {
         for (offset, len) in writes.lock().drain(..) {
             assert_eq!((offset % PIECE as u64, len % PIECE as u64), (0, 0));
         }
-        // Something long goes out at once, and the pieces behind it are aligned again.
+        // A large append is written immediately, and later chunks are aligned again.
         let long = vec![200; 3 * PIECE + 5];
         writer.append(&long).unwrap();
         all.extend_from_slice(&long);

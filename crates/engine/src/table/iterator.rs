@@ -1,39 +1,38 @@
-//! The contract of every iterator inside the engine: over a memtable, an SSTable, a level, a merge.
+//! The interface of all internal iterators: over a memtable, an SSTable, a level or a merge.
 
 use crate::base::error::Result;
 use crate::base::key::Trailer;
 
-/// Walks entries in internal order (user key ascending, newest first), in both directions.
+/// A bidirectional iterator over entries in internal order (user key ascending, newest version first).
 ///
-/// A new iterator is not positioned. After an error it is not valid, and the error is returned by
-/// the call that met it; a later seek may succeed. [`key`](InternalIterator::key),
-/// [`trailer`](InternalIterator::trailer) and [`value`](InternalIterator::value) may be called only
-/// while it is valid; what they return holds until the next move. Range tombstones are not among
-/// the entries.
+/// A new iterator is not positioned. A call that fails returns the error and leaves the iterator invalid; a later seek
+/// may succeed. [`key`](InternalIterator::key), [`trailer`](InternalIterator::trailer) and
+/// [`value`](InternalIterator::value) require a valid iterator, and their results are valid until the next move. Range
+/// tombstones are not returned as entries.
 pub trait InternalIterator: Send {
-    /// Whether it stands on an entry.
+    /// Whether the iterator is positioned at an entry.
     fn valid(&self) -> bool;
-    /// To the first entry.
+    /// Moves to the first entry.
     fn seek_to_first(&mut self) -> Result<()>;
-    /// To the last entry.
+    /// Moves to the last entry.
     fn seek_to_last(&mut self) -> Result<()>;
-    /// To the first entry (the newest) of the first user key at or after `key`.
+    /// Moves to the newest entry of the first user key at or after `key`.
     fn seek(&mut self, key: &[u8]) -> Result<()>;
-    /// To the last entry (the oldest) of the last user key before `key`.
+    /// Moves to the oldest entry of the last user key before `key`.
     fn seek_before(&mut self, key: &[u8]) -> Result<()>;
-    /// To the next entry. REQUIRES: valid.
+    /// Moves to the next entry. REQUIRES: valid.
     fn next(&mut self) -> Result<()>;
-    /// To the previous entry. REQUIRES: valid.
+    /// Moves to the previous entry. REQUIRES: valid.
     fn prev(&mut self) -> Result<()>;
     /// The user key.
     fn key(&self) -> &[u8];
     /// Sequence number and kind.
     fn trailer(&self) -> Trailer;
-    /// The stored value, whose meaning the kind tells.
+    /// The stored value. Its meaning depends on the entry's kind.
     fn value(&self) -> &[u8];
 
-    /// To the newest entry of the next user key. REQUIRES: valid. Faster than repeated
-    /// [`next`](InternalIterator::next) where a key has many versions.
+    /// Moves to the newest entry of the next user key. REQUIRES: valid. Faster than repeated calls to
+    /// [`next`](InternalIterator::next) if a key has many versions.
     fn next_key(&mut self) -> Result<()> {
         let current = self.key().to_vec();
         while self.valid() && self.key() == current {

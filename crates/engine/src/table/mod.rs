@@ -1,4 +1,4 @@
-//! Where entries are, in memory and on disk, and how several such places are read as one.
+//! Storage of entries in memory and on disk, and the iterators that merge these sources.
 
 pub mod blob;
 pub mod cache;

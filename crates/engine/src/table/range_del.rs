@@ -1,4 +1,4 @@
-//! Range tombstones: the deletes of whole ranges of keys, held apart from the entries.
+//! Range tombstones: deletes of whole key ranges, stored separately from the entries.
 //!
 //! A tombstone `[start, end) @ seqno` deletes every entry of its range that has a smaller sequence
 //! number. Tombstones may overlap in any way; a set of them is kept *fragmented*, so that a lookup
@@ -10,19 +10,18 @@
 //!   fragments    [a - f) 9   [f - m) 9 4   [m - t) 4
 //! ```
 //!
-//! 1. [`RangeTombstones::from_unfragmented`] sorts the ends of all tombstones and sweeps over them
-//!    with the set of those that are open; between two ends lies one fragment.
-//! 2. A fragment keeps *all* sequence numbers that cover it, newest first, since a snapshot sees
-//!    only those that are not newer than itself. What no snapshot needs is dropped by compaction
-//!    (see `compaction::drop`), not here.
-//! 3. [`RangeTombstones::covering`] finds the fragment of a key and in it the newest number that
-//!    the snapshot sees.
+//! 1. [`RangeTombstones::from_unfragmented`] sorts the bounds of all tombstones and sweeps over them, tracking the open
+//!    tombstones. Each interval between adjacent bounds is one fragment.
+//! 2. A fragment keeps *all* sequence numbers that cover it, newest first, because a snapshot sees only those at or
+//!    below its own. Compaction drops the ones that no snapshot needs (see `compaction::drop`).
+//! 3. [`RangeTombstones::covering`] finds a key's fragment and its newest sequence number that is visible at the
+//!    snapshot.
 //!
-//! Invariants: fragments are not empty, disjoint, in ascending order; the numbers of a fragment are
-//! strictly descending and at least one; neighbours that touch have different numbers.
+//! Invariants: fragments are non-empty, disjoint and in ascending order. Each has at least one sequence number, in
+//! strictly descending order. Adjacent fragments that touch have different sequence numbers.
 //!
-//! A set is immutable. The size is linear in the number of tombstones where few overlap, and for n
-//! tombstones all nested in each other it is quadratic, as is that of any fragmented form.
+//! A set is immutable. Its size is linear in the number of tombstones if few overlap, and quadratic if all are nested,
+//! as with any fragmented representation.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -34,9 +33,9 @@ use crate::base::key::SeqNo;
 pub struct RangeTombstone {
     /// The first key deleted.
     pub start: Vec<u8>,
-    /// The first key after `start` not deleted.
+    /// The end of the range (exclusive).
     pub end: Vec<u8>,
-    /// When: entries with a smaller number are deleted.
+    /// Entries with a smaller sequence number are deleted.
     pub seqno: SeqNo,
 }
 
@@ -55,9 +54,9 @@ impl RangeTombstone {
 pub struct RangeTombstoneRef<'a> {
     /// The first key deleted.
     pub start: &'a [u8],
-    /// The first key after `start` not deleted.
+    /// The end of the range (exclusive).
     pub end: &'a [u8],
-    /// When: entries with a smaller number are deleted.
+    /// Entries with a smaller sequence number are deleted.
     pub seqno: SeqNo,
 }
 
@@ -77,14 +76,14 @@ impl RangeTombstoneRef<'_> {
 pub struct Fragment {
     /// The first key.
     pub start: Vec<u8>,
-    /// The first key after it that does not belong to it.
+    /// The end of the fragment (exclusive).
     pub end: Vec<u8>,
-    /// The numbers of the tombstones, strictly descending, never empty.
+    /// The sequence numbers of the covering tombstones: strictly descending, never empty.
     pub seqnos: Vec<SeqNo>,
 }
 
 impl Fragment {
-    /// The newest number that a reader at `snapshot` sees.
+    /// The newest sequence number that is visible at `snapshot`.
     pub fn newest_at(&self, snapshot: SeqNo) -> Option<SeqNo> {
         // Nearly always the first is visible, or there is only one.
         let first = *self.seqnos.first()?;
@@ -97,11 +96,11 @@ impl Fragment {
     }
 }
 
-/// The numbers of the tombstones over a key, and how many have each: pieces of one tombstone from several files
-/// share theirs and may overlap.
+/// The sequence numbers of the tombstones open at the sweep position, each with a count. Parts of one tombstone from
+/// several files have the same sequence number and may overlap.
 type Open = BTreeMap<SeqNo, u32>;
 
-/// Chooses all numbers.
+/// A `choose` function for `sweep` that keeps all sequence numbers.
 fn all(open: &Open, numbers: &mut Vec<SeqNo>) {
     numbers.extend(open.keys().rev());
 }
@@ -113,13 +112,13 @@ pub struct RangeTombstones {
 }
 
 impl RangeTombstones {
-    /// The set of these tombstones, in any order, with any overlaps and repetitions. Those whose
-    /// start is not before their end delete nothing and are left out.
+    /// Builds a set from tombstones in any order, which may overlap or repeat. Empty and inverted ranges are ignored.
     pub fn from_unfragmented(tombstones: Vec<RangeTombstone>) -> Self {
         Self::sweep(tombstones.iter().map(RangeTombstone::borrow).collect(), all)
     }
 
-    /// The same with no more numbers than readers need at these, which ascend, and at any after the last one.
+    /// Like `from_unfragmented`, but keeps only the sequence numbers needed at the ascending snapshots `readers` or at
+    /// any later snapshot.
     pub(crate) fn seen_at<'a>(
         tombstones: impl IntoIterator<Item = &'a RangeTombstone>,
         readers: &[SeqNo],
@@ -143,8 +142,8 @@ impl RangeTombstones {
         Self::sweep(tombstones.collect(), seen)
     }
 
-    /// Time is O(n log n) and the size of the result. `choose` says which of the open numbers a fragment gets,
-    /// descending.
+    /// Fragments the tombstones in O(n log n) time plus the size of the result. `choose` selects a fragment's sequence
+    /// numbers from the open ones, in descending order.
     fn sweep(
         mut starts: Vec<RangeTombstoneRef<'_>>,
         choose: impl Fn(&Open, &mut Vec<SeqNo>),
@@ -187,7 +186,7 @@ impl RangeTombstones {
         builder.finish()
     }
 
-    /// Whether it deletes nothing.
+    /// Whether the set has no tombstones.
     pub fn is_empty(&self) -> bool {
         self.fragments.is_empty()
     }
@@ -202,8 +201,8 @@ impl RangeTombstones {
         &self.fragments
     }
 
-    /// The newest number, not newer than `snapshot`, of a tombstone that covers `key`: every entry
-    /// of the key with a smaller number is deleted for a reader at `snapshot`.
+    /// Returns the sequence number of the newest tombstone at or below `snapshot` that covers `key`. For a reader at
+    /// `snapshot`, all of the key's entries with a smaller sequence number are deleted.
     pub fn covering(&self, key: &[u8], snapshot: SeqNo) -> Option<SeqNo> {
         self.fragment_at(key)?.newest_at(snapshot)
     }
@@ -221,8 +220,8 @@ impl RangeTombstones {
         self.fragments.partition_point(|f| f.end.as_slice() <= key)
     }
 
-    /// Every tombstone of every fragment, by start ascending, then number descending. Making a set
-    /// of them again gives an equal set, so this is what files store.
+    /// Iterates over every tombstone of every fragment, by ascending start, then descending sequence number. Building a
+    /// set from the result gives an equal set, so SSTables store this form.
     pub fn iter_raw(&self) -> impl Iterator<Item = RangeTombstoneRef<'_>> {
         self.fragments.iter().flat_map(|f| {
             f.seqnos.iter().map(|&seqno| RangeTombstoneRef {
@@ -263,7 +262,7 @@ impl RangeTombstones {
         }
     }
 
-    /// The union of the sets, with the newest number of each fragment only.
+    /// The union of the sets, keeping only the newest sequence number of each fragment.
     pub(crate) fn merge_newest(sets: &[&Self]) -> Self {
         let newest = |open: &Open, numbers: &mut Vec<SeqNo>| {
             numbers.extend(open.last_key_value().map(|(&seqno, _)| seqno));
@@ -271,7 +270,7 @@ impl RangeTombstones {
         Self::sweep(sets.iter().flat_map(|s| s.iter_raw()).collect(), newest)
     }
 
-    /// The newest number of all.
+    /// The greatest sequence number in the set.
     pub fn max_seqno(&self) -> Option<SeqNo> {
         self.fragments
             .iter()
@@ -288,8 +287,8 @@ impl RangeTombstones {
             + self.fragments.iter().map(of).sum::<usize>()
     }
 
-    /// The same ranges with only those numbers of each fragment that `keep` leaves in the list,
-    /// which it may only shorten. A fragment left without numbers is dropped.
+    /// Returns a copy in which `keep` has filtered each fragment's sequence numbers. `keep` may only remove elements.
+    /// Fragments left without sequence numbers are dropped.
     #[must_use]
     pub fn retain(&self, mut keep: impl FnMut(&[u8], &[u8], &mut Vec<SeqNo>)) -> Self {
         let mut builder = Builder::default();
@@ -303,7 +302,7 @@ impl RangeTombstones {
     }
 }
 
-/// Appends fragments in ascending order; joins those that touch and are alike.
+/// Appends fragments in ascending order, merging those that touch and have the same sequence numbers.
 #[derive(Default)]
 struct Builder {
     fragments: Vec<Fragment>,

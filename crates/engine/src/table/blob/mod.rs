@@ -1,6 +1,6 @@
-//! Blob files: large values beside the tree, so that compaction moves pointers instead of them.
+//! Blob files: store large values outside the tree, so that compaction rewrites only pointers.
 //!
-//! # The file
+//! # File format
 //!
 //! ```text
 //! header, 16 bytes   magic "FIRNBLB" 0 | format version u32 | CRC-32C of the 12 bytes before, masked, u32
@@ -20,11 +20,10 @@
 //! 17  key, then the stored value
 //! ```
 //!
-//! The checksums of records and footer are seeded with the number of the file and the offset in it
-//! (both u64), so that a record that the disk delivers from another place is refused. The key is
-//! there for garbage collection, which asks the tree whether the record is still the one pointed to,
-//! and for verification and repair. A value is stored uncompressed where compression saves less
-//! than an eighth.
+//! The checksums of records and the footer are seeded with the file number and the offset (both u64), so a misdirected
+//! read or write is detected. Each record includes its key for verification, repair, and garbage collection, which
+//! checks whether the tree still points to the record. A value is stored uncompressed if compression saves less than an
+//! eighth.
 //!
 //! A tree's entry holds a [`BlobPointer`], encoded:
 //!
@@ -32,16 +31,14 @@
 //! file varint | offset varint | stored length varint | value length varint
 //! ```
 //!
-//! # Life
+//! # Lifecycle
 //!
-//! 1. [`BlobWriter`] writes the file front to back, once; [`BlobWriter::finish`] syncs it. It must
-//!    be durable before a table that points into it is named by a version edit; a crash before
-//!    leaves a file that nobody knows, which recovery removes.
-//! 2. [`BlobFile::read`] reads one value with one call, checks it and that its key is the one asked
-//!    for.
-//! 3. [`BlobFile::records`] walks all records, for garbage collection and verification. A file
-//!    without a (valid) footer was not finished: opening it is an error, and [`BlobFile::salvage`]
-//!    walks what there is, for repair.
+//! 1. [`BlobWriter`] writes the file sequentially, once, and [`BlobWriter::finish`] syncs it. The file must be durable
+//!    before a version edit adds a table that points into it. A crash before that leaves an orphan, which recovery
+//!    removes.
+//! 2. [`BlobFile::read`] reads one value with a single read call, and verifies its checksum and key.
+//! 3. [`BlobFile::records`] iterates over all records, for garbage collection and verification. A file without a valid
+//!    footer is unfinished and fails to open; repair reads its records through [`BlobFile::salvage`].
 
 use std::cell::RefCell;
 use std::fmt;
@@ -65,26 +62,25 @@ const HEADER_BYTES: u64 = 16;
 const FOOTER_BYTES: u64 = 32;
 const FOOTER_MAGIC: [u8; 8] = *b"FIRNEND\0";
 const RECORD_HEAD_BYTES: usize = 17;
-/// Bytes collected before a write.
+/// Size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 512 << 10;
-/// Bytes read at once when walking records.
+/// Bytes per read when iterating over records.
 const WALK_BYTES: usize = 512 << 10;
 
-/// A thread does not keep more than this for its next compressed record.
+/// Maximum size of the read buffer that a thread keeps between reads, in bytes.
 const STORED_KEPT_BYTES: usize = 256 << 10;
 
 thread_local! {
-    /// Where a compressed record is read to. Memory that was used before is neither zeroed nor faulted in
-    /// again.
+    /// Read buffer for compressed records. Reusing it avoids zeroing and page faults.
     static STORED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Where a value is.
+/// The location of a value in a blob file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct BlobPointer {
     /// The blob file.
     pub file: FileId,
-    /// Where its record starts.
+    /// File offset of the record.
     pub offset: u64,
     /// Bytes of the value as stored.
     pub stored_len: u32,
@@ -93,7 +89,7 @@ pub struct BlobPointer {
 }
 
 impl BlobPointer {
-    /// The longest encoding.
+    /// Maximum length of an encoded pointer.
     pub const MAX_ENCODED_BYTES: usize = 30;
 
     /// Appends the encoded pointer.
@@ -104,7 +100,7 @@ impl BlobPointer {
         put_varint_u32(out, self.value_len);
     }
 
-    /// Decodes a pointer; `None` if the bytes are not exactly one.
+    /// Decodes a pointer. Returns `None` unless `bytes` is exactly one encoded pointer.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let pointer = Self {
@@ -125,13 +121,13 @@ impl BlobPointer {
 /// A value that was read. Dereferences to its bytes.
 #[derive(Clone)]
 pub struct BlobValue {
-    /// The value, maybe after the head of its record: it is used where it was read.
+    /// The read buffer. It may begin with the record's header and key, which avoids a copy.
     bytes: Vec<u8>,
     start: usize,
 }
 
 impl BlobValue {
-    /// The bytes on their own, moved to the front of their buffer.
+    /// Converts into a vector, moving the value to the front of its buffer.
     pub fn into_vec(mut self) -> Vec<u8> {
         self.bytes.drain(..self.start);
         self.bytes
@@ -157,12 +153,12 @@ impl fmt::Debug for BlobValue {
     }
 }
 
-/// What was written.
+/// Statistics of a blob file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlobSummary {
-    /// Records.
+    /// Number of records.
     pub count: u64,
-    /// Bytes of all records; what garbage is measured against.
+    /// Total bytes of all records. The garbage ratio is relative to this.
     pub record_bytes: u64,
     /// Bytes of values, uncompressed.
     pub value_bytes: u64,
@@ -199,8 +195,8 @@ impl fmt::Debug for BlobWriter {
 }
 
 impl BlobWriter {
-    /// A writer to `file`, which is empty, is open for writing, and has the number `id`. An error
-    /// if this build does not know the compression.
+    /// Creates a writer for `file`, which must be empty, writable and numbered `id`. Fails if this build does not
+    /// support the compression.
     pub fn new(file: Arc<dyn File>, id: FileId, compression: Compression) -> Result<Self> {
         let compressor = Compressor::new(compression)?;
         let mut out = FileWriter::new(file, WRITE_BYTES);
@@ -243,7 +239,7 @@ impl BlobWriter {
         )
     }
 
-    /// Appends the record of another file as it is, without compressing again.
+    /// Appends a record from another file without recompressing it.
     pub fn add_record(&mut self, record: &BlobRecord<'_>) -> Result<BlobPointer> {
         Self::append(
             &mut self.out,
@@ -290,17 +286,17 @@ impl BlobWriter {
         })
     }
 
-    /// Bytes so far; the length of the file will be a footer more.
+    /// Bytes appended so far, excluding the footer.
     pub fn bytes(&self) -> u64 {
         self.out.position()
     }
 
-    /// Records so far.
+    /// Number of records appended so far.
     pub fn count(&self) -> u64 {
         self.summary.count
     }
 
-    /// Writes what is left and syncs the file (not its directory).
+    /// Writes the buffered data and the footer, and syncs the file but not its directory.
     pub fn finish(mut self) -> Result<BlobSummary> {
         let offset = self.bytes();
         let out = &mut self.out.buf;
@@ -316,10 +312,10 @@ impl BlobWriter {
     }
 }
 
-/// A record, checked, as it lies in the file.
+/// A verified record in its stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobRecord<'a> {
-    /// Where it is.
+    /// File offset of the record.
     pub offset: u64,
     /// The user key.
     pub key: &'a [u8],
@@ -327,12 +323,12 @@ pub struct BlobRecord<'a> {
     pub stored: &'a [u8],
     /// Length of the value, uncompressed.
     pub value_len: u32,
-    /// How it is compressed, by number.
+    /// The compression type code.
     pub compression: u8,
 }
 
 impl BlobRecord<'_> {
-    /// The pointer to it, in a file of this number.
+    /// Returns the pointer to this record, given its file number.
     pub fn pointer(&self, file: FileId) -> BlobPointer {
         let stored_len = self.stored.len() as u32;
         BlobPointer {
@@ -344,7 +340,7 @@ impl BlobRecord<'_> {
     }
 }
 
-/// Lengths of a record, read from its head.
+/// The lengths in a record's header.
 struct Head {
     key_len: usize,
     stored_len: usize,
@@ -352,7 +348,7 @@ struct Head {
 }
 
 impl Head {
-    /// `None` if the lengths are beyond all limits.
+    /// Returns `None` if the header is truncated or a length exceeds its limit.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let head = Self {
             key_len: get_u32(bytes, 4)? as usize,
@@ -370,7 +366,7 @@ impl Head {
     }
 }
 
-/// An open blob file. Threads share it freely.
+/// An open blob file. Safe to share between threads.
 #[derive(Debug)]
 pub struct BlobFile {
     file: Arc<dyn File>,
@@ -426,7 +422,7 @@ impl BlobFile {
         })
     }
 
-    /// Opens a file of which only the records count, for repair: header and footer may be damaged.
+    /// Opens a file for repair, tolerating a corrupt header or footer.
     pub fn salvage(file: Arc<dyn File>, id: FileId) -> Result<Self> {
         let file_bytes = file.len()?;
         match Self::open(Arc::clone(&file), id) {
@@ -446,17 +442,17 @@ impl BlobFile {
         }
     }
 
-    /// Its number.
+    /// The file number.
     pub fn id(&self) -> FileId {
         self.id
     }
 
-    /// Its file.
+    /// The underlying file.
     pub fn file(&self) -> &Arc<dyn File> {
         &self.file
     }
 
-    /// What it contains.
+    /// The file's statistics.
     pub fn summary(&self) -> BlobSummary {
         self.summary
     }
@@ -481,7 +477,7 @@ impl BlobFile {
         let len = pointer.record_bytes(key.len());
         self.check_inside(pointer, key)?;
         if pointer.stored_len < pointer.value_len {
-            // Compressed: what is read is not what is returned.
+            // The record is compressed, so read it into the reusable buffer and decompress from there.
             return STORED.with_borrow_mut(|stored| {
                 if stored.len() < len as usize {
                     stored.resize(len as usize, 0);
@@ -514,7 +510,7 @@ impl BlobFile {
         })
     }
 
-    /// The record that `pointer` leads to, of which these are the bytes.
+    /// Verifies that `bytes` are the record that `pointer` and `key` describe.
     fn checked<'a>(
         &self,
         bytes: &'a [u8],
@@ -531,7 +527,7 @@ impl BlobFile {
         Ok(record)
     }
 
-    /// Checks that `pointer` leads to a record of `key` with its lengths, without reading the value:
+    /// Checks that `pointer` refers to a record with this key and matching lengths. Does not read the value;
     /// [`BlobFile::verify`] checks that.
     pub fn check_pointer(&self, pointer: &BlobPointer, key: &[u8]) -> Result<()> {
         let offset = pointer.offset;
@@ -561,7 +557,7 @@ impl BlobFile {
         Ok(())
     }
 
-    /// The value of a record.
+    /// Returns a record's value, decompressed.
     pub fn value(&self, record: &BlobRecord<'_>) -> Result<Vec<u8>> {
         if record.compression == Compression::None as u8 {
             return Ok(record.stored.to_vec());
@@ -602,7 +598,7 @@ impl BlobFile {
         })
     }
 
-    /// Walks the records from the first on.
+    /// Iterates over all records in file order.
     pub fn records(&self) -> BlobRecords<'_> {
         BlobRecords {
             blob: self,
@@ -613,9 +609,8 @@ impl BlobFile {
         }
     }
 
-    /// Reads the whole file and checks every record, that values decompress, and that the footer
-    /// counts right. `progress` is told the bytes read since the last call. Returns the number of
-    /// records.
+    /// Reads the whole file and checks every record's checksum, that values decompress, and that the footer's counts
+    /// match. Calls `progress` with the bytes read since its last call. Returns the number of records.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<u64> {
         Self::open(Arc::clone(&self.file), self.id)?;
         let mut records = self.records();
@@ -661,7 +656,7 @@ fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result<()> {
     Ok(())
 }
 
-/// See [`BlobFile::records`].
+/// Iterator returned by [`BlobFile::records`].
 #[derive(Debug)]
 pub struct BlobRecords<'a> {
     blob: &'a BlobFile,
@@ -672,8 +667,8 @@ pub struct BlobRecords<'a> {
 }
 
 impl BlobRecords<'_> {
-    /// The next record, or `None` after the last. After damage it stays where it is: where a
-    /// damaged record ends cannot be known.
+    /// Returns the next record, or `None` after the last. Does not advance past a corrupt record, because its length
+    /// cannot be trusted.
     #[allow(
         clippy::should_implement_trait,
         reason = "a record borrows from the walk's buffer"
@@ -698,7 +693,7 @@ impl BlobRecords<'_> {
         Ok(Some(record))
     }
 
-    /// Has `len` bytes from `next` on in the buffer.
+    /// Ensures that the buffer holds `len` bytes from offset `next` on.
     fn fill(&mut self, len: usize) -> Result<()> {
         let need = self.next + len as u64;
         if need > self.blob.end {

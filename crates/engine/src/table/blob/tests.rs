@@ -142,7 +142,7 @@ fn wrong_pointers_and_keys_are_refused() {
     assert!(blob.read(&p, b"b").unwrap_err().is_corruption());
     assert!(blob.read(&p, b"aa").unwrap_err().is_corruption());
     assert_eq!(*blob.read(&p, b"a").unwrap(), values[0].1[..]);
-    // The same bytes under another number.
+    // The same bytes are rejected under another file number.
     assert!(BlobFile::open(file_of(bytes), FileId(6)).is_err());
 }
 
@@ -163,7 +163,7 @@ fn an_unfinished_file_can_be_salvaged() {
         blob.read(&pointers[0], b"a").unwrap().into_vec(),
         values[0].1
     );
-    // A damaged header does not keep anybody from the records.
+    // Salvage opens a file with a corrupt header.
     let garbage = BlobFile::salvage(file_of(b"not a blob file.....".to_vec()), ID).unwrap();
     assert!(garbage.records().next().is_err());
 }
