@@ -1,12 +1,12 @@
-//! How fast merging is by itself: sources are sorted arrays in memory, so that what is measured is
-//! the merge and not what lies below it. Prints nanoseconds an entry, the best of several rounds.
+//! Benchmarks the merging iterators in isolation: the sources are sorted in-memory arrays. Prints nanoseconds per
+//! entry, the best of several rounds.
 //!
 //! ```text
 //! cargo run --release -p firn-engine --example merge_bench
 //! ```
 //!
-//! `even` deals the entries evenly to the sources; `level` gives nine of ten to the oldest, as in a
-//! tree. `hash` keys differ in the first bytes, `same` keys only after the sixteenth.
+//! `even` spreads the entries evenly over the sources; `level` puts 90% in the oldest source, as in an LSM tree. `hash`
+//! keys differ in their first bytes; `same` keys share a 16-byte prefix.
 #![allow(clippy::print_stdout, reason = "a program for the terminal")]
 #![allow(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -21,12 +21,12 @@ use firn_engine::merge::merging::MergingIter;
 use firn_engine::merge::visible::{View, VisibleIter};
 use firn_engine::range_del::{RangeTombstone, RangeTombstones};
 
-/// So few and small that they fit into a cache.
+/// The data set is small enough to fit in the CPU caches.
 const ENTRIES: u64 = 40_000;
 const VALUE_BYTES: usize = 16;
 const ROUNDS: usize = 30;
 
-/// A sorted array: keys of one length, then values.
+/// A sorted array of entries, each a fixed-length key followed by its value.
 struct Source {
     key_bytes: usize,
     bytes: Arc<Vec<u8>>,
@@ -97,7 +97,7 @@ impl InternalIterator for Source {
     fn value(&self) -> &[u8] {
         &self.bytes[self.at * (self.key_bytes + VALUE_BYTES) + self.key_bytes..][..VALUE_BYTES]
     }
-    /// As a block does it, without a copy.
+    /// Skips to the next key without copying the current one, like the SSTable iterator.
     #[inline]
     fn next_key(&mut self) -> Result<()> {
         let from = self.at;
@@ -159,7 +159,7 @@ fn again(sources: &[Source]) -> Vec<Source> {
     sources.iter().map(copy).collect()
 }
 
-/// The best time of an entry in nanoseconds.
+/// Returns the best time per entry over all rounds, in nanoseconds.
 fn measure(mut run: impl FnMut() -> Result<u64>) -> Result<f64> {
     let mut best = f64::MAX;
     for _ in 0..ROUNDS {
@@ -199,7 +199,7 @@ fn scan<I: InternalIterator>(iter: I, reverse: bool) -> Result<u64> {
     Ok(count)
 }
 
-/// With a tombstone in the newest source that deletes nothing, so that each entry is checked.
+/// Scans with a range tombstone in the newest source that covers no key, so that every entry is checked.
 fn scan_with_tombstones(sources: &[Source]) -> Result<u64> {
     let set = RangeTombstones::from_unfragmented(vec![RangeTombstone {
         start: b"zz".to_vec(),

@@ -1,4 +1,4 @@
-//! How fast a log is replayed: fills a log that no flush has covered, dies, opens the database again.
+//! Benchmarks WAL replay: fills the WAL without flushing, aborts the process, then reopens the database.
 //!
 //! `cargo run --release --example recovery -- DIR MIB VALUE_BYTES`
 #![allow(

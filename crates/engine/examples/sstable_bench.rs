@@ -32,7 +32,7 @@ fn key(i: u64) -> [u8; 16] {
     key
 }
 
-/// Half noise, half zeros, as the product's benchmark.
+/// Half random bytes and half zeros, like the values of the main benchmark.
 fn value(i: u64) -> [u8; 100] {
     let mut value = [0; 100];
     for (n, chunk) in value[..50].chunks_mut(8).enumerate() {
@@ -122,7 +122,7 @@ fn main() {
             .sum()
     });
     report("get disk", n / 35, &mut || {
-        // Mostly first touches: page cache, checksum, decompression, index, insertion.
+        // Mostly block cache misses: page cache read, checksum, decompression, block index and cache insertion.
         let mut found = 0;
         for i in 0..n / 35 {
             let key = key(2 * (i * 35));
