@@ -1,11 +1,10 @@
-//! What flush and compaction may leave out: a pure decision, entry by entry.
+//! Decides, entry by entry and without I/O, what a flush or compaction may drop.
 //!
-//! A job merges its inputs (all versions, internal order) and writes what [`DropFilter::decide`]
-//! keeps and what [`surviving_range_tombstones`] returns, in place of the inputs. No reader may see
-//! a difference. Readers are those at the snapshots that are held, and those at any number from the
-//! *published* one on: later reads and snapshots. The caller gives both as one ascending list,
-//! [`Snapshots`], whose last element is the published number when the job started. They cut history
-//! into *stripes*:
+//! A job merges its inputs (all versions, in internal key order) and replaces them by the entries that
+//! [`DropFilter::decide`] keeps and the tombstones that [`surviving_range_tombstones`] returns. No reader may see a
+//! difference. Readers are at a held snapshot or, for later reads and snapshots, at any sequence number from the
+//! *published* one on. The caller passes both as one ascending list, [`Snapshots`], whose last element is the published
+//! sequence number at the start of the job. The list divides the history into *stripes*:
 //!
 //! ```text
 //!   number   1 2 3 4 5 | 6 7 8 9 10 11 | 12 13 ...
@@ -13,45 +12,42 @@
 //!   stripe       0              1        none
 //! ```
 //!
-//! No reader's number lies between two numbers of the same stripe, except the later: whoever sees
-//! the older of them sees the newer too. Numbers above the published one have no stripe: a reader
-//! may yet come between any two of them, so nothing is dropped for their sake.
+//! A reader that sees one entry of a stripe sees the whole stripe. Sequence numbers above the published one belong to
+//! no stripe: a future reader may fall between any two of them, so they never cause an entry to be dropped.
 //!
-//! Rules, and why no reader sees a difference:
+//! The rules, and why they are invisible to readers:
 //!
-//! 1. *Shadowed*: an entry is dropped if a newer version of its key is in the same stripe. Whoever
-//!    sees the entry sees the newer one, which decides.
-//! 2. *Range-deleted*: an entry is dropped if a range tombstone of the same stripe, newer than it,
-//!    covers the key. Whoever sees the entry sees the tombstone. The tombstone itself is kept, or
-//!    dropped by rule 5.
-//! 3. *Tombstone*: a point tombstone of stripe 0 is dropped at the base level of its key, that is if
-//!    nothing older of the key exists below the output. Every reader sees stripe 0 whole. The
-//!    tombstone hides older versions for all of them, those are of stripe 0 as well, hence gone by
-//!    rule 1, and below there are none: the key is absent with or without it. In a later stripe it
-//!    stays: versions of an earlier stripe, kept for a snapshot, lie beneath it.
-//! 4. *Expired*: an entry that expired before the job is to every reader what a tombstone is, so it
-//!    becomes one with its number, which drops the value, or falls under rule 3. (This asks of the
-//!    clock that a reader's "now" is not before the job's.)
-//! 5. *Range tombstones*: of those in one stripe over the same keys only the newest is kept:
-//!    whoever sees an older one sees the newer, and what the older deletes the newer deletes. At
-//!    base level those of stripe 0 are dropped: what they delete is of stripe 0 and gone by rule 2.
+//! 1. *Shadowed*: an entry is dropped if its stripe has a newer version of the key. Every reader that sees the entry
+//!    also sees the newer version.
+//! 2. *Range-deleted*: an entry is dropped if a newer range tombstone in its stripe covers the key. Every reader that
+//!    sees the entry also sees the tombstone. The tombstone itself is subject to rule 5.
+//! 3. *Tombstone*: a point tombstone in stripe 0 is dropped at the base level of its key, that is, if no older version
+//!    exists below the output. Every reader sees all of stripe 0. The older versions are in stripe 0 too, so rule 1
+//!    drops them, and the key is absent with or without the tombstone. A tombstone in a later stripe stays, because it
+//!    may hide versions that are kept for an earlier snapshot.
+//! 4. *Expired*: an entry that expired before the job started acts as a tombstone for every reader. It is dropped under
+//!    rule 3 or replaced by a tombstone with the same sequence number, which frees the value. This assumes that a
+//!    reader's clock is never behind the job's.
+//! 5. *Range tombstones*: of the range tombstones over the same keys in one stripe, only the newest is kept, since it
+//!    deletes everything that the older ones do. At the base level those in stripe 0 are dropped, because rule 2 has
+//!    dropped everything they cover.
 //!
-//! The rules need the order of sources (see `table::merge::merging`): what is below the output, and what of
-//! the same range is in the inputs, is older than what is above. "Base level" must be asked against
-//! everything below the output, and of a range against the whole range, and all tables of the
-//! output level that overlap the inputs, range tombstones included, must be inputs.
+//! The rules rely on the order of sources (see `table::merge::merging`): within a key range, data in the inputs and
+//! below the output is older than data above. The base-level check must consider everything below the output and, for a
+//! range tombstone, its whole range. All tables of the output level that overlap the inputs, including by their range
+//! tombstones, must be inputs.
 //!
-//! Readers must pin the version they read *before* they take the published number as theirs, or both
-//! at once: a reader at an older number than the job's last snapshot must not come to the output.
+//! A reader must pin its version *before* it loads the published sequence number, or do both atomically. Otherwise it
+//! could read the job's output at a sequence number older than the job's last snapshot.
 //!
-//! A crash changes nothing: the decision has no state that outlives the job.
+//! The filter has no state that outlives the job, so a crash does not affect it.
 
 use crate::base::error::Result;
 use crate::base::key::{Kind, SeqNo, Trailer};
 use crate::table::merge::visible::{damaged, expiry};
 use crate::table::range_del::RangeTombstones;
 
-/// The numbers at which readers are, ascending; the last is the published number.
+/// The sequence numbers that readers use, ascending. The last is the published sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshots {
     /// Strictly ascending.
@@ -59,8 +55,8 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// The held snapshots, in any order, and the number published when the job starts. A snapshot
-    /// held is never newer than that.
+    /// Builds the list from the held snapshots, in any order, and the published sequence number at the start of the
+    /// job. No held snapshot is newer than `published`.
     pub fn new(mut held: Vec<SeqNo>, published: SeqNo) -> Self {
         held.push(published);
         held.sort_unstable();
@@ -68,15 +64,15 @@ impl Snapshots {
         Self { list: held }
     }
 
-    /// All of them, ascending; the last one is the published number.
+    /// All sequence numbers, ascending. The last is the published one.
     pub(crate) fn numbers(&self) -> &[SeqNo] {
         &self.list
     }
 
-    /// The stripe of a number; `None` if it is newer than the published one.
+    /// The stripe of `seqno`; `None` if it is newer than the published sequence number.
     #[inline]
     fn stripe(&self, seqno: SeqNo) -> Option<usize> {
-        // Mostly no snapshot is held.
+        // Fast path: usually no snapshot is held.
         if self.list.first().is_some_and(|&s| seqno <= s) {
             return Some(0);
         }
@@ -84,7 +80,7 @@ impl Snapshots {
         (stripe < self.list.len()).then_some(stripe)
     }
 
-    /// The reader that sees the whole stripe and nothing later.
+    /// The highest sequence number in a stripe.
     fn end(&self, stripe: usize) -> SeqNo {
         self.list.get(stripe).copied().unwrap_or(SeqNo::ZERO)
     }
@@ -93,28 +89,28 @@ impl Snapshots {
 /// Why an entry is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DropReason {
-    /// A newer version of the key takes its place for all readers.
+    /// A newer version of the key hides the entry from all readers.
     Shadowed,
     /// A range tombstone deletes it for all readers.
     RangeDeleted,
     /// A tombstone that has nothing left to delete.
     Tombstone,
-    /// It expired and has nothing left to hide.
+    /// The entry has expired and hides no older version.
     Expired,
 }
 
-/// What becomes of an entry.
+/// What a job does with an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Decision {
-    /// Write it as it is.
+    /// Write the entry unchanged.
     Keep,
-    /// It expired: write a [`Kind::Delete`] with its number and no value in its place.
+    /// The entry has expired: write a [`Kind::Delete`] with the same sequence number instead.
     KeepAsDelete,
-    /// Do not write it. A blob it points to is garbage, as with `KeepAsDelete`.
+    /// Omit the entry. As with `KeepAsDelete`, a blob value that it points to becomes garbage.
     Drop(DropReason),
 }
 
-/// Decides for each entry of a job, in internal order. See the module.
+/// Decides which entries of a flush or compaction can be dropped without affecting any reader.
 #[derive(Debug)]
 pub struct DropFilter<'a, B> {
     snapshots: &'a Snapshots,
@@ -130,9 +126,9 @@ pub struct DropFilter<'a, B> {
 }
 
 impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
-    /// `tombstones` are those of all inputs; `is_base_for` tells whether nothing of a key exists
-    /// below the output (it is asked in ascending order, only for tombstones and expired entries);
-    /// `now_ms` is the time of the job in Unix milliseconds.
+    /// Creates a filter. `tombstones` are the range tombstones of all inputs, and `now_ms` is the job's time in Unix
+    /// milliseconds. `is_base_for` returns whether no version of a key exists below the output. It is called in
+    /// ascending key order, and only for tombstones and expired entries.
     pub fn new(
         snapshots: &'a Snapshots,
         tombstones: &'a RangeTombstones,
@@ -151,12 +147,12 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
         }
     }
 
-    /// What becomes of the next entry. `value` is the stored value, with the expiry if the kind has
-    /// one. Entries must come in internal order.
+    /// Decides the next entry. Entries must arrive in internal key order. `value` is the stored value, including the
+    /// expiry time if the kind has one.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::base::error::Error::Corruption) for an entry that is none: a kind that
-    /// trees do not hold, or an expiring one without an expiry.
+    /// [`Error::Corruption`](crate::base::error::Error::Corruption) if the entry's kind is not valid in a tree, or an
+    /// expiring entry has no expiry time.
     #[inline]
     pub fn decide(&mut self, key: &[u8], trailer: Trailer, value: &[u8]) -> Result<Decision> {
         let is_new_key = !self.started || self.key != key;
@@ -215,7 +211,7 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
         })
     }
 
-    /// Moves on to the fragment of a new key: keys ascend, so mostly it is the same one.
+    /// Advances to the range tombstone fragment for a new key. Keys ascend, so the fragment rarely changes.
     #[inline]
     fn find_fragment(&mut self) {
         let fragments = self.tombstones.fragments();
@@ -238,8 +234,8 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
         let Some(fragment) = self.tombstones.fragments().get(self.fragment) else {
             return false;
         };
-        // The newest tombstone that is not after the stripe; if it is newer than the entry then it
-        // lies in the stripe of the entry.
+        // Find the newest tombstone visible at the end of the stripe. If it is newer than the entry, it is in the
+        // entry's stripe.
         fragment.start.as_slice() <= key
             && fragment
                 .newest_at(self.snapshots.end(stripe))
@@ -247,8 +243,8 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
     }
 }
 
-/// The range tombstones that a job writes. `tombstones` are those of all inputs; `is_base_for` tells
-/// whether nothing exists below the output in a range (start, exclusive end).
+/// Returns the range tombstones that a job must write. `tombstones` are those of all inputs. `is_base_for` returns
+/// whether a range (start, exclusive end) has no data below the output.
 pub fn surviving_range_tombstones(
     tombstones: &RangeTombstones,
     snapshots: &Snapshots,
@@ -262,7 +258,7 @@ pub fn surviving_range_tombstones(
             previous = stripe;
             is_newest_of_stripe
         });
-        // Descending: stripe 0 can only be that of the last.
+        // Sequence numbers descend, so only the last can be in stripe 0.
         if seqnos
             .last()
             .is_some_and(|&last| snapshots.stripe(last) == Some(0))
@@ -378,7 +374,7 @@ mod tests {
                 }
             }
 
-            // And it does its work: with no snapshot and nothing below, one live value per key.
+            // The filter is also effective: with no snapshot and nothing below, only live values remain.
             if published == history.last && low == 0 && high > history.last {
                 let only = Snapshots::new(vec![], SeqNo(published));
                 let least = output(&history, &only, now_ms, |_| true, |_, _| true);

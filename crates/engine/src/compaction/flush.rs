@@ -1,20 +1,19 @@
-//! Flush: a retired memtable becomes one SSTable in L0 (and a blob file for its large values).
+//! Flush: writes an immutable memtable to one L0 SSTable, plus a blob file for its large values.
 //!
-//! 1. Wait until the log is durable up to the memtable's last record: an SSTable must not be ahead of
-//!    the log, or a batch over two trees could be lost by half, or one tree lack an older write than
-//!    another has. Where no other tree needs the log up to there neither can be, and nothing is waited for:
-//!    log that is given up before it was synced need not reach the disk at all.
-//! 2. Write the blob file and the SSTable, sync both, sync the directory. Versions that no reader
-//!    needs are left out.
-//! 3. One manifest edit, synced: the new files, and "operations up to N of this tree are in
-//!    SSTables".
-//! 4. Swap the tree's picture: the memtable out, the new levels in.
-//! 5. Let go of log that no tree needs any more.
+//! 1. Wait until the WAL is durable up to the memtable's last record. If an SSTable were ahead of the WAL, a crash
+//!    could lose half of a batch that spans two trees, or lose a write in one tree but keep a later one in another.
+//!    Neither can happen if no other tree needs the WAL up to that point. The flush then skips the wait, and WAL data
+//!    that is discarded before its fsync never has to reach the disk.
+//! 2. Write the blob file and the SSTable, omitting obsolete versions. Sync both files and the directory.
+//! 3. Write and sync one manifest edit that adds the files and records that this tree is flushed up to sequence number
+//!    N.
+//! 4. Install the new tree state, without the memtable and with the new levels.
+//! 5. Delete WAL segments that no tree needs any more.
 //!
-//! A crash before 3 leaves files that no manifest names; the next open removes them and replays the
-//! log. A crash after 3 replays nothing twice: recovery skips operations up to N. If power is lost after
-//! 3 and the log ended before N, it goes on at the position that the edit says recovery begins at. The edit
-//! says, too, that the log may have holes before (*log whole from*): the next open fills them.
+//! A crash before step 3 leaves orphan files; the next open deletes them and replays the WAL. After step 3 recovery
+//! skips operations up to N, so nothing is replayed twice. If power is lost after step 3 and the WAL ends before N, the
+//! WAL resumes at the recovery start position in the edit. The edit also records that the WAL may have holes before
+//! that position (`log_whole_from`), and the next open fills them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +29,7 @@ use crate::table::iterator::InternalIterator;
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{Immutable, Tree};
 
-/// Flushes the oldest immutable memtable of a tree; nothing to do is no error.
+/// Flushes the oldest immutable memtable of a tree, if it has one.
 pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     let Some(oldest) = tree.state().immutables.last().cloned() else {
         return Ok(());
@@ -76,7 +75,7 @@ pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     edit.log_start = Some(core.log_needed_from(Some(need))?.0);
     edit.log_whole_from = edit.log_start.filter(|_| is_ahead);
     core.versions.apply(edit)?;
-    // The newest of L0 is what was written. Its readers are told what is wrong with it.
+    // The newest L0 file is the one just written. Ignore errors in opening it: readers will report them.
     let written = core.versions.current(tree.id).files(0).first().cloned();
     let _ = core.open_ahead(&written);
     if let Some(written) = written.filter(|_| oldest.memtable.has_range_tombstones()) {
@@ -100,12 +99,12 @@ pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
         bytes,
         micros,
     });
-    // Segments that cannot be let go of now are let go of after the next flush.
+    // Segments that cannot be deleted now are deleted after the next flush.
     core.trim_log()?;
     Ok(())
 }
 
-/// Writes what readers may still need of a memtable.
+/// Writes the entries of a memtable that readers may still need.
 pub(crate) fn write(core: &Arc<Core>, tree: &Tree, immutable: &Immutable) -> Result<Written> {
     let memtable = &immutable.memtable;
     let visible_at = core.snapshots.visible_at();

@@ -1,8 +1,7 @@
-//! What the background does: memtables become tables, and tables fewer and larger ones, without what no reader needs
-//! any more.
+//! Background work: flushes write memtables to SSTables, and compactions merge SSTables and drop obsolete entries.
 //!
-//! Decisions are apart from what carries them out. [`pick`] chooses files, [`pacing`] slows writers down, [`mod@drop`]
-//! says what may be left out, all without I/O. [`work`] has [`flush`] and [`run`] do their part when it is due.
+//! Policy is separate from execution. [`pick`] chooses files, [`pacing`] throttles writers and [`mod@drop`] decides
+//! which entries are obsolete, all without I/O. [`work`] schedules the jobs that [`flush`] and [`run`] execute.
 
 pub mod drop;
 pub mod flush;

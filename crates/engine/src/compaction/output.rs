@@ -1,14 +1,12 @@
 //! The files that a flush or a compaction writes: SSTables cut at key boundaries, and a blob file
 //! for large values.
 //!
-//! [`Outputs::add`] takes surviving entries in internal order. A new SSTable is begun when the
-//! present one has its size, always between two user keys, so that all versions of a key are in one
-//! file. Range tombstones are clipped to the keys of the file that carries them: the files of a run
-//! then cover disjoint ranges, tombstones included.
+//! [`Outputs::add`] takes surviving entries in internal key order. It starts a new SSTable when the current one reaches
+//! its target size, always between two user keys, so that all versions of a key are in one file. Range tombstones are
+//! clipped to the key range of their file, so the files of a run stay disjoint.
 //!
-//! Nothing here is known to any reader before the caller has put it into the manifest. Dropping
-//! [`Outputs`] without [`Outputs::finish`] removes the files; after a crash they are orphans that the
-//! next open removes.
+//! Readers cannot see the files until the caller adds them to the manifest. Dropping [`Outputs`] without calling
+//! [`Outputs::finish`] deletes them. After a crash they are orphans that the next open deletes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,25 +26,25 @@ use crate::tree::version::{BlobMeta, BlobRef, FileMeta};
 /// How outputs are written.
 #[derive(Clone, Debug)]
 pub struct OutputOptions {
-    /// How the tables are.
+    /// SSTable format options.
     pub table: TableOptions,
-    /// Bytes after which an SSTable is ended; `u64::MAX` for one file.
+    /// Target size of an SSTable in bytes; `u64::MAX` to write a single file.
     pub table_bytes: u64,
     /// Values of at least this size go to the blob file.
     pub min_blob_bytes: usize,
-    /// The namespace whose tree they are for.
+    /// The namespace that the files belong to.
     pub namespace: NamespaceId,
-    /// Its name.
+    /// The name of that namespace.
     pub namespace_name: Arc<str>,
 }
 
-/// Where outputs are made.
+/// Where output files are created and how they are numbered.
 pub struct Place<'a> {
-    /// The world outside.
+    /// Access to the file system.
     pub env: &'a Env,
-    /// The directory.
+    /// The database directory.
     pub dir: &'a Path,
-    /// Numbers new files.
+    /// Allocates file numbers.
     pub next_file: Box<dyn Fn() -> FileId + 'a>,
 }
 
@@ -59,7 +57,7 @@ impl std::fmt::Debug for Place<'_> {
 }
 
 impl<'a> Place<'a> {
-    /// An open database.
+    /// The output context of an open database.
     pub fn of(core: &'a Core) -> Self {
         Self {
             env: &core.env,
@@ -73,7 +71,7 @@ impl<'a> Place<'a> {
 struct OpenTable {
     id: FileId,
     writer: TableWriter,
-    /// Where its range of keys starts; `None` for the first.
+    /// Start of the table's key range; `None` for the first table.
     start: Option<Vec<u8>>,
 }
 
@@ -83,14 +81,14 @@ struct OpenBlob {
     writer: BlobWriter,
 }
 
-/// What was written.
+/// The files that a job wrote.
 #[derive(Debug, Default)]
 pub struct Written {
     /// The SSTables, in key order.
     pub tables: Vec<FileMeta>,
     /// The blob files.
     pub blobs: Vec<BlobMeta>,
-    /// Bytes of all of them.
+    /// Total size of the files in bytes.
     pub bytes: u64,
     /// Bytes of the values that went to blob files.
     pub blob_value_bytes: u64,
@@ -107,12 +105,12 @@ pub struct Outputs<'a> {
     next_start: Option<Vec<u8>>,
     last_key: Vec<u8>,
     blob: Option<OpenBlob>,
-    /// Every file made so far, for removal if this fails.
+    /// Every file created so far, to delete on failure.
     paths: Vec<PathBuf>,
     written: Written,
-    /// The encoded blob value, kept for its memory.
+    /// Reusable buffer for an encoded blob pointer.
     scratch: Vec<u8>,
-    /// The blob file's number comes from its contents.
+    /// Whether the blob file's number is derived from its contents.
     blob_is_shared: bool,
 }
 
@@ -125,7 +123,7 @@ impl std::fmt::Debug for Outputs<'_> {
 }
 
 impl<'a> Outputs<'a> {
-    /// Nothing written yet. `tombstones` are those that the outputs must carry.
+    /// Creates an empty set of outputs that will carry the range tombstones in `tombstones`.
     pub fn new(place: Place<'a>, options: OutputOptions, tombstones: RangeTombstones) -> Self {
         Self {
             place,
@@ -142,13 +140,13 @@ impl<'a> Outputs<'a> {
         }
     }
 
-    /// Has the blob file numbered by what is in it ([`FileId::from_contents`]), so that it is the same file wherever
-    /// the same values are written. Only for values that are written to a file for the first time.
+    /// Derives the blob file's number from its contents ([`FileId::from_contents`]), so that all replicas that write
+    /// the same values produce the same file. Only valid for values that are written to a file for the first time.
     pub fn share_blob_file(&mut self) {
         self.blob_is_shared = true;
     }
 
-    /// Adds an entry; a large value is put into the blob file. REQUIRES: internal order.
+    /// Adds an entry, storing a large value in the blob file. REQUIRES: entries arrive in internal key order.
     pub fn add(&mut self, key: &[u8], trailer: Trailer, value: &[u8]) -> Result<()> {
         let large = value.len() >= self.options.min_blob_bytes;
         if large && let Some(kind @ (Kind::Put | Kind::PutExpiring)) = trailer.kind() {
@@ -158,7 +156,7 @@ impl<'a> Outputs<'a> {
             };
             if self.blob.is_none() && self.blob_is_shared {
                 let id = FileId::from_contents(trailer.seqno());
-                // One that a failure left behind, whose removal failed, too.
+                // A failed job may have left this file behind. In that case `write_blob` uses a fresh number.
                 let path = names::blob_path(self.place.dir, id);
                 if !self.place.env.fs.exists(&path)? {
                     self.begin_blob(id)?;
@@ -203,7 +201,7 @@ impl<'a> Outputs<'a> {
         if self.blob.is_none() {
             self.begin_blob((self.place.next_file)())?;
         }
-        // Made above if it was not there.
+        // Unreachable: the blob file was opened above.
         let Some(blob) = &mut self.blob else {
             return Err(crate::core::closing());
         };
@@ -214,7 +212,7 @@ impl<'a> Outputs<'a> {
     fn begin_blob(&mut self, id: FileId) -> Result<()> {
         let path = names::blob_path(self.place.dir, id);
         let file = self.place.env.fs.open(&path, OpenMode::CreateNew)?;
-        // What was there before stays.
+        // Record the path only after creating the file, so that cleanup never deletes an existing one.
         self.paths.push(path);
         let writer = BlobWriter::new(file, id, self.options.table.compression)?;
         self.blob = Some(OpenBlob { id, writer });
@@ -242,14 +240,14 @@ impl<'a> Outputs<'a> {
         Ok(())
     }
 
-    /// Whether the present table has at least `bytes`.
+    /// Whether the current table holds at least `bytes`.
     pub fn table_has(&self, bytes: u64) -> bool {
         self.table
             .as_ref()
             .is_some_and(|table| table.writer.estimated_bytes() >= bytes)
     }
 
-    /// Ends the present table before `key`, which comes next, unless it holds versions of it.
+    /// Finishes the current table before the next key, `key`, unless the table already holds a version of that key.
     pub fn cut_before(&mut self, key: &[u8]) -> Result<()> {
         if self.table.is_some() && self.last_key != key {
             self.end_table(Some(key))?;
@@ -272,7 +270,7 @@ impl<'a> Outputs<'a> {
         Ok(())
     }
 
-    /// Ends the present table. It carries the range tombstones from its start up to `next`.
+    /// Finishes the current table, adding the range tombstones from its start key up to `next`.
     fn end_table(&mut self, next: Option<&[u8]>) -> Result<()> {
         let Some(mut table) = self.table.take() else {
             return Ok(());
@@ -290,7 +288,7 @@ impl<'a> Outputs<'a> {
         Ok(())
     }
 
-    /// Ends all files, makes them and their names durable, and hands them over.
+    /// Finishes all files, syncs them and the directory, and returns their metadata.
     pub fn finish(mut self) -> Result<Written> {
         if self.table.is_none() && !self.tombstones.is_empty() {
             let rest = self.tombstones.clip(self.next_start.as_deref(), None);
@@ -325,7 +323,7 @@ impl Drop for Outputs<'_> {
     }
 }
 
-/// What the manifest says of a table.
+/// Builds the manifest metadata of a finished table.
 fn file_meta(id: FileId, summary: TableSummary) -> FileMeta {
     FileMeta {
         id,
@@ -348,7 +346,7 @@ fn file_meta(id: FileId, summary: TableSummary) -> FileMeta {
     }
 }
 
-/// A value that does not have the form that its kind prescribes.
+/// The corruption error for a value whose encoding does not match its kind.
 pub fn bad_value(core: &Core, what: &str) -> Error {
     Error::corruption(&core.dir, 0, format!("{what} in a compaction's input"))
 }

@@ -1,29 +1,26 @@
-//! How fast writers may go while background work is behind.
+//! Throttles writers while background work is behind.
 //!
-//! A log-structured tree accepts writes faster than it can compact them. Without a brake L0 grows
-//! until reads suffer and the disk is full, and a brake that only knows "go" and "stop" makes writers
-//! stand still for seconds (Luo and Carey, "On performance stability in LSM-based storage systems").
-//! The pacer slows writers down early and gradually, to the rate that the background achieves.
+//! An LSM tree accepts writes faster than it can compact them. Without backpressure L0 grows until reads suffer and the
+//! disk fills, and stop-and-go backpressure stalls writers for seconds (Luo and Carey, "On performance stability in
+//! LSM-based storage systems"). The pacer slows writers early and gradually, to the rate that background work sustains.
 //!
-//! 1. After every change background work reports its [`Load`] with [`Pacer::update`].
-//! 2. *Pressure* is how far the number of L0 files and the debt are between their knees (0) and
-//!    their limits (1); it may be more. Up to the knee nobody is delayed.
-//! 3. From the knee on there is a rate. It starts at the rate at which writes come in (memtables
-//!    filled over time) and then follows the pressure by a proportional and integral rule in its
-//!    logarithm: rising pressure lowers it by a factor, falling pressure raises it by the same; and
-//!    with pressure above the middle it goes on falling, below the middle it goes on rising, until
-//!    pressure stands still. The rate is then what the background can take.
-//! 4. Memtables that wait for their flush have a rule of their own, as there are only a few of them:
-//!    with two of the full size (three of that at which they are retired) the rate is a little over that of
-//!    flushing, measured, so that the active one fills about when the next flush ends.
-//! 5. [`Pacer::delay_for`] turns the rate into delays: each writer reserves the time that its bytes
-//!    take after those before it.
+//! 1. After every change, background work reports its [`Load`] with [`Pacer::update`].
+//! 2. *Pressure* measures the L0 file count and the compaction debt on a scale from their soft limit, the knee (0), to
+//!    their limit (1). It can exceed 1. Writers are not delayed up to the knee.
+//! 3. Above the knee the write rate is limited. The limit starts at the measured incoming rate. A proportional-integral
+//!    controller then adjusts its logarithm: a change in pressure scales the rate, and the rate keeps falling while
+//!    pressure is above the set point and rising while it is below. It settles at the rate that background work
+//!    sustains.
+//! 4. Immutable memtables have a separate rule, because there are only a few of them. With two memtables' worth of
+//!    bytes waiting (three at the rotation size), the limit is slightly above the measured flush rate, so that the
+//!    active memtable fills at about the time the next flush ends.
+//! 5. [`Pacer::delay_for`] turns the rate into delays: each writer reserves the time for its bytes after all earlier
+//!    reservations.
 //!
-//! The rate never falls below a 64th of a memtable a second: writers are slowed, not stopped. (They
-//! stop when no memtable is left; that is decided where they wait, not here.) In health the cost to a
-//! writer is one relaxed load.
+//! The rate never falls below 1/64 of a memtable per second, so the pacer slows writers but never stops them. The
+//! commit path stops them when memtable memory runs out. Without pressure the cost to a writer is one relaxed load.
 //!
-//! All state is in memory; after a crash the pacer starts anew.
+//! All state is in memory and resets on restart.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,40 +29,39 @@ use std::time::Duration;
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
 
-/// L0 files per file of the trigger at which pacing begins: five times the trigger, as in RocksDB, whose trigger
-/// is four.
+/// L0 file count at which throttling begins, as a multiple of the compaction trigger. RocksDB uses the same ratio.
 const L0_KNEE: f64 = 5.0;
-/// The same at which pressure is 1.
+/// L0 file count at which pressure is 1, as a multiple of the compaction trigger.
 const L0_LIMIT: f64 = 9.0;
 /// The L0 trigger unless [`Pacer::with_l0_trigger`] says otherwise.
 const L0_TRIGGER: usize = 4;
-/// Debt in memtables at which pacing begins: 64 GiB for memtables of 64 MiB.
+/// Compaction debt at which throttling begins, in memtable sizes: 64 GiB for memtables of 64 MiB.
 const DEBT_KNEE: f64 = 1024.0;
-/// The same at which pressure is 1.
+/// Compaction debt at which pressure is 1, in memtable sizes.
 const DEBT_LIMIT: f64 = 4096.0;
-/// With small memtables debt counts from here.
+/// Lower bound on the debt knee in bytes, for small memtables.
 const MIN_DEBT_KNEE: f64 = (1u64 << 30) as f64;
-/// Waiting memtables, of full size, from which on the rate of flushing counts.
+/// Immutable memtable bytes, in memtable sizes, above which the flush rate limits writers.
 const WAITING_KNEE: f64 = 1.5;
-/// Waiting and active memtables that there can be.
+/// Maximum bytes of immutable and active memtables, in memtable sizes.
 const WAITING_LIMIT: f64 = 3.0;
-/// A rise of pressure by 1 divides the rate by e to this.
+/// Proportional gain: when pressure rises by 1, the rate is divided by `exp(PROPORTIONAL)`.
 const PROPORTIONAL: f64 = 3.0;
-/// A pressure of 1 too much divides the rate by e to this each second.
+/// Integral gain: while pressure is 1 above the set point, the rate is divided by `exp(INTEGRAL)` each second.
 const INTEGRAL: f64 = 0.5;
-/// The pressure at which the rate stays.
+/// The pressure at which the rate holds steady.
 const SET_POINT: f64 = 0.5;
-/// An update counts as at most this long after the last: while nothing is reported, nothing is known.
+/// Longest interval, in seconds, that one update integrates over. The load between updates is unknown.
 const MAX_STEP: f64 = 1.0;
-/// Shorter delays are saved up: the system cannot sleep that shortly.
+/// Shorter delays accumulate until they reach this value, because the OS cannot sleep that precisely.
 const MIN_DELAY: Duration = Duration::from_micros(500);
-/// No write is delayed longer than this at once.
+/// Longest delay of a single write.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
-/// How far behind the background is, over all trees.
+/// The backlog of background work across all trees.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// L0 files of the tree that has most.
+    /// The highest L0 file count of any tree.
     pub l0_files: usize,
     /// Bytes of memtables that wait for their flush.
     pub waiting_memtable_bytes: u64,
@@ -73,7 +69,7 @@ pub struct Load {
     pub debt_bytes: u64,
 }
 
-/// Bytes over time, recent ones counting more.
+/// A throughput average that favours recent samples.
 #[derive(Clone, Copy, Debug, Default)]
 struct Throughput {
     bytes: f64,
@@ -81,7 +77,7 @@ struct Throughput {
 }
 
 impl Throughput {
-    /// Counts `bytes` that took `seconds`; what is `memory` bytes old counts half.
+    /// Adds a sample. Once the total exceeds twice `memory` bytes, it is scaled down to `memory` bytes.
     fn add(&mut self, bytes: f64, seconds: f64, memory: f64) {
         self.bytes += bytes;
         self.seconds += seconds;
@@ -103,15 +99,15 @@ struct State {
     load: Load,
     updated: Duration,
     pressure: f64,
-    /// The rate that pressure asks for, in bytes a second.
+    /// The controller's rate limit, in bytes per second.
     rate: Option<f64>,
-    /// The rate at which writes came in lately, at its highest: times of rest do not count.
+    /// A decaying maximum of the incoming write rate, so that idle periods do not lower it.
     incoming: Option<f64>,
     flushing: Throughput,
-    /// When the last memtable was retired, and when the present flush began.
+    /// Monotonic times of the last memtable rotation and of the start of the current flush.
     retired: Duration,
     flush_began: Duration,
-    /// When everything reserved so far is through.
+    /// Monotonic time at which all reservations so far have elapsed.
     reserved_until: Duration,
 }
 
@@ -145,14 +141,14 @@ impl Pacer {
         }
     }
 
-    /// The same with limits for another number of L0 runs that starts a compaction.
+    /// Scales the L0 limits to a compaction trigger of `files` runs. Triggers below the default have no effect.
     #[must_use]
     pub fn with_l0_trigger(mut self, files: usize) -> Self {
         self.l0_trigger = files.max(L0_TRIGGER) as f64;
         self
     }
 
-    /// How long a write of `bytes` should wait before it goes on; its bytes are then accounted for.
+    /// Reserves time for a write of `bytes` and returns how long the writer should wait.
     #[inline]
     pub fn delay_for(&self, bytes: u64) -> Duration {
         match self.rate.load(Ordering::Relaxed) {
@@ -161,7 +157,7 @@ impl Pacer {
         }
     }
 
-    /// Takes back the account of a write that was refused rather than delayed.
+    /// Cancels the reservation of a write that was rejected instead of delayed.
     pub fn give_back(&self, bytes: u64) {
         let rate = self.rate.load(Ordering::Relaxed);
         if rate > 0 {
@@ -170,7 +166,7 @@ impl Pacer {
         }
     }
 
-    /// Bytes a second that writers may write; 0 for no limit.
+    /// The current rate limit in bytes per second; 0 for no limit.
     pub fn rate(&self) -> u64 {
         self.rate.load(Ordering::Relaxed)
     }
@@ -179,7 +175,7 @@ impl Pacer {
     fn reserve(&self, bytes: u64, rate: u64) -> Duration {
         let mut state = self.state.lock();
         let now = self.clock.monotonic();
-        // What is reserved further ahead than anybody waits would only punish later writers.
+        // No writer waits longer than `MAX_DELAY`, so reserving beyond it would only penalize later writers.
         let until = state.reserved_until.max(now) + time_of(bytes, rate);
         state.reserved_until = until.min(now + MAX_DELAY);
         let delay = state.reserved_until - now;
@@ -190,7 +186,7 @@ impl Pacer {
         }
     }
 
-    /// Learns how far behind the background is now.
+    /// Recomputes the rate limit from the current backlog.
     pub fn update(&self, load: Load) {
         let mut state = self.state.lock();
         let now = self.clock.monotonic();
@@ -260,7 +256,7 @@ impl Pacer {
         let (lowest, highest) = (self.memtable_bytes / 64.0, self.memtable_bytes * 64.0);
         let mut rate = state.rate;
         if state.pressure == 0.0 && pressure > 0.0 {
-            // Nobody is to notice that pacing begins.
+            // Start at the incoming rate, so that throttling begins smoothly.
             rate = Some(state.incoming.unwrap_or(highest));
         }
         let change = PROPORTIONAL * (pressure - state.pressure)
@@ -269,7 +265,7 @@ impl Pacer {
         state.rate
     }
 
-    /// The rate while memtables wait: a little over that of flushing, less as room gets short.
+    /// The rate limit while immutable memtables pile up: slightly above the flush rate, and lower as memory runs out.
     fn flush_limit(&self, state: &State, load: &Load) -> Option<f64> {
         let waiting = load.waiting_memtable_bytes as f64 / self.memtable_bytes;
         if waiting <= WAITING_KNEE {
@@ -387,7 +383,7 @@ mod tests {
             gentle > MEMTABLE && tight > 0 && tight < gentle / 5,
             "{gentle} {tight}"
         );
-        // Small memtables do not make a small debt a large one.
+        // Small memtables do not lower the debt knee below its minimum.
         let small = Pacer::new(clock, 64 << 10);
         small.update(Load {
             debt_bytes: 1 << 30,
@@ -406,8 +402,8 @@ mod tests {
         assert!(pacer.rate() > MEMTABLE, "{}", pacer.rate());
     }
 
-    /// A model: writers go as fast as they may, but for 400 MB/s; each 64 MiB make an L0 file; the
-    /// background takes one away each second.
+    /// Model: writers go as fast as the pacer allows, up to 400 MB/s. Every 64 MiB adds an L0 file, and compaction
+    /// removes one file per second.
     #[test]
     fn the_rate_settles_at_what_the_background_can_take() {
         let (clock, pacer) = pacer();
@@ -465,7 +461,7 @@ mod tests {
             waiting_memtable_bytes: n * MEMTABLE,
             ..Load::default()
         };
-        // Nothing is known of flushes yet.
+        // No flush rate has been measured yet.
         pacer.update(waiting(2));
         assert_eq!(pacer.rate(), 0);
         clock.advance(Duration::from_secs(1));
@@ -507,13 +503,13 @@ mod tests {
         }
         let seconds = (clock.monotonic() - begin).as_secs_f64();
         assert!((seconds - 2.0).abs() < 0.01, "{seconds}");
-        // A large write and a crowd wait a bounded time, and leave no debt behind.
+        // Delays stay bounded for huge and numerous writes, and leave no backlog of reservations.
         for _ in 0..1000 {
             assert!(pacer.delay_for(u64::MAX) <= MAX_DELAY);
         }
         clock.advance(MAX_DELAY);
         assert_eq!(pacer.delay_for(1), Duration::ZERO);
-        // What is given back is free for others.
+        // A cancelled reservation is available to other writers.
         assert!(pacer.delay_for(rate / 2) >= Duration::from_millis(490));
         pacer.give_back(rate / 2);
         assert_eq!(pacer.delay_for(1), Duration::ZERO);

@@ -1,88 +1,86 @@
-//! Which files to compact next: a pure decision from a [`Version`] to a [`Plan`], without I/O.
+//! The compaction picker: a pure function from a [`Version`] to a [`Plan`], without I/O.
 //!
-//! # The shape of a tree
+//! # Shape of a tree
 //!
-//! L0 holds flushed memtables, which overlap, or several of them joined. The levels below are sorted runs. The last
-//! level has most of the data and its size sets the targets of those above it, each smaller by
-//! [`PickOptions::level_ratio`] (RocksDB's idea of dynamic level sizes): at most a ratio's share of the data lies
-//! above the last level, whatever the size of the tree. L0 is compacted into the *base level*, the first whose
-//! target is at most [`PickOptions::base_bytes`]; a small tree has L0 and the last level only. No level between L0
-//! and the base level has files.
+//! L0 holds flushed memtables, which may overlap, and the outputs of intra-L0 compactions. The levels below are sorted
+//! runs. The last level holds most of the data. Its size determines the targets of the levels above it, each smaller by
+//! [`PickOptions::level_ratio`] (RocksDB's dynamic level sizes), so the fraction of data above the last level is
+//! bounded whatever the size of the tree. L0 is compacted into the *base level*: the first level, counting up from the
+//! last, whose target is at most [`PickOptions::base_bytes`]. A small tree has only L0 and the last level. All levels
+//! between L0 and the base level are empty.
 //!
-//! # What is picked, in this order
+//! # Triggers, in order of priority
 //!
-//! 0. *Gone.* Files in which nothing exists any more, and that hide nothing, are dropped unread (see `gone`).
-//! 1. *Size.* The level with the highest score: L0 by the number of files, where small ones count for
-//!    less, and by bytes, the others by bytes over target. Files that are being compacted do not count.
-//!    From L0 go the oldest files and what overlaps them; from another level goes the file that
-//!    overlaps the least of the next level for its size, files with many tombstones preferred.
-//! 2. *Tombstones.* A file that consists mostly of tombstones goes down, or is rewritten without
-//!    them if no older data lies below it. Files of L0 go to the base level as soon as they would
-//!    meet no more than `ENTRIES_PER_TOMBSTONE` entries there for each of their tombstones.
-//! 3. *Reads.* What reads have lost by asking several sources (see `read_debt`) is compared with what
-//!    taking one of them away costs, and it goes when the loss has come to that: rent or buy, as in
-//!    LevelDB's compaction by seeks, which gave each file a number of seeks in vain. First the files of L0
-//!    become one, in L0: that costs little where most of the data lies below, and leaves readers one source
-//!    more than there must be.
-//! 4. *Expired.* A table of which half has expired is rewritten in its place, and so is all of L0 as one.
-//! 5. *Blob garbage.* A table that refers to a blob file with too much garbage is rewritten in its
-//!    place, which moves the live values.
+//! 0. *Obsolete files.* Files that have no live entry and shadow no older data are dropped unread (see `gone`).
+//! 1. *Size.* The level with the highest score is compacted. L0 is scored by bytes and by file count, with small files
+//!    weighted less. Other levels are scored by bytes relative to their target. Files under compaction do not count.
+//!    From L0 the picker takes the oldest files and those that overlap them. From another level it takes the file with
+//!    the least overlap in the next level relative to its size, preferring files with many tombstones.
+//! 2. *Tombstones.* A file that consists mostly of tombstones is compacted into the next level, or rewritten without
+//!    them if no older data lies below it. L0 files go to the base level as soon as that rewrites at most
+//!    `ENTRIES_PER_TOMBSTONE` entries per tombstone.
+//! 3. *Reads.* The read debt (the accumulated cost of searching several sorted runs, see `read_debt`) is compared with
+//!    the cost of a compaction that removes a run. The compaction starts once the debt reaches that cost, like
+//!    LevelDB's seek compaction. The first step is usually to merge L0 into one L0 file, which is cheap when most data
+//!    lies below and leaves readers only one extra run.
+//! 4. *Expiry.* An SSTable of which half has expired is rewritten in place. L0 is treated as a single unit.
+//! 5. *Blob garbage.* An SSTable that references a blob file with too much garbage is rewritten in place, which
+//!    relocates the live values.
 //!
 //! A file that overlaps nothing in the output level is moved without being rewritten.
 //!
-//! # Why it ends
+//! # Termination
 //!
-//! Without flushes, picking and running comes to an end: a plan of the first kind, one for reads, or
-//! a tombstone file that goes down, takes entries to a deeper level, or leaves one file of L0 where there
-//! were several. A rewrite in place happens only if all
-//! entries are visible to the oldest snapshot and nothing lies below, so that every tombstone in
-//! the file can be and is dropped; or if the file refers to a blob file to be collected, after which
-//! it does not; or if half of it has expired, which is not in it afterwards.
+//! Without new flushes, the loop of picking and running ends. A plan for size, reads or tombstones moves entries to a
+//! deeper level or replaces several L0 files by one. An in-place rewrite happens in only three cases, and each removes
+//! its own trigger:
 //!
-//! # Why several may run
+//! * All entries are visible to the oldest snapshot and nothing lies below, so every tombstone in the file is dropped.
+//! * The file references a blob file that is being collected. The output does not.
+//! * Half of the file has expired. The output omits those values.
 //!
-//! The invariant to keep: *for every user key each entry in a level is newer than every entry in a
-//! deeper level*, and the files of a level do not overlap. A plan knows of running ones only by the
-//! marks on their inputs; where they will write cannot be seen. These rules suffice:
+//! # Concurrent compactions
+//!
+//! The invariant: *for every user key, each entry in a level is newer than every entry in a deeper level*, and the
+//! files of a level below L0 do not overlap. The picker sees running plans only through the `being_compacted` marks on
+//! their inputs, and cannot see where they will write. The *hull* of a set of files is the smallest key range that
+//! contains them all. These rules suffice:
 //!
 //! * **R1.** No input is marked.
-//! * **R2.** The hull of the inputs from L0 does not overlap the hull of marked files of L0.
-//! * **R3.** With a file from L0 go all older files of L0 that overlap the hull; all files of the
-//!   output level that overlap the inputs are inputs.
-//! * **R4.** The inputs leave no gap: the hull of those from L0, or of the one file that a plan from
-//!   a deeper level began with, together with the ranges of the others, is one interval. (A plan
-//!   that moves several files of L0 is several plans carried out at once.) What is written lies
-//!   inside it; call it the range of the plan.
-//! * **R5.** A plan leads from L0 to a level with only empty levels between, or from a level to the
-//!   next, or to the same.
-//! * **R6.** A plan from L0 to L0 takes all of it.
+//! * **R2.** The hull of the L0 inputs does not overlap the hull of the marked L0 files.
+//! * **R3.** If an L0 file is an input, so are all older L0 files that overlap the hull. All files of the output level
+//!   that overlap the inputs are inputs too.
+//! * **R4.** The inputs leave no gap. The hull of the L0 inputs (or, for a deeper level, the file that the plan started
+//!   from) and the ranges of the other inputs form one interval, the *range of the plan*. All output lies inside it. A
+//!   plan that moves several L0 files counts as several plans executed at once.
+//! * **R5.** A plan goes from L0 to a level with only empty levels in between, from a level to the next, or from a
+//!   level to itself.
+//! * **R6.** An intra-L0 plan takes all of L0.
 //!
-//! *Claim: the ranges of running plans with the same output level do not overlap.* Say `P` starts
-//! while `C` runs, both write to `q`, and a key is in both ranges. By R4 it lies in a piece (a file,
-//! or a hull in L0) of each.
+//! *Claim: the ranges of running plans with the same output level do not overlap.* Suppose `P` starts while `C` runs,
+//! both write to level `q`, and a key is in both ranges. By R4 the key lies in a piece (a file, or an L0 hull) of each.
 //!
-//! * Two files of one level do not overlap; two hulls in L0 do not by R2.
-//! * If the piece of `C` is a file of `q`, the piece of `P` above it makes that file an input of `P`
-//!   (R3), which R1 forbids.
-//! * If the piece of `P` is a file of `q` under an upper piece of `C`: if it was there when `C`
-//!   began, it is an input of `C` (R3), which R1 forbids. If it came later, the plan that wrote it ran
-//!   beside `C` with the same output level, and did not overlap, by induction.
-//! * If `P` comes from L0 and `C` from `q - 1`: that level has files, so `P` may not lead to `q` (R5).
-//! * If `C` comes from L0 and `P` from `q - 1`: that level was empty when `C` began (R5). What is in it
-//!   came from L0 later, disjoint from the hull of `C` by R2, and by R4 stays so when merged.
+//! * Two files of one level do not overlap. Two L0 hulls do not overlap, by R2.
+//! * If the piece of `C` is a file of `q`, the piece of `P` above it makes that file an input of `P` (R3), which R1
+//!   forbids.
+//! * Suppose the piece of `P` is a file of `q` under an upper piece of `C`. If the file existed when `C` began, it is
+//!   an input of `C` (R3), which R1 forbids. Otherwise the plan that wrote it ran concurrently with `C` and had the
+//!   same output level, so by induction it did not overlap `C`.
+//! * If `P` comes from L0 and `C` from `q - 1`, that level has files, so `P` cannot write to `q` (R5).
+//! * If `C` comes from L0 and `P` from `q - 1`, that level was empty when `C` began (R5). Its files came from L0 later,
+//!   were disjoint from the hull of `C` by R2, and stay disjoint when merged by R4.
 //!
-//! *Claim: newer stays above older.* `P` could take an entry below an older one of the same key only
-//! if the older one is in flight from L0 (R2 forbids that), or is in a file that `P` passes by: in L0
-//! (R3), in the output level (R3), or between (R5). The older one may be in a file that runs from
-//! `P`'s output level downwards: it is still there, so it would be an input of `P`. And what a plan
-//! finds empty below its range stays empty of older data: whatever is to come there is visible now,
-//! in a file that overlaps, or in L0 (R2).
+//! *Claim: newer entries stay above older ones.* `P` could move an entry below an older entry of the same key only if
+//! the older one is being compacted out of L0 (forbidden by R2), or is in a file that `P` skips: in L0 (R3), in the
+//! output level (R3) or in between (R5). If the older entry is being compacted from `P`'s output level downwards, its
+//! file is still in that level and would be an input of `P`. Finally, if a plan finds nothing below its range, no older
+//! data can arrive there later: any such data would already be visible, in an overlapping file or in L0 (R2).
 //!
-//! *A plan within L0* takes all of it, so that nothing older than its one output stays there; what is flushed
-//! meanwhile is newer. Nothing that overlaps its hull leaves L0 before it ends (R2), so what lies below that is all
-//! there will be, and tombstones that have nothing there may be dropped.
+//! *An intra-L0 plan* takes all of L0, so no file older than its single output remains there. Files flushed meanwhile
+//! are newer. Nothing that overlaps its hull leaves L0 before the plan ends (R2), so no data arrives below it, and it
+//! may drop tombstones that cover nothing in the deeper levels.
 //!
-//! A crash changes nothing here: marks and plans live in memory only.
+//! Marks and plans exist only in memory, so a crash does not affect them.
 
 mod gone;
 
@@ -95,74 +93,75 @@ use crate::tree::version::{FileMeta, KeyRange, LevelFile, Version};
 
 /// The deepest level.
 const LAST: usize = LEVELS - 1;
-/// A plan grows by choice only up to this many SSTables' bytes.
+/// Limit for adding optional inputs to a plan, in multiples of the target SSTable size.
 const MAX_TABLES: u64 = 25;
-/// A file that overlaps more than this many SSTables' bytes of the level below its new one is
-/// rewritten and cut rather than moved, so that its next compaction is not that large.
+/// Limit on a moved file's overlap with the grandparent level, in multiples of the target SSTable size. Above it the
+/// file is rewritten and split, to bound the size of its next compaction.
 const MAX_GRANDPARENT_TABLES: u64 = 10;
 /// Fewer tombstones than this are not worth a compaction.
 const MIN_TOMBSTONES: u64 = 64;
-/// A range tombstone hinders readers as much as this many tombstones.
+/// Number of point tombstones that one range tombstone counts as.
 const RANGE_TOMBSTONE_WEIGHT: u64 = 64;
-/// A file of L0 counts as a whole run from this share of the largest on, and as this much at least.
+/// An L0 file counts as a full run once it has this fraction of the largest L0 file's size. Smaller files count
+/// proportionally, but at least as `LEAST_RUN`.
 const WHOLE_RUN: f64 = 0.75;
 const LEAST_RUN: f64 = 0.5;
-/// How urgent tombstones are: less than any level that is over its size.
+/// Score of a tombstone compaction: lower than that of any level over its target size.
 const TOMBSTONE_SCORE: f64 = 0.5;
-/// L0 goes down because of its tombstones if it has one for so many entries that are rewritten.
+/// Tombstones trigger an L0 compaction if it rewrites at most this many entries per tombstone.
 const ENTRIES_PER_TOMBSTONE: u64 = 4;
-/// How urgent it is to spare reads a source.
+/// Score of a read-triggered compaction.
 const READ_SCORE: f64 = 0.375;
-/// What a compaction costs beside what it moves, as bytes: files are made, the manifest is synced.
+/// Fixed cost of a compaction (creating files, syncing the manifest), expressed in bytes.
 const JOB_BYTES: u64 = 1 << 20;
-/// How urgent it is to drop what is gone: it costs next to nothing.
+/// Score of dropping obsolete files: very high, because the job is almost free.
 const GONE_SCORE: f64 = 1000.0;
-/// How urgent it is to rewrite what has expired.
+/// Score of rewriting a file with expired entries.
 const EXPIRED_SCORE: f64 = 0.3;
-/// How urgent blob garbage is.
+/// Score of blob garbage collection.
 const BLOB_SCORE: f64 = 0.25;
 
-/// When a tree for which nothing is to be done may need a compaction.
+/// When to re-examine a tree that currently needs no compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Later {
     /// At this time, in Unix milliseconds.
     pub at_ms: Option<u64>,
-    /// When no snapshot is older than this.
+    /// When the oldest snapshot reaches this sequence number.
     pub at_seqno: Option<SeqNo>,
 }
 
 /// How a compaction is carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PlanKind {
-    /// The files change their level and nothing is read or written.
+    /// Trivial move: the files change level without being read or written.
     Move,
-    /// The files are merged and written anew.
+    /// The files are merged into new files.
     Merge,
-    /// The files go and nothing is read or written.
+    /// The files are deleted without being read.
     Drop,
 }
 
-/// Why a compaction is due.
+/// What triggered a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
     /// L0 has too many files or bytes.
     L0,
-    /// A level is over its size.
+    /// A level exceeds its target size.
     LevelSize,
     /// A file is mostly tombstones.
     Tombstones,
-    /// Reads have to ask too many sources.
+    /// Reads search too many sorted runs.
     Reads,
     /// Much of a file has expired.
     Expired,
     /// A blob file is mostly garbage.
     BlobGarbage,
-    /// Somebody asked for it.
+    /// The user requested the compaction.
     Manual,
 }
 
 impl Reason {
-    /// Its name, for events.
+    /// The name reported in events.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::L0 => "L0 is full",
@@ -179,23 +178,23 @@ impl Reason {
 /// A compaction to run.
 #[derive(Debug)]
 pub struct Plan<T = ()> {
-    /// The level it starts from.
+    /// The level of the uppermost inputs.
     pub level: usize,
-    /// The level it writes to.
+    /// The level that receives the outputs.
     pub output_level: usize,
-    /// The files by level, upper level first; those of L0 newest first, others by key.
+    /// Input files by level, upper level first. L0 files are ordered newest first, others by key.
     pub inputs: Vec<(usize, Vec<Arc<LevelFile<T>>>)>,
     /// The files of the level below the output that overlap the inputs, by key.
     pub grandparents: Vec<Arc<LevelFile<T>>>,
-    /// Whether the files are merged or only change their level.
+    /// Whether the files are merged, moved or dropped.
     pub kind: PlanKind,
-    /// Why it is due.
+    /// What triggered the compaction.
     pub reason: Reason,
     /// No level below the output has a file that overlaps the inputs.
     pub bottommost: bool,
-    /// How urgent it is: over 1 if a level is over its size.
+    /// Urgency; above 1 if a level exceeds its target size.
     pub score: f64,
-    /// Whether it spares reads more than it costs, whatever the reason.
+    /// Whether the read debt covers the cost of the plan, regardless of `reason`.
     pub spares_reads: bool,
 }
 
@@ -212,23 +211,23 @@ impl<T> Plan<T> {
             .flat_map(|(level, files)| files.iter().map(|file| (*level, file)))
     }
 
-    /// What it costs: the bytes it reads, and some for being one more.
+    /// Estimated cost in bytes: the input size plus the fixed cost of a job.
     fn price(&self) -> u64 {
         let bytes = self.files().map(|file| file.meta.file_bytes);
         bytes.fold(JOB_BYTES, u64::saturating_add)
     }
 
-    /// What is left of the debt of reads once it has run.
+    /// The read debt that remains after this plan has run.
     pub fn debt_after(&self, debt: u64) -> u64 {
         match self.output_level == self.level {
-            // They have one source to ask still.
+            // The output stays in its level, so reads still search one extra run.
             true => debt.saturating_sub(self.price()),
             false => 0,
         }
     }
 }
 
-/// How the picker is set.
+/// Settings and current conditions for the picker.
 #[derive(Clone, Copy, Debug)]
 pub struct PickOptions {
     /// Number of L0 runs that starts a compaction; small files count for less.
@@ -241,20 +240,20 @@ pub struct PickOptions {
     pub sstable_bytes: u64,
     /// Share of a blob file that must be garbage before its live values are moved.
     pub blob_garbage_ratio: f64,
-    /// The disk is full: no tombstone waits for company, in L0 nor below, since each may be what
-    /// frees space.
+    /// The disk is full: compact tombstones in any level however few they are, since any of them may free space.
     pub reclaim: bool,
-    /// What reads of this tree have lost by asking several sources, in bytes (see `read_debt`).
+    /// The tree's accumulated cost of reads that searched several runs, in bytes (see `read_debt`).
     pub read_debt: u64,
-    /// Another file of L0 is being written.
+    /// A flush is writing another L0 file.
     pub flushing: bool,
-    /// What expired at this time, in Unix milliseconds, may be dropped.
+    /// Entries that have expired by this time, in Unix milliseconds, may be dropped.
     pub now_ms: u64,
 }
 
-/// The most urgent compaction of a tree that can start now; `None` if there is none.
-/// `oldest_snapshot` is the oldest number that must stay readable. The caller must keep marks and
-/// version from changing until it has marked the plan's inputs.
+/// Returns the most urgent compaction of a tree that can start now, if any.
+///
+/// `oldest_snapshot` is the oldest sequence number that must stay readable. The caller must keep the version and the
+/// `being_compacted` marks from changing until it has marked the plan's inputs.
 pub fn pick<T, B>(
     version: &Version<T, B>,
     options: &PickOptions,
@@ -277,7 +276,7 @@ pub fn pick<T, B>(
             return Some(plan);
         }
         if level == 0 {
-            // L0 waits for compactions of the base level. New ones there would let it starve.
+            // L0 is blocked by compactions of the base level. Starting more of those would starve L0.
             held = Some(picker.base);
         }
     }
@@ -288,10 +287,11 @@ pub fn pick<T, B>(
         .or_else(|| picker.plan_blob_garbage(held))
 }
 
-/// One step of compacting everything from `start` (inclusive) to `end` (exclusive): takes what
-/// `level` has in that range down, to the last level if there is nothing below it; in the level that
-/// has the last of it, rewrites what carries tombstones or refers to blob files to be collected.
-/// `None` if there is nothing to do in this level. REQUIRES: no other compaction of the tree runs.
+/// Plans one step of a manual compaction from `start` (inclusive) to `end` (exclusive).
+///
+/// The plan compacts the files of `level` in that range downwards, straight to the last level if nothing lies below
+/// them. In the last level it rewrites files that have tombstones or reference blob files that are being collected.
+/// Returns `None` if the level needs no work. REQUIRES: no other compaction of the tree is running.
 pub fn pick_range<T, B>(
     version: &Version<T, B>,
     options: &PickOptions,
@@ -316,7 +316,7 @@ pub fn pick_range<T, B>(
     } else {
         let mut upper = version.overlapping(level, &range);
         if level == LAST {
-            // One run without gaps, from the first to the last file that gains by it.
+            // Take a contiguous range, from the first to the last file that benefits from a rewrite.
             let gains = |file: &Arc<LevelFile<T>>| {
                 file.meta.tombstones() > 0 || picker.refers_to_garbage(&file.meta)
             };
@@ -345,8 +345,7 @@ pub fn pick_range<T, B>(
     {
         return None;
     }
-    // What goes to the bottom is rewritten even if it could move: who asks for a compaction wants
-    // what expired or was overwritten to be gone.
+    // Never use a trivial move into the last level: a manual compaction should remove expired and overwritten entries.
     let may_move = output_level < LAST && level > 0;
     Some(picker.plan(
         level,
@@ -359,7 +358,7 @@ pub fn pick_range<T, B>(
     ))
 }
 
-/// About how many bytes compaction must read, level by level, until every level is within its size.
+/// Estimates the bytes that compaction must read to bring every level within its target size.
 pub fn debt_bytes<T, B>(version: &Version<T, B>, options: &PickOptions) -> u64 {
     let picker = Picker::new(version, options, SeqNo::ZERO);
     let level_bytes = |level: usize| version.levels()[level].bytes();
@@ -393,7 +392,7 @@ fn bytes_of<T>(files: &[Arc<LevelFile<T>>]) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// The bytes of a file and of the values that it has in blob files.
+/// The size of a file plus the size of the blob values that it references.
 fn bytes_with_blobs(meta: &FileMeta) -> u64 {
     let blobs = meta.blob_refs.iter().map(|blob| blob.bytes);
     blobs.fold(meta.file_bytes, u64::saturating_add)
@@ -408,7 +407,7 @@ fn is_dense(meta: &FileMeta, min: u64) -> bool {
     tombstones >= min && tombstones.saturating_mul(2) > meta.entry_count.saturating_add(ranges)
 }
 
-/// Files of L0 that go together.
+/// L0 files that are compacted together.
 struct Group<'a, T> {
     all: &'a [Arc<LevelFile<T>>],
     chosen: Vec<bool>,
@@ -469,12 +468,12 @@ struct Picker<'a, T, B> {
     version: &'a Version<T, B>,
     options: &'a PickOptions,
     oldest_snapshot: SeqNo,
-    /// Where L0 is compacted to.
+    /// The level that L0 is compacted into.
     base: usize,
-    /// Bytes that each level should have at most.
+    /// Target size of each level, in bytes.
     targets: [u64; LEVELS],
-    /// The blob files whose live values should be moved, ascending. The condition is that of the
-    /// merge, so that a table which is rewritten because of one no longer refers to it.
+    /// Blob files to collect, ascending. The merge uses the same threshold, so an SSTable that is rewritten because of
+    /// such a file no longer references it.
     garbage: Vec<FileId>,
 }
 
@@ -482,7 +481,7 @@ impl<'a, T, B> Picker<'a, T, B> {
     fn new(version: &'a Version<T, B>, options: &'a PickOptions, oldest_snapshot: SeqNo) -> Self {
         let ratio = options.level_ratio.max(2);
         let base_bytes = options.base_bytes.max(1);
-        // As a rule the last level is the largest. It is not while a tree grows or heals.
+        // The last level is normally the largest, except while the tree grows or regains its shape.
         let largest = version.levels()[1..]
             .iter()
             .map(|level| level.bytes())
@@ -520,9 +519,11 @@ impl<'a, T, B> Picker<'a, T, B> {
         }
     }
 
-    /// How many runs these files of L0 count as. What is far smaller than the largest one there (a flush that
-    /// somebody asked for, or that the log needed) counts for less: each merge writes the base level anew, however
-    /// little it is given. Reads that suffer from small ones have them merged (`plan_reads`).
+    /// The weighted number of runs in these L0 files.
+    ///
+    /// Files far smaller than the largest (from a manual flush, or a flush to free the WAL) count for less, because
+    /// every L0 compaction rewrites the base level however small its input. If small files slow reads down,
+    /// `plan_reads` merges them.
     fn runs<'f>(&self, files: impl Iterator<Item = &'f FileMeta>) -> f64 {
         let all = self.version.files(0).iter();
         let bytes = |meta: &FileMeta| bytes_with_blobs(meta) as f64;
@@ -531,7 +532,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         weights.map(|weight| weight.clamp(LEAST_RUN, 1.0)).sum()
     }
 
-    /// The levels that are over their size with their scores, the most urgent first.
+    /// The levels that exceed their target, with their scores, highest score first.
     fn due(&self) -> Vec<(usize, f64)> {
         let mut due = Vec::new();
         for level in 0..LAST {
@@ -549,7 +550,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             if level == 0 {
                 let trigger = self.options.l0_trigger.max(1) as f64;
                 let runs = self.runs(idle.clone().map(|file| &file.meta));
-                // Once it is due, all that readers have to ask make it urgent.
+                // Once L0 is due, score it by the unweighted file count: readers must search every file.
                 let urgent = if runs >= trigger {
                     idle.count() as f64
                 } else {
@@ -568,14 +569,14 @@ impl<'a, T, B> Picker<'a, T, B> {
         due
     }
 
-    /// Whether L0, which is due, waits for the file that is being written: it goes with the others, for which the
-    /// same files of the base level are written anew. Only for one, so that a stream of flushes holds up nothing.
+    /// Whether a due L0 compaction should wait for the running flush, so that one rewrite of the base level also
+    /// absorbs the new file. It waits for one file only, so continuous flushes cannot starve it.
     fn waits_for_flush(&self, score: f64) -> bool {
         let one_more = 1.0 + 1.0 / self.options.l0_trigger.max(1) as f64;
         self.options.flushing && !self.options.reclaim && score < one_more
     }
 
-    /// The oldest files of L0 and what overlaps them, to the base level.
+    /// Plans a compaction of the oldest L0 files, and the files that overlap them, into the base level.
     fn plan_l0(&self, reason: Reason, score: f64) -> Option<Plan<T>> {
         let files = self.version.files(0);
         let marked = files.iter().filter(|file| file.is_being_compacted());
@@ -593,7 +594,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             let movable = |file: &Arc<LevelFile<T>>| self.is_movable(&file.meta, self.base);
             let may_move = upper.len() == 1 && upper.iter().all(movable);
             if may_move {
-                // More that can move goes with it, in one edit.
+                // Move other movable files in the same manifest edit.
                 for at in (0..seed).rev() {
                     let range = KeyRange::of_file(&files[at].meta);
                     let mut older = files[at + 1..].iter();
@@ -610,8 +611,8 @@ impl<'a, T, B> Picker<'a, T, B> {
         None
     }
 
-    /// The file at `seed` with all that must go with it and newer files that overlap it, as long as
-    /// the group is not too large; `None` if what must go with it cannot.
+    /// Groups the L0 file at `seed` with the older files that R3 requires, then adds newer overlapping files up to the
+    /// size limit. Returns `None` if the required files conflict with a running compaction.
     fn group(&self, seed: usize, is_free: &impl Fn(&KeyRange) -> bool) -> Option<Group<'a, T>> {
         let files = self.version.files(0);
         let mut group = Group::new(files, (0..files.len()).map(|at| at == seed).collect())?;
@@ -635,7 +636,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         Some(group)
     }
 
-    /// The file of a level that costs least to take down for what it brings.
+    /// Plans a compaction of the file in `level` with the lowest ratio of overlap to benefit.
     fn plan_level(&self, level: usize, reason: Reason, score: f64) -> Option<Plan<T>> {
         let next = self.version.files(level + 1);
         let mut first = 0;
@@ -666,8 +667,8 @@ impl<'a, T, B> Picker<'a, T, B> {
         self.down(level, best?.1, reason, score)
     }
 
-    /// A file of a level and what it overlaps of the next one, if none of it is being compacted;
-    /// and more files of the level if that adds none of the next.
+    /// Plans a compaction of `file` with the files that it overlaps in the next level, unless one of them is being
+    /// compacted. Adds more files of `level` if that pulls in no further files of the next level.
     fn down(
         &self,
         level: usize,
@@ -699,8 +700,8 @@ impl<'a, T, B> Picker<'a, T, B> {
         Some(self.plan(level, level + 1, upper, lower, reason, score, true))
     }
 
-    /// A file that is mostly tombstones, all of which every snapshot sees: before that they cannot
-    /// be dropped.
+    /// Plans a compaction of a file that is mostly tombstones. Every snapshot must see them, or they could not be
+    /// dropped.
     fn plan_tombstones(&self, held: Option<usize>) -> Option<Plan<T>> {
         if held.is_none()
             && let Some(plan) = self.plan_l0_tombstones()
@@ -724,7 +725,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         None
     }
 
-    /// L0, if the entries that are rewritten are few for its tombstones.
+    /// Plans an L0 compaction if it rewrites few entries per tombstone.
     fn plan_l0_tombstones(&self) -> Option<Plan<T>> {
         let weigh = |meta: &FileMeta| {
             let ranges = meta.range_tombstone_count;
@@ -746,7 +747,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         let tombstones = tombstones(upper);
         let enough = tombstones >= MIN_TOMBSTONES
             && tombstones.saturating_mul(ENTRIES_PER_TOMBSTONE) >= entries;
-        // One range tombstone may delete much.
+        // A single range tombstone may free a lot of space.
         let covered = upper
             .iter()
             .filter(settled)
@@ -756,8 +757,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         (enough || frees).then_some(plan)
     }
 
-    /// What takes a source away from reads for no more than they have lost to it: L0, or else a part
-    /// of the uppermost level.
+    /// Plans a compaction of L0, or else of part of the uppermost level, if the read debt covers its cost.
     fn plan_reads(&self, held: Option<usize>) -> Option<Plan<T>> {
         if self.options.read_debt == 0 || held.is_some() {
             return None;
@@ -779,9 +779,11 @@ impl<'a, T, B> Picker<'a, T, B> {
         Some(plan)
     }
 
-    /// All of L0 as one file of L0: nearly as good for reads as taking it down, and far cheaper where it has little
-    /// beside the base level. Not where a file overlaps no other: it would have to go down with all of them. Nor
-    /// where much is in it: that is to go down soon, also for the sake of the blob files that it makes garbage of.
+    /// Plans an intra-L0 compaction of all L0 files into one. This helps reads almost as much as compacting into the
+    /// base level, and is far cheaper when L0 is comparatively small.
+    ///
+    /// Skipped if some file overlaps no other, because it could no longer move down on its own. Also skipped if L0 is
+    /// large: it should go down soon, which also lets the blob values that it overwrites be collected.
     fn join_l0(&self) -> Option<Plan<T>> {
         let files = self.version.files(0);
         let overlaps = |file: &Arc<LevelFile<T>>| {
@@ -799,18 +801,18 @@ impl<'a, T, B> Picker<'a, T, B> {
         Some(self.plan(0, 0, files.to_vec(), Vec::new(), reason, score, false))
     }
 
-    /// Whether reads have lost what a plan costs that begins in the uppermost level.
+    /// Whether the read debt covers the cost of a plan that starts in the uppermost level.
     fn spares_reads(&self, plan: &Plan<T>) -> bool {
         let debt = self.options.read_debt;
         let stays = match plan.output_level == plan.level {
-            // One source of all these.
+            // The output remains as one run, so its share of the debt is not saved.
             true => debt / plan.files().count().max(1) as u64,
             false => 0,
         };
         debt - stays >= plan.price()
     }
 
-    /// A table that refers to a blob file to be collected. Those of L0 have their turn when L0 is due.
+    /// Plans a rewrite of an SSTable that references a blob file to collect. L0 files wait for the next L0 compaction.
     fn plan_blob_garbage(&self, held: Option<usize>) -> Option<Plan<T>> {
         if self.garbage.is_empty() {
             return None;
@@ -865,7 +867,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         deeper.all(|level| level.overlapping(range).is_empty())
     }
 
-    /// Whether a file can go to a level as it is.
+    /// Whether a file can move to `output_level` without being rewritten.
     fn is_movable(&self, meta: &FileMeta, output_level: usize) -> bool {
         let range = KeyRange::of_file(meta);
         if !self.version.levels()[output_level]
@@ -885,7 +887,7 @@ impl<'a, T, B> Picker<'a, T, B> {
 
     fn grandparents(&self, output_level: usize, range: &KeyRange) -> Vec<Arc<LevelFile<T>>> {
         match output_level {
-            // A file of L0 is not cut: each is a source of its own.
+            // L0 outputs are never split, because each L0 file is a separate run.
             0 | LAST => Vec::new(),
             _ => self.version.overlapping(output_level + 1, range),
         }

@@ -1,12 +1,12 @@
-//! Space that nobody writes for: what has expired, and what was deleted, is given back while a database is idle, too.
+//! Reclaims the space of expired and deleted data even while the database is idle.
 //!
-//! * What expires in files has a moment at which it is worth a look (see `compaction::pick`). A timer fires then.
-//! * Deletes free space once they are flushed, and a memtable that nobody fills would never be. Some time after its
-//!   first delete it is retired if that frees more than it costs.
-//! * Tables of older builds do not say when their entries expire. They are looked at once, in the background.
+//! * The picker computes when enough of a file will have expired (see `compaction::pick`). A timer fires at that time.
+//! * Deletes free space only after a flush, and an idle memtable never fills up. So a memtable is rotated some time
+//!   after its first delete, if the flush frees more than it writes.
+//! * SSTables written by older builds have no expiry statistics. They are scanned once, in the background.
 //!
-//! A replicated log's owner asks instead ([`wants_cut`]): memtables are retired between two entries there, on all nodes
-//! together, and files lose only what had expired at a cut.
+//! With an external log, the log's owner polls [`wants_cut`] instead of using timers. Memtables are then rotated
+//! between two log entries, on all nodes together, and compaction drops only values that had expired at a cut.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -26,17 +26,17 @@ use crate::table::sstable::{Expiry, ReadOptions, Table};
 use crate::tree::version::KeyRange;
 use crate::tree::{Levels, TableFile, TableSlot, Tree};
 
-/// So long deletes may wait for company.
+/// How long deletes accumulate in a memtable before a flush is considered.
 const DELETES_WAIT: Duration = Duration::from_secs(5);
-/// The least time from one look to the next, and the longest: the clock may be corrected.
+/// Bounds on the timer delay. The upper bound allows for adjustments of the wall clock.
 const SOONEST: Duration = Duration::from_secs(1);
 const LATEST: Duration = Duration::from_secs(600);
-/// Less is not worth a flush.
+/// Minimum net gain in bytes that justifies a flush.
 const LEAST_BYTES: u64 = 64 << 10;
-/// How much of an old table is read at once.
+/// Readahead when scanning an SSTable for expiry times.
 const READAHEAD_BYTES: usize = 256 << 10;
 
-/// Sees to it that somebody looks when the next thing expires, or when deletes have waited long enough.
+/// Arms a timer for the next expiry, or for the time when pending deletes have waited long enough.
 pub fn set_alarm(core: &Arc<Core>) {
     let (Some(schedule), None) = (core.schedule, &core.external) else {
         return;
@@ -59,7 +59,7 @@ pub fn set_alarm(core: &Arc<Core>) {
     let look = move || {
         let Some(core) = weak.upgrade() else { return };
         core.overview.end_alarm(at);
-        // Without a log nothing was written, and at the next delete there is another try.
+        // Ignore errors: without a WAL nothing was written, and the next delete retries.
         let _ = retire_deletes(&core);
         schedule(&core);
     };
@@ -67,7 +67,7 @@ pub fn set_alarm(core: &Arc<Core>) {
     exec.submit_after(at - now, Priority::Low, Box::new(look));
 }
 
-/// Retires memtables whose deletes have waited long enough and free enough.
+/// Rotates memtables whose deletes have waited long enough and would free enough space.
 fn retire_deletes(core: &Arc<Core>) -> Result<()> {
     core.check_open()?;
     let due = core.env.clock.monotonic().saturating_sub(DELETES_WAIT);
@@ -83,8 +83,8 @@ fn retire_deletes(core: &Arc<Core>) -> Result<()> {
     Ok(())
 }
 
-/// Whether the state of a replicated log should be cut although no memtable is full: deletes wait, or what has expired
-/// by the time of the last entry had not at the last cut.
+/// Whether a database with an external log should be cut although no memtable is full: either pending deletes would
+/// free space, or data has expired between the last cut and the last applied entry.
 pub fn wants_cut(core: &Core) -> bool {
     let cut_ms = core.external.as_ref().map_or(0, External::cut_ms);
     let has_expired = |at_ms| cut_ms < at_ms && at_ms <= core.env.clock.unix_ms();
@@ -98,7 +98,7 @@ pub fn wants_cut(core: &Core) -> bool {
         let Some(tree) = trees.get(id) else { continue };
         tree.forget_deletes();
         if frees_enough(tree) {
-            // What the owner does about it may come to nothing: it is told again, until the memtable is retired.
+            // The owner's attempt to cut may fail, so keep reporting this until the memtable is rotated.
             core.note_deletes(tree);
             frees = true;
         }
@@ -106,8 +106,8 @@ pub fn wants_cut(core: &Core) -> bool {
     frees
 }
 
-/// Notes what the range tombstones of a memtable, which are in `file` now, delete in parts from files below it: what
-/// they delete as a whole goes unread (see `compaction::pick`).
+/// Records on `file`, the flushed form of `memtable`, how many bytes its range tombstones delete from partly covered
+/// files. Fully covered files do not count, because they are dropped unread (see `compaction::pick`).
 pub fn note_covered(core: &Core, levels: &Levels, memtable: &Memtable, file: &Arc<TableFile>) {
     know_ranges(core, [file]);
     let sets = memtable.range_tombstone_sets(SeqNo::MAX);
@@ -115,17 +115,17 @@ pub fn note_covered(core: &Core, levels: &Levels, memtable: &Memtable, file: &Ar
     file.set_covered_bytes(covered.fold(0, u64::saturating_add));
 }
 
-/// Makes known which ranges files delete, by opening those that delete any.
+/// Opens the files that have range tombstones, so that the picker can see the deleted ranges.
 pub fn know_ranges<'f>(core: &Core, files: impl IntoIterator<Item = &'f Arc<TableFile>>) {
     for file in files {
         if file.meta.range_tombstone_count > 0 && file.range_tombstones().is_none() {
-            // Whoever reads it is told what is wrong with it.
+            // Ignore errors: readers of the file will report them.
             let _ = core.table(file);
         }
     }
 }
 
-/// Whether what the active memtable of a tree deletes from files is more than its flush writes.
+/// Whether the deletes in a tree's active memtable would free more bytes than its flush writes.
 fn frees_enough(tree: &Tree) -> bool {
     let state = tree.state();
     let memtable = &state.active;
@@ -146,7 +146,7 @@ fn frees_enough(tree: &Tree) -> bool {
     freed > LEAST_BYTES.saturating_add(memtable.memory_bytes() as u64)
 }
 
-/// About how many bytes of files range tombstones delete, with or without those of whole files.
+/// Estimates the file bytes that `tombstones` delete. Fully covered files count only if `with_whole` is set.
 fn covered_bytes(levels: &Levels, tombstones: &RangeTombstones, with_whole: bool) -> u64 {
     let mut bytes = 0u64;
     for fragment in tombstones.fragments() {
@@ -174,7 +174,7 @@ fn covered_part(file: &TableFile, range: &KeyRange) -> u64 {
     if range.contains_file(meta) {
         return bytes;
     }
-    // What is not open is not opened for this.
+    // An estimate does not justify opening the table: assume that half is covered.
     let Some(table) = file.table().and_then(TableSlot::peek) else {
         return bytes / 2;
     };
@@ -184,7 +184,7 @@ fn covered_part(file: &TableFile, range: &KeyRange) -> u64 {
     (bytes as f64 * part) as u64
 }
 
-/// Finds out when the entries of tables expire that do not say it, one table after the other.
+/// Computes expiry statistics for the SSTables that lack them, one table per background job.
 pub fn learn_expiry(core: &Arc<Core>) {
     let mut unknown = VecDeque::new();
     for tree in core.trees.load().iter() {
@@ -203,7 +203,7 @@ fn learn_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFil
     let learn = move || {
         let Some(core) = weak.upgrade() else { return };
         let Some((tree, file)) = unknown.pop_front() else {
-            // Nobody has to look again. If it cannot be written now, it is with the next manifest.
+            // Persist the statistics so that the scan is not repeated. On failure the next manifest includes them.
             let _ = core.counted(|| core.versions.renew_manifest());
             if let Some(schedule) = core.schedule {
                 schedule(&core);
@@ -211,7 +211,7 @@ fn learn_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFil
             return;
         };
         if let (Some(tree), Some(file)) = (tree.upgrade(), file.upgrade()) {
-            // Whoever reads a damaged table is told; this one stays as it is.
+            // Skip a damaged table: its readers will report the error.
             if let Ok(Some(expiry)) = expiry_of(&core, &file) {
                 file.set_expiry(expiry);
                 core.overview.look_at(tree.id);
@@ -224,7 +224,7 @@ fn learn_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFil
     core.env.exec.submit(Priority::Low, Box::new(learn));
 }
 
-/// When the entries of a table expire: it says so, or all of it is read. `None` if the database is closed meanwhile.
+/// Returns a table's expiry statistics, from its properties or by scanning it. Fails if the database closes meanwhile.
 fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<Expiry>> {
     const TURN: u32 = 4096;
     let path = crate::base::names::sstable_path(&core.dir, file.meta.id);

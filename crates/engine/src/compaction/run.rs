@@ -1,14 +1,13 @@
-//! Running a compaction: read the inputs as one sorted stream, drop what no reader needs, write the
-//! outputs, swap them in.
+//! Executes a compaction: merges the inputs into one sorted stream, drops obsolete entries, writes the outputs and
+//! installs them.
 //!
-//! The inputs are marked while they are being compacted, so that several compactions of a tree never
-//! share a file. Nothing changes for readers before the manifest edit that takes the inputs out and
-//! the outputs in; a crash or an error before it leaves orphans at worst, and the inputs as they
-//! were. Files that are out of the manifest are removed when the last reader lets go of them.
+//! Inputs are marked during the compaction, so that concurrent compactions never share a file. Readers see no change
+//! until one manifest edit replaces the inputs by the outputs. A crash or an error before that edit leaves the inputs
+//! intact, and orphan files at worst. Replaced files are deleted when their last reader releases them.
 //!
-//! Blob files are collected here too. What no SSTable refers to any more is garbage; an input whose
-//! pointer leads into a file with more garbage than allowed has that value moved to a new blob file.
-//! A blob file that nothing refers to leaves with the edit that took the last reference.
+//! Compaction also garbage-collects blob files. A value that no SSTable references is garbage. If an input points into
+//! a blob file whose garbage exceeds the limit, the value is copied to a new blob file. The edit that removes the last
+//! reference to a blob file also removes the file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,10 +33,10 @@ use crate::tree::version::KeyRange;
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{Levels, TableFile, TableSlot, Tree};
 
-/// How much of an input is read at once.
+/// Readahead for input files.
 const READAHEAD_BYTES: usize = 256 << 10;
 
-/// A compaction that was decided, with its inputs marked.
+/// A picked compaction whose inputs are marked as being compacted.
 #[derive(Debug)]
 pub struct Job {
     tree: Arc<Tree>,
@@ -53,22 +52,22 @@ impl Job {
         Self { tree, plan, levels }
     }
 
-    /// The namespace whose tree it compacts.
+    /// The namespace being compacted.
     pub fn tree_id(&self) -> NamespaceId {
         self.tree.id
     }
 
-    /// Whether what it compacts is gone.
+    /// Whether the namespace has been dropped.
     pub fn is_obsolete(&self) -> bool {
         self.tree.is_dropped()
     }
 
-    /// Whether it spares reads more than it costs.
+    /// Whether the read debt covers the cost of the job.
     pub fn spares_reads(&self) -> bool {
         self.plan.spares_reads
     }
 
-    /// Takes the marks back.
+    /// Clears the `being_compacted` marks of the inputs.
     pub fn release(&self) {
         for file in self.plan.files() {
             file.being_compacted.store(false, Ordering::Release);
@@ -76,8 +75,8 @@ impl Job {
     }
 }
 
-/// Decides the most urgent compaction of any tree and marks its inputs. Under the work lock; `flushing` says
-/// whether a flush is under way.
+/// Picks the most urgent compaction of any tree and marks its inputs. The caller holds the work lock. `flushing` says
+/// whether a flush is running.
 pub fn pick(core: &Arc<Core>, flushing: bool) -> Option<Job> {
     let oldest_snapshot = core.snapshots.oldest();
     let general = core.pick_options();
@@ -89,7 +88,7 @@ pub fn pick(core: &Arc<Core>, flushing: bool) -> Option<Job> {
         if ids.is_empty() {
             return None;
         }
-        // Where these need none the next ones may: nobody else comes to look at them.
+        // If these trees need no compaction, try the next candidates: no other call would examine them.
         let job = pick_among(core, &trees, ids, &general, oldest_snapshot, flushing);
         if job.is_some() {
             return job;
@@ -125,7 +124,7 @@ fn pick_among(
             core.overview.rest_until(id, later);
             continue;
         };
-        // There may be more to do for it, now or later.
+        // Keep the tree as a candidate: it may need more compactions.
         core.overview.look_at(id);
         let is_best = |(_, best, _): &(_, Plan<TableSlot>, _)| plan.score > best.score;
         if best.as_ref().is_none_or(is_best) {
@@ -139,7 +138,7 @@ fn pick_among(
     Some(Job::new(tree, plan, levels))
 }
 
-/// Runs a job. Its marks are the caller's to take back.
+/// Runs a job. The caller must clear its marks afterwards.
 pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
     let (tree, plan) = (&job.tree, &job.plan);
     if tree.is_dropped() {
@@ -224,12 +223,12 @@ pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
     core.versions.apply(VersionEdit::of(ops))?;
     let levels = core.versions.current(tree.id);
     let is_made = |file: &&Arc<TableFile>| made.contains(&file.meta.id);
-    // Their readers are told what is wrong with them.
+    // Ignore errors in opening the outputs: readers will report them.
     let _ = core.open_ahead(levels.files(level).iter().filter(is_made));
     reclaim::know_ranges(core, levels.files(level).iter().filter(is_made));
     tree.update(|state| state.levels = core.versions.current(tree.id));
     core.reshaped(tree);
-    // Much of what scans leapt over is not there any more, and writers need not look after it.
+    // Many of the deleted entries that scans skipped are gone now, so spare writers from maintaining those ranges.
     tree.voids.clear();
     let outputs: Vec<_> = levels.files(level).iter().filter(is_made).collect();
     warm(core, tree, plan, &outputs);
@@ -374,7 +373,7 @@ fn open_inputs(
     }
     let sets: Vec<&RangeTombstones> = tombstones.iter().map(|set| &**set).collect();
     let all = RangeTombstones::merge(&sets);
-    // The merge itself applies no tombstones: what they cover may still be needed by a snapshot.
+    // The merging iterator does not apply tombstones: a snapshot may still need the entries they cover.
     Ok((MergingIter::new(children), all))
 }
 
@@ -435,15 +434,15 @@ impl<'a> Below<'a> {
         }
     }
 
-    /// Data of a key sinks through the output level, so what is below now is all there will be
-    /// while the inputs are marked.
+    /// Whether no deeper level can contain `key`. Data reaches deeper levels only through the output level, so the
+    /// answer holds while the inputs are marked.
     fn is_empty_at(&self, key: &[u8]) -> bool {
         self.bottommost
             || (self.output_level + 1..LEVELS)
                 .all(|level| self.levels.levels()[level].find(key).is_none())
     }
 
-    /// The same of the keys from `start` to `end` (exclusive).
+    /// Whether no deeper level overlaps the range from `start` to `end` (exclusive).
     fn is_empty_over(&self, start: &[u8], end: &[u8]) -> bool {
         self.bottommost
             || (self.output_level + 1..LEVELS).all(|level| {
@@ -453,8 +452,8 @@ impl<'a> Below<'a> {
     }
 }
 
-/// Where to cut outputs so that none overlaps too much of the level below it: compacting it further
-/// down would otherwise rewrite all of that at once.
+/// Splits outputs so that none overlaps too much of the level below the output level. This bounds the size of later
+/// compactions.
 struct Grandparents<'a> {
     files: &'a [Arc<TableFile>],
     next: usize,
@@ -472,7 +471,7 @@ impl<'a> Grandparents<'a> {
         }
     }
 
-    /// Whether the present output should end before `key`.
+    /// Whether the current output file should end before `key`.
     fn should_cut(&mut self, key: &[u8], outputs: &Outputs<'_>) -> bool {
         while let Some(file) = self.files.get(self.next)
             && *file.meta.largest < *key
@@ -488,8 +487,7 @@ impl<'a> Grandparents<'a> {
     }
 }
 
-/// Compacts a range level by level, from the top down to the last level with data. Other compaction
-/// is paused by the caller.
+/// Compacts a key range level by level, down to the last level with data. The caller must pause background compaction.
 pub fn compact_range(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
@@ -522,12 +520,12 @@ pub fn compact_range(
     Ok(())
 }
 
-/// Runs a job on the caller's thread, counted like those in the background: closing waits for it.
+/// Runs a job on the caller's thread but counts it as a background job, so that close waits for it.
 fn run_counted(core: &Arc<Core>, job: &Job) -> Result<()> {
     core.counted(|| run(core, job))
 }
 
-/// How far behind the background is, for pacing.
+/// The current backlog of background work, for the pacer.
 pub fn load(core: &Core) -> crate::compaction::pacing::Load {
     let shape = core.overview.shape();
     crate::compaction::pacing::Load {

@@ -1,15 +1,14 @@
-//! Keeping the cache warm: what readers use is in other files after a merge.
+//! Warms the block cache after a compaction has moved hot data into new files.
 //!
-//! A cache is full of blocks of the inputs then, which nobody asks for any more, and has none of the outputs: until it
-//! has forgotten the former and each block in use was missed twice, reads are slow (Teng et al., *LSbM-tree*, ICDCS
-//! 2017, and Yang et al., *Leaper*, PVLDB 2020, tell of the same). So the inputs' blocks are taken out at once,
-//! and for each of them the block of the outputs that has its last key is read in its place. Only for those of the
-//! deepest input level: it has most of the data, and keys that lie next to each other there still do. What was used and
-//! is in the neighbour now comes with its first miss, as there is room.
+//! After a compaction the cache holds useless blocks of the inputs and none of the outputs. Reads are slow until the
+//! old blocks are evicted and each hot block has missed twice (see Teng et al., *LSbM-tree*, ICDCS 2017, and Yang et
+//! al., *Leaper*, PVLDB 2020). So the input blocks are evicted at once, and each is replaced by the output block that
+//! contains its last key. Only blocks of the deepest input level are replaced: that level has most of the data, and its
+//! adjacent keys stay adjacent. Hot keys that end up in a neighbouring block are admitted on their first miss, since
+//! the cache has free space.
 //!
-//! This happens when readers see the outputs already, so that none of them misses the inputs. It costs a read from the
-//! kernel's memory, which has what was just written, for each block that was in the cache, and nothing where nobody
-//! reads. What fails is left to the readers.
+//! Warming starts after the outputs are visible, so no reader needs the evicted blocks. It costs one read from the OS
+//! page cache per cached block, and nothing if there are no reads. Errors are ignored; readers will report them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,17 +20,17 @@ use crate::core::Core;
 use crate::table::sstable::Table;
 use crate::tree::{TableFile, TableSlot, Tree};
 
-/// After so many blocks, which take a fraction of a millisecond, others may have the processor.
+/// Blocks read between two yields of the CPU: a fraction of a millisecond of work.
 const TURN_BLOCKS: usize = 64;
 
-/// Puts what the cache had of a plan's inputs into it anew, from `outputs`, which are in the order of their keys.
+/// Replaces the cached blocks of a plan's inputs by the matching blocks of `outputs`, which must be in key order.
 pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<TableFile>]) {
     let mut keys = used_keys(core, plan);
     if keys.is_empty() {
         return;
     }
-    // What is read now lands in this thread's part of the allocator, which cannot use what readers' parts were given
-    // back: without this there would be memory for two caches.
+    // New blocks are allocated in this thread's allocator arena, which cannot reuse memory freed to the readers'
+    // arenas. Without trimming, the process would hold memory for two caches.
     core.trim_memory();
     keys.sort_unstable();
     let mut last = None;
@@ -55,8 +54,7 @@ pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<Ta
     }
 }
 
-/// Takes the blocks of the inputs out of the cache, and returns the last key of each that was there and is of the
-/// deepest level.
+/// Evicts the blocks of the inputs. Returns the last key of each evicted block of the deepest input level.
 fn used_keys(core: &Core, plan: &Plan<TableSlot>) -> Vec<Vec<u8>> {
     let deepest = plan.inputs.last().map(|(level, _)| *level);
     let open = |(level, file)| Some((level, open(file)?));

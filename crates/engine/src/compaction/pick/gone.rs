@@ -1,15 +1,14 @@
-//! Files in which much, or everything, has ceased to exist: by expiry, or because there are only tombstones.
+//! Picks files whose entries are mostly or entirely dead: expired, deleted, or tombstones themselves.
 //!
-//! A file in which nothing exists hides older data, and does nothing else. Where no older data is under it, it is
-//! dropped as it is: no reader at whatever snapshot sees a difference. (What is older than it is in a deeper level, or
-//! behind it in L0; also what a running compaction takes down was there when it was picked, and is there until it
-//! ends.)
+//! A file without live entries only shadows older data. If no older data lies under it, it is dropped unread, and no
+//! reader at any snapshot sees a difference. Older data is in a deeper level or in an older L0 file. The inputs of a
+//! running compaction stay in the version until it ends, so the check sees them too.
 //!
-//! A file all of whose keys range tombstones above it delete is dropped as it is, too, as soon as every snapshot sees
-//! them. They stay until a merge finds nothing under them.
+//! A file that is entirely covered by newer range tombstones is also dropped unread, once every snapshot sees the
+//! tombstones. The tombstones stay until a compaction finds nothing under them.
 //!
-//! A file of which half has expired is rewritten in its place. What had expired is dropped there, or becomes
-//! tombstones, so that it is not due again before half of the rest has expired.
+//! A file of which half has expired is rewritten in place. Expired entries are dropped or become tombstones, so the
+//! output is not due again until half of the remainder has expired.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use crate::base::options::LEVELS;
 use crate::table::range_del::RangeTombstones;
 use crate::tree::version::{FileMeta, KeyRange, LevelFile, Version};
 
-/// A file is rewritten once one part in so many has expired.
+/// A file is rewritten once `1 / EXPIRED_PART` of its bytes have expired.
 const EXPIRED_PART: u64 = 2;
 
 fn is_half_expired<'f, T: 'f>(
@@ -36,8 +35,8 @@ fn is_half_expired<'f, T: 'f>(
     expired > 0 && expired.saturating_mul(EXPIRED_PART) >= all
 }
 
-/// When it is worth looking at a tree again for which nothing is to be done now: the first moment after `now_ms` at
-/// which all of a file has expired, or half of it; and when a snapshot lets go of tombstones.
+/// Computes when to re-examine a tree that needs no compaction now: the first time after `now_ms` at which half or all
+/// of a file has expired, and the first sequence number at which snapshots stop retaining a file's tombstones.
 pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo) -> Later {
     let files = || version.all_files().map(|(_, file)| file);
     let next_of = |file: &Arc<LevelFile<T>>| {
@@ -55,7 +54,7 @@ pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo)
     }
 }
 
-/// Whether range tombstones that a reader at `snapshot` sees delete all of a file.
+/// Whether the range tombstones visible at `snapshot` delete every key of a file.
 fn covers(set: &RangeTombstones, meta: &FileMeta, snapshot: SeqNo) -> bool {
     let from = set.first_ending_after(&meta.smallest);
     let mut reached = &meta.smallest[..];
@@ -73,7 +72,7 @@ fn covers(set: &RangeTombstones, meta: &FileMeta, snapshot: SeqNo) -> bool {
 }
 
 impl<T, B> Picker<'_, T, B> {
-    /// The files all of whose keys are deleted by range tombstones above them.
+    /// The files whose keys are all deleted by newer range tombstones.
     fn covered(&self) -> BTreeSet<FileId> {
         let mut covered = BTreeSet::new();
         for level in 0..LEVELS {
@@ -97,12 +96,12 @@ impl<T, B> Picker<'_, T, B> {
         covered
     }
 
-    /// All files that can be dropped as they are.
+    /// Plans the removal of all files that can be dropped unread.
     pub(super) fn plan_gone(&self) -> Option<Plan<T>> {
         let covered = self.covered();
         let mut gone = BTreeSet::new();
         let mut inputs = Vec::new();
-        // Upwards and from old to new: what is under a file may go with it.
+        // Go from oldest to newest, so that a file can be dropped together with the files it shadows.
         for level in (0..LEVELS).rev() {
             let files = self.version.files(level);
             let mut here = Vec::new();
@@ -146,7 +145,7 @@ impl<T, B> Picker<'_, T, B> {
         })
     }
 
-    /// A file of which much has expired, or all of L0.
+    /// Plans an in-place rewrite of one file, or of all of L0, of which at least half has expired.
     pub(super) fn plan_expired(&self, held: Option<usize>) -> Option<Plan<T>> {
         let now_ms = self.options.now_ms;
         for level in (1..LEVELS).rev().filter(|&level| held != Some(level)) {

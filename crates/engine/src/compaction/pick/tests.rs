@@ -1,4 +1,4 @@
-//! The picker against a toy tree in which plans run beside each other.
+//! Tests of the picker, including a model tree with concurrent compactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -81,7 +81,7 @@ fn l0_goes_to_the_base_level_with_everything_that_overlaps() {
         [(0, vec![9, 8, 7]), (6, vec![1])]
     );
     assert_eq!(debt_bytes(&build(&files).unwrap(), &options()), 5000);
-    // The last level has outgrown L0: one level between takes the load from it.
+    // The last level exceeds `base_bytes`, so the base level moves up by one.
     files[3].1.file_bytes = 7000;
     let plan = pick_of(&files).unwrap();
     assert_eq!(
@@ -89,7 +89,7 @@ fn l0_goes_to_the_base_level_with_everything_that_overlaps() {
         (5, false, 1)
     );
     assert_eq!(ids(&plan), [(0, vec![9, 8, 7])]);
-    // A level that has files is never passed by.
+    // A non-empty level is never skipped.
     files.push((
         4,
         FileMeta {
@@ -112,13 +112,13 @@ fn small_files_of_l0_count_for_less() {
         files
     };
     assert!(pick_of(&files(2, 1)).is_none());
-    // All of them go once it is worth it, and are as urgent as they are many.
+    // Once L0 is due, all files are compacted and the score uses the unweighted count.
     let plan = pick_of(&files(2, 4)).unwrap();
     assert_eq!((plan.reason, plan.inputs[0].1.len()), (Reason::L0, 6));
     assert_eq!(plan.score, 2.0);
-    // Where all are small, each is a whole one.
+    // If all files are equally small, each counts as a full run.
     assert!(pick_of(&files(0, 3)).is_some());
-    // What is in blob files is part of a run.
+    // Blob values count towards the size of a run.
     let mut builder = VersionBuilder::<(), ()>::new(Arc::new(Version::empty()), None);
     let mut large = files(2, 1);
     large[2].1.blob_refs.push(BlobRef {
@@ -151,7 +151,7 @@ fn files_that_overlap_nothing_are_moved_together() {
     let plan = pick_of(&files).unwrap();
     assert_eq!((plan.kind, plan.output_level), (PlanKind::Move, 6));
     assert_eq!(ids(&plan), [(0, vec![9, 8, 7])]);
-    // Not over an older one, not onto another.
+    // A file cannot move past an older overlapping file, or onto a file of the output level.
     files[0].1 = meta(9, "c", "d", (9, 9));
     files[2].1 = meta(7, "g", "i", (7, 7));
     let plan = pick_of(&files).unwrap();
@@ -198,7 +198,7 @@ fn a_level_over_its_size_sheds_what_costs_least() {
         (plan.kind, plan.reason),
         (PlanKind::Merge, Reason::LevelSize)
     );
-    // Another file of the level comes along if it adds nothing below.
+    // A neighbouring file is included if it adds no input from the next level.
     files[5].1.largest = b"m"[..].into();
     files.push((5, meta(14, "k", "m", (5, 5))));
     assert_eq!(
@@ -247,7 +247,7 @@ fn tombstones_go_when_every_snapshot_sees_them() {
         (6, 6, PlanKind::Merge)
     );
     assert_eq!((ids(&plan), plan.bottommost), (vec![(6, vec![1])], true));
-    // With older data below they go down to it.
+    // With older data below, the tombstones are compacted down towards it.
     let plan = pick_of(&[
         (4, dense(meta(1, "a", "c", (5, 8)))),
         (6, meta(2, "c", "e", (1, 1))),
@@ -259,7 +259,7 @@ fn tombstones_go_when_every_snapshot_sees_them() {
         (6, meta(2, "c", "e", (1, 1))),
     ]);
     assert_eq!(ids(&plan.unwrap()), [(5, vec![1]), (6, vec![2])]);
-    // Nothing below the next level: they are dropped on the way.
+    // With nothing below the next level, the file is merged instead of moved, to drop the tombstones.
     let moved = [
         (
             4,
@@ -277,7 +277,7 @@ fn tombstones_go_when_every_snapshot_sees_them() {
         (plan.reason, plan.kind),
         (Reason::LevelSize, PlanKind::Merge)
     );
-    // A range tombstone alone is reason enough, a few tombstones are not.
+    // One range tombstone triggers a compaction; a few point tombstones do not.
     let mut range = meta(1, "a", "c", (5, 8));
     (range.entry_count, range.range_tombstone_count) = (0, 1);
     assert!(pick_of(&[(6, range.clone())]).is_some());
@@ -287,7 +287,7 @@ fn tombstones_go_when_every_snapshot_sees_them() {
         range.range_tombstone_count,
     ) = (64, 63, 0);
     assert!(pick_of(&[(6, range.clone())]).is_none());
-    // Where there is nothing else and nothing below, they go unread, few or many, whoever sees them.
+    // A file of only tombstones with nothing below is dropped unread, regardless of count and snapshots.
     range.entry_count = 63;
     let above = [(4, range.clone()), (6, meta(2, "d", "e", (1, 1)))];
     for snapshot in [0, 1000] {
@@ -314,7 +314,7 @@ fn tombstones_of_l0_go_where_they_meet_few_entries() {
     assert_eq!(plan.reason, Reason::Tombstones);
     assert_eq!(ids(&plan), [(0, vec![9]), (6, vec![1])]);
     assert!(pick_of(&[(0, dense_l0.clone()), (6, below(few + 1))]).is_none());
-    // A snapshot that does not see them would keep them.
+    // A snapshot older than the tombstones prevents the compaction.
     let version = build(&[(0, dense_l0), (6, below(few))]).unwrap();
     assert!(pick(&version, &options(), SeqNo(8)).is_none());
 }
@@ -336,7 +336,7 @@ fn reads_buy_a_source_less_when_they_have_lost_its_price() {
         (0, sized(10 << 20, meta(8, "c", "z", (8, 8)))),
         (6, sized(100 << 20, meta(1, "b", "y", (1, 1)))),
     ];
-    // First the two of L0 become one, which halves the loss.
+    // First the two L0 files are merged into one, which halves the read cost.
     let joined = 2 * (JOB_BYTES + (20 << 20));
     assert!(pick_for(&files, 0).is_none());
     assert!(pick_for(&files, joined - 2).is_none());
@@ -345,7 +345,7 @@ fn reads_buy_a_source_less_when_they_have_lost_its_price() {
     assert_eq!((plan.output_level, ids(&plan)), (0, vec![(0, vec![9, 8])]));
     assert!(!plan.bottommost && plan.grandparents.is_empty());
     assert_eq!(plan.debt_after(joined), joined / 2);
-    // Not where one overlaps no other, or where they have much, in blob files too.
+    // No intra-L0 compaction if a file overlaps no other, or if L0 is large.
     let mut apart = files.clone();
     apart[0].1.largest = b"b"[..].into();
     assert!(pick_for(&apart, joined).is_none());
@@ -363,11 +363,11 @@ fn reads_buy_a_source_less_when_they_have_lost_its_price() {
     assert_eq!(pick_for(&files, price - 1).unwrap().output_level, 0);
     let plan = pick_for(&files, price).unwrap();
     assert_eq!(ids(&plan), [(0, vec![9, 8]), (6, vec![1])]);
-    // One source is the least there can be.
+    // A single run cannot be improved.
     assert!(pick_for(&files[..1], u64::MAX).is_none());
     assert!(pick_for(&files[2..], u64::MAX).is_none());
     assert!(pick_for(&[], u64::MAX).is_none());
-    // Without L0 the uppermost level goes, in parts.
+    // With an empty L0, the uppermost level is compacted piece by piece.
     files[0].0 = 5;
     files[0].1.largest = b"b"[..].into();
     files[1].0 = 5;
@@ -391,7 +391,7 @@ fn a_full_l0_waits_for_one_file_that_is_being_written() {
         pick(&build(&files).unwrap(), &options, SeqNo::MAX)
     };
     let trigger = options().l0_trigger as u64;
-    // Whatever reads have lost.
+    // The picker waits however high the read debt is.
     assert!(pick_for(trigger, false).is_none());
     let reason = |plan: Option<Plan>| plan.unwrap().reason;
     assert_eq!(reason(pick_for(trigger + 1, false)), Reason::L0);
@@ -525,7 +525,7 @@ fn a_range_is_taken_down_to_the_last_level() {
 /// An entry: key, sequence number, whether it is a tombstone.
 type Entry = (u16, u64, bool);
 
-/// So much that the price of a compaction is mostly that of its bytes.
+/// Large enough that input bytes dominate the cost of a compaction.
 const ENTRY_BYTES: u64 = 20 * SCALE;
 const SCALE: u64 = 1 << 16;
 
@@ -533,7 +533,7 @@ fn key(number: u16) -> Box<[u8]> {
     format!("{number:05}").into_bytes().into()
 }
 
-/// A database in miniature: real versions, and files as lists of entries.
+/// A model database: real versions, with files represented as lists of entries.
 struct World {
     version: Arc<Version>,
     contents: BTreeMap<FileId, Vec<Entry>>,
@@ -541,7 +541,7 @@ struct World {
     next_file: u64,
     last_seqno: u64,
     snapshots: Vec<u64>,
-    /// Per key its entries, oldest first.
+    /// The entries of each key, oldest first.
     history: BTreeMap<u16, Vec<(u64, bool)>>,
 }
 
@@ -592,7 +592,7 @@ impl World {
             file_bytes: ENTRY_BYTES * entries.len() as u64,
             raw_bytes: 0,
             entry_count: entries.len() as u64,
-            // Weighed up, for the sake of `MIN_TOMBSTONES`.
+            // Counted as range tombstones too, so that small files reach `MIN_TOMBSTONES`.
             tombstone_count: entries.iter().filter(|e| e.2).count() as u64,
             range_tombstone_count: entries.iter().filter(|e| e.2).count() as u64,
             smallest: key(entries[0].0),
@@ -672,7 +672,7 @@ impl World {
         self.check();
     }
 
-    /// What a merge writes, cut into files of several sizes.
+    /// The output of a merge, split into files of varying sizes.
     fn merge(&self, plan: &Plan) -> Vec<Vec<Entry>> {
         let mut entries: Vec<Entry> = plan
             .files()
@@ -698,7 +698,7 @@ impl World {
         for entry in kept {
             let size = 5 + (self.next_file as usize + files.len()) % 15;
             match files.last_mut() {
-                // L0's files may overlap only if one is newer.
+                // L0 gets one output file, because its files are ordered by age.
                 Some(file)
                     if plan.output_level == 0
                         || file.len() < size
@@ -712,7 +712,7 @@ impl World {
         files
     }
 
-    /// Newer above older, and nothing lost or come back.
+    /// Checks that newer entries lie above older ones and that no value is lost or resurrected.
     fn check(&self) {
         self.version.check().unwrap();
         let mut by_key: BTreeMap<u16, Vec<(u64, bool)>> = BTreeMap::new();
@@ -743,13 +743,13 @@ impl World {
     }
 
     fn pick(&self) -> Option<Plan> {
-        // Whatever reads have lost, it must be sound and come to an end.
+        // The picker must be correct and terminate for any read debt.
         let mut options = Self::options();
         options.read_debt = [0, 1000 * SCALE, 4000 * SCALE, u64::MAX][self.last_seqno as usize % 4];
         pick(&self.version, &options, self.oldest())
     }
 
-    /// With nothing running: to the fixed point.
+    /// Compacts until nothing is due. No plan may be running.
     fn settle(&mut self) {
         let mut steps = 0;
         while let Some(plan) = self.pick() {
@@ -774,7 +774,7 @@ impl World {
         assert_eq!(debt_bytes(version, &options), 0);
     }
 
-    /// As the user's compaction does it.
+    /// Models a manual range compaction.
     fn compact_range(&mut self, start: u16, end: u16) {
         let (start, end) = (key(start), key(end));
         let range = KeyRange::of_user(Some(&start), Some(&end));
