@@ -1,34 +1,31 @@
-//! The changefeed's state: what is durable, who waits for more, what was read last, which log is
-//! kept. [`crate::read::watch`] reads by it.
+//! State of the changefeed: the durable position, waiting watches, recently read records and WAL retention.
+//! [`crate::read::watch`] is the reader.
 //!
-//! **Where changes come from.** From the log: it has every committed batch whole, in the order of
-//! sequence numbers, with full values. A watch reads the segments; nothing is copied for it on the
-//! way of a write. What the tail's readers have in common is the [`Ring`]: the newest records, read
-//! from the log once, by whoever needs them first, and shared by all who keep up. A reader that falls
-//! behind the ring reads the segments for itself; one that falls behind those is told that it is too
-//! old. A large record is in memory once, however many watches are at it. So memory is bounded by the
-//! ring and one record per watch, all large ones together by the log that is kept, and no writer ever
-//! waits.
+//! **Source.** The WAL has every committed batch, in sequence order and with full values. Watches read its segments, so
+//! the write path copies nothing for them. Watches near the tail share the [`Ring`], which holds the newest records,
+//! read from the WAL once by the first watch that needs them. A watch that falls behind the ring reads the segments
+//! itself. A watch that falls behind the retained segments gets a "too old" error. A large record is in memory only
+//! once, however many watches hold it. So memory is bounded by the ring plus one record per watch, large records are
+//! bounded in total by the retained WAL, and writers never wait for watches.
 //!
-//! A database whose log is somebody else's ([`crate::external`]) has no segments to read. There the
-//! newest batches are kept in memory as they are applied ([`Newest`]), up to the bytes that the
-//! options grant the changefeed, and a watch that is further behind is too old. A batch that was
-//! applied is durable on a majority of the copies, whose versions are all the same: a watch that loses
-//! its node goes on at another one. After a restart there is what was applied since.
+//! A database with an external log ([`crate::external`]) has no segments. It keeps the newest batches in memory as they
+//! are applied ([`Newest`]), up to the configured changefeed size; a watch further behind is too old. An applied batch
+//! is durable on a quorum and has the same versions on every replica, so a watch can resume on another node. After a
+//! restart only batches applied since then are available.
 //!
-//! **What is delivered** is the durable prefix of the log ([`Feed::durable`]). A record is durable
-//! only after every batch up to it was published, and a watch never sees a batch that power loss
-//! could take back: a buffered write appears when the background sync has come to it.
+//! **Delivery.** Watches see the durable prefix of the WAL ([`Feed::durable`]). That position advances only after every
+//! batch before it is published. A watch never sees a batch that power loss could undo: a buffered write appears after
+//! the background fsync.
 //!
-//! **Waking.** [`Feed::advance`] is called after each sync of the log (not each write), and costs two
-//! atomic operations while nobody waits. It counts an epoch; a watch notes the epoch before it looks
-//! for records, and waits only while the epoch is the one that it noted. So no wake-up is lost.
+//! **Wake-ups.** [`Feed::advance`] is called after each WAL fsync, not each write, and costs two atomic operations if
+//! no watch is waiting. It increments an epoch. A watch reads the epoch before it looks for records and waits only
+//! while the epoch is unchanged, so no wake-up is lost.
 //!
-//! **Kept log.** Segments that recovery no longer needs stay until they are more than
-//! [`crate::base::options::Options::changefeed_bytes`] or older than
-//! [`crate::base::options::Options::changefeed_age`], oldest first ([`Feed::keep_from`]). Nothing is stored
-//! about it: segments before the position where recovery begins were always allowed to exist. After
-//! a restart their age is counted from the opening. A full disk lets go of all of them.
+//! **Retention.** Segments that recovery no longer needs are deleted, oldest first, once they exceed
+//! [`crate::base::options::Options::changefeed_bytes`] or are older than
+//! [`crate::base::options::Options::changefeed_age`] ([`Feed::keep_from`]). Retention state is not persisted, since
+//! recovery ignores segments before its start position. After a restart their age counts from the open. On a full disk
+//! all of them are deleted.
 //!
 //! **Dropped namespaces.** A drop is a record of its own in the log (kind
 //! [`crate::core::RECORD_DROP`]), with a sequence number:
@@ -37,9 +34,9 @@
 //! drop := seqno u64 | namespace varint | name_len varint | name       (little-endian)
 //! ```
 //!
-//! It is durable before the manifest forgets the namespace; recovery completes a drop whose record
-//! it finds. A batch carries numbers of namespaces, not names; the name of one that is gone is in its
-//! drop record, further on in the log.
+//! The record is durable before the namespace is removed from the manifest, and recovery completes any drop whose
+//! record it finds. Batches refer to namespaces by id, so the name of a dropped namespace comes from its drop record
+//! later in the WAL.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -55,11 +52,11 @@ use crate::base::key::{NamespaceId, SeqNo};
 /// The record of a dropped namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DropRecord<'a> {
-    /// Its place in the history.
+    /// The sequence number of the drop.
     pub seqno: SeqNo,
-    /// The namespace.
+    /// The id of the dropped namespace.
     pub namespace: NamespaceId,
-    /// Its name.
+    /// The name of the dropped namespace.
     pub name: &'a str,
 }
 
@@ -73,7 +70,7 @@ impl<'a> DropRecord<'a> {
         out
     }
 
-    /// Reads a payload; says what is wrong with it.
+    /// Decodes a payload. The error describes the defect.
     pub fn decode(payload: &'a [u8]) -> Result<Self, &'static str> {
         let mut reader = codec::Reader::new(payload);
         let seqno = reader.u64().ok_or("a drop record is cut short")?;
@@ -93,32 +90,32 @@ impl<'a> DropRecord<'a> {
     }
 }
 
-/// A record of the log, as watches share it.
+/// A committed log record, shared between watches.
 #[derive(Debug)]
 pub struct Committed {
     /// Sequence number of its first operation.
     pub first: SeqNo,
-    /// Of its last.
+    /// Sequence number of its last operation.
     pub last: SeqNo,
-    /// Where it ends in the log.
+    /// The WAL position after the record.
     pub end: Lsn,
-    /// What kind of record.
+    /// The record kind.
     pub kind: u8,
-    /// As logged; of a drop that was applied and never logged, nothing.
+    /// The payload as logged; empty for a drop applied from an external log.
     pub payload: Box<[u8]>,
-    /// The names of the namespaces in it.
+    /// The names of the namespaces that the record touches.
     pub names: Vec<(NamespaceId, Arc<str>)>,
-    /// When it was written, in Unix milliseconds; 0: the log does not say.
+    /// Commit time in Unix milliseconds; 0 if the log does not record it.
     pub time_ms: u64,
 }
 
 impl Committed {
-    /// What it takes in the ring.
+    /// Approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.payload.len() + size_of::<Self>() + 64 + self.names.len() * 32
     }
 
-    /// The name of a namespace in it.
+    /// The name of a namespace that the record touches; empty for any other id.
     pub fn name(&self, id: NamespaceId) -> &str {
         let found = self.names.iter().find(|(other, _)| *other == id);
         found.map_or("", |(_, name)| name)
@@ -128,16 +125,16 @@ impl Committed {
 /// The newest records, without gaps.
 #[derive(Debug)]
 pub struct Newest {
-    /// In order.
+    /// In sequence order.
     records: VecDeque<Arc<Committed>>,
-    /// Their bytes.
+    /// Total memory use of the records, in bytes.
     pub bytes: usize,
-    /// The sequence number after them.
+    /// The sequence number that follows the last record.
     pub next: SeqNo,
 }
 
 impl Newest {
-    /// None yet; the first one will begin with number `next`.
+    /// Creates an empty buffer whose first record will start at sequence number `next`.
     pub fn new(next: SeqNo) -> Self {
         Self {
             records: VecDeque::new(),
@@ -146,7 +143,7 @@ impl Newest {
         }
     }
 
-    /// The oldest number that can be found here.
+    /// The oldest sequence number in the buffer, or `next` if it is empty.
     pub fn first(&self) -> SeqNo {
         self.records
             .front()
@@ -159,8 +156,8 @@ impl Newest {
         self.records.get(index).cloned()
     }
 
-    /// Adds the next record and lets go of the oldest ones beyond `limit` bytes, but for the last
-    /// `least` of all.
+    /// Appends a record, then evicts the oldest records while the total exceeds `limit` bytes. Always keeps the last
+    /// `least` records.
     pub fn push(&mut self, record: Arc<Committed>, limit: usize, least: usize) {
         self.next = SeqNo(record.last.0 + 1);
         self.bytes += record.bytes();
@@ -174,17 +171,17 @@ impl Newest {
     }
 }
 
-/// The newest records that were read from the log, and the place where the next one is.
+/// The newest records read from the WAL, and a cursor for reading more.
 #[derive(Debug)]
 pub struct Ring {
-    /// What was read.
+    /// The buffered records.
     pub newest: Newest,
-    /// Reads what follows.
+    /// The cursor after the last buffered record.
     pub tail: Tail,
 }
 
 impl Ring {
-    /// An empty ring that goes on at `at`, where the record with number `next` will begin.
+    /// Creates an empty ring at WAL position `at`, where the record with sequence number `next` starts.
     pub fn new(at: Lsn, next: SeqNo) -> Self {
         Self {
             newest: Newest::new(next),
@@ -193,46 +190,46 @@ impl Ring {
     }
 }
 
-/// Records from this size on are shared also by watches that do not read the ring.
+/// Records of at least this size are also shared by watches that are behind the ring.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// Runs when a watch may find something new.
+/// A callback that runs when a watch may have new records.
 pub type WakeFn = Box<dyn FnOnce() + Send>;
 
-/// Log that somebody still needs.
+/// A request to retain WAL segments regardless of their age.
 #[derive(Clone, Copy, Debug)]
 pub struct Held {
-    /// From this segment on.
+    /// The oldest segment to retain.
     pub from: u32,
-    /// At most so many bytes.
+    /// Maximum bytes to retain for this request.
     pub most: u64,
-    /// Bytes kept for others, in place of what the options say.
+    /// Bytes to retain for other watches; overrides the configured changefeed size.
     pub others: u64,
 }
 
-/// What changefeeds know of a database.
+/// The changefeed state of a database.
 #[derive(Default)]
 pub struct Feed {
     durable: AtomicU64,
     epoch: AtomicU64,
     waiting: AtomicUsize,
-    /// Those that do not wait on a thread, by watch.
+    /// Callbacks of asynchronous waiters, by watch id.
     wakers: Mutex<BTreeMap<u64, WakeFn>>,
     woken: Condvar,
-    /// The shared tail, while somebody is near it.
+    /// The shared tail of the WAL, while watches use it.
     pub ring: Mutex<Option<Ring>>,
-    /// Large records that some watch holds, by their first number.
+    /// Large records that some watch holds, by first sequence number.
     large: Mutex<BTreeMap<SeqNo, Weak<Committed>>>,
-    /// [`Ring::first`], to be looked at without the lock.
+    /// The ring's first sequence number ([`Newest::first`]), readable without the lock.
     ring_first: AtomicU64,
-    /// The number of the first operation of a segment, once known.
+    /// The first sequence number of each segment, once known.
     firsts: Mutex<BTreeMap<u32, SeqNo>>,
-    /// When a segment was first found to be kept for watches only.
+    /// Monotonic time since which each segment has been retained only for watches.
     kept_since: Mutex<BTreeMap<u32, Duration>>,
     held: Mutex<Option<Held>>,
     /// Names of dropped namespaces, and the segment of their drop record.
     dropped: Mutex<BTreeMap<NamespaceId, (Arc<str>, u32)>>,
-    /// The next number of every open watch.
+    /// The next sequence number of each open watch, by watch id.
     positions: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
     next_watch: AtomicU64,
 }
@@ -251,14 +248,14 @@ impl Feed {
         Lsn(self.durable.load(Ordering::SeqCst))
     }
 
-    /// The log is durable up to `synced`, and what that allowed was published.
+    /// Advances the durable position to `synced`. The caller has already published the batches up to there.
     pub fn advance(&self, synced: Lsn) {
         if self.durable.fetch_max(synced.0, Ordering::SeqCst) < synced.0 {
             self.wake();
         }
     }
 
-    /// Has every watch look again: there is more, or there will be no more.
+    /// Wakes all watches, because there are new records or the feed has ended.
     pub fn wake(&self) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
         if self.waiting.load(Ordering::SeqCst) == 0 {
@@ -276,12 +273,12 @@ impl Feed {
         }
     }
 
-    /// Counts how often there was something new.
+    /// A counter that every wake-up increments.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::SeqCst)
     }
 
-    /// Waits on this thread while the epoch is `seen`, for at most `time`; whether it changed.
+    /// Blocks while the epoch equals `seen`, for at most `time`. Returns whether the epoch changed.
     pub fn wait(&self, seen: u64, time: Option<Duration>) -> bool {
         let mut wakers = self.wakers.lock();
         self.waiting.fetch_add(1, Ordering::SeqCst);
@@ -303,8 +300,8 @@ impl Feed {
         changed
     }
 
-    /// Runs `wake` once the epoch is not `seen` any more: now, on this thread, if it is not. In place
-    /// of what the same watch left before.
+    /// Registers `wake` to run once the epoch differs from `seen`, replacing the watch's previous callback. If the
+    /// epoch has already changed, runs it on this thread.
     pub fn on_wake(&self, watch: u64, seen: u64, wake: WakeFn) {
         {
             let mut wakers = self.wakers.lock();
@@ -320,7 +317,7 @@ impl Feed {
         wake();
     }
 
-    /// A new watch: its number and where it notes how far it is.
+    /// Registers a watch. Returns its id and the cell in which it reports its position.
     pub fn enter(&self, next: SeqNo) -> (u64, Arc<AtomicU64>) {
         let id = self.next_watch.fetch_add(1, Ordering::Relaxed);
         let position = Arc::new(AtomicU64::new(next.0));
@@ -328,7 +325,7 @@ impl Feed {
         (id, position)
     }
 
-    /// A watch is gone.
+    /// Unregisters a watch.
     pub fn leave(&self, watch: u64) {
         if self.wakers.lock().remove(&watch).is_some() {
             self.waiting.fetch_sub(1, Ordering::SeqCst);
@@ -336,14 +333,14 @@ impl Feed {
         let mut positions = self.positions.lock();
         positions.remove(&watch);
         if positions.is_empty() {
-            // Nobody keeps it up to date any more.
+            // No watch is left to advance the ring.
             let mut ring = self.ring.lock();
             *ring = None;
             self.note_ring(None);
         }
     }
 
-    /// How many watches are open, and the lowest number that one of them waits for.
+    /// The number of open watches and the next sequence number of the slowest.
     pub fn watches(&self) -> (u64, Option<SeqNo>) {
         let positions = self.positions.lock();
         let lowest = positions
@@ -353,12 +350,12 @@ impl Feed {
         (positions.len() as u64, lowest.map(SeqNo))
     }
 
-    /// The record that begins with this number, if it is large and somebody holds it.
+    /// The large record that starts at sequence number `first`, if another watch holds it.
     pub fn large(&self, first: SeqNo) -> Option<Arc<Committed>> {
         self.large.lock().get(&first)?.upgrade()
     }
 
-    /// A record for all who come to it while somebody holds it, if it is large.
+    /// Wraps a record in an `Arc`. A large record is registered so that other watches can share it while it is alive.
     pub fn share(&self, record: Committed) -> Arc<Committed> {
         let record = Arc::new(record);
         if record.bytes() >= LARGE_BYTES {
@@ -377,7 +374,7 @@ impl Feed {
             .map_or(0, |ring| ring.newest.bytes as u64)
     }
 
-    /// Notes the ring's beginning; under the ring's lock.
+    /// Updates the cached first sequence number of the ring. The caller holds the ring's lock.
     pub fn note_ring(&self, ring: Option<&Ring>) {
         let first = ring.map_or(u64::MAX, |ring| ring.newest.first().0);
         self.ring_first.store(first, Ordering::Relaxed);
@@ -388,12 +385,12 @@ impl Feed {
         self.ring_first.load(Ordering::Relaxed) <= seqno.0
     }
 
-    /// The number of the first operation of a segment, if it was noted.
+    /// The first sequence number of a segment, if known.
     pub fn first_of(&self, segment: u32) -> Option<SeqNo> {
         self.firsts.lock().get(&segment).copied()
     }
 
-    /// Notes the number of the first operation of a segment.
+    /// Records the first sequence number of a segment.
     pub fn note_first(&self, segment: u32, first: SeqNo) {
         self.firsts.lock().insert(segment, first);
     }
@@ -411,13 +408,14 @@ impl Feed {
             .map(|(name, _)| Arc::clone(name))
     }
 
-    /// Keeps log whatever its age; `None`: no longer.
+    /// Retains WAL segments regardless of their age; `None` releases them.
     pub fn hold(&self, held: Option<Held>) {
         *self.held.lock() = held;
     }
 
-    /// From where on the log is kept, if recovery needs it from `start` on: at most `bytes` of
-    /// segments before it, for at most `age`. `segments` are those in use, oldest first.
+    /// Returns the position from which to retain the WAL. Recovery needs it from `start` on. Earlier segments are
+    /// retained up to `bytes` in total and for at most `age`, or as a hold requires. `segments` lists the number and
+    /// size of the existing segments, oldest first.
     pub fn keep_from(
         &self,
         segments: &[(u32, u64)],
@@ -478,7 +476,7 @@ mod tests {
         #[test]
         fn any_bytes_are_a_drop_record_or_not(bytes: Vec<u8>) {
             if let Ok(record) = DropRecord::decode(&bytes) {
-                // Numbers have more than one spelling; the meaning survives.
+                // Varints have several encodings, so compare decoded values, not bytes.
                 let again = record.encode();
                 prop_assert_eq!(DropRecord::decode(&again), Ok(record));
             }

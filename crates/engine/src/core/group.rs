@@ -1,16 +1,16 @@
-//! Group commit: of those who wait for the same slow thing, one does it for all.
+//! Group commit: one of the threads that wait for the same slow operation performs it for all.
 //!
-//! Each leaves its item in a queue. The first of them *leads*: it takes what is in the queue, works on all of it, and
-//! hands the items back. Who comes meanwhile waits for the next group; the first of them leads that.
+//! Each thread adds its item to a queue. The first becomes the *leader*: it takes the whole queue, processes it and
+//! returns the items to their owners. Threads that arrive meanwhile form the next group, led by the first of them.
 //!
-//! To let each do its part for itself and have only the sync in common took half as much processor time again
-//! with sixteen writers on two processors: all were woken at once to take the same locks one after the other, and
-//! each made a system call for its record. Now they are woken by one call when all is done.
+//! Sharing only the fsync took 50% more CPU time with sixteen writers on two cores: all writers woke at once to contend
+//! for the same locks, and each made a system call for its record. With group commit, one call wakes them after all
+//! work is done.
 //!
-//! Invariants: one thread leads at a time; an item is handed back once; while somebody waits, somebody leads or has
-//! been called to. If the leader panics, the items go back as they are.
+//! Invariants: there is one leader at a time. Each item is returned exactly once. While a thread waits, a leader is
+//! active or has been signalled. If the leader panics, the items are returned in their current state.
 //!
-//! `cargo xtask loom` runs the interleavings of this module.
+//! `cargo xtask loom` model-checks this module.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +23,14 @@ use crate::base::key::SeqNo;
 use crate::base::sync::{AtomicUsize, Mutex, Ordering, Told, thread};
 use crate::tree::TreeState;
 
-/// What a condition's key was when it was looked at before the commit lock was taken.
+/// The version of a condition's key, read before the commit lock was taken, and the tree state it was read from.
 #[derive(Debug)]
 pub(crate) struct Look {
     pub(crate) state: Arc<TreeState>,
     pub(crate) version: Option<SeqNo>,
 }
 
-/// A batch on its way, and what became of it.
+/// A queued batch and, once processed, its result.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) batch: WriteBatch,
@@ -38,12 +38,12 @@ pub(crate) struct Write {
     pub(crate) result: Option<Result<Commit>>,
 }
 
-/// How often a leader lets others run before it begins, for each that it expects,
+/// How often a leader yields before it starts, per expected group member.
 const GATHER_TRIES: usize = 4;
-/// and after how long it does so no more: others may be at long calculations.
+/// Time limit for that yielding, since other threads may be busy with long computations.
 const GATHER_MOST: Duration = Duration::from_micros(500);
 
-/// See the module's page.
+/// A group commit queue, in which one thread processes the items of all waiting threads.
 #[derive(Debug)]
 pub(crate) struct Group<T> {
     queue: Mutex<Queue<T>>,
@@ -55,23 +55,23 @@ pub(crate) struct Group<T> {
 struct Queue<T> {
     has_leader: bool,
     items: Vec<T>,
-    /// Of the group that the items will be.
+    /// The signals of the group that the queued items will form.
     round: Arc<Round<T>>,
-    /// How many were in the last group, or in the queue at its end.
+    /// Expected group size: the last group plus the items that were queued when it finished.
     expected: usize,
 }
 
 /// What the threads of one group wait for.
 #[derive(Debug)]
 struct Round<T> {
-    /// Who left the first item is to lead.
+    /// Tells the owner of the first item to lead.
     turn: Told<()>,
-    /// The items, each for the one who left it.
+    /// The processed items, in queue order.
     done: Told<Vec<Mutex<Option<T>>>>,
 }
 
 impl<T> Round<T> {
-    /// Waits until the group is done, and takes the item that was left at this place.
+    /// Waits until the group is done, then takes the item at index `place`.
     fn take(&self, place: usize) -> T {
         let item = self.done.wait().get(place).and_then(|i| i.lock().take());
         #[expect(
@@ -82,7 +82,7 @@ impl<T> Round<T> {
     }
 }
 
-/// The work of one leader. Its end hands the items back and calls the next one, also after a panic.
+/// A leader's guard. Dropping it returns the items and signals the next leader, even after a panic.
 struct Turn<'a, T> {
     group: &'a Group<T>,
     items: Vec<T>,
@@ -113,8 +113,8 @@ impl<T> Default for Group<T> {
 }
 
 impl<T> Group<T> {
-    /// Has `item` worked on, by this thread, with others', or by another one, and returns it. `work` gets
-    /// the items of a group in the order in which they came.
+    /// Queues `item` and returns it once a leader has processed it. If this thread becomes the leader, it calls `work`
+    /// with the group's items in arrival order.
     pub(crate) fn run(&self, item: T, clock: &dyn Clock, work: impl FnOnce(&mut [T])) -> T {
         let (round, place, has_leader) = {
             let mut queue = self.queue.lock();
@@ -146,10 +146,11 @@ impl<T> Group<T> {
         }
     }
 
-    /// Lets those who were in the last group come again: they were woken together, and whoever comes first
-    /// would else go alone and make all others wait twice. Ends when as many are here as were then, or after a
-    /// bounded number of turns: each is a microsecond or two while others have a little work, and a fraction of one
-    /// if nobody has.
+    /// Yields so that the members of the last group can queue their next items. They were woken together, and without
+    /// this the first to return would form a group alone and make the others wait for two commits.
+    ///
+    /// Stops when the expected number has arrived, or after a bounded number of yields. A yield takes 1 to 2 µs while
+    /// other threads have a little work, and less if they are idle.
     fn gather(&self, clock: &dyn Clock) {
         let expected = self.queue.lock().expected;
         if expected < 2 {

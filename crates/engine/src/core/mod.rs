@@ -1,8 +1,7 @@
-//! What all parts of an open database share, and the small steps that more than one of them takes.
+//! The state shared by all parts of an open database, and helpers that several of them use.
 //!
-//! Locks, in the order in which they may be taken: `checkpoint`, `namespace_change`, `commit`
-//! (sequence numbers, log order, active memtables), a tree's change lock, the version set's, `work`
-//! (who runs what in the background). Apart from the first two none is held across a sync of the log.
+//! Lock order: `checkpoint`, `namespace_change`, `commit` (sequence numbers, WAL order, active memtables), a tree's
+//! change lock, the version set's lock, `work` (background jobs). Only the first two may be held across a WAL fsync.
 
 pub mod feed;
 pub(crate) mod group;
@@ -51,24 +50,23 @@ pub const RECORD_BATCH: u8 = 1;
 /// The kind of log record that says that a namespace was dropped (see `feed`). **Stored on disk.**
 pub const RECORD_DROP: u8 = 2;
 
-/// Tables are opened before they are read only while fewer than this are open: each takes a file descriptor.
+/// Tables are preloaded only while fewer than this are open, since each takes a file descriptor.
 pub const MOST_OPEN_AHEAD: usize = 256;
-/// Memtables of [`Settings::memtable_bytes`] that may wait for their flush before writers wait too. They are
-/// retired earlier: it may be one more.
+/// Immutable memtables of [`Settings::memtable_bytes`] that may wait for a flush before writers stall. Memtables are
+/// rotated at a smaller size, so the actual count can be one higher.
 pub const MAX_IMMUTABLES: usize = 2;
 
 /// [`Options`] with every default filled in.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// As given.
+    /// The options as the caller passed them.
     pub given: Options,
-    /// Bytes of one memtable, and of what is written while it is flushed.
+    /// Budget in bytes for one memtable plus the writes that arrive during its flush.
     pub memtable_bytes: usize,
-    /// Bytes at which a memtable is retired. A fast writer fills about half as much again while this is
-    /// flushed. (Not where the log is somebody else's: writers are not that fast there, and memtables of all
-    /// trees are retired together.)
+    /// Size in bytes at which a memtable is rotated. A fast writer adds about half as much again during the flush. Not
+    /// used with an external log, where writers are slower and the memtables of all trees are rotated together.
     pub retire_bytes: usize,
-    /// Bytes of all memtables together before the largest is flushed.
+    /// Total memtable bytes above which the largest memtable is flushed.
     pub memtables_bytes: usize,
     /// Bytes for cached blocks and open tables.
     pub cache_bytes: usize,
@@ -76,19 +74,19 @@ pub struct Settings {
     pub sstable_bytes: u64,
     /// Bytes of a log segment.
     pub log_segment_bytes: u64,
-    /// Bytes of log kept before trees are flushed to free it.
+    /// WAL size in bytes above which trees are flushed so that the WAL can be trimmed.
     pub log_bytes: u64,
 }
 
-/// Smaller log segments would be changed too often.
+/// Smaller WAL segments would be rotated too often.
 const MIN_LOG_SEGMENT_BYTES: u64 = 8 << 10;
-/// The log takes no larger ones.
+/// The largest segment size that the WAL supports.
 const MAX_LOG_SEGMENT_BYTES: u64 = 1 << 30;
-/// Least memory that a database can be opened with.
+/// Smallest memory budget that a database accepts.
 const MIN_MEMORY_BYTES: usize = 8 << 20;
 
 impl Settings {
-    /// Fills in the defaults. Errors: a value that cannot work, by its name.
+    /// Fills in the defaults. Fails with an error that names the option if a value is invalid.
     pub fn new(given: Options) -> Result<Self> {
         let wrong = |detail: String| Err(Error::InvalidArgument(detail));
         if given.memory_bytes < MIN_MEMORY_BYTES {
@@ -126,8 +124,8 @@ impl Settings {
             .log_segment_bytes
             .unwrap_or(memtable_bytes as u64 / 8)
             .clamp(MIN_LOG_SEGMENT_BYTES, MAX_LOG_SEGMENT_BYTES);
-        // What is left for the cache after three memtables (or four of the size at which they are retired:
-        // one filling, the others waiting), the mapped log segment, and buffers of flush and compaction.
+        // The cache gets what remains after three memtables (four at the rotation size: one active, the rest
+        // immutable), the mapped WAL segment, and the buffers of flush and compaction.
         let taken = memtable_bytes
             .saturating_mul(MAX_IMMUTABLES + 1)
             .saturating_add(log_segment_bytes as usize)
@@ -154,7 +152,7 @@ impl Settings {
         })
     }
 
-    /// How a table of `level` is written; `bottom` if it is the last level with data.
+    /// The options for writing an SSTable; `bottom` if it goes to the last level with data.
     pub fn table_options(&self, bottom: bool) -> TableOptions {
         TableOptions::from_options(&self.given, bottom)
     }
@@ -163,13 +161,13 @@ impl Settings {
 /// What the commit lock guards.
 #[derive(Debug, Default)]
 pub struct CommitState {
-    /// The newest operation that has a number.
+    /// The last assigned sequence number.
     pub last_seqno: SeqNo,
-    /// Batches that wait for their publication, in order.
+    /// Batches that are not yet visible to readers, in commit order.
     pub unpublished: Queue,
 }
 
-/// How the jobs of one kind fare.
+/// Retry state of one kind of background job.
 #[derive(Debug, Default)]
 pub struct Attempts {
     /// A retry timer is set.
@@ -181,112 +179,112 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    /// Whether no job is to start before the retry timer fires.
+    /// Whether jobs are backing off until the retry timer fires.
     pub fn must_rest(&self) -> bool {
         self.retry_armed && self.last_error.is_some()
     }
 }
 
-/// What runs in the background.
+/// State of the background scheduler.
 #[derive(Debug, Default)]
 pub struct WorkState {
     /// Flush jobs submitted and not ended.
     pub flushes: usize,
     /// Compaction jobs submitted and not ended.
     pub compactions: usize,
-    /// Those of them that give way to nobody.
+    /// Compactions among these that run at raised priority and do not yield the CPU.
     pub prompt_compactions: usize,
-    /// How flushes fare.
+    /// Retry state of flushes.
     pub flush: Attempts,
-    /// How compactions fare.
+    /// Retry state of compactions.
     pub compaction: Attempts,
-    /// A timer is set that looks whether a full disk has room again.
+    /// The timer that checks a full disk for free space is armed.
     pub room_armed: bool,
-    /// While set, only memtables up to this number are flushed: a checkpoint wants one cut through
-    /// all trees.
+    /// While set, only memtables up to this sequence number are flushed, so that a checkpoint gets a consistent cut
+    /// across all trees.
     pub flush_only_up_to: Option<SeqNo>,
-    /// Compaction is paused (by whoever needs the files to stand still).
+    /// Number of guards that have paused background compaction to keep the set of files stable.
     pub compaction_paused: usize,
-    /// Someone waits for all compaction to be done.
+    /// A caller is waiting for all compactions to finish.
     pub draining: bool,
 }
 
 /// An open database.
 pub struct Core {
-    /// The world outside.
+    /// Access to the file system, clock, random numbers and threads.
     pub env: Env,
-    /// Where the files are.
+    /// The database directory.
     pub dir: PathBuf,
-    /// How it was opened.
+    /// The resolved options.
     pub settings: Settings,
     /// Counters and the listener.
     pub observer: Arc<Observer>,
     /// Cached blocks.
     pub cache: Arc<BlockCache>,
-    /// The log; `None` if open for reading only, or if another log is the database's.
+    /// The WAL; `None` if the database is read-only or uses an external log.
     pub log: Option<Log>,
-    /// What is known of the other log that the database has instead of its own.
+    /// State of the external log, if the database uses one instead of a WAL.
     pub external: Option<External>,
     /// The manifest and the files it names.
     pub versions: VersionSet<TableSlot, BlobSlot>,
-    /// What must stay readable.
+    /// The pinned and published sequence numbers.
     pub snapshots: SnapshotList,
-    /// The trees.
+    /// The tree of each namespace.
     pub trees: ArcSwap<Trees>,
-    /// What is known of them together.
+    /// Aggregate state of all trees, for scheduling.
     pub overview: Overview,
-    /// One at a time: creating and dropping namespaces.
+    /// Serializes creating and dropping namespaces.
     pub namespace_change: Mutex<()>,
-    /// Trees of namespaces that are out of reach but, as far as a restart can know, not yet dropped:
-    /// the log that they need stays. Changes under the commit lock.
+    /// Trees of dropped namespaces that the manifest still lists. The WAL that they need is retained for recovery.
+    /// Changes under the commit lock.
     pub leaving: Mutex<Vec<Arc<Tree>>>,
-    /// One at a time: checkpoints, of which two may be asked for in the same place.
+    /// Serializes checkpoints, since two may target the same directory.
     pub checkpoint: Mutex<()>,
-    /// Those who wait for their write to be durable.
+    /// The group commit queue of durable writes.
     pub(crate) writers: Group<Write>,
     /// Orders writes.
     pub commit: Mutex<CommitState>,
-    /// Where the memory of memtables comes from.
+    /// The memory pool of memtables.
     pub chunks: Arc<ChunkPool>,
     /// Memory of all memtables, in bytes.
     pub memtables_bytes: AtomicUsize,
-    /// What runs in the background.
+    /// State of the background scheduler.
     pub work: Mutex<WorkState>,
-    /// Jobs in the background when `work` was last left: for writers, who must not wait for its lock.
+    /// Number of background jobs that writers should yield to. Mirrors `work`, whose lock writers must not wait for.
     pub jobs: AtomicUsize,
-    /// When a writer's turn ended last while there were any, in microseconds of the monotonic clock.
+    /// When a writer last reached a yield point while jobs were running, in microseconds of the monotonic clock.
     pub turn_ended_micros: AtomicU64,
     /// Notified when a background job ended.
     pub work_done: Condvar,
     /// Slows writers down when background work is behind.
     pub pacer: Pacer,
-    /// Starts the background work that is due (`work::schedule`, which lies above); `None` if open for
-    /// reading only.
+    /// Starts due background work. This is `work::schedule`, held as a pointer because that module is in a higher
+    /// layer. `None` if the database is read-only.
     pub schedule: Option<fn(&Arc<Self>)>,
     /// Acknowledgements that wait for the log (see `commit`).
     pub acks: Acks,
-    /// What the changefeed knows.
+    /// State of the changefeed.
     pub feed: Feed,
-    /// The log segment that was current at the last look at the log's size.
+    /// The WAL segment that was current when the WAL size was last checked.
     pub log_segment: AtomicU32,
-    /// A background sync of buffered writes is on its way.
+    /// A background fsync of buffered writes is scheduled.
     pub sync_armed: AtomicBool,
-    /// Puts are refused.
+    /// The disk is full, and puts are rejected.
     pub disk_full: AtomicBool,
-    /// No call is accepted any more.
+    /// The database is closed and rejects all calls.
     pub closed: AtomicBool,
-    /// Until when the end of a job does not trim the allocator, by the monotonic clock.
+    /// Finished jobs do not trim the allocator before this time, in microseconds of the monotonic clock.
     pub trimmed_until_micros: AtomicU64,
-    /// Files that are on their way out.
+    /// Obsolete files that wait to be deleted.
     pub removals: Arc<Removals>,
-    /// Tables that are open, and the clock hand that closes them (see [`Core::table`]).
+    /// The table cache: open SSTables, evicted by the CLOCK algorithm (see [`Core::table`]).
     pub tables: OpenTables,
     /// Held while the directory is open for writing.
     pub lock: Mutex<Option<Box<dyn firn_io::fs::FileLock>>>,
-    /// Set once the log is known to be unusable.
+    /// The reason why the WAL is unusable, once it has failed.
     pub poisoned: Mutex<Option<String>>,
-    /// SSTables that were found damaged, perhaps no longer in use, and why they could not be refilled, as was told
-    /// last.
+    /// SSTables found to be damaged, which may since have become obsolete. Each has the last reported reason why its
+    /// repair from a peer failed.
     pub damaged: Mutex<BTreeMap<FileId, String>>,
 }
 
@@ -298,21 +296,21 @@ impl std::fmt::Debug for Core {
     }
 }
 
-/// Tables that are open, so that their indexes and filters stay within the budget.
+/// Tracks open SSTables, to keep their indexes and filters within the memory budget.
 #[derive(Debug, Default)]
 pub struct OpenTables {
     /// Bytes of indexes and filters in memory.
     pub bytes: AtomicUsize,
-    /// Those that are open, in the order in which the clock hand meets them.
+    /// The open tables, in CLOCK order.
     ring: Mutex<VecDeque<std::sync::Weak<TableFile>>>,
-    /// Those that are opened from now on are read through mappings.
+    /// Whether newly opened tables are memory-mapped.
     are_mapped: AtomicBool,
     share: Share,
     blobs: OpenBlobs,
 }
 
 impl OpenTables {
-    /// None yet, in a process that may have so many files open; `None`: any number.
+    /// Creates an empty table cache for a process with this limit on open files; `None` for no limit.
     pub fn within(most_open_files: Option<u64>) -> Self {
         Self {
             share: Share::of(most_open_files),
@@ -333,7 +331,7 @@ impl Core {
             }))
     }
 
-    /// Refuses what changes files where they are only read.
+    /// Fails if the database is read-only.
     pub fn check_writable(&self) -> Result<()> {
         match &self.external {
             Some(_) => Ok(()),
@@ -341,7 +339,7 @@ impl Core {
         }
     }
 
-    /// Refuses calls after close.
+    /// Fails if the database is closed.
     #[inline]
     pub fn check_open(&self) -> Result<()> {
         if self.closed.load(Ordering::Acquire) {
@@ -350,7 +348,7 @@ impl Core {
         Ok(())
     }
 
-    /// The tree of a namespace that a caller names by handle.
+    /// Fails if the database is closed or the tree's namespace has been dropped.
     #[inline]
     pub fn check_tree(&self, tree: &Tree) -> Result<()> {
         self.check_open()?;
@@ -360,8 +358,8 @@ impl Core {
         Ok(())
     }
 
-    /// The open table behind a file. Opens it if need be, and then closes others that have not been
-    /// used for long if indexes and filters exceed half of the cache.
+    /// Returns the table reader of a file, opening it if necessary. Opening evicts idle tables if indexes and filters
+    /// exceed half of the cache.
     #[inline]
     pub fn table(&self, file: &Arc<TableFile>) -> Result<Arc<Table>> {
         if let Some(table) = file.table().and_then(TableSlot::get) {
@@ -392,7 +390,7 @@ impl Core {
         let (table, fresh) = slot.install(table);
         if fresh {
             self.tables.ring.lock().push_back(Arc::downgrade(file));
-            // After it is in the ring, so that `map_tables` at the same time misses none.
+            // Check after adding the table to the ring, so that a concurrent `map_tables` cannot miss it.
             if self.tables.are_mapped.load(Ordering::Relaxed) {
                 table.map();
             }
@@ -401,9 +399,10 @@ impl Core {
         Ok(table)
     }
 
-    /// Opens tables before somebody reads them, as long as few are open and indexes and filters take little of the
-    /// cache: the first reader need not do it then, while others wait for the same. Returns whether there may be
-    /// more. Errors: one cannot be opened, of which whoever reads it is told, too.
+    /// Preloads tables so that the first readers do not have to wait for them to open. Stops once many tables are open
+    /// or their indexes and filters take a quarter of the cache.
+    ///
+    /// Returns whether there is capacity for more. Fails if a table cannot be opened; its readers get the error too.
     pub fn open_ahead<'f>(
         &self,
         files: impl IntoIterator<Item = &'f Arc<TableFile>>,
@@ -421,15 +420,15 @@ impl Core {
             }
             self.open_table(file)?;
             if let Some(slot) = file.table() {
-                // Nobody has read it yet.
+                // Clear the reference bit: preloading is not a read.
                 slot.take_used();
             }
         }
         Ok(true)
     }
 
-    /// Has the general allocator give back what it keeps of freed memory: the buffers of a job, which come and go as
-    /// megabytes between the small blocks of the cache, or the blocks themselves.
+    /// Makes the allocator return freed memory to the OS. Freed job buffers of several megabytes, interleaved with
+    /// small cache blocks, and evicted blocks would otherwise stay resident.
     pub fn trim_memory(&self) {
         const LARGE_BYTES: usize = 4 << 20;
         if self.settings.memtable_bytes >= LARGE_BYTES && !self.env.exec.is_stepped() {
@@ -437,8 +436,8 @@ impl Core {
         }
     }
 
-    /// The same at the end of a job, unless that was done a moment ago: it looks at all memory, however little the
-    /// job used. So thousands of small flushes spend a twentieth of their time on it.
+    /// Calls [`Core::trim_memory`] after a job, with a rate limit. Trimming walks the whole heap however small the job
+    /// was, so it is limited to about 5% of the elapsed time.
     pub fn trim_after_job(&self) {
         const SHARE: u32 = 20;
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -453,9 +452,10 @@ impl Core {
             .store(micros(until), Ordering::Relaxed);
     }
 
-    /// Closes tables until indexes and filters take at most half of the cache and no more are open than their share
-    /// (a second chance for those read since the hand last passed), and gives the block cache what they leave.
-    /// Called when a table was opened and when a version has let go of files.
+    /// Closes tables until their indexes and filters take at most half of the cache and their count is within the
+    /// descriptor limit. Recently read tables get a second chance (CLOCK). The block cache gets the remaining budget.
+    ///
+    /// Called after a table was opened and after a version released files.
     pub fn shrink_tables(&self) {
         let limit = self.settings.cache_bytes / 2;
         let mut ring = self.tables.ring.lock();
@@ -487,7 +487,7 @@ impl Core {
         self.cache.set_capacity(capacity as u64);
     }
 
-    /// Reads tables through mappings from now on.
+    /// Memory-maps all open tables, and all tables opened later.
     pub(crate) fn map_tables(&self) {
         let ring = self.tables.ring.lock();
         self.tables.are_mapped.store(true, Ordering::Relaxed);
@@ -497,7 +497,7 @@ impl Core {
             .for_each(|table| table.map());
     }
 
-    /// Closes all tables that nobody reads now.
+    /// Closes all tables. A table in use stays open until its readers finish.
     fn close_tables(&self) {
         for file in self.tables.ring.lock().drain(..) {
             if let Some(slot) = file.upgrade().as_ref().and_then(|file| file.table()) {
@@ -512,10 +512,10 @@ impl Core {
         self.commit.lock()
     }
 
-    /// Retires the active memtable of a tree. Under the commit lock. Returns whether there is a
-    /// memtable to flush.
+    /// Makes a tree's active memtable immutable. The caller holds the commit lock. Returns whether there is a memtable
+    /// to flush.
     ///
-    /// Where another log is the database's, the memtables of all trees are retired together.
+    /// With an external log, the memtables of all trees are rotated together.
     pub fn rotate(&self, commit: &CommitState, tree: &Arc<Tree>) -> Result<bool> {
         if let Some(external) = &self.external {
             return Ok(external.cut(self.trees.load().iter(), commit.last_seqno));
@@ -528,7 +528,7 @@ impl Core {
         Ok(is_retired)
     }
 
-    /// Notes that the levels of a tree have changed.
+    /// Updates the scheduling statistics after the levels of a tree have changed.
     pub fn reshaped(&self, tree: &Tree) {
         let state = tree.state();
         let shape = Shape {
@@ -537,12 +537,13 @@ impl Core {
         };
         self.overview.reshaped(tree.id, shape);
         if tree.is_dropped() {
-            // Whoever dropped it may have had it forgotten before.
+            // A concurrent drop may already have cleared the statistics, so undo the update.
             self.overview.reshaped(tree.id, Shape::default());
         }
     }
 
-    /// Notes that the active memtable of a tree deletes. Returns whether that is news: then work may be due later.
+    /// Records that a tree's active memtable contains deletes. Returns true for its first delete, after which a flush
+    /// may become due.
     #[inline]
     pub fn note_deletes(&self, tree: &Tree) -> bool {
         let is_news = tree.note_deletes();
@@ -553,7 +554,7 @@ impl Core {
         is_news
     }
 
-    /// Takes back the pin of a snapshot, and has what it held back looked at if it was the last to do so.
+    /// Releases a snapshot's pin. Schedules background work if a compaction was waiting for that.
     pub fn unpin(self: &Arc<Self>, seqno: SeqNo) {
         self.snapshots.unpin(seqno);
         if self.overview.waited_for(self.snapshots.oldest()) {
@@ -561,7 +562,7 @@ impl Core {
         }
     }
 
-    /// Has it looked for work, by another thread.
+    /// Runs the scheduler on a background thread.
     pub fn schedule_soon(self: &Arc<Self>) {
         let Some(schedule) = self.schedule else {
             return;
@@ -575,7 +576,7 @@ impl Core {
         self.env.exec.submit(Priority::Low, Box::new(look));
     }
 
-    /// How the picker is set, but for what is of one tree.
+    /// The picker options common to all trees. The caller fills in the per-tree fields.
     pub fn pick_options(&self) -> PickOptions {
         let settings = &self.settings;
         PickOptions {
@@ -591,7 +592,7 @@ impl Core {
         }
     }
 
-    /// What expired at this time, in Unix milliseconds, may be dropped from files.
+    /// The time, in Unix milliseconds, up to which expired entries may be dropped from files.
     pub fn droppable_ms(&self) -> u64 {
         match &self.external {
             Some(external) => external.flushed_ms(),
@@ -599,15 +600,15 @@ impl Core {
         }
     }
 
-    /// Takes the memory of memtables that are gone off the count.
+    /// Subtracts released memtable memory from the total.
     pub fn uncount_memtables(&self, bytes: usize) {
         let order = Ordering::Relaxed;
         let less = |count: usize| Some(count.saturating_sub(bytes));
-        // It always answers something.
+        // Cannot fail: the closure always returns `Some`.
         let _ = self.memtables_bytes.fetch_update(order, order, less);
     }
 
-    /// Counts the memory of all memtables.
+    /// Recomputes the total memory of all memtables.
     pub fn recount_memtables(&self) {
         let bytes = self
             .trees
@@ -618,20 +619,18 @@ impl Core {
         self.memtables_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The oldest log position that any tree needs, not counting a memtable that is about to be in
-    /// an SSTable.
+    /// The oldest WAL position that any tree needs, ignoring the memtable identified by `flushed`.
     pub fn log_needed_from(&self, flushed: Option<(Lsn, NamespaceId)>) -> Result<Lsn> {
-        // Under the commit lock, so that no record is appended but not yet noted by its tree.
+        // Take the commit lock, so that every appended record is already registered with its tree.
         let _no_write = self.commit.lock();
         let appended = self.log()?.appended();
         let oldest = self.overview.oldest_need(flushed);
         Ok(oldest.map_or(appended, |(lsn, _)| lsn))
     }
 
-    /// Gives up the log that nobody needs any more: recovery, nor, while the disk has room, watches.
+    /// Deletes WAL segments that neither recovery nor watches need. On a full disk nothing is retained for watches.
     pub fn trim_log(&self) -> Result<()> {
-        // Up to where the manifest says and not further, even if less is needed by now: the next
-        // open begins there.
+        // Trim only up to the position in the manifest, even if less is needed by now: recovery starts there.
         let (log, Some(start)) = (self.log()?, self.versions.log_start()) else {
             return Ok(());
         };
@@ -651,8 +650,8 @@ impl Core {
         Ok(())
     }
 
-    /// Tells writers how many jobs run to which they should give way: none beside one that would not give the processor
-    /// back before the kernel takes it. Called before the lock is left under which their number changed.
+    /// Publishes the number of jobs that writers should yield to. It is zero while a high-priority compaction runs,
+    /// since that job would keep the CPU until preempted. Call this before releasing the work lock after a change.
     pub fn note_jobs(&self, work: &WorkState) {
         let jobs = match work.prompt_compactions {
             0 => work.flushes + work.compactions,
@@ -661,9 +660,11 @@ impl Core {
         self.jobs.store(jobs, Ordering::Relaxed);
     }
 
-    /// Does what changes the manifest on the caller's thread, counted as a compaction: closing waits for it, since
-    /// the directory may be somebody else's afterwards. Whoever calls this has it looked for work then: a compaction
-    /// may have waited. Errors: the database is closed.
+    /// Runs a manifest change on the caller's thread and counts it as a compaction. Close waits for it, because another
+    /// process may own the directory afterwards.
+    ///
+    /// The caller must run the scheduler afterwards, since a compaction may have waited for the slot. Fails if the
+    /// database is closed.
     pub(crate) fn counted<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         {
             let mut work = self.work.lock();
@@ -681,8 +682,7 @@ impl Core {
         result
     }
 
-    /// Waits until `done` answers something. Runs queued background work itself where the executor
-    /// is stepped.
+    /// Waits until `done` returns `Some`. With a stepped executor, runs queued background jobs on this thread.
     pub fn wait_for<T>(&self, mut done: impl FnMut(&mut WorkState) -> Option<T>) -> T {
         loop {
             {
@@ -703,7 +703,7 @@ impl Core {
         }
     }
 
-    /// Remembers that a file is damaged, if it is an SSTable; whether it is.
+    /// Records that an SSTable is damaged. Returns false if `path` is not an SSTable.
     pub fn note_damaged(&self, path: &Path) -> bool {
         let name = path.file_name().and_then(|name| name.to_str());
         let Some(FileKind::Sstable(id)) = name.and_then(names::parse) else {
@@ -713,8 +713,8 @@ impl Core {
         true
     }
 
-    /// Remembers and tells that stored bytes are damaged, or of an SSTable cannot be read: whether that lasts is
-    /// looked at before anything is done about it (see `refill`).
+    /// Records and reports corruption, or a read error on an SSTable. Repair first checks whether the damage persists
+    /// (see `refill`).
     pub fn note_error(&self, error: &Error) {
         let (path, offset, detail) = match error {
             Error::Corruption {
@@ -739,7 +739,7 @@ impl Core {
         });
     }
 
-    /// Tells why a damaged SSTable could not be refilled, unless that was the reason before.
+    /// Reports why a damaged SSTable could not be repaired from a peer, unless the reason is unchanged.
     pub fn note_not_refilled(&self, id: FileId, reason: &str) {
         match self.damaged.lock().get_mut(&id) {
             Some(told) if *told != reason => reason.clone_into(told),
@@ -751,7 +751,7 @@ impl Core {
         });
     }
 
-    /// Makes the log's failure known and returns what writers are told.
+    /// Marks the WAL as failed, reports the first failure, and returns the error for writers.
     pub fn poison(&self, error: &firn_io::Error) -> Error {
         let mut poisoned = self.poisoned.lock();
         let text = match &*poisoned {
@@ -769,7 +769,7 @@ impl Core {
         Error::Poisoned(text)
     }
 
-    /// A new file's number.
+    /// Allocates a file number.
     pub fn next_file_id(&self) -> FileId {
         self.versions.next_file_id()
     }
@@ -784,7 +784,7 @@ pub struct Now<'a> {
 }
 
 impl<'a> Now<'a> {
-    /// Reads the clock when first asked.
+    /// Creates a value that reads the clock on first use.
     pub fn new(env: &'a Env) -> Self {
         Self {
             clock: &*env.clock,
@@ -792,7 +792,7 @@ impl<'a> Now<'a> {
         }
     }
 
-    /// The time.
+    /// The time in Unix milliseconds; the same on every call.
     pub fn unix_ms(&self) -> u64 {
         match self.read.get() {
             Some(now) => now,
@@ -808,11 +808,11 @@ impl<'a> Now<'a> {
 /// Removes a file that may not be there; for clean-up after a failure, where the first error is the
 /// one to report.
 pub fn remove_quietly(env: &Env, path: &Path) {
-    // Left behind it costs space until the next open removes it as an orphan.
+    // If this fails, the next open deletes the file as an orphan.
     let _ = env.fs.remove_file(path);
 }
 
-/// What a job answers when the database is being closed under it.
+/// The error of a job that is interrupted because the database is closing.
 pub fn closing() -> Error {
     Error::Closed("the database is being closed")
 }

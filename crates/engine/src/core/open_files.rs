@@ -1,7 +1,7 @@
-//! How many tables and blob files are open: each takes a descriptor, of which a process has a limited number.
+//! Limits the number of open SSTables and blob files, since each takes a file descriptor.
 //!
-//! Both have a share of that number ([`Share`]). Beyond it those are closed that nobody has read for long; they are
-//! opened again when somebody does. Who reads a file holds it meanwhile, whatever the share is.
+//! Each kind gets a fraction of the process's descriptor limit ([`Share`]). Beyond it, idle files are closed and
+//! reopened on demand. A reader keeps its file open until it finishes, even if that exceeds the limit.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -17,11 +17,11 @@ use crate::table::blob::{BlobFile, BlobPointer};
 use crate::tree::version;
 use crate::tree::{BlobSlot, Levels};
 
-/// One part in so many of all files that may be open are tables at most, and blob files. The rest is for the log, for
-/// flushes and compactions, and for others, such as connections.
+/// SSTables may use `1 / TABLE_PART` of the descriptor limit, and blob files `1 / BLOB_PART`. The rest is for the WAL,
+/// flushes, compactions and other users such as connections.
 const TABLE_PART: u64 = 8;
 const BLOB_PART: u64 = 16;
-/// Fewer would be opened again all the time.
+/// Lower bound on each limit. With fewer, files would be reopened constantly.
 const LEAST: usize = 8;
 
 /// How many files of each kind may be open.
@@ -32,7 +32,7 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Of a process that may have so many files open; `None`: any number.
+    /// The limits for a process that may open `most_open_files` files; `None` for no limit.
     pub(crate) fn of(most_open_files: Option<u64>) -> Self {
         let part = |part| match most_open_files {
             Some(most) => usize::try_from(most / part)
@@ -55,15 +55,14 @@ impl Default for Share {
 
 type BlobHandle = version::BlobFile<BlobSlot>;
 
-/// Blob files that are open, in the order in which the clock hand meets them.
+/// The open blob files, in CLOCK order.
 #[derive(Debug, Default)]
 pub(crate) struct OpenBlobs {
     ring: Mutex<VecDeque<Weak<BlobHandle>>>,
 }
 
 impl OpenBlobs {
-    /// Adds one and closes others until there are `most`, with a second chance for those read since the hand last
-    /// passed.
+    /// Adds a file and closes others until at most `most` are open. Recently read files get a second chance.
     fn add(&self, file: &Arc<BlobHandle>, most: usize) {
         let mut ring = self.ring.lock();
         ring.push_back(Arc::downgrade(file));
@@ -85,7 +84,7 @@ impl OpenBlobs {
         }
     }
 
-    /// Closes all that nobody reads now.
+    /// Closes all blob files. A file in use stays open until its readers finish.
     fn close(&self) {
         for file in self.ring.lock().drain(..).filter_map(|weak| weak.upgrade()) {
             if let Ok(slot) = slot_of(&file) {
@@ -100,7 +99,7 @@ fn slot_of(file: &BlobHandle) -> Result<&BlobSlot> {
 }
 
 impl Core {
-    /// Reads the blob file that a pointer leads to; opens it if need be.
+    /// Calls `read` with the blob file that `pointer` refers to, opening it if necessary.
     pub(crate) fn with_blob<T>(
         &self,
         levels: &Levels,
@@ -126,7 +125,7 @@ impl Core {
         read(&blob)
     }
 
-    /// Opens a table or blob file. If too many files are open, those are closed first that can be opened again.
+    /// Opens an SSTable or blob file. If descriptors run out, closes the cached files and retries once.
     pub(crate) fn open_to_read(&self, path: &Path) -> Result<Arc<dyn File>> {
         let open = || self.env.fs.open(path, OpenMode::Read);
         match open() {
@@ -138,7 +137,7 @@ impl Core {
         }
     }
 
-    /// Closes all tables and blob files that nobody reads now: something else needs a descriptor.
+    /// Closes all idle SSTables and blob files to free descriptors.
     pub(crate) fn close_files(&self) {
         self.tables.blobs.close();
         self.close_tables();

@@ -1,21 +1,20 @@
-//! Which batches readers see, and who is told of it.
+//! Publication: makes batches visible to readers and acknowledges their writers.
 //!
-//! Three small things that [`crate::commit`] puts together: the [`Published`] number up to which
-//! readers see operations; the [`Queue`] of batches that are in the log and the memtables but are
-//! not visible yet, guarded by the commit lock; the [`Acks`], callbacks that wait for publication.
+//! [`crate::commit`] combines three parts. [`Published`] is the sequence number up to which readers see operations. The
+//! [`Queue`], guarded by the commit lock, holds batches that are in the WAL and the memtables but not yet visible.
+//! [`Acks`] holds callbacks that wait for publication.
 //!
-//! 1. A batch that is placed is published at once if it need not be durable and no batch before it
-//!    waits; else it joins the queue.
-//! 2. After a sync, batches leave the front of the queue up to the first that must be durable and is
-//!    not; the number goes to the last of them. Then callbacks of published batches run.
-//! 3. When the log has failed, callbacks of batches that are published still get their success, all
-//!    others, and all that come later, the error.
+//! 1. A new batch is published at once if it need not be durable and the queue is empty. Otherwise it joins the queue.
+//! 2. After an fsync, batches leave the queue up to the first that still needs an fsync. The published sequence number
+//!    advances to the last of them, and their callbacks run.
+//! 3. After a WAL failure, callbacks of published batches still succeed. All others, including later ones, get the
+//!    error.
 //!
-//! Invariants: the number only grows; both it and the queue change under the commit lock only. A
-//! callback runs exactly once, without a lock held: whoever takes it out of the list runs it, and
-//! whether a new one must wait is decided under the lock of the list.
+//! Invariants: the published sequence number only grows, and it and the queue change only under the commit lock. Each
+//! callback runs exactly once, with no lock held, on the thread that removes it from the list. Whether a new callback
+//! must wait is decided under the list's lock.
 //!
-//! `cargo xtask loom` runs the interleavings of this module.
+//! `cargo xtask loom` model-checks this module.
 
 use std::collections::VecDeque;
 
@@ -25,12 +24,12 @@ use crate::base::error::{Error, Result};
 use crate::base::key::SeqNo;
 use crate::base::sync::{AtomicU64, Mutex, Ordering};
 
-/// The newest operation that readers see.
+/// The sequence number of the newest operation that readers see.
 #[derive(Debug, Default)]
 pub struct Published(AtomicU64);
 
 impl Published {
-    /// The number. What was put into memtables before it was set is seen after this.
+    /// Loads the sequence number. Memtable inserts made before it was set are visible to the caller.
     #[inline]
     pub fn get(&self) -> SeqNo {
         SeqNo(self.0.load(Ordering::Acquire))
@@ -50,13 +49,13 @@ struct Waiting {
     sync: bool,
 }
 
-/// Batches that wait for their publication, in order.
+/// Batches that wait to be published, in commit order.
 #[derive(Debug, Default)]
 pub struct Queue(VecDeque<Waiting>);
 
 impl Queue {
-    /// A batch is in the log, up to `lsn`, and in the memtables, up to number `last`. With `sync` it
-    /// must be durable before it is seen. Returns whether it is seen now.
+    /// Adds a batch that is in the WAL up to `lsn` and in the memtables up to sequence number `last`. With `sync` it
+    /// must be durable before it becomes visible. Returns whether it was published immediately.
     pub fn place(&mut self, published: &Published, last: SeqNo, lsn: Lsn, sync: bool) -> bool {
         if !sync && self.0.is_empty() {
             published.set(last);
@@ -66,7 +65,7 @@ impl Queue {
         false
     }
 
-    /// The log is durable up to `synced`: publishes every batch up to the first that must wait.
+    /// Publishes batches up to the first that still needs an fsync, given that the WAL is durable up to `synced`.
     pub fn advance(&mut self, published: &Published, synced: Lsn) {
         let mut last = None;
         while let Some(batch) = self.0.front() {
@@ -86,7 +85,7 @@ impl Queue {
         self.0.is_empty()
     }
 
-    /// Where the log must be durable for every batch to be published; `None` if they are.
+    /// The WAL position to sync in order to publish all queued batches; `None` if the queue is empty.
     pub fn needs(&self) -> Option<Lsn> {
         self.0.back().map(|batch| batch.lsn)
     }
@@ -103,7 +102,7 @@ struct Ack {
 #[derive(Default)]
 struct AckList {
     waiting: VecDeque<Ack>,
-    /// What those that did not come before get.
+    /// The WAL failure, reported to callbacks that are added after it.
     failed: Option<Error>,
 }
 
@@ -118,13 +117,13 @@ impl std::fmt::Debug for Acks {
 }
 
 impl Acks {
-    /// Runs `run` once the batch that ends with `last` is published or has failed: now, if that is
-    /// known. Returns whether it waits.
+    /// Runs `run` once the batch that ends at `last` is published or has failed, immediately if the outcome is already
+    /// known. Returns whether the callback was queued.
     pub fn add(&self, published: &Published, last: SeqNo, run: AckFn) -> bool {
         let result = {
             let mut list = self.0.lock();
-            // A publisher sets the number before it takes this lock: either it finds the new
-            // callback, or this finds the number.
+            // A publisher sets the sequence number before it takes this lock. So either it finds the new callback, or
+            // this thread sees the new sequence number.
             if published.get() >= last {
                 Ok(())
             } else if let Some(error) = &list.failed {
@@ -159,7 +158,7 @@ impl Acks {
         }
     }
 
-    /// The log has failed: runs all callbacks, and from now on those that come without waiting.
+    /// Records a WAL failure and runs all queued callbacks. Later callbacks run immediately.
     pub fn fail(&self, published: &Published, error: &Error) {
         let (acks, published) = {
             let mut list = self.0.lock();
@@ -167,7 +166,7 @@ impl Acks {
             (std::mem::take(&mut list.waiting), published.get())
         };
         for ack in acks {
-            // Published by another thread that has not come to its callback yet: it is no failure.
+            // Another thread may have published the batch but not yet run its callback. That write succeeded.
             let is_published = ack.last <= published;
             (ack.run)(if is_published {
                 Ok(())

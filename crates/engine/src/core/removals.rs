@@ -1,5 +1,5 @@
-//! Files that nobody needs any more, on their way out. They go in the background, or on the thread that waits for it:
-//! that may be one of the background's own.
+//! Deletes obsolete files in the background. A thread that waits for the deletions performs them itself, because it may
+//! be a background thread and would otherwise deadlock.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,11 +13,11 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::core::remove_quietly;
 
-/// See the module's page.
+/// The queue of obsolete files to delete.
 pub struct Removals {
     env: Env,
     state: Mutex<State>,
-    /// With `state`: one was removed.
+    /// Notified, with the `state` lock, when a deletion ends.
     done: Condvar,
 }
 
@@ -35,7 +35,7 @@ impl fmt::Debug for Removals {
 }
 
 impl Removals {
-    /// None yet.
+    /// Creates an empty queue.
     pub fn new(env: Env) -> Self {
         Self {
             env,
@@ -44,7 +44,7 @@ impl Removals {
         }
     }
 
-    /// Has a file removed.
+    /// Schedules a file for deletion.
     pub fn add(self: &Arc<Self>, path: PathBuf) {
         self.state.lock().waiting.insert(path.clone());
         let removals = Arc::clone(self);
@@ -52,7 +52,7 @@ impl Removals {
         self.env.exec.submit(Priority::Low, Box::new(job));
     }
 
-    /// Returns when all are gone.
+    /// Deletes all queued files on this thread and waits for deletions in progress.
     pub fn finish(&self) {
         loop {
             let next = self.state.lock().waiting.first().cloned();
@@ -65,7 +65,7 @@ impl Removals {
         }
     }
 
-    /// Removes a file, unless somebody has it in hand.
+    /// Deletes a queued file, unless another thread has already taken it.
     fn remove(&self, path: &Path) {
         {
             let mut state = self.state.lock();
@@ -81,12 +81,12 @@ impl Removals {
     }
 }
 
-/// A removal that somebody else does: [`Removals::finish`] waits until this is dropped.
+/// A guard for a deletion performed elsewhere: [`Removals::finish`] waits until it is dropped.
 #[derive(Debug)]
 pub struct Removal(Arc<Removals>);
 
 impl Removals {
-    /// Counts one.
+    /// Registers a deletion in progress.
     pub fn begin(removals: &Arc<Self>) -> Removal {
         removals.state.lock().running += 1;
         Removal(Arc::clone(removals))
@@ -100,8 +100,8 @@ impl Drop for Removal {
     }
 }
 
-/// Has the system let go of what it keeps in memory of a file that is about to be removed, in turns. Together with
-/// the name it would all go in one call, for which who waits for the processor waited 5 ms.
+/// Evicts a file from the OS page cache in chunks, yielding between them. Unlinking would evict everything in one
+/// system call, which delayed other threads by 5 ms.
 fn forget_pages(env: &Env, path: &Path) {
     const TURN_BYTES: u64 = 4 << 20;
     let Ok(file) = env.fs.open(path, OpenMode::Read) else {

@@ -1,14 +1,12 @@
-//! Pinned sequence numbers and what they hold back.
+//! Tracks snapshots: pinned sequence numbers whose data must stay readable.
 //!
-//! A snapshot is a sequence number that somebody still reads at. Flush and compaction keep, for
-//! every key, the newest version at or below each pinned number; everything between is theirs to
-//! drop.
+//! For every key, flush and compaction keep the newest version at or below each pinned sequence number. They may drop
+//! the versions in between.
 //!
-//! **Invariant.** A reader is safe if (a) it pinned its number here *before* the job that might drop
-//! its versions asked for the list, or (b) it holds the memtables and files that it reads, loaded
-//! *before* it read the published number. Case (b) costs a point read nothing. For case (a) the list
-//! that a job gets always ends with the published number at that moment: a snapshot taken later has
-//! at least that number.
+//! **Invariant.** A reader is safe if (a) it pinned its sequence number here *before* a job that could drop its
+//! versions fetched the list, or (b) it holds the memtables and files that it reads, and loaded them *before* it read
+//! the published sequence number. Case (b) is free for point reads. For case (a), a job's list always ends with the
+//! current published sequence number, and no later snapshot can be older than that.
 
 use std::collections::BTreeMap;
 
@@ -18,28 +16,28 @@ use crate::base::key::SeqNo;
 use crate::compaction::drop::Snapshots;
 use crate::core::publish::Published;
 
-/// The pinned numbers of one database, and the published one.
+/// The pinned sequence numbers of a database, and the published sequence number.
 #[derive(Debug, Default)]
 pub struct SnapshotList {
     /// Readers see operations up to this number.
     published: Published,
-    /// Number to how many snapshots pin it.
+    /// Reference count of each pinned sequence number.
     pinned: Mutex<BTreeMap<SeqNo, usize>>,
 }
 
 impl SnapshotList {
-    /// The newest operation that readers see.
+    /// The sequence number of the newest operation that readers see.
     #[inline]
     pub fn published(&self) -> SeqNo {
         self.published.get()
     }
 
-    /// The published number itself, for the commit path.
+    /// The cell that holds the published sequence number, for the commit path.
     pub fn number(&self) -> &Published {
         &self.published
     }
 
-    /// Pins the published number.
+    /// Pins the published sequence number and returns it.
     pub fn pin(&self) -> SeqNo {
         let mut pinned = self.pinned.lock();
         let seqno = self.published();
@@ -47,12 +45,12 @@ impl SnapshotList {
         seqno
     }
 
-    /// Pins a number that is pinned already.
+    /// Adds a reference to a sequence number that is already pinned.
     pub fn pin_again(&self, seqno: SeqNo) {
         *self.pinned.lock().entry(seqno).or_insert(0) += 1;
     }
 
-    /// Takes back one pin.
+    /// Releases one reference to a pinned sequence number.
     pub fn unpin(&self, seqno: SeqNo) {
         let mut pinned = self.pinned.lock();
         if let Some(count) = pinned.get_mut(&seqno) {
@@ -63,14 +61,13 @@ impl SnapshotList {
         }
     }
 
-    /// The numbers at which a job that starts now must keep the state; the last one is the
-    /// published number.
+    /// The sequence numbers that a job starting now must keep readable. The last is the published one.
     pub fn visible_at(&self) -> Snapshots {
         let pinned = self.pinned.lock();
         Snapshots::new(pinned.keys().copied().collect(), self.published())
     }
 
-    /// The oldest number that must stay readable.
+    /// The oldest sequence number that must stay readable.
     pub fn oldest(&self) -> SeqNo {
         let pinned = self.pinned.lock();
         pinned

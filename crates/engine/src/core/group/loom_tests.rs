@@ -1,4 +1,4 @@
-//! Threads that come and go in every interleaving, up to a bound on preemptions.
+//! Model-checks group commit, up to a bound on preemptions.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use firn_io::clock::ManualClock;
 
 use super::*;
 
-/// Each item is worked on once, by one thread at a time, and comes back to the one who left it.
+/// Checks that each item is processed once, by one leader at a time, and returns to its owner.
 fn serve(threads: usize, rounds: usize) {
     loom::model(move || {
         let group: Arc<Group<(usize, usize)>> = Arc::default();
@@ -22,7 +22,7 @@ fn serve(threads: usize, rounds: usize) {
                     let item = (thread * rounds + round, 0);
                     let item = group.run(item, &clock, |items| {
                         assert!(!is_busy.swap(true, SeqCst), "two lead");
-                        // Others run here.
+                        // Let other threads run.
                         loom::thread::yield_now();
                         for item in items.iter_mut() {
                             item.1 += 1;

@@ -8,7 +8,7 @@ use firn_io::clock::SystemClock;
 
 use super::*;
 
-/// Waits until so many items are in the queue.
+/// Waits until the queue has `count` items.
 fn await_waiting<T>(group: &Group<T>, count: usize) {
     while group.queue.lock().items.len() < count {
         thread::yield_now();
@@ -98,7 +98,7 @@ fn who_was_in_the_group_of_a_leader_that_panics_gets_its_item_back() {
             })
         });
         has_begun.recv().unwrap();
-        // One of them leads, and works on the item of the other, too.
+        // One of the two threads leads and also processes the other's item.
         let both = [2, 3].map(|item| {
             scope.spawn(move || {
                 catch_unwind(AssertUnwindSafe(|| {

@@ -1,6 +1,5 @@
-//! Writers, syncs that may fail, readers and callbacks in every interleaving, up to a bound on
-//! preemptions. The log is a model of the real one; what is durable is kept beside, in variables
-//! that the model checker does not see.
+//! Model-checks writers, failing fsyncs, readers and callbacks, up to a bound on preemptions. The WAL is a model. The
+//! durable position is tracked in variables that the model checker does not see.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -24,14 +23,14 @@ struct Placed {
     acked: bool,
 }
 
-/// What `commit` does, with batches of two operations; batch `n` ends at position `n` of the log.
+/// A model of `commit` with batches of two operations. Batch `n` ends at WAL position `n`.
 struct World {
     commit: Mutex<Commit>,
     published: Published,
     acks: Acks,
-    /// By sequence number: what the memtables hold.
+    /// The memtable contents, indexed by sequence number.
     memtable: [AtomicU64; 7],
-    /// Held by the one who syncs; true once the log has failed.
+    /// Held during an fsync; true once the WAL has failed.
     sync: Mutex<bool>,
     appended: AtomicU64,
     synced: AtomicU64,
@@ -39,7 +38,7 @@ struct World {
     fails: Option<u64>,
     syncs: PlainU64,
     durable: PlainU64,
-    /// By batch: must it be durable before it is seen (or does it stand behind one that must)?
+    /// For each batch, the WAL position that must be durable before the batch is visible.
     needs: Plain<Vec<u64>>,
     results: Plain<Vec<(u64, bool)>>,
 }
@@ -80,7 +79,7 @@ impl World {
         Placed { last, lsn, acked }
     }
 
-    /// One sync for all that is appended, with the listener's call in it.
+    /// Syncs everything appended so far and publishes it, as the WAL's sync listener does.
     fn sync_to(&self, lsn: Lsn) -> Result<()> {
         if self.synced.load(Ordering::Acquire) >= lsn.0 {
             return Ok(());
@@ -112,7 +111,7 @@ impl World {
         Ok(())
     }
 
-    /// Who waited for a sync publishes nothing: the one who synced has.
+    /// A thread that only waited for an fsync publishes nothing: the syncing thread already has.
     fn make_durable(&self, lsn: Lsn) -> Result<()> {
         self.sync_to(lsn)
             .inspect_err(|error| self.acks.fail(&self.published, error))
@@ -144,7 +143,7 @@ impl World {
         }
     }
 
-    /// A reader: all of what the number allows is there, and durable if it must be.
+    /// Checks that every published operation is in the memtable, and durable if required.
     fn read(&self) -> SeqNo {
         let published = self.published.get();
         assert_eq!(published.0 % OPS, 0, "a part of a batch");
@@ -186,7 +185,7 @@ fn error() -> Error {
     Error::Poisoned("the log failed".into())
 }
 
-/// Two threads that do `first` and `second`, this one reads; then the end is checked.
+/// Runs `first` and `second` on two threads while this thread reads, then checks the final state.
 fn two(fails: Option<u64>, submitted: usize, first: fn(&Arc<World>), second: fn(&Arc<World>)) {
     let mut builder = loom::model::Builder::new();
     builder.max_branches = 10_000;
