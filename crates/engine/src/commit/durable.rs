@@ -1,5 +1,5 @@
-//! Writes that are acknowledged when they are durable: several go to the log, into the memtables and to the disk
-//! together (see [`group`](crate::core::group)).
+//! Durable writes. Concurrent batches are appended to the WAL, inserted and synced together by group commit (see
+//! [`group`](crate::core::group)).
 
 use std::sync::Arc;
 
@@ -13,28 +13,28 @@ use crate::compaction::work;
 use crate::core::group::Write;
 use crate::core::{CommitState, Core, RECORD_BATCH};
 
-/// So much at most goes to the log by one append, and no more than one part in so many of a segment: it must fit into
-/// one whole.
+/// Maximum bytes in one WAL append. An append must fit into one segment, so it is also limited to `1 / SEGMENT_PART` of
+/// the segment size.
 const APPEND_BYTES: u64 = 1 << 20;
 const SEGMENT_PART: u64 = 8;
-/// So much of several batches goes to the disk while their operations go into the memtables, rather than after: a
-/// group of sixteen small puts takes 8 % less time. One call serves them all; a batch that comes alone must be larger
-/// for it to be worth it (see [`commit`](crate::commit)).
+/// For a group of at least this size, writeback starts before the memtable inserts, which saves 8% for sixteen small
+/// puts. One system call serves the whole group, so the threshold is lower than for a single batch (see
+/// [`commit`](crate::commit)).
 const EARLY_GROUP_BYTES: usize = 1 << 10;
 
-/// What came of placing several batches.
+/// The outcome of writing a group's batches to the WAL and the memtables.
 #[derive(Debug, Default)]
 struct Done {
-    /// Of each in order. Its writer is not told before all are durable.
+    /// The result of each batch, in order. Writers get them only after the fsync.
     results: Vec<Result<Commit>>,
-    /// Where the last one ends in the log.
+    /// The WAL position after the last batch.
     end: Option<Lsn>,
-    /// A memtable was retired.
+    /// Whether background work may be due, for example after a memtable rotation.
     rotated: bool,
 }
 
 impl Core {
-    /// Writes a batch that has operations and returns when it is durable.
+    /// Writes a non-empty batch and returns once it is durable.
     pub(super) fn write_durably(
         self: &Arc<Self>,
         batch: &mut WriteBatch,
@@ -52,7 +52,7 @@ impl Core {
         *batch = write.batch;
         match write.result {
             Some(result) => result.map_err(|error| self.after_refusal(batch, error)),
-            // Who wrote has panicked.
+            // The group's leader panicked.
             None => {
                 let refusal = self.check_usable().err();
                 Err(refusal.unwrap_or_else(crate::core::closing).in_doubt())
@@ -94,8 +94,8 @@ impl Core {
         }
     }
 
-    /// How many of the first writes can go to the log by one append: those that nothing is wrong with, and
-    /// without conditions, which may rest on what the ones before change.
+    /// Counts the leading writes that can share one WAL append. They must be admissible and unconditional, since a
+    /// condition may depend on an earlier write of the group.
     fn count_together(&self, writes: &[Write]) -> usize {
         if writes.len() < 2 || self.check_usable().is_err() {
             return 0;
@@ -112,8 +112,8 @@ impl Core {
         writes.iter().take_while(goes).count()
     }
 
-    /// Writes batches by one append. False if the log took none of them: one alone may still find its room there.
-    /// If the log has failed by them, that is the result of each.
+    /// Writes batches with one WAL append. Returns false if nothing was appended; the batches may still fit one by one.
+    /// If the append poisons the WAL, every batch gets that error.
     fn place_together(
         &self,
         commit: &mut CommitState,
@@ -151,7 +151,7 @@ impl Core {
                 return true;
             }
         };
-        // From here on they are in the log: nothing below may fail.
+        // From here on the batches are in the WAL: nothing below may fail.
         let bytes: usize = writes.iter().map(|write| write.batch.encoded_len()).sum();
         if bytes >= EARLY_GROUP_BYTES {
             log.start_sync(start);
@@ -179,11 +179,10 @@ impl Core {
     }
 }
 
-/// Refuses all writes once a thread has panicked that wrote for others: what it had put into the log may be in no
-/// memtable.
+/// Poisons the database if a group's leader panics, since its WAL records may be missing from the memtables.
 struct RefuseAfterPanic<'a> {
     core: &'a Core,
-    /// Something else has panicked, and what is dropped for that writes.
+    /// The thread was already unwinding: this write comes from a destructor, and the panic is unrelated.
     was_panicking: bool,
 }
 

@@ -1,26 +1,25 @@
-//! Writes: order, log, insert, sync, publish, acknowledge.
+//! The write path: order, log, insert, sync, publish, acknowledge.
 //!
-//! 1. *Wait for room.* Pacing slows a writer down when background work is behind; a writer that
-//!    would wait longer than it is willing to is refused.
-//! 2. *Order.* Under the commit lock the batch's conditions are decided, its operations get their
-//!    sequence numbers, its record goes to the log (a copy into a mapped segment, or one call where the
-//!    log is synced often) and its operations into the memtables.
-//! 3. *Sync.* Outside of the lock. Whoever needs the log durable either syncs it for all who came
-//!    before, or waits for the one who does.
-//! 4. *Publish.* Readers see batches in the order of their numbers, a durable one not before it is
-//!    durable: what a reader saw, power loss cannot take back. A buffered batch behind a durable one
-//!    waits with it.
+//! 1. *Backpressure.* The pacer delays a writer while background work is behind. A write whose delay would exceed its
+//!    limit is rejected.
+//! 2. *Order.* Under the commit lock, the writer checks the batch's conditions, assigns sequence numbers, appends the
+//!    record to the WAL and inserts the operations into the memtables. The append is a copy into a mapped segment, or
+//!    one system call if the WAL is synced often.
+//! 3. *Sync.* Outside the lock, a writer that needs durability either syncs the WAL for all earlier writers or waits
+//!    for the thread that does.
+//! 4. *Publish.* Readers see batches in sequence order, and a `sync` batch only once it is durable, so power loss
+//!    cannot undo it after a read. A buffered batch behind a `sync` batch waits with it.
 //! 5. *Acknowledge.* A write is acknowledged once it is published.
 //!
-//! Writers that wait for their batch to be durable go together: one does 2 and 3 for all who came while the
-//! group before was on its way (`durable`, `group`).
+//! Durable writes use group commit: one leader performs steps 2 and 3 for all writers that arrived while the previous
+//! group was in progress (`durable`, `group`).
 //!
-//! Inserting under the lock, one batch at a time, is deliberate: the insert takes less time than a
-//! hand-over between threads, and the log's order is the memtable's.
+//! Inserting under the lock, one batch at a time, is deliberate: an insert is faster than a handoff between threads,
+//! and it keeps the WAL and the memtables in the same order.
 //!
-//! At a crash between 2 and 3 the record may or may not be in the log; the writer had no answer.
-//! After 3 it is there. A failed append or sync poisons the log: batches that waited are not published before a
-//! restart, which may find them, and their writers are told that nobody knows. Later ones are refused.
+//! After a crash between steps 2 and 3 the record may or may not be in the WAL, but the write was not acknowledged.
+//! After step 3 it is durable. A failed append or fsync poisons the WAL. Pending batches stay unpublished, although
+//! recovery may find them, so their writers get an unknown-outcome error. Later writes are rejected.
 
 mod durable;
 mod room;
@@ -44,36 +43,35 @@ use crate::core::publish::AckFn;
 use crate::core::{CommitState, Core, RECORD_BATCH, RECORD_DROP, Trees};
 use crate::tree::{Immutable, Tree};
 
-/// Batches of so many bytes that are to be durable go to the disk while its operations go into the
-/// memtables, rather than after. Smaller ones take less time there than the call does.
+/// For a durable batch of at least this size, writeback starts before the memtable insert, so that the two overlap. For
+/// smaller batches the extra system call costs more than it saves.
 const EARLY_SYNC_BYTES: usize = 8 << 10;
 
-/// A millisecond or two of a writer of small records that waits for nothing. The 99.9th percentile of single
-/// puts is not of those that give way.
+/// Operations between two yields of a buffered writer: 1 to 2 ms of small writes. Yields are rare enough not to affect
+/// the p99.9 latency of single puts.
 const TURN_OPERATIONS: u64 = 1024;
-/// Who takes longer for them does other things, too, and does not keep a processor from others by writing.
+/// A writer that takes longer than this for `TURN_OPERATIONS` is not saturating the CPU with writes and does not yield.
 const TURN: Duration = Duration::from_millis(5);
 
-/// One part in so many of all memtables is retired at once when they are over their budget.
+/// When memtables exceed their total budget, at least `1 / RETIRED_PART` of the budget is rotated at once.
 const RETIRED_PART: usize = 8;
 
 /// How a batch is written.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
-    /// When it is acknowledged. Default: when it is durable.
+    /// When the write is acknowledged. Default: once it is durable.
     pub durability: Durability,
-    /// The longest it is delayed by backpressure before it is refused as overloaded; `None`: as the
-    /// database's options say.
+    /// Longest backpressure delay before the write is rejected as overloaded; `None` uses the database's option.
     pub max_delay: Option<Duration>,
 }
 
 impl WriteOptions {
-    /// Acknowledged when durable.
+    /// Options that acknowledge a write once it is durable.
     pub fn sync() -> Self {
         Self::default()
     }
 
-    /// Acknowledged when it survives the death of the process.
+    /// Options that acknowledge a write once it would survive a process crash, but not necessarily a power loss.
     pub fn buffered() -> Self {
         Self {
             durability: Durability::Buffered,
@@ -82,8 +80,8 @@ impl WriteOptions {
     }
 }
 
-/// A batch that is on its way: in the log and in order, but not yet acknowledged. Dropping it does
-/// not take the write back.
+/// A submitted batch that is ordered and in the WAL but may not be acknowledged yet. Dropping the ticket does not
+/// cancel the write.
 #[derive(Debug)]
 #[must_use = "the write is not acknowledged before it was waited for"]
 pub struct Ticket {
@@ -91,35 +89,35 @@ pub struct Ticket {
     placed: Placed,
 }
 
-/// Where a batch is in the order of writes.
+/// The position of a batch in the commit order.
 #[derive(Clone, Copy, Debug)]
 struct Placed {
     commit: Commit,
-    /// Where its log record ends.
+    /// The WAL position after the batch's record.
     lsn: Lsn,
-    /// It is acknowledged already.
+    /// Whether the batch was published immediately.
     acked: bool,
 }
 
 impl Ticket {
-    /// Its sequence numbers.
+    /// The sequence numbers of the batch.
     pub fn commit(&self) -> Commit {
         self.placed.commit
     }
 
-    /// Whether it is acknowledged already.
+    /// Whether the write has been acknowledged.
     pub fn is_acked(&self) -> bool {
         self.placed.acked || self.core.snapshots.published() >= self.placed.commit.last
     }
 
-    /// Waits for the acknowledgement. Errors: the log failed; whether the write survives is unknown
+    /// Waits for the acknowledgement. Fails if the WAL failed, in which case the write may or may not survive
     /// ([`Error::is_outcome_unknown`]).
     pub fn wait(self) -> Result<Commit> {
         self.core.wait_for_ack(&self.placed)
     }
 
-    /// Runs `done` once the write is acknowledged or has failed: now, on this thread, if that is
-    /// known already, else on the thread that syncs the log. It must not block.
+    /// Runs `done` once the write is acknowledged or has failed. It runs on this thread if the outcome is already
+    /// known, otherwise on the thread that syncs the WAL. `done` must not block.
     pub fn on_ack(self, done: Box<dyn FnOnce(Result<Commit>) + Send>) {
         let commit = self.placed.commit;
         if self.is_acked() {
@@ -134,7 +132,7 @@ impl Ticket {
             Ok(log) => log.request_sync(),
             Err(error) => return self.core.fail_acks(&error),
         }
-        // An append may have failed, of which only its own writer was told.
+        // An append may have failed, and that error was reported only to its own writer.
         if let Some(text) = self.core.poisoned.lock().clone() {
             self.core.fail_acks(&Error::Poisoned(text));
         }
@@ -153,7 +151,7 @@ impl Core {
         }
         let placed = self.place(batch, options)?;
         if options.durability == Durability::Buffered {
-            // Not in `submit`: whoever calls that waits for nothing, and may hold locks.
+            // `submit` does not yield: its callers must not wait, and may hold locks.
             self.end_turn(placed.commit);
         }
         self.wait_for_ack(&placed)
@@ -168,7 +166,7 @@ impl Core {
         Ok(placed.commit)
     }
 
-    /// Puts a batch into the log and the memtables.
+    /// Appends a batch to the WAL and inserts it into the memtables, without waiting for an fsync.
     pub fn submit(
         self: &Arc<Self>,
         batch: &mut WriteBatch,
@@ -196,7 +194,7 @@ impl Core {
         Ok(placed)
     }
 
-    /// What a writer does before the commit lock is taken.
+    /// The steps before the commit lock: checks the database state, reads condition keys and applies backpressure.
     fn prepare(self: &Arc<Self>, batch: &WriteBatch, options: &WriteOptions) -> Result<Vec<Look>> {
         self.check_open()?;
         self.log()?;
@@ -205,8 +203,8 @@ impl Core {
         Ok(looks)
     }
 
-    /// Under the commit lock: decides a batch's conditions and writes it. Returns whether a memtable was retired,
-    /// too.
+    /// Checks a batch's conditions and writes it, under the commit lock. Also returns whether background work may be
+    /// due.
     fn place_locked(
         self: &Arc<Self>,
         commit: &mut CommitState,
@@ -237,7 +235,7 @@ impl Core {
         }
     }
 
-    /// Without the commit lock: what is to be done when [`Core::place_locked`] has refused a batch.
+    /// Handles an error from [`Core::place_locked`]. The caller must not hold the commit lock.
     fn after_refusal(self: &Arc<Self>, batch: &WriteBatch, error: Error) -> Error {
         if error.is_out_of_space() {
             work::disk_full(self, &error.to_string());
@@ -252,8 +250,8 @@ impl Core {
         }
     }
 
-    /// Gives way now and then while background work may want this processor: that gives way, too (see
-    /// `file_writer`), and would else get little of it.
+    /// Yields the CPU periodically while background jobs run. The jobs yield too (see `file_writer`), so a writer that
+    /// never did would starve them.
     #[inline]
     fn end_turn(&self, commit: Commit) {
         let is_over = commit.first.0 / TURN_OPERATIONS != (commit.last.0 + 1) / TURN_OPERATIONS;
@@ -300,7 +298,7 @@ impl Core {
         Ok((placed, rotated))
     }
 
-    /// Whether a batch can be written: its namespaces exist, and there is room.
+    /// Checks that the batch's namespaces exist and, unless it only deletes, that the disk is not full.
     fn admit(&self, trees: &Trees, batch: &WriteBatch) -> Result<()> {
         for &id in batch.namespaces() {
             find(trees, id)?;
@@ -312,8 +310,8 @@ impl Core {
         Ok(())
     }
 
-    /// Puts the operations of a batch, whose record is in this part of the log, into the memtables. Returns
-    /// whether readers see them, and whether there may be work to schedule.
+    /// Inserts a batch, whose WAL record lies within `record`, into the memtables. Returns whether it was published and
+    /// whether background work may be due.
     fn insert(
         &self,
         commit: &mut CommitState,
@@ -352,7 +350,7 @@ impl Core {
             }
             let after = memtable.memory_bytes();
             drop(state);
-            // What is scheduled then is a look, later.
+            // The first delete in a memtable needs the scheduler too, to arm the reclaim timer.
             rotated |= deletes && self.note_deletes(tree);
             if after != before {
                 self.memtables_bytes
@@ -380,8 +378,8 @@ impl Core {
         Ok((acked, rotated))
     }
 
-    /// Logs that a namespace is dropped, as an operation like any other; it is in force once it is
-    /// durable. Under the commit lock. Errors: nothing is dropped, unless the log failed.
+    /// Logs a namespace drop with its own sequence number. The drop takes effect once it is durable. The caller holds
+    /// the commit lock. On error nothing is dropped, unless the WAL failed, which leaves the outcome unknown.
     pub fn log_drop(&self, commit: &mut CommitState, tree: &Tree) -> Result<()> {
         let log = self.log()?;
         let seqno = SeqNo(commit.last_seqno.0 + 1);
@@ -400,7 +398,7 @@ impl Core {
             Err(error) => return Err(self.refused_by_log(log, &error)),
         };
         commit.last_seqno = seqno;
-        // Recovery must find it for as long as the manifest has the namespace.
+        // Retain the record for recovery as long as the manifest lists the namespace.
         if tree.note_record(start) {
             self.overview.note_need(start, tree.id);
         }
@@ -412,12 +410,12 @@ impl Core {
         Ok(())
     }
 
-    /// Retires the largest memtable when all together are over their budget, and the one that needs
-    /// the oldest log when the log is. Under the commit lock.
+    /// Enforces the memory and WAL budgets. Rotates the largest memtables if memory is over budget, or the memtable
+    /// that holds the oldest WAL record if the WAL is. The caller holds the commit lock.
     fn rotate_for_budget(&self, commit: &CommitState) -> Result<bool> {
         let over_memory =
             self.memtables_bytes.load(Ordering::Relaxed) > self.settings.memtables_bytes;
-        // The log is looked at once a segment.
+        // Check the WAL size once per segment.
         let segment = self.log()?.appended().segment();
         let previous = self.log_segment.swap(segment, Ordering::Relaxed);
         let is_new_segment = previous != segment;
@@ -426,7 +424,7 @@ impl Core {
         }
         let is_filled = is_new_segment && previous != 0;
         if is_filled && (self.overview.do_several_need() || self.is_log_followed()) {
-            // Flushes will wait for it (see `may_be_ahead_of_log`).
+            // Sync the full segment early, because flushes will wait for it (see `may_be_ahead_of_log`).
             self.log()?.request_sync_of_filled(segment);
         }
         let oldest = self.overview.oldest_need(None);
@@ -436,7 +434,7 @@ impl Core {
         if !over_memory && !over_log {
             return Ok(false);
         }
-        // What is being flushed already will free memory and log without more rotations.
+        // Pending flushes will free memory and WAL space without further rotations.
         if self.has_retired() {
             return Ok(false);
         }
@@ -447,7 +445,7 @@ impl Core {
                 None => Ok(false),
             };
         }
-        // The largest, and where none is large as many as it takes.
+        // Rotate the largest memtables first, until enough memory will be freed.
         let mut filled: Vec<_> = trees
             .iter()
             .map(|tree| (tree.state().active.memory_bytes(), tree))
@@ -465,8 +463,7 @@ impl Core {
         Ok(rotated)
     }
 
-    /// Reads the keys of conditions before the lock is taken, so that no disk is waited for under
-    /// it.
+    /// Reads the keys of the conditions before the commit lock is taken, to avoid disk reads under the lock.
     fn look(&self, requirements: &[Requirement]) -> Result<Vec<Look>> {
         let trees = self.trees.load();
         requirements
@@ -480,8 +477,8 @@ impl Core {
             .collect()
     }
 
-    /// Decides conditions, under the commit lock. What `look` saw still holds unless the memtables
-    /// or the levels changed since.
+    /// Checks conditions under the commit lock. Reuses the result of `look` unless the levels changed or a memtable has
+    /// the key.
     fn decide(&self, requirements: &[Requirement], looks: &[Look]) -> Result<()> {
         let trees = self.trees.load();
         for (index, (requirement, look)) in requirements.iter().zip(looks).enumerate() {
@@ -501,7 +498,8 @@ impl Core {
         Ok(())
     }
 
-    /// A refusal may rest on a write that is not durable yet: its news must not be out before it is.
+    /// Syncs pending writes before returning `error`. A failed condition may depend on a write that is not durable yet,
+    /// and must not reveal it early.
     fn after_unpublished(&self, error: Error) -> Error {
         let waiting = self.commit.lock().unpublished.needs();
         let Some(lsn) = waiting else { return error };
@@ -516,8 +514,8 @@ impl Core {
         self.overview.any_retired(|_| true)
     }
 
-    /// The error of a write that the log did not take. A full disk is one that passes, and so are too many open
-    /// files. If the log has failed, it may have been by this write, a part of which is there.
+    /// Converts a WAL append error. A full disk and too many open files are transient. Any other error poisons the WAL,
+    /// and the outcome is unknown because the record may have been written.
     fn refused_by_log(&self, log: &firn_io::wal::Log, error: &firn_io::Error) -> Error {
         if log.poison().is_none() {
             if error.is_out_of_space() {
@@ -530,16 +528,16 @@ impl Core {
         self.poison(error).in_doubt()
     }
 
-    /// Makes the log durable up to `lsn` and publishes what that allows.
+    /// Syncs the WAL up to `lsn` and publishes the batches that were waiting for it.
     pub fn sync_log(&self, log: &firn_io::wal::Log, lsn: Lsn) -> Result<()> {
         self.make_durable(log, lsn)?;
         self.publish_synced(log.synced());
         Ok(())
     }
 
-    /// Makes the log durable up to `lsn`, the end of a record. Then the batch in it is published, too: whoever
-    /// synced has told the log's listener before, and that takes the commit lock, under which the batch
-    /// came into the log and the queue. Many threads that waited for one sync need not do so once more.
+    /// Syncs the WAL up to `lsn`, the end of a record. On return the batch in that record is also published: the
+    /// syncing thread first calls the WAL's listener, which publishes under the commit lock, and the batch was appended
+    /// and queued under that same lock. So the threads that wait for one fsync need not each publish.
     fn make_durable(&self, log: &firn_io::wal::Log, lsn: Lsn) -> Result<()> {
         log.sync_to(lsn).map_err(|error| {
             let error = self.poison(&error);
@@ -548,15 +546,15 @@ impl Core {
         })
     }
 
-    /// Whether segments are kept for watches, or one is open: they are told what is durable in the log, and
-    /// would have a hole in it after a power loss, or lose segments before they were told of them.
+    /// Whether a watch is open or segments are retained for watches. Watches read the durable WAL, so an unsynced
+    /// segment could leave them a hole after power loss, or be deleted before they see it.
     fn is_log_followed(&self) -> bool {
         self.settings.given.changefeed_bytes > 0 || self.feed.watches().0 > 0
     }
 
-    /// Whether a memtable may be flushed though the log is not durable up to its end: no other tree needs
-    /// the log up to there, so what is lost with it is in SSTables. Nobody waits for a part of it to be
-    /// durable, either: who was told that the log failed should not find the write in an SSTable.
+    /// Whether a memtable may be flushed before the WAL is durable up to its end. No other tree may need that part of
+    /// the WAL, so that everything lost with it is in SSTables. No writer may be waiting for it either: a write that is
+    /// reported as failed should not appear in an SSTable.
     pub fn may_be_ahead_of_log(&self, tree: &Tree, memtable: &Immutable) -> Result<bool> {
         Ok(!self.is_log_followed()
             && self.snapshots.published() >= memtable.last_seqno
@@ -564,23 +562,22 @@ impl Core {
             && self.log_needed_from(Some((memtable.first_lsn, tree.id)))? >= memtable.end_lsn)
     }
 
-    /// Lets readers see every batch that is durable, or that need not be, up to the first that must
-    /// be and is not; then acknowledges.
+    /// Publishes batches up to the first that still needs an fsync, then acknowledges them and wakes watches.
     pub fn publish_synced(&self, synced: Lsn) {
         let published = self.snapshots.number();
         self.commit.lock().unpublished.advance(published, synced);
         self.acks.run(published);
-        // After the publication: what a watch tells, a read finds.
+        // Wake watches after publishing, so that a read finds every change that a watch has reported.
         self.feed.advance(synced);
     }
 
-    /// Tells everyone who waits that the log failed.
+    /// Fails all pending acknowledgements after a WAL failure.
     pub fn fail_acks(&self, error: &Error) {
         let error = error.duplicate().in_doubt();
         self.acks.fail(self.snapshots.number(), &error);
     }
 
-    /// Sees to it that buffered writes are synced within the configured time.
+    /// Schedules an fsync of buffered writes within the configured interval.
     fn arm_background_sync(self: &Arc<Self>) {
         let Some(interval) = self.settings.given.background_sync else {
             return;
@@ -596,7 +593,7 @@ impl Core {
                 let Some(core) = core.upgrade() else { return };
                 core.sync_armed.store(false, Ordering::Release);
                 if let Ok(log) = core.log() {
-                    // Through the lock: a write that found a sync armed is in the log by now.
+                    // Take the lock once, so that every write that found the timer armed is in the WAL.
                     drop(core.lock_commit());
                     // A failure poisons the log, which every later write reports.
                     let _ = core.sync_log(log, log.appended());
@@ -613,7 +610,7 @@ fn find(trees: &crate::core::Trees, id: NamespaceId) -> Result<&Arc<Tree>> {
     }
 }
 
-/// The sequence numbers of a batch that follows number `last`. Errors: there are none left.
+/// Assigns sequence numbers to a batch that follows `last`. Fails if sequence numbers are exhausted.
 fn numbers_after(last: SeqNo, batch: &WriteBatch) -> Result<Commit> {
     let numbers = Commit {
         first: SeqNo(last.0 + 1),

@@ -1,4 +1,4 @@
-//! Backpressure: writers wait while background work is behind, or are refused.
+//! Write stalls: delays or rejects writers while background work is behind.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +12,7 @@ use crate::compaction::work;
 use crate::core::{Core, MAX_IMMUTABLES};
 
 impl Core {
-    /// Delays the writer, or refuses it.
+    /// Applies backpressure: delays the writer if necessary, or rejects the write.
     pub(super) fn wait_for_room(
         self: &Arc<Self>,
         batch: &WriteBatch,
@@ -29,7 +29,7 @@ impl Core {
         self.wait_for_room_slowly(bytes as u64, delay, options)
     }
 
-    /// Whether so many memtables wait for their flush that writers must wait too.
+    /// Whether memtables use so much memory that writers must stall.
     fn must_wait(&self) -> bool {
         let limit = self
             .settings
@@ -79,8 +79,8 @@ impl Core {
         Ok(())
     }
 
-    /// Waits until memtables are flushed, retiring one after the other until it is enough: one batch
-    /// may have filled many small ones.
+    /// Stalls until flushes have freed enough memory. Keeps rotating memtables, because one batch may have filled many
+    /// small ones.
     fn wait_for_memory(
         self: &Arc<Self>,
         started: Duration,
@@ -92,7 +92,7 @@ impl Core {
                 self.rotate_for_budget(&commit)?
             };
             if !rotated && !self.has_retired() {
-                // Nothing is left that a flush could free: the count was behind.
+                // No flush can free anything, so the memory total is stale.
                 self.recount_memtables();
                 return Ok(());
             }
@@ -110,7 +110,7 @@ impl Core {
                 }
                 let lasts = |error: &&Error| !error.is_out_of_files();
                 if let Some(error) = state.flush.last_error.as_ref().filter(lasts) {
-                    // Flushing fails for another reason: waiting would last until it is mended.
+                    // The flush error is not transient, so the writer could wait indefinitely.
                     return Some(Err(error.duplicate()));
                 }
                 if state.flushes == 0 && !self.has_retired() {

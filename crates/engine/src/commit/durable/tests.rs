@@ -40,7 +40,7 @@ fn open(disk: &MemFs) -> World {
         ..Options::default()
     };
     let db = Db::open_with(env, Path::new("/db"), options).unwrap();
-    // The log has its reserve then.
+    // Let the WAL allocate its reserve.
     exec.run_all();
     World {
         disk: disk.clone(),
@@ -52,7 +52,7 @@ fn open(disk: &MemFs) -> World {
 /// The default namespace.
 const HERE: NamespaceId = NamespaceId(0);
 
-/// What threads leave in the queue.
+/// Builds the queue items for these batches.
 fn queued(db: &Db, batches: Vec<WriteBatch>) -> Vec<Write> {
     let batches = batches.into_iter().map(|batch| Write {
         looks: db.core().look(batch.requirements()).unwrap(),
@@ -62,7 +62,7 @@ fn queued(db: &Db, batches: Vec<WriteBatch>) -> Vec<Write> {
     batches.collect()
 }
 
-/// What several threads do that come while another one syncs.
+/// Commits the batches as one group, as if their threads had arrived during another group's fsync.
 fn write(db: &Db, batches: Vec<WriteBatch>) -> Vec<Result<Commit>> {
     let mut writes = queued(db, batches);
     db.core().write_group(&mut writes);
@@ -123,7 +123,7 @@ fn each_batch_of_a_group_has_its_own_result() {
         }
     };
     expect(db);
-    // What was acknowledged is there after a power loss.
+    // Acknowledged writes survive a power loss.
     expect(&open(&world.disk.crash(1, CrashMode::DropUnsynced)).db);
 }
 
@@ -151,7 +151,7 @@ fn when_the_log_has_no_room_for_a_group_deletes_are_taken() {
     let mut delete = WriteBatch::new();
     delete.delete(HERE, b"gone").unwrap();
     let mut seen = [false; 2];
-    // The first of these that do not fit into the current segment find no other one.
+    // Once the current segment is full, the WAL cannot allocate another.
     for _ in 0..20 {
         let results = write(
             &world.db,
@@ -169,7 +169,7 @@ fn when_the_log_has_no_room_for_a_group_deletes_are_taken() {
     assert_eq!(seen, [true; 2], "some fitted, and some did not");
 }
 
-/// A user's, who did not mean well.
+/// An event listener that panics when the WAL is poisoned.
 struct Panics;
 
 impl EventListener for Panics {
@@ -203,7 +203,7 @@ fn what_many_threads_were_told_survives_a_power_loss() {
         fs: Arc::new(disk.clone()),
         ..Env::os(2)
     };
-    // Memtables are retired in the middle of groups.
+    // Small memtables, so that rotations happen in the middle of groups.
     let options = Options {
         memory_bytes: 8 << 20,
         memtable_bytes: Some(16 << 10),
@@ -261,7 +261,7 @@ fn what_many_threads_were_told_survives_a_power_loss() {
     drop(db);
 }
 
-/// Writes what it holds when it is dropped.
+/// Writes to the database from its destructor.
 struct Farewell<'a>(&'a Db);
 
 impl Drop for Farewell<'_> {
