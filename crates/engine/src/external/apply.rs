@@ -1,4 +1,4 @@
-//! The one way to write to a database whose log is somebody else's: entry by entry.
+//! Applies log entries: the only way to write to a database with an external log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,59 +20,58 @@ use crate::tree::Tree;
 use crate::tree::version::Version;
 use crate::tree::version::edit::Applied;
 
-/// One change of an entry, all or nothing.
+/// One atomic change within a log entry.
 #[derive(Debug)]
 pub enum Change<'a> {
-    /// Operations, if what they require holds.
+    /// Writes a batch if its conditions hold.
     Write {
-        /// What must hold of the state just before.
+        /// Conditions on the state immediately before this change.
         requirements: &'a [Requirement],
-        /// An encoded batch; its sequence number is not looked at.
+        /// The encoded batch. Its sequence number is ignored.
         batch: BatchReader<'a>,
     },
-    /// A new namespace.
+    /// Creates a namespace.
     CreateNamespace(&'a str),
-    /// A namespace goes, with everything in it.
+    /// Drops a namespace and all its data.
     DropNamespace(&'a str),
 }
 
-/// What became of a [`Change`].
+/// The result of applying a [`Change`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was written: the versions of its first and last operation. For a batch without operations
-    /// both are the version of the newest operation before.
+    /// The batch was written. For an empty batch, both versions are that of the last preceding operation.
     Written {
-        /// Of the first operation.
+        /// Version of the first operation.
         first: SeqNo,
-        /// Of the last one.
+        /// Version of the last operation.
         last: SeqNo,
     },
     /// A condition did not hold; nothing was written.
     ConditionFailed {
-        /// Its place in the list.
+        /// Index of the failed condition.
         index: u32,
         /// The version that the key has; `None` if it does not exist.
         actual: Option<SeqNo>,
     },
-    /// It names a namespace that does not exist; nothing was written.
+    /// The change refers to a namespace that does not exist; nothing was written.
     NamespaceNotFound,
-    /// There is a namespace of this name already, with this number.
+    /// A namespace with this name already exists, with the given id.
     NamespaceExists(NamespaceId),
-    /// The namespace was made and has this number.
+    /// The namespace was created with the given id.
     Created(NamespaceId),
-    /// The namespace is gone.
+    /// The namespace was dropped.
     Dropped,
-    /// The name cannot be one, or the namespace cannot be dropped.
+    /// The name is invalid, or the namespace cannot be dropped.
     Refused,
 }
 
-/// Applies entries. There is one for each database, and one entry at a time.
+/// Applies log entries, one at a time. Each database has one applier.
 #[derive(Debug)]
 pub struct Applier {
     core: Arc<Core>,
 }
 
-/// The number `count` operations after `before`.
+/// The sequence number `count` operations after `before`.
 fn later(before: SeqNo, count: u64) -> Result<SeqNo> {
     let last = SeqNo(before.0 + count);
     if last > SeqNo::MAX {
@@ -95,8 +94,7 @@ impl Applier {
         external.ok_or(Error::Closed("the database has a log of its own"))
     }
 
-    /// The last entry that was applied, and the owner's state as of it. After opening these are the
-    /// ones that are durable.
+    /// The last applied entry and the owner's state as of that entry. Right after opening, both are the durable values.
     pub fn applied(&self) -> (Option<Applied>, Arc<[u8]>) {
         match &self.core.external {
             Some(external) => external.applied(),
@@ -104,13 +102,13 @@ impl Applier {
         }
     }
 
-    /// The last entry that is in the files, durably, and the owner's state as of it.
+    /// The last entry that is durably flushed, and the owner's state as of that entry.
     pub fn flushed(&self) -> (Option<Applied>, Arc<[u8]>) {
         let versions = &self.core.versions;
         loop {
             let applied = versions.applied();
             let state = versions.applied_state();
-            // A flush may have ended in between.
+            // Retry if a flush finished between the two reads.
             if versions.applied() == applied {
                 let state = state.as_deref().and_then(AppliedState::decode);
                 return (applied, state.unwrap_or_default().owner);
@@ -118,8 +116,10 @@ impl Applier {
         }
     }
 
-    /// Returns when everything is in the files that was applied before the call, or, if there was a cut behind entry
-    /// `after`, before the last cut: another one only for this would be at another entry than those of other copies.
+    /// Cuts and waits until everything applied before the call is flushed.
+    ///
+    /// If a cut later than entry `after` already exists, only waits for the newest existing cut. An extra cut would be
+    /// at a different entry than the cuts of the other replicas.
     pub fn flush_after(&self, after: Option<Applied>) -> Result<()> {
         self.core.check_open()?;
         let external = self.external()?;
@@ -147,17 +147,17 @@ impl Applier {
         self.core.env.clock.unix_ms()
     }
 
-    /// Whether there may be values that expire: then somebody has to let time pass, by entries.
+    /// Whether expiring values may exist. If so, the log's owner must append entries to advance the log time.
     pub fn may_expire(&self) -> bool {
         self.external().is_ok_and(External::may_expire)
     }
 
-    /// Applies an entry: its changes in order, each seeing those before it. Readers see all of them
-    /// at once. `owner` replaces what the log's owner wants to know as of this entry.
+    /// Applies the changes of an entry in order, each seeing the earlier ones. Readers see all of them at once.
+    /// `owner`, if given, replaces the owner's state as of this entry.
     ///
-    /// Errors: the entry is malformed, a file that a condition had to read is damaged or cannot be
-    /// read, the database is closed. The entry may be applied in part, out of the sight of readers:
-    /// nothing further must be applied to this database before it was opened again.
+    /// Fails if the entry is malformed, a condition hits a damaged or unreadable file, or the database is closed. The
+    /// entry may then be partially applied, invisibly to readers, and the database must be reopened before anything
+    /// else is applied.
     pub fn apply(
         &self,
         position: Applied,
@@ -189,7 +189,7 @@ impl Applier {
                 Change::CreateNamespace(name) => Ok(self.create(external, name)),
                 Change::DropNamespace(name) => self.drop(external, &mut commit, name, &mut told),
             };
-            // Changes before it may be in the memtables.
+            // On error, earlier changes of this entry may already be in the memtables.
             outcomes.push(outcome.inspect_err(|_| external.fail())?);
         }
         external.set_applied(position, time_ms, owner);
@@ -199,7 +199,7 @@ impl Applier {
         let has_news = !told.is_empty();
         if has_news {
             let limit = core.history_limit();
-            // Who keeps up is told all of an entry, however large it is.
+            // Keep the whole entry however large it is, so that an up-to-date watch misses nothing.
             let least = told.len();
             let mut history = external.history.lock();
             for mut committed in told {
@@ -222,7 +222,7 @@ impl Applier {
         Ok(outcomes)
     }
 
-    /// Whether memtables have so many tenths of what makes a cut necessary.
+    /// Whether the memtables have reached `tenths / 10` of the size that forces a cut.
     fn has_filled(&self, external: &External, tenths: usize) -> bool {
         let core = &self.core;
         let part = |bytes: usize| bytes / 10 * tenths;
@@ -232,15 +232,16 @@ impl Applier {
             || external.largest_memtable() >= part(core.settings.memtable_bytes)
     }
 
-    /// Whether a cut would free space although none is necessary: in an idle database what was deleted or has expired
-    /// stays in the files otherwise. Says so now and then until there is one.
+    /// Whether an early cut would free space. Without it, deleted and expired data would stay in the files of an idle
+    /// database. Returns true periodically until a cut is made.
     pub fn wants_cut(&self) -> bool {
         reclaim::wants_cut(&self.core)
     }
 
-    /// Whether a cut will soon be necessary; if so, the last entry in the one before. Copies of a database that are
-    /// cut at the same entries (by [`Self::flush_soon`]) make the same blob files: the log's owner sees to that. If it
-    /// does not, each makes its cuts when its own memtables are full.
+    /// If a cut will soon be necessary, returns the last entry of the previous cut.
+    ///
+    /// The log's owner uses this to cut all replicas at the same entry (with [`Self::flush_soon`]), so that they write
+    /// identical blob files. Otherwise each replica cuts when its own memtables are full.
     pub fn nearly_full(&self) -> Option<Option<Applied>> {
         let external = self.core.external.as_ref()?;
         external.is_nearly_full().then(|| external.cut_at())
@@ -255,7 +256,7 @@ impl Applier {
     ) -> Result<Outcome> {
         let core = &self.core;
         let trees = core.trees.load();
-        // All of it is read before any of it is written.
+        // Validate the whole batch before writing any of it.
         for operation in batch.clone().operations() {
             let operation = operation
                 .map_err(|detail| Error::InvalidArgument(format!("an entry's batch: {detail}")))?;
@@ -292,7 +293,7 @@ impl Applier {
             if !is_last && names.iter().all(|(known, _)| *known != tree.id) {
                 names.push((tree.id, Arc::clone(&tree.name)));
             }
-            // Any position will do: it says that the memtable is not empty.
+            // The position is a placeholder that marks the memtable as non-empty.
             tree.note_record(Lsn::ZERO);
             let state = tree.state();
             let memtable = &state.active;
@@ -376,7 +377,7 @@ impl Applier {
         if tree.id == NamespaceId::default() {
             return Ok(Outcome::Refused);
         }
-        // It has its place in the history, as in a database with a log of its own.
+        // A drop consumes a sequence number, as it does in a database with its own WAL.
         let seqno = later(commit.last_seqno, 1)?;
         commit.last_seqno = seqno;
         let names = vec![(tree.id, Arc::clone(&tree.name))];
@@ -402,8 +403,7 @@ impl Applier {
         self.core.trees.store(Arc::new(trees));
     }
 
-    /// Whether so much waits for its flush that the next entry should wait too. Applying it all the
-    /// same does no harm but to memory.
+    /// Whether the flush backlog is so large that the next entry should wait. Applying it anyway only costs memory.
     pub fn must_wait(&self) -> bool {
         let settings = &self.core.settings;
         let limit = settings.memtable_bytes.saturating_mul(MAX_IMMUTABLES + 1);
@@ -413,20 +413,20 @@ impl Applier {
                 .is_ok_and(|external| external.waiting() > MAX_IMMUTABLES)
     }
 
-    /// Why the last flush failed. Nothing once one has succeeded, and for a while when there seems to be room
-    /// again: it is tried again then.
+    /// The error of the last flush. Cleared when a flush succeeds, and when free space returns and the flush is
+    /// retried.
     pub fn flush_error(&self) -> Option<String> {
         let work = self.core.work.lock();
         work.flush.last_error.as_ref().map(ToString::to_string)
     }
 
-    /// Whether the disk is full, as far as is known: files cannot be written, or the log's owner said so. Old files
-    /// are merged early then, for the room that this makes, and room is looked for.
+    /// Whether the database is in the disk-full state, after a failed write or a report by the log's owner. In that
+    /// state it compacts eagerly to free space and polls for free space.
     pub fn is_disk_full(&self) -> bool {
         self.core.disk_full.load(Ordering::Acquire)
     }
 
-    /// Whether files cannot be written for want of room: the disk is known to be full, or the last flush found it so.
+    /// Whether the database is in the disk-full state or the last flush failed for lack of space.
     pub fn is_short_of_room(&self) -> bool {
         let last_error = |core: &Core| {
             let work = core.work.lock();
@@ -436,40 +436,41 @@ impl Applier {
         self.is_disk_full() || last_error(&self.core)
     }
 
-    /// The log's owner found the disk full, or nearly so: does what is done when a flush finds it full. It ends by
-    /// itself, when there is room for what the database needs and the bytes of [`Self::keep_free`].
+    /// Enters the disk-full state because the log's owner found the disk full or nearly full. The state ends
+    /// automatically once there is space for the database's needs plus the bytes set by [`Self::keep_free`].
     pub fn note_disk_full(&self, detail: &str) {
         work::disk_full(&self.core, detail);
     }
 
-    /// So many bytes must be free, for the log's owner, besides what the database needs, before a disk that was full
-    /// counts as having room again.
+    /// Sets the free bytes that the log's owner needs, on top of the database's own needs, before the disk-full state
+    /// ends.
     pub fn keep_free(&self, bytes: u64) {
         if let Some(external) = &self.core.external {
             external.kept_free.store(bytes, Ordering::Relaxed);
         }
     }
 
-    /// What must be free for the memtables to be flushed: for one at least, and for all that there are.
+    /// Free disk space needed to flush all memtables, in bytes; at least the size of one memtable.
     pub fn flush_bytes(&self) -> u64 {
         let core = &self.core;
         let all = core.memtables_bytes.load(Ordering::Relaxed);
         all.max(core.settings.memtable_bytes) as u64
     }
 
-    /// Whether so much waits for its flush that nothing more should be taken into the log, as applying that would
-    /// only take memory: twice as much as when the next entry [should wait](Self::must_wait).
+    /// Whether the flush backlog is so large that the log should accept no more entries, since applying them would only
+    /// consume memory. The threshold is twice the memory at which an entry [should wait](Self::must_wait).
     pub fn is_overfull(&self) -> bool {
         let settings = &self.core.settings;
         let limit = settings.memtable_bytes.saturating_mul(MAX_IMMUTABLES + 1);
         self.core.memtables_bytes.load(Ordering::Relaxed) >= limit.saturating_mul(2)
     }
 
-    /// Makes a copy of the database in `dir`, which must not exist, as [`Db::checkpoint`] does. Returns the last entry
-    /// in it, and the owner's state as of that entry. Waits for a flush.
+    /// Creates a checkpoint in `dir`, which must not exist, like [`Db::checkpoint`]. Waits for a flush. Returns the
+    /// last entry in the checkpoint and the owner's state as of that entry.
     ///
-    /// The copy has everything that was applied before the call, or, if there was a cut behind entry `after`, what was
-    /// applied before the last cut: another one only for this would be at another entry than those of other copies.
+    /// The checkpoint includes everything applied before the call. If a cut later than entry `after` already exists,
+    /// the checkpoint ends at the newest cut instead: an extra cut would be at a different entry than those of other
+    /// replicas.
     ///
     /// [`Db::checkpoint`]: crate::Db::checkpoint
     pub fn checkpoint(
@@ -488,8 +489,8 @@ impl Applier {
         Ok((position.applied, owner))
     }
 
-    /// Raises the level of formats (see [`crate::base::formats`]), or leaves it if it is there; durable on return. An
-    /// entry of the log says so, and nothing that came with the level is stored before. Writes to the disk.
+    /// Durably raises the format version to at least `level` (see [`crate::base::formats`]). Call this when a log entry
+    /// requests it, before storing anything that needs the new version. Writes to the disk.
     pub fn raise_format_level(&self, level: u16) -> Result<()> {
         let core = &self.core;
         let raised = core.counted(|| core.versions.raise_format_level(level));
@@ -497,9 +498,8 @@ impl Applier {
         raised
     }
 
-    /// Has everything that was applied flushed, in the background: the log's owner asks for it when
-    /// its log has grown long, and hears of the end by
-    /// [`flushed`](crate::ExternalLog::flushed). Returns whether there was anything to flush.
+    /// Starts a background flush of everything applied so far. The log's owner calls this when its log has grown long,
+    /// and is notified through [`flushed`](crate::ExternalLog::flushed). Returns whether there was anything to flush.
     pub fn flush_soon(&self) -> Result<bool> {
         let external = self.external()?;
         let cut = {

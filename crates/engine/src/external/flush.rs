@@ -1,5 +1,5 @@
-//! Flush of a cut: all retired memtables become SSTables, with one manifest edit. The steps are in
-//! the page of [`crate::external`].
+//! Flushes a cut: writes all its memtables to SSTables and commits them in one manifest edit. [`crate::external`] lists
+//! the steps.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::core::{Core, remove_quietly};
 use crate::external::state::{Cut, External};
 use crate::tree::version::edit::{Op, VersionEdit};
 
-/// Flushes the oldest cut; nothing to do is no error.
+/// Flushes the oldest cut, if one is due.
 pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
     let Some(external) = &core.external else {
         return Ok(());
@@ -26,7 +26,7 @@ pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
     let ops = match write(core, &cut, &mut made) {
         Ok(ops) => ops,
         Err(error) => {
-            // Nothing names them, and the next try makes them anew: on a full disk they must go.
+            // Delete the unreferenced files now, since the disk may be full. The retry writes them again.
             made.iter().for_each(|path| remove_quietly(&core.env, path));
             return Err(error);
         }
@@ -41,9 +41,9 @@ pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
     Ok(())
 }
 
-/// Writes the files of a cut and notes them in `made`; returns the operations of the edit.
+/// Writes the files of a cut and adds their paths to `made`. Returns the operations for the manifest edit.
 fn write(core: &Arc<Core>, cut: &Cut, made: &mut Vec<PathBuf>) -> Result<Vec<Op>> {
-    // First those that went: one that came may have the name of one that went.
+    // Drops come first, because a new namespace may reuse the name of a dropped one.
     let dropped = cut.dropped.iter();
     let mut ops: Vec<Op> = dropped.map(|&id| Op::DropNamespace { id }).collect();
     ops.extend(cut.created.iter().map(|(id, name)| Op::CreateNamespace {
@@ -87,10 +87,10 @@ fn write(core: &Arc<Core>, cut: &Cut, made: &mut Vec<PathBuf>) -> Result<Vec<Op>
     Ok(ops)
 }
 
-/// The edit is durable: readers read the files, and whoever has the log is told.
+/// After the manifest edit is durable, installs the new files and notifies the log's owner.
 fn finish(core: &Arc<Core>, external: &External, cut: &Arc<Cut>) {
     for (tree, flushed) in &cut.memtables {
-        // The newest of L0 is what was written. Its readers are told what is wrong with it.
+        // The newest L0 file is the one just written. Ignore errors in opening it: readers will report them.
         let written = core.versions.current(tree.id).files(0).first().cloned();
         let _ = core.open_ahead(&written);
         if let Some(written) = written.filter(|_| flushed.memtable.has_range_tombstones()) {

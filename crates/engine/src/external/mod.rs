@@ -1,40 +1,39 @@
-//! A database whose only log is somebody else's: the state of a replicated log.
+//! Runs the engine as the state machine of an external, replicated log.
 //!
-//! The engine's own log is off. Whoever owns the other log hands its entries, one after the other,
-//! to the [`apply::Applier`]; readers use [`Db`](crate::Db) as always; every other write is refused.
+//! The engine's own WAL is disabled. The log's owner passes entries in order to the [`apply::Applier`]. Readers use
+//! [`Db`](crate::Db) as usual, and all other writes are rejected.
 //!
-//! # What must be deterministic
+//! # Determinism
 //!
-//! Two databases to which the same entries were applied have the same keys, values, versions and
-//! namespaces, and answer every read alike, whatever was flushed, compacted or restarted in between:
+//! Two databases that applied the same entries have the same keys, values, versions and namespaces and return the same
+//! results, regardless of flushes, compactions and restarts:
 //!
-//! * Sequence numbers count the operations that were written, from the first entry on. Conditions
-//!   are decided at the entry, so every copy decides alike.
-//! * Numbers of namespaces count too, and namespaces come and go by entries only.
-//! * Time is what the entries say ([`state::LogClock`]): the greatest time of any entry so far. It
-//!   decides which values have expired. The wall clock is not asked.
+//! * Sequence numbers count the operations written since the first entry. Conditions are evaluated when the entry is
+//!   applied, so all replicas agree.
+//! * Namespace ids come from a counter too, and only entries create or drop namespaces.
+//! * Expiry uses log time ([`state::LogClock`]), the highest timestamp of any applied entry, and never the wall clock.
 //!
 //! # Cuts
 //!
-//! After a crash the entries behind the durable position are applied again, to the state at that
-//! position and to no other: a condition that saw its own effect would be decided otherwise the
-//! second time. So the files always hold exactly the state after one entry:
+//! After a crash, the entries after the durable position are replayed. Replay must start from exactly the state at that
+//! position: a condition that saw its own entry's effect would evaluate differently. So the files always hold the exact
+//! state after one entry:
 //!
-//! 1. *Cut* ([`state::External::cut`]): between two entries, the memtables of all trees are retired
-//!    together, with the position, the time and the namespaces that came or went since the last cut.
-//! 2. *Wait* until the other log is durable up to the position. The files are never ahead of it.
-//! 3. *Write* the SSTables of all retired memtables, sync them.
-//! 4. *One manifest edit*: all new files, created and dropped namespaces, the position. Synced.
-//! 5. Swap the trees' pictures; tell the log's owner, who may now let go of the log before it.
+//! 1. *Cut* ([`state::External::cut`]): between two entries, rotate the memtables of all trees together. Record the log
+//!    position, the log time and the namespaces created or dropped since the last cut.
+//! 2. Wait until the external log is durable up to that position, so that the files are never ahead of it.
+//! 3. Write and sync the SSTables of all rotated memtables.
+//! 4. Write and sync *one manifest edit* with all new files, the namespace changes and the position.
+//! 5. Install the new tree states and notify the log's owner, which may now truncate the log up to that position.
 //!
-//! Each database cuts when its memtables are full, or when it is asked to. Where all copies are asked behind the same
-//! entries ([`apply::Applier::nearly_full`]), they write the same large values into one blob file each, and these have
-//! the same number ([`FileId::from_contents`](crate::base::key::FileId::from_contents)) and the same bytes.
+//! A database cuts when its memtables are full or on request. If all replicas cut after the same entries
+//! ([`apply::Applier::nearly_full`]), their blob files have the same bytes and the same number
+//! ([`FileId::from_contents`](crate::base::key::FileId::from_contents)).
 //!
-//! A crash before 4 leaves files that no manifest names and the position of the cut before; a crash
-//! after 4 the new position. An error before 4 removes the files that were written and is tried
-//! again. Compaction changes no content; it drops what expired only up to the time of the last cut
-//! that is durable, as entries that will be applied again may still ask for it.
+//! A crash before step 4 leaves orphan files and the previous cut's position. A crash after it leaves the new position.
+//! After an error before step 4, the written files are deleted and the flush is retried. Compaction does not change the
+//! logical contents. It drops only values that had expired at the last durable cut, because replayed entries may still
+//! read the others.
 
 pub mod apply;
 pub mod flush;

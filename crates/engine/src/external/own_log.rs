@@ -1,4 +1,4 @@
-//! The last look at a database's own log before another log takes its place.
+//! Checks a database's own WAL before an external log replaces it.
 
 use std::path::Path;
 
@@ -13,8 +13,7 @@ use crate::core::{RECORD_BATCH, RECORD_DROP};
 use crate::tree::version::set::VersionSet;
 use crate::tree::{BlobSlot, TableSlot};
 
-/// Reads the database's own log, which must have nothing that the manifest and the SSTables lack:
-/// from now on it is not asked any more.
+/// Verifies that everything in the WAL is also in the manifest and the SSTables, since the WAL will not be replayed.
 pub fn check(
     env: &Env,
     dir: &Path,

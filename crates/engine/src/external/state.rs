@@ -1,7 +1,6 @@
-//! What an open database knows of the log that it has in place of its own: the position, the time,
-//! and the cuts that wait for their flush.
+//! State of a database with an external log: the applied position, the log time and the cuts that wait for a flush.
 //!
-//! The manifest carries, besides the position ([`Applied`]), these bytes as the applied state:
+//! Besides the position ([`Applied`]), the manifest stores these bytes as the applied state:
 //!
 //! ```text
 //! time u64 (Unix milliseconds) | state of the log's owner (the rest)
@@ -24,17 +23,17 @@ use crate::tree::version::edit::Applied;
 use crate::tree::version::set::VersionSet;
 use crate::tree::{BlobSlot, Immutable, TableSlot, Tree};
 
-/// The log that a database has in place of its own.
+/// A log that replaces the database's own WAL.
 pub trait ExternalLog: Send + Sync + std::fmt::Debug {
-    /// Returns when the entries up to `index` are durable on this disk. Called from the background;
-    /// may sync.
+    /// Blocks until the entries up to `index` are durable on the local disk. Called from a background thread; may
+    /// fsync.
     fn sync_to(&self, index: u64) -> firn_io::Result<()>;
-    /// The files hold the state after `applied`, durably: no entry up to it will be asked for again
-    /// after a restart. Called from the background; must not block.
+    /// Reports that the files durably hold the state after `applied`, so recovery no longer needs entries up to it.
+    /// Called from a background thread; must not block.
     fn flushed(&self, applied: Applied);
 }
 
-/// The time that entries tell, in place of the wall clock; other times are the real ones.
+/// A clock whose Unix time comes from log entries. Monotonic time and sleeping use the real clock.
 #[derive(Debug)]
 pub struct LogClock {
     inner: Arc<dyn Clock>,
@@ -42,7 +41,7 @@ pub struct LogClock {
 }
 
 impl LogClock {
-    /// A clock that says `unix_ms` until an entry tells a later time.
+    /// Creates a clock that stays at `unix_ms` until an entry advances it.
     pub fn new(inner: Arc<dyn Clock>, unix_ms: u64) -> Self {
         Self {
             inner,
@@ -50,7 +49,7 @@ impl LogClock {
         }
     }
 
-    /// The time of an entry: it never runs back.
+    /// Advances the clock to an entry's timestamp and returns the resulting time. The clock never goes backwards.
     pub fn advance(&self, unix_ms: u64) -> u64 {
         let before = self.unix_ms.fetch_max(unix_ms, Ordering::AcqRel);
         before.max(unix_ms)
@@ -71,24 +70,24 @@ impl Clock for LogClock {
     }
 }
 
-/// The applied state as the manifest has it, taken apart.
+/// The decoded applied state of the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AppliedState {
-    /// The greatest time of any entry, in Unix milliseconds.
+    /// The highest timestamp of any applied entry, in Unix milliseconds.
     pub time_ms: u64,
-    /// What the log's owner wants to know.
+    /// Opaque state of the log's owner.
     pub owner: Arc<[u8]>,
 }
 
 impl AppliedState {
-    /// The bytes for the manifest.
+    /// Encodes the state for the manifest.
     pub fn encode(&self) -> Arc<[u8]> {
         [&self.time_ms.to_le_bytes()[..], &self.owner]
             .concat()
             .into()
     }
 
-    /// Takes the bytes of the manifest apart; `None` if they are too short.
+    /// Decodes the state from the manifest; `None` if `bytes` is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (time, owner) = bytes.split_first_chunk::<8>()?;
         Some(Self {
@@ -98,22 +97,22 @@ impl AppliedState {
     }
 }
 
-/// The whole database between two entries, retired to be flushed.
+/// A consistent state of the whole database between two log entries, waiting to be flushed.
 #[derive(Debug)]
 pub struct Cut {
-    /// The last entry in it.
+    /// The last entry that the cut includes.
     pub applied: Applied,
-    /// As of that entry.
+    /// The applied state as of that entry.
     pub state: AppliedState,
-    /// The newest operation in it.
+    /// The last sequence number that the cut includes.
     pub last_seqno: SeqNo,
-    /// What was retired, tree by tree.
+    /// The rotated memtables, with their trees.
     pub memtables: Vec<(Arc<Tree>, Arc<Immutable>)>,
-    /// Namespaces that came since the cut before.
+    /// Namespaces created since the previous cut.
     pub created: Vec<(NamespaceId, String)>,
-    /// Namespaces that went.
+    /// Namespaces dropped since the previous cut.
     pub dropped: Vec<NamespaceId>,
-    /// The number of the next namespace.
+    /// The next namespace id to assign.
     pub next_namespace: NamespaceId,
 }
 
@@ -124,45 +123,46 @@ struct Inner {
     next_namespace: NamespaceId,
     created: Vec<(NamespaceId, String)>,
     dropped: Vec<NamespaceId>,
-    /// The last entry in any cut, or in the files if there is none.
+    /// The last entry of the newest cut, whether pending or flushed.
     cut_at: Option<Applied>,
     /// Oldest first.
     cuts: VecDeque<Arc<Cut>>,
     flushing: bool,
-    /// While set, no later cut than this is flushed: a checkpoint wants to see this one.
+    /// While set, cuts after this position are not flushed, so that a checkpoint can capture this one.
     gate: Option<Applied>,
 }
 
-/// See the module's page.
+/// The state that a database keeps about its external log.
 #[derive(Debug)]
 pub struct External {
-    /// The other log.
+    /// The external log.
     pub log: Arc<dyn ExternalLog>,
-    /// Time as entries tell it: the database's clock.
+    /// The log time, which serves as the database's clock.
     pub clock: Arc<LogClock>,
     inner: Mutex<Inner>,
     /// The newest batches, for watches.
     pub history: Mutex<Newest>,
-    /// The time of the last cut that is durable.
+    /// Log time of the last durable cut, in Unix milliseconds.
     flushed_ms: AtomicU64,
-    /// The time of the last cut.
+    /// Log time of the last cut, in Unix milliseconds.
     cut_ms: AtomicU64,
-    /// Memory of the largest memtable that takes writes.
+    /// Size of the largest active memtable, in bytes.
     largest_memtable: AtomicUsize,
     /// The memtables were nearly full after the last entry.
     is_nearly_full: AtomicBool,
     /// There may be values that expire.
     may_expire: AtomicBool,
-    /// An entry was applied in part: what is in memory is the state after no entry.
+    /// An entry was applied partially, so the in-memory state matches no log position.
     has_failed: AtomicBool,
-    /// Bytes that the log's owner wants to be free, see [`keep_free`](crate::Applier::keep_free).
+    /// Free disk space that the log's owner requires, in bytes; see [`keep_free`](crate::Applier::keep_free).
     pub kept_free: AtomicU64,
 }
 
 impl External {
-    /// Begins at the position that the manifest has, and puts the log's time in place of the wall
-    /// clock. Errors: the manifest has a position without what belongs to it; the database was
-    /// repaired and is not what the log's other copies have.
+    /// Starts at the position in the manifest and replaces the clock in `env` by the log time.
+    ///
+    /// Fails if the manifest has only one of the position and the applied state. Such a database was repaired and may
+    /// differ from the other replicas.
     pub fn open(
         log: Arc<dyn ExternalLog>,
         env: &mut Env,
@@ -204,14 +204,14 @@ impl External {
             cut_ms,
             largest_memtable: AtomicUsize::new(0),
             is_nearly_full: AtomicBool::new(false),
-            // What the files have, nobody looked at.
+            // Existing files have not been inspected, so assume that they have expiring values.
             may_expire: AtomicBool::new(applied.is_some()),
             has_failed: AtomicBool::new(false),
             kept_free: AtomicU64::new(0),
         })
     }
 
-    /// Notes that a value was written that expires.
+    /// Records that a value with an expiry time was written.
     pub fn note_expiring(&self) {
         self.may_expire.store(true, Ordering::Relaxed);
     }
@@ -221,13 +221,13 @@ impl External {
         self.may_expire.load(Ordering::Relaxed)
     }
 
-    /// An entry could not be applied as a whole: nothing that is in memory only gets into the files any
-    /// more. After the next opening the entry is applied again, to the state before it.
+    /// Records that an entry was applied partially. No further cut is made, so the partial state never reaches the
+    /// files. After a reopen the entry is replayed on the state before it.
     pub fn fail(&self) {
         self.has_failed.store(true, Ordering::Release);
     }
 
-    /// Refuses where an entry was applied in part.
+    /// Fails if an entry was applied partially.
     pub fn check_whole(&self) -> Result<()> {
         if self.has_failed.load(Ordering::Acquire) {
             let detail = "an entry was applied in part: open the database again";
@@ -236,23 +236,23 @@ impl External {
         Ok(())
     }
 
-    /// The last entry that was applied, and what the log's owner wants to know as of it.
+    /// The last applied entry and the owner's state as of that entry.
     pub fn applied(&self) -> (Option<Applied>, Arc<[u8]>) {
         let inner = self.inner.lock();
         (inner.applied, Arc::clone(&inner.state.owner))
     }
 
-    /// Notes how large a memtable is that takes writes. Under the commit lock.
+    /// Records the size of an active memtable. The caller holds the commit lock.
     pub fn note_memtable(&self, bytes: usize) {
         self.largest_memtable.fetch_max(bytes, Ordering::Relaxed);
     }
 
-    /// Memory of the largest memtable that takes writes.
+    /// Size of the largest active memtable, in bytes.
     pub fn largest_memtable(&self) -> usize {
         self.largest_memtable.load(Ordering::Relaxed)
     }
 
-    /// Notes whether the memtables are nearly full. A cut ends that.
+    /// Records whether the memtables are nearly full. A cut clears the flag.
     pub fn set_nearly_full(&self, is_near: bool) {
         self.is_nearly_full.store(is_near, Ordering::Relaxed);
     }
@@ -262,12 +262,12 @@ impl External {
         self.is_nearly_full.load(Ordering::Relaxed)
     }
 
-    /// The last entry in any cut, or in the files if there is none.
+    /// The last entry of the newest cut, whether pending or flushed.
     pub fn cut_at(&self) -> Option<Applied> {
         self.inner.lock().cut_at
     }
 
-    /// Notes that an entry was applied. Under the commit lock.
+    /// Records that an entry was applied. The caller holds the commit lock.
     pub fn set_applied(&self, applied: Applied, time_ms: u64, owner: Option<Arc<[u8]>>) {
         let mut inner = self.inner.lock();
         inner.applied = Some(applied);
@@ -277,7 +277,7 @@ impl External {
         }
     }
 
-    /// A number for a new namespace, which is noted for the next cut. Under the commit lock.
+    /// Assigns an id to a new namespace and records the creation for the next cut. The caller holds the commit lock.
     pub fn create_namespace(&self, name: &str) -> NamespaceId {
         let mut inner = self.inner.lock();
         let id = inner.next_namespace;
@@ -286,7 +286,7 @@ impl External {
         id
     }
 
-    /// Notes for the next cut that a namespace is gone. Under the commit lock.
+    /// Records a namespace drop for the next cut. The caller holds the commit lock.
     pub fn drop_namespace(&self, id: NamespaceId) {
         let mut inner = self.inner.lock();
         let before = inner.created.len();
@@ -296,9 +296,8 @@ impl External {
         }
     }
 
-    /// Retires all memtables as one cut, unless nothing was applied since the last one. Returns
-    /// whether there is a new cut. Under the commit lock, and between two entries: where one was applied
-    /// in part there is none.
+    /// Rotates all memtables as one cut and returns whether it did. Does nothing if no entry was applied since the last
+    /// cut, or if an entry was applied partially. Must be called between two entries, under the commit lock.
     pub fn cut<'a>(&self, trees: impl Iterator<Item = &'a Arc<Tree>>, last_seqno: SeqNo) -> bool {
         use firn_io::wal::Lsn;
         if self.check_whole().is_err() {
@@ -309,7 +308,7 @@ impl External {
             return false;
         };
         let retired = |tree: &Arc<Tree>| {
-            // Positions in a log mean nothing here.
+            // There is no WAL, so the position is a placeholder.
             if !tree.rotate(last_seqno, Lsn::ZERO) {
                 return None;
             }
@@ -333,7 +332,7 @@ impl External {
         true
     }
 
-    /// Takes the right to flush, if a cut waits, may be flushed and nobody else is at it.
+    /// Claims the flush slot if a cut is due and no flush is running. Returns whether it succeeded.
     pub fn begin_flush(&self) -> bool {
         let mut inner = self.inner.lock();
         let begins = !inner.flushing && inner.due().is_some();
@@ -341,22 +340,22 @@ impl External {
         begins
     }
 
-    /// Gives it back.
+    /// Releases the flush slot.
     pub fn end_flush(&self) {
         self.inner.lock().flushing = false;
     }
 
-    /// Whether a cut waits that may be flushed.
+    /// Whether a pending cut may be flushed.
     pub fn has_due(&self) -> bool {
         self.inner.lock().due().is_some()
     }
 
-    /// How many cuts wait.
+    /// The number of cuts that wait for a flush.
     pub fn waiting(&self) -> usize {
         self.inner.lock().cuts.len()
     }
 
-    /// Whether the last cut up to this entry waits.
+    /// Whether a cut at or before `cut_at` still waits for a flush.
     pub fn waits_for(&self, cut_at: Option<Applied>) -> bool {
         let inner = self.inner.lock();
         let front = inner.cuts.front();
@@ -368,7 +367,7 @@ impl External {
         self.inner.lock().due()
     }
 
-    /// The oldest cut is in the files.
+    /// Records that the oldest cut has been flushed.
     pub fn finish_cut(&self, cut: &Arc<Cut>) {
         self.flushed_ms
             .fetch_max(cut.state.time_ms, Ordering::AcqRel);
@@ -382,23 +381,24 @@ impl External {
         }
     }
 
-    /// The time of the last cut, which may wait for its flush.
+    /// Log time of the last cut, flushed or not, in Unix milliseconds.
     pub fn cut_ms(&self) -> u64 {
         self.cut_ms.load(Ordering::Acquire)
     }
 
-    /// What expired at this time, no entry will ask for again.
+    /// Log time of the last durable cut, in Unix milliseconds. No replayed entry can see a value that had expired by
+    /// then.
     pub fn flushed_ms(&self) -> u64 {
         self.flushed_ms.load(Ordering::Acquire)
     }
 
-    /// From now on only the cuts that exist are flushed.
+    /// Holds back the flush of any cut made after this call.
     pub fn close_gate(&self) {
         let mut inner = self.inner.lock();
         inner.gate = inner.cut_at;
     }
 
-    /// The end of that.
+    /// Undoes [`Self::close_gate`].
     pub fn lift_gate(&self) {
         self.inner.lock().gate = None;
     }

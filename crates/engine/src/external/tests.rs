@@ -69,7 +69,7 @@ impl Node {
         Self::open_on(Arc::new(disk.clone()), disk, seed, options)
     }
 
-    /// On what stands before the disk.
+    /// Opens a node on `fs`, a file system that wraps `disk`.
     fn open_on(fs: Arc<dyn Fs>, disk: MemFs, seed: u64, options: Options) -> Self {
         let clock = Arc::new(ManualClock::new(7));
         let exec = Arc::new(Stepper::new(seed, clock.clone()));
@@ -164,7 +164,7 @@ fn history(rng: &mut Rng, len: usize) -> Vec<Entry> {
     (0..len)
         .map(|_| {
             time_ms += rng.below(50);
-            // A leader whose clock is behind.
+            // Entry timestamps can go backwards, as from a leader whose clock is behind.
             let told = time_ms - rng.below(40);
             let steps = (0..rng.between(0, 3))
                 .map(|_| match rng.below(12) {
@@ -213,8 +213,8 @@ fn history(rng: &mut Rng, len: usize) -> Vec<Entry> {
         .collect()
 }
 
-/// A database that crashes, flushes and compacts at any time goes through the same states, and gives
-/// the same answers, as one that never does.
+/// A database that crashes, flushes and compacts at random goes through the same states and returns the same outcomes
+/// as an undisturbed one.
 #[test]
 fn replay_after_crashes_gives_the_same_state_at_every_entry() {
     for seed in 0..30 {
@@ -260,7 +260,7 @@ fn replay_after_crashes_gives_the_same_state_at_every_entry() {
             }
         }
         assert_eq!(node.contents(), wanted[entries.len() - 1].1, "seed {seed}");
-        // A copy goes through the same as well, namespaces that come later included.
+        // The final state can be checkpointed and verifies as clean.
         let copy = Path::new("/copy");
         node.db.checkpoint(copy).unwrap();
         let report = node.db.verify().unwrap();
@@ -292,7 +292,7 @@ fn a_checkpoint_is_the_state_after_one_entry() {
         entropy: Arc::new(SeededEntropy::new(3)),
         clock: clock.clone(),
     };
-    // A copy for others knows no log of a cluster: it has one of its own.
+    // `Db::checkpoint` makes a standalone database with its own WAL.
     let own = Db::open_with(env.clone(), "/own", options()).unwrap();
     own.put(b"written", b"1").unwrap();
     own.close().unwrap();
@@ -349,7 +349,7 @@ fn nobody_else_writes() {
     assert!(again.is_err(), "an entry is applied once");
     node.db.close().unwrap();
     drop(node);
-    // Nor as a database with a log of its own, once it belongs to a cluster.
+    // Once the database belongs to a cluster, it cannot be opened for writing as a standalone database.
     let opened = Db::open_with(world(&disk), DIR, options());
     assert!(matches!(opened, Err(Error::InvalidArgument(_))));
     let read_only = Options {
@@ -375,8 +375,8 @@ fn a_database_with_unflushed_writes_of_its_own_is_refused() {
     assert_eq!(applier.applied().0, None);
 }
 
-/// An entry of two writes, the second of which asks for a key whose table is damaged: nothing of it gets
-/// into the files, whatever is closed, flushed or copied afterwards.
+/// An entry has two writes, and the second has a condition on a key in a damaged table. No part of the entry reaches
+/// the files, even after a flush, a checkpoint or a close.
 #[test]
 fn an_entry_that_failed_half_way_is_not_kept() {
     let put = |key: &[u8], required: Option<&[u8]>| {
@@ -436,7 +436,7 @@ fn an_entry_that_failed_half_way_is_not_kept() {
     assert_eq!(tables(&after.disk), 1);
 }
 
-/// What a watch from `next` on tells now, in words, by version; `next` is moved behind it.
+/// The events available from version `next` on, as (version, text). Advances `next` past them.
 fn told(node: &Node, next: &mut u64) -> Vec<(u64, String)> {
     let mut watch = node.db.watch(WatchOptions::from(SeqNo(*next))).unwrap();
     let mut out = Vec::new();
@@ -492,7 +492,7 @@ fn watches_of_two_copies_tell_the_same_across_crashes() {
                 node.exec.clear();
                 std::mem::forget(node.db);
                 node = Node::open(disk, rng.next_u64());
-                // It was told more than this copy has after the crash, and not more than others have.
+                // After the crash the watch position may be ahead of this replica, but never ahead of the other.
                 let version = last_version(&node);
                 if version + 1 < at {
                     let ahead = node.db.watch(WatchOptions::from(SeqNo(at)));
@@ -539,7 +539,7 @@ fn watches_reach_back_as_far_as_memory_was_granted() {
         write(at, 4 << 10);
     }
     assert_eq!(woken.load(Ordering::Relaxed), 1);
-    // 8 MiB of memory: an eighth of a MiB for this.
+    // A memory budget of 8 MiB gives the history 128 KiB.
     let oldest = node.db.oldest_watchable().unwrap();
     assert!((50..90).contains(&oldest.0), "{oldest}");
     let too_old = slow.step();
@@ -557,7 +557,7 @@ fn watches_reach_back_as_far_as_memory_was_granted() {
         (100 << 10..=128 << 10).contains(&stats.memory_bytes),
         "{stats:?}"
     );
-    // One that is larger than all of it is told to who is there.
+    // A batch larger than the whole history is still delivered to an up-to-date watch.
     let mut near = node.db.watch(WatchOptions::default()).unwrap();
     write(101, 300 << 10);
     assert!(matches!(near.step(), Ok(WatchStep::Batch(_))));
@@ -566,7 +566,7 @@ fn watches_reach_back_as_far_as_memory_was_granted() {
     assert!(matches!(near.step(), Err(Error::Closed(_))));
 }
 
-/// Entry `number`: two values for blob files.
+/// Applies entry `number`, which writes two values large enough for a blob file.
 fn large(node: &Node, number: u64) {
     let mut rng = Rng::new(number);
     let mut batch = WriteBatch::new();
@@ -589,7 +589,7 @@ fn copies_that_are_cut_at_the_same_entries_have_the_same_blob_files() {
     for number in 1..=30 {
         nodes.iter().for_each(|node| large(node, number));
         if number == 3 {
-            // A flush of its own: its files have other numbers from then on.
+            // An extra flush on one node makes its file numbers diverge.
             cut(&nodes[0]);
         }
         if number % 10 == 0 {
@@ -618,7 +618,7 @@ fn a_copy_is_of_the_last_cut_if_that_will_do() {
     cut(&node);
     large(&node, 6);
     assert_eq!(copy_after(Some(4), "/a"), 5);
-    // That cut is of no use.
+    // The last cut is not after entry 5, so a new cut is made.
     assert_eq!(copy_after(Some(5), "/b"), 6);
     large(&node, 7);
     assert_eq!(copy_after(Some(5), "/c"), 6);
@@ -656,7 +656,7 @@ fn one_cut_is_wanted_for_what_has_expired() {
     assert!(!node.applier.wants_cut());
     pass(2, 10_000, WriteBatch::new());
     assert!(node.applier.wants_cut());
-    // It takes a while until it is flushed.
+    // While the cut waits for its flush, no further cut is requested.
     node.applier.flush_soon().unwrap();
     pass(3, 11_000, WriteBatch::new());
     assert!(!node.applier.wants_cut());
@@ -692,7 +692,7 @@ fn a_cut_is_wanted_for_the_deletes_of_every_namespace() {
         }
         cut(&node);
         assert!(!wants_later());
-        // At first all, then one and the other.
+        // Delete in both namespaces in the first round, then in one per round.
         for (at, space) in spaces.into_iter().enumerate() {
             if round == 0 || round == at + 1 {
                 let mut batch = WriteBatch::new();
@@ -721,7 +721,7 @@ fn a_blob_file_of_the_same_number_is_left_alone() {
     large(&node, 2);
     cut(&node);
     node.db.close().unwrap();
-    // Counting goes on from the counted ones.
+    // After a reopen, content-derived file numbers do not affect the file number counter.
     let after = Node::open(node.disk.fork(), 2);
     assert_ne!(after.contents(), contents);
     let is_counted = |path: &std::path::PathBuf| {

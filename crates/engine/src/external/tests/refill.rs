@@ -1,4 +1,4 @@
-//! Damaged tables made whole by another copy.
+//! Repair of damaged SSTables with data from another replica.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ fn has_damages(node: &Node) -> bool {
     !node.db.damaged_files().is_empty()
 }
 
-/// What `other` has where a table is damaged, asked for in small portions.
+/// Fetches the data of the damaged ranges from `other`, in small pages.
 fn views(other: &Node, damage: &Damage, most: usize) -> Result<Vec<RangeView>, Error> {
     let mut views = Vec::new();
     for range in &damage.ranges {
@@ -47,17 +47,17 @@ fn views(other: &Node, damage: &Damage, most: usize) -> Result<Vec<RangeView>, E
     Ok(views)
 }
 
-/// What becomes of a history in one run.
+/// Outcome counts across the seeds of a test.
 #[derive(Debug, Default)]
 struct Tally {
     refilled: u64,
     entries: u64,
-    /// An entry asked for what was damaged, which is the end of a node.
+    /// Runs in which applying an entry hit the damage, which stops a node.
     stopped: u64,
 }
 
-/// Random damage to the tables of one copy, which another mends while entries go on being applied; then crashes, and
-/// the entries behind the files again.
+/// Damages a random table of one replica and repairs it from another while entries are being applied. Then crashes the
+/// replica and replays the unflushed entries.
 fn mend(seed: u64, tally: &mut Tally) {
     let mut rng = Rng::new(seed);
     let mut entries = history(&mut rng, 200);
@@ -102,7 +102,7 @@ fn mend(seed: u64, tally: &mut Tally) {
     assert_eq!(damages.len(), 1, "seed {seed}");
     let damage = &damages[0];
     let Ok(views) = views(&other, damage, rng.between(1, 4000) as usize) else {
-        return; // Its namespace is dropped by then.
+        return; // The namespace has been dropped on the other replica.
     };
     let ahead = rng.below(20) as usize;
     let mut upto = damaged_at + rng.below(3) as usize;
@@ -130,7 +130,7 @@ fn mend(seed: u64, tally: &mut Tally) {
                 break;
             }
             Refill::Busy => {
-                // A snapshot that is older than the files is let go when nothing else is in the way.
+                // If no job is left to run, the snapshot must be blocking the repair: release it.
                 if !node.exec.run_one() {
                     held.take().expect("nothing runs");
                 }
@@ -138,12 +138,12 @@ fn mend(seed: u64, tally: &mut Tally) {
             Refill::NotYet => {
                 upto = (asked_at + ahead).max(node.next());
                 node.applier.flush_soon().unwrap();
-                // Some of what waits for the flush.
+                // Run some of the pending jobs.
                 for _ in 0..rng.below(30) {
                     node.exec.run_one();
                 }
             }
-            // Its blocks were sound, and compaction has merged it; or its namespace was dropped.
+            // The data blocks were intact and compaction replaced the table, or its namespace was dropped.
             Refill::Gone => return,
         }
     }
@@ -213,12 +213,12 @@ fn write(node: &Node, index: usize, batch: WriteBatch) {
     apply(node, index, &mut entry);
 }
 
-/// Two copies, one on a disk that fails as it is told, whose only table is this.
+/// Two replicas with one table each. Also returns the first replica's fault injector and the path of its table.
 fn two_copies() -> (Node, Node, FaultFs, PathBuf) {
     let disk = MemFs::new();
     let fs = FaultFs::new(Arc::new(disk.clone()), 1);
     let options = Options {
-        // Each read is one of the disk.
+        // No cache, so that every read reaches the disk.
         cache_bytes: Some(0),
         ..many_blocks()
     };
@@ -259,7 +259,7 @@ fn read_all(node: &Node) -> Result<usize, Error> {
 
 #[test]
 fn a_sector_that_cannot_be_read_is_refilled() {
-    // In a block, and in what a table is opened by.
+    // The bad sector is in a data block, then in the footer.
     for from_end in [false, true] {
         let (node, other, fs, path) = two_copies();
         let len = node.disk.read_file(&path).unwrap().len() as u64;
@@ -277,7 +277,7 @@ fn a_sector_that_cannot_be_read_is_refilled() {
         let Refill::Done(entries) = node.db.refill(&damages[0], &views).unwrap() else {
             panic!("there is nothing to wait for");
         };
-        // Without its footer nobody knows where the blocks are, but for those that can be guessed.
+        // Without the footer the block boundaries must be guessed, so more entries may be replaced.
         assert!((1..20).contains(&entries) || from_end, "{entries}");
         assert!(!has_damages(&node));
         assert_eq!(node.contents(), other.contents());
@@ -287,7 +287,7 @@ fn a_sector_that_cannot_be_read_is_refilled() {
 
 #[test]
 fn a_disk_that_could_not_be_read_for_a_moment_does_no_harm() {
-    // For so long: one read, until the table is looked at, until it is written anew.
+    // The fault lasts for one read, until the damage is assessed, or throughout the repair.
     for reads in 0..3 {
         let (node, other, fs, path) = two_copies();
         assert_eq!(read_all(&node).unwrap(), 100);
@@ -327,7 +327,7 @@ fn only_tables_that_cannot_be_read_are_noted() {
     }
     let is_noted = |node: &Node| has_damages(node) || node.db.stats().counters.corruptions > 0;
     assert!(!is_noted(&node));
-    // A flush that cannot write, of a new table and of the manifest.
+    // Write errors of a flush, on a new table or on the manifest, are not damage either.
     for part in [".sst", "MANIFEST"] {
         let (node, _, fs, _) = two_copies();
         let mut batch = WriteBatch::new();
@@ -353,7 +353,7 @@ fn a_lost_range_tombstone_over_many_keys_is_one_again() {
         put_all(&mut batch, 40..41);
         write(node, 2, batch);
         node.applier.flush_soon().unwrap();
-        // But no compaction, which would merge the two.
+        // Stop before a compaction merges the two tables.
         while node.db.stats().levels[0].files < 2 {
             assert!(node.exec.run_one());
         }
@@ -366,10 +366,10 @@ fn a_lost_range_tombstone_over_many_keys_is_one_again() {
     assert!(!node.db.verify().unwrap().is_clean());
     let damage = node.db.damages().unwrap().remove(0);
     let views = views(&other, &damage, 1 << 20).unwrap();
-    // What was put, and the last key of each side of it: not each of the others.
+    // Expect three entries: the put and the last deleted key on each side of it, not one per deleted key.
     let refilled = loop {
         match node.db.refill(&damage, &views).unwrap() {
-            // A merge, which cannot read it either.
+            // A compaction holds the table; it will fail to read it.
             Refill::Busy => assert!(node.exec.run_one()),
             refilled => break refilled,
         }
@@ -413,7 +413,7 @@ fn a_view_of_what_was_deleted_comes_in_portions() {
     assert_eq!(found.len(), 1);
 }
 
-/// What was told of damage that is not mended.
+/// Collects the events about failed repairs.
 #[derive(Default)]
 struct Told(Mutex<Vec<String>>);
 
@@ -450,7 +450,7 @@ fn why_a_table_is_not_refilled_is_told_once_for_each_reason() {
 fn nothing_is_taken_from_a_table_that_is_another_one() {
     let stranger = Node::open_as(MemFs::new(), 3, many_blocks());
     let mut batch = WriteBatch::new();
-    // Nothing that the table could not have, by its keys and numbers.
+    // Keys and sequence numbers lie within those of the real table, so they do not reveal the swap.
     put_all(&mut batch, 1..2);
     put_all(&mut batch, 90..100);
     batch
