@@ -1,19 +1,19 @@
-//! Power loss at every file operation of a scripted history.
+//! Simulates power loss at every file operation of a scripted history.
 //!
-//! The history (puts, batches over two namespaces, range deletes, flushes, compactions, a checkpoint,
-//! namespaces made and dropped) runs on a disk in memory. Before each operation that changes the disk,
-//! and after each store to the log, an image is taken of what the disk would be if power went now:
-//! unsynced data dropped, kept, or torn by seed. Each image is opened and must hold:
+//! The history (puts, batches over two namespaces, range deletes, flushes, compactions, a checkpoint, namespace
+//! creation and drops) runs on an in-memory disk. Before each mutating operation, and after each store to the mapped
+//! WAL, the test takes a crash image in which unsynced data is dropped, kept or randomly torn. Each image must open and
+//! have:
 //!
 //! * every write acknowledged as `sync`;
-//! * whole batches, and of the writes after the last acknowledged one a prefix, in order;
+//! * only whole batches, and a prefix of the writes after the last acknowledged one;
 //! * nothing that was not written;
-//! * every version that a watch was told;
-//! * a changefeed which, where the log is kept, leads from the empty database to what is there, and can
-//!   be followed from the oldest version that it has wherever it is not;
+//! * every version delivered to a watch;
+//! * a changefeed that replays to the current contents if the whole WAL is retained, and otherwise can be followed from
+//!   its oldest version;
 //! * files that `verify` finds clean.
 //!
-//! `FIRN_CRASH_POINTS=n` takes n images (with new seeds) instead of a few thousand.
+//! `FIRN_CRASH_POINTS=n` takes `n` images, with further seeds, instead of a few thousand.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,26 +33,26 @@ use crate::world::{World, tiny};
 
 type State = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// What the history has done so far, seen by the images.
+/// The progress of the history, which each crash image records.
 #[derive(Default)]
 struct Progress {
     /// The state after each write, in order; the first is the empty database.
     states: Vec<State>,
-    /// The write that was last acknowledged as durable: its position in `states`.
+    /// Index in `states` of the last write acknowledged as durable.
     durable: usize,
-    /// The last version that a watch was told.
+    /// The last version delivered to the watch.
     told: u64,
-    /// The checkpoint directory exists from here on, with this state.
+    /// Index in `states` of the checkpoint's contents, once the checkpoint exists.
     checkpoint: Option<usize>,
 }
 
 struct Image {
     operation: u64,
     disk: MemFs,
-    /// `durable` when it was taken.
+    /// `Progress::durable` when the image was taken.
     durable: usize,
     told: u64,
-    /// How many states existed or were being made when it was taken.
+    /// The number of states, including one in flight, when the image was taken.
     known: usize,
     checkpoint: Option<usize>,
 }
@@ -64,16 +64,15 @@ struct Script<'a> {
     progress: Arc<Mutex<Progress>>,
     state: State,
     rng: Rng,
-    /// One batch in so many is durable.
+    /// On average, one in this many batches is a `sync` write.
     durable: u64,
-    /// Long stretches of the history write to one namespace, so that its SSTables may be ahead of the
-    /// durable log; now and then one batch strays. Which namespace it is.
+    /// Index of the namespace that gets almost all writes for a while, so that its SSTables can get ahead of the
+    /// durable WAL.
     favourite: Option<usize>,
 }
 
 impl Script<'_> {
-    /// Announces the state that the next write leads to, makes the write, and notes the
-    /// acknowledgement.
+    /// Records the expected next state, performs the write, and records its acknowledgement.
     fn write(&mut self, next: State, sync: bool, write: impl FnOnce(&Db)) {
         self.state = next.clone();
         self.progress.lock().unwrap().states.push(next);
@@ -87,7 +86,7 @@ impl Script<'_> {
                 Ok(Step::Batch(batch)) => self.progress.lock().unwrap().told = batch.version().0,
                 Ok(Step::Passed) => {}
                 Ok(Step::CaughtUp) => break,
-                // A flush let go of the log before this looked: none is kept for watches here.
+                // No WAL is retained for watches here, and a flush trimmed it before the watch read it.
                 Err(Error::WatchTooOld { .. }) => {
                     self.watch = self.db.watch(WatchOptions::default()).unwrap();
                 }
@@ -156,7 +155,7 @@ impl Script<'_> {
         self.write(next, true, |db| db.drop_namespace(name).unwrap());
     }
 
-    /// The history. Everything in it is decided by the seed.
+    /// Runs the history, which is fully determined by the seed.
     fn run(&mut self) {
         self.create("other");
         for round in 0..6 {
@@ -190,7 +189,7 @@ impl Script<'_> {
     }
 }
 
-/// Runs the history of a seed and returns the images taken, one of `every` operations.
+/// Runs the history of a seed and returns its crash images, one per `every` operations.
 fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Progress>>) {
     let disk = MemFs::new();
     let inner: Arc<dyn Fs> = Arc::new(disk.clone());
@@ -271,7 +270,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
         Err(error) => panic!("{context}: cannot be opened: {error}"),
     };
     let found = contents(&db);
-    // The states before `durable` are gone; what is in flight at the image may be there.
+    // Valid states range from the last durable write to the write in flight.
     let allowed = image.durable..image.known.min(progress.states.len());
     assert!(
         progress.states[allowed.clone()].contains(&found),
@@ -296,7 +295,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     }
     let report = db.verify().unwrap();
     assert!(report.is_clean(), "{context}: {:?}", report.problems);
-    // It must go on working, and a second recovery must agree.
+    // The database must accept writes, and a second recovery must give the same contents.
     db.put(b"after", b"crash").unwrap();
     db.close().unwrap();
     drop(db);
@@ -318,7 +317,7 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
         match watch.step() {
             Ok(Step::CaughtUp) => break,
             Ok(_) => {}
-            // What a power loss took from the log is in SSTables: it goes on behind that.
+            // The power loss left a hole in the WAL whose data is in SSTables: resume after it.
             Err(Error::WatchTooOld { oldest, .. }) if oldest > from.0 => {
                 from = SeqNo(oldest);
                 watch = again.watch(WatchOptions::from(from)).unwrap();
@@ -346,8 +345,8 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     }
 }
 
-/// A second power loss, after a durable write, a buffered one and a flush: what the first one left in the
-/// log must not come up again.
+/// Simulates a second power loss after a durable write, a buffered write and possibly a flush. Stale WAL data from the
+/// first power loss must not reappear.
 fn cut_again(
     context: &str,
     seed: u64,
@@ -386,7 +385,7 @@ fn cut_again(
     }
 }
 
-/// What the changefeed from the beginning leads to, without empty namespaces.
+/// The state obtained by replaying the whole changefeed, without empty namespaces.
 fn replay(db: &Db) -> Result<State, Error> {
     let mut state = State::new();
     let mut watch = db.watch(WatchOptions::from(SeqNo(1)))?;
@@ -453,7 +452,7 @@ fn power_loss_at_every_operation_loses_nothing_that_was_acknowledged() {
     };
     let wanted = number("FIRN_CRASH_POINTS").unwrap_or(2500);
     let mut seed = number("FIRN_CRASH_SEED").unwrap_or(0);
-    // A few operations in one history are looked at in each short run, all of them in a long one.
+    // A short run samples every third operation; a long run checks all of them.
     let every = if wanted > 20_000 { 1 } else { 3 };
     let mut checked = 0;
     while checked < wanted {
@@ -463,7 +462,7 @@ fn power_loss_at_every_operation_loses_nothing_that_was_acknowledged() {
                 ..tiny()
             }
         } else if seed % 4 == 1 {
-            // The whole log stays, for the changefeed.
+            // Retain the whole WAL for the changefeed.
             Options {
                 changefeed_bytes: 1 << 40,
                 changefeed_age: Duration::MAX,
@@ -491,7 +490,7 @@ fn power_loss_at_every_operation_loses_nothing_that_was_acknowledged() {
     println!("{checked} crash points, seeds up to {seed}");
 }
 
-/// The harness bites: an engine that acknowledges before the sync would be caught.
+/// Checks the harness: a crash image does lose unsynced writes, so a premature acknowledgement would be caught.
 #[test]
 fn the_check_finds_a_lost_write() {
     let disk = MemFs::new();
@@ -507,7 +506,7 @@ fn the_check_finds_a_lost_write() {
     let db = world.open(tiny()).unwrap();
     assert_eq!(db.get(b"durable").unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(db.get(b"buffered").unwrap(), None);
-    // And what only a process's death took away is still there.
+    // A process crash without power loss keeps the buffered write.
     let world = World::on(disk.fork(), 1);
     let db = world.open(tiny()).unwrap();
     assert_eq!(db.get(b"buffered").unwrap().as_deref(), Some(&b"2"[..]));

@@ -1,5 +1,5 @@
-//! Disks that err: errors on any call, no space at any point, short and flipped reads, flipped bits
-//! and cut files. Never a panic, a hang, a wrong answer or a silent loss; errors name the file.
+//! Disk faults: errors on any call, a full disk at any point, short and corrupted reads, flipped bits and truncated
+//! files. None may cause a panic, a hang, a wrong result or a silent loss, and errors must name the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn value(rng: &mut Rng) -> Vec<u8> {
     value
 }
 
-/// What a write may have left of each key: the values that the key may have.
+/// The values that each key may have, given that failed writes may or may not have taken effect.
 #[derive(Default)]
 pub(crate) struct Possible(BTreeMap<Vec<u8>, Vec<Option<Vec<u8>>>>);
 
@@ -56,8 +56,8 @@ impl Possible {
     }
 }
 
-/// A fixed history of puts, deletes, flushes, compactions and reads on a disk that may fail at any
-/// moment. Answers are checked; errors are let pass.
+/// Runs a fixed history of puts, deletes, flushes, compactions and reads on a disk that may fail at any time. Results
+/// are checked; errors are tolerated.
 pub(crate) fn history(world: &World, db: &Db, possible: &mut Possible, seed: u64, context: &str) {
     let mut rng = Rng::new(seed);
     let ns = db.default_namespace();
@@ -102,7 +102,7 @@ pub(crate) fn history(world: &World, db: &Db, possible: &mut Possible, seed: u64
     }
 }
 
-/// Every answer of a scan is allowed, and a scan that ends has missed nothing that must be there.
+/// Checks that a scan returns only possible values and, if it completes, misses no key that must exist.
 fn check_scan(db: &Db, possible: &Possible, context: &str) {
     let Ok(mut scan) = db.scan(&db.default_namespace(), ScanOptions::all()) else {
         return;
@@ -179,7 +179,7 @@ fn fail_at(operation: u64, count: u64, seed: u64, fault: Fault, options: &Option
         Err(error) => assert!(!error.to_string().is_empty(), "{context}"),
     }
     world.step(u64::MAX);
-    // What the process left is what the next one finds, with the fault gone.
+    // Reopen the same files without the fault.
     reopen_and_check(world.disk.fork(), &possible, &context);
 }
 
@@ -247,7 +247,7 @@ fn a_full_disk_refuses_puts_takes_deletes_and_recovers_by_itself() {
                 info.kind,
                 OpKind::Write | OpKind::Allocate | OpKind::Create | OpKind::Link | OpKind::SetLen
             );
-            // What is allocated has its space, and every segment of the log is.
+            // WAL segments are preallocated, so writes to them need no new space.
             let has_space =
                 info.kind == OpKind::Write && info.path.extension() == Some("wal".as_ref());
             if number >= from && takes_space && !has_space {
@@ -257,7 +257,7 @@ fn a_full_disk_refuses_puts_takes_deletes_and_recovers_by_itself() {
         }));
         let mut possible = Possible::default();
         history(&world, &db, &mut possible, 4, &context);
-        // Space is back: without a restart, writes are taken again.
+        // Once space returns, writes succeed again without a restart.
         faults.clear_hooks();
         let mut tries = 0;
         loop {
@@ -284,7 +284,7 @@ fn a_full_disk_refuses_puts_takes_deletes_and_recovers_by_itself() {
 
 #[test]
 fn while_the_disk_is_full_deletes_are_taken() {
-    // Deletes live on the reserve, which is one segment of the log.
+    // Deletes use the WAL's reserve, which is one segment.
     let options = Options {
         log_segment_bytes: Some(64 << 10),
         ..tiny()
@@ -353,7 +353,7 @@ fn a_failed_sync_poisons_and_says_why() {
     db.put(b"after", b"3").unwrap();
 }
 
-/// As on a file system that copies what is written, or a disk that has less than it says.
+/// Overwriting preallocated space can fail on a copy-on-write file system or a thinly provisioned disk.
 #[test]
 fn a_log_that_has_no_space_to_be_overwritten_refuses_and_goes_on() {
     for mapped in [true, false] {
@@ -413,15 +413,15 @@ fn small() -> (MemFs, Map) {
             db.flush().unwrap();
         }
     }
-    // Idle for a while, the log marks how far it is durable: from then on damage of the very last
-    // record cannot be taken for a torn write.
+    // An idle WAL records its durable position. After that, damage to the last record cannot be mistaken for a torn
+    // write.
     world.clock.advance(Duration::from_secs(2));
     world.step(100);
     let disk = world.disk.fork();
     (disk, map)
 }
 
-/// Opens and reads everything: right answers or errors that name a file.
+/// Opens the database and reads everything. Each result must be correct or an error that names a file.
 fn read_all(disk: MemFs, map: &Map, context: &str) {
     let world = World::on(disk, 9);
     let db = match world.open(tiny()) {
@@ -482,7 +482,7 @@ fn a_flipped_bit_in_any_byte_is_found() {
     let mut rng = Rng::new(1);
     for path in disk.files() {
         let len = disk.read_file(&path).unwrap().len() as u64;
-        // Log segments are mostly unused; their first part and a sample of the rest will do.
+        // WAL segments are mostly unused, so test their first part and a sample of the rest.
         let is_log = path.extension().is_some_and(|e| e == "wal");
         for offset in 0..len {
             if is_log && offset > 12_000 && !rng.one_in(500) {

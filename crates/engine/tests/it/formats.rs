@@ -1,4 +1,4 @@
-//! The level of formats: raised when something needs it, for good, and taken along by every copy.
+//! The format version is raised on demand and permanently, and checkpoints and repair preserve it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ fn it_is_raised_by_the_first_use_and_goes_with_every_copy() {
     assert_eq!(db.format_level(), 2);
     let after = disk.crash(1, CrashMode::DropUnsynced);
     assert_eq!(level_at(&after, DIR), 2);
-    // A new manifest at each open says it again.
+    // The version survives the manifest rewrite of each open.
     assert_eq!(level_at(&after, DIR), 2);
     db.checkpoint(Path::new("/copy")).unwrap();
     assert_eq!(level_at(&disk, "/copy"), 2);
@@ -47,7 +47,7 @@ fn it_is_raised_by_the_first_use_and_goes_with_every_copy() {
     assert_eq!(level_at(&disk, DIR), 2);
 }
 
-/// Power is lost before every operation of the disk: there is the old level or the new one, and everything else.
+/// After a power loss at any disk operation, the database has the old or the new format version and all its data.
 #[test]
 fn raising_it_is_all_or_nothing() {
     let disk = MemFs::new();
@@ -89,7 +89,8 @@ impl ExternalLog for NoLog {
     fn flushed(&self, _: Applied) {}
 }
 
-/// Where the log is a cluster's only that raises it, and whoever needs more is told how.
+/// In a cluster only the replicated log raises the format version. A caller that needs a newer one gets an error that
+/// says how to upgrade.
 #[test]
 fn the_state_of_a_cluster_is_raised_by_its_log() {
     let disk = MemFs::new();

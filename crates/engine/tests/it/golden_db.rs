@@ -1,8 +1,8 @@
-//! A database as the first version of the format wrote it, in `golden_db/`, and one whose tables say when their
-//! entries expire, in `golden_db_expiry/`: today's code must open both, find them sound and read every key; and as long
-//! as nothing is added to the format it writes the same bytes as in the last one.
+//! Format compatibility. `golden_db/` holds a database in the first format version, and `golden_db_expiry/` one whose
+//! tables have expiry statistics. The current code must open both, verify them and read every key. Until the format is
+//! extended, it must also reproduce the newest one byte for byte.
 //!
-//! That is made by `UPDATE=1 cargo test --test engine golden_db`. Do so for an addition to the format only,
+//! `UPDATE=1 cargo test --test engine golden_db` writes the newest database. Run it only when the format is extended,
 //! and into a new directory: the old ones must stay readable.
 #![allow(
     clippy::disallowed_methods,
@@ -18,9 +18,9 @@ use firn_io::fs::mem::MemFs;
 
 use crate::world::{DIR, World, tiny};
 
-/// The version of this crate that wrote the files: SSTables name it.
+/// The crate version that wrote the golden files. SSTables record it.
 const WRITER: &str = "0.1.0";
-/// After every test's clock.
+/// An expiry time later than any test's clock.
 const EXPIRY_MS: u64 = 4_000_000_000_000;
 
 type Content = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -35,7 +35,7 @@ fn options() -> Options {
     }
 }
 
-/// Oldest first; today's code writes the last one.
+/// The golden directories, oldest first. The current code writes the last one.
 const DIRECTORIES: [&str; 2] = ["golden_db", "golden_db_expiry"];
 
 fn directory(name: &str) -> PathBuf {
@@ -44,7 +44,7 @@ fn directory(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Every kind of file and of entry.
+/// Builds a database with every kind of file and entry.
 fn build() -> MemFs {
     let world = World::new(1);
     let db = world.open(options()).unwrap();
@@ -101,7 +101,7 @@ fn content(db: &Db) -> Content {
     content
 }
 
-/// The files of a database by their path in it.
+/// The files of a database, by relative path.
 fn files(disk: &MemFs) -> BTreeMap<String, Vec<u8>> {
     let named = |path: PathBuf| {
         let name = path.strip_prefix(DIR).ok()?.to_str()?.to_owned();
@@ -144,7 +144,7 @@ fn golden_db_is_read_and_written_as_ever() {
     }
 }
 
-/// Opens a recorded database and compares what is in it. Returns its files.
+/// Opens a golden database and checks its contents. Returns its files.
 fn read(name: &str) -> BTreeMap<String, Vec<u8>> {
     let mut golden = BTreeMap::new();
     recorded(&directory(name), "", &mut golden);
@@ -170,8 +170,8 @@ fn disk_of(files: &BTreeMap<String, Vec<u8>>) -> MemFs {
     disk
 }
 
-/// What is found out in the background about tables of the first version is not written once the directory is somebody
-/// else's, whenever the database was closed.
+/// The background scan for expiry statistics of old tables must not write the manifest after close, whenever the close
+/// happens: another process may own the directory by then.
 #[test]
 fn what_is_learnt_of_old_tables_is_not_written_after_a_close() {
     let mut golden = BTreeMap::new();

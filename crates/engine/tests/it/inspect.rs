@@ -1,4 +1,4 @@
-//! Inspection shows what is there, of sound and of damaged files.
+//! Inspection reports the contents of intact and of damaged files.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ fn describe(disk: &MemFs, path: &Path) -> Inspection {
     inspect(&World::on(disk.clone(), 1).env, path).unwrap()
 }
 
-/// How many parts of each kind a walk meets.
+/// The number of items of each kind that `walk` visits.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Parts {
     edits: u64,

@@ -1,8 +1,8 @@
-//! Random histories of every operation against an ordered map, under many option sets.
+//! Compares random histories of all operations with an ordered map, under several option sets.
 //!
-//! The same seed gives the same history whatever the options, so a difference between two option
-//! sets is a bug in one of them even where the model is silent. A failure prints the seed and the
-//! option set; `FIRN_MODEL_SEED=n` runs that seed alone, `FIRN_MODEL_SEEDS=n` runs more of them.
+//! A seed gives the same history under all options, so any difference between two option sets is a bug, even where the
+//! model does not specify the result. A failure prints the seed and the option set. `FIRN_MODEL_SEED=n` runs only seed
+//! `n`, and `FIRN_MODEL_SEEDS=n` runs `n` seeds.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -117,9 +117,8 @@ struct Run {
     options: Options,
     db: Option<Db>,
     model: Model,
+    /// Each snapshot with the model at that point. No time is stored, because expiry is evaluated at read time.
     snapshots: Vec<(Snapshot, Model)>,
-    /// What the clock said when each snapshot's model was taken does not matter: expiry is judged
-    /// when reading.
     rng: Rng,
 }
 
@@ -469,7 +468,7 @@ impl Run {
                 let count = self.rng.below(40);
                 let keys: Vec<Vec<u8>> = (0..count).map(|_| key(&mut self.rng)).collect();
                 let slices: Vec<&[u8]> = keys.iter().map(|k| &k[..]).collect();
-                // Now, and as a snapshot has it.
+                // Read both the current state and a snapshot.
                 let mut found = vec![(self.db().multi_get(&ns, &slices).unwrap(), &self.model)];
                 if let Some((snapshot, model)) = self.snapshots.first() {
                     found.push((snapshot.multi_get(&ns, &slices).unwrap(), model));

@@ -1,4 +1,4 @@
-//! Many namespaces: what one costs does not depend on how many there are.
+//! The cost per namespace does not depend on the number of namespaces.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn options() -> Options {
     }
 }
 
-/// Makes namespaces with a key in each, and closes the database.
+/// Opens a database and creates `count` namespaces with one key each.
 fn make(world: &World, count: u64) -> firn_engine::Db {
     let db = world.open(options()).unwrap();
     for number in 0..count {
@@ -55,7 +55,7 @@ fn ten_times_as_many_cost_ten_times_as_much() {
     assert!(memory < 2048, "{memory} bytes of memtable for one key");
 }
 
-/// What is not flushed in time is in the log.
+/// Data that is not flushed before the close deadline is recovered from the WAL.
 #[test]
 fn a_close_ends_in_time_and_loses_nothing() {
     let world = World::new(1);

@@ -1,8 +1,8 @@
-//! The order of writes, syncs and renames, which is what survives power loss by: on the main paths
-//! every call that changes what is visible or durable is compared with `golden_order.txt`. A change
-//! there is a change of the argument for durability and wants to be read as one.
+//! Durability depends on the order of writes, syncs and renames. This test traces the main code paths and compares
+//! every file system call that affects visibility or durability with `golden_order.txt`. Review a change to that file
+//! as a change to the durability guarantees.
 //!
-//! `UPDATE=1 cargo test --test engine golden` records it anew.
+//! `UPDATE=1 cargo test --test engine golden` regenerates the file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use firn_io::fs::trace::{Detail, TraceFs};
 
 use crate::world::{DIR, World, tiny};
 
-/// Small enough for every path, large enough for nothing to happen of itself.
+/// Sizes small enough to reach every code path, but large enough that nothing is flushed automatically.
 fn options() -> Options {
     Options {
         memtable_bytes: Some(64 << 10),
@@ -32,7 +32,7 @@ struct Story {
 }
 
 impl Story {
-    /// A world whose disk is this one, its calls written down.
+    /// A test environment on `disk` that traces file system calls.
     fn on(disk: MemFs) -> Self {
         let trace = TraceFs::new(Arc::new(disk.clone()), DIR, Detail::Folded);
         let world = World::through(disk, Arc::new(trace.clone()), 1);
@@ -43,7 +43,7 @@ impl Story {
         self.world.open(options()).unwrap()
     }
 
-    /// Runs the background work of `heading`'s part and begins the next part.
+    /// Runs the pending background jobs, then starts a new section of the trace.
     fn part(&self, heading: &str) {
         self.world.exec.run_all();
         self.trace.note(format!("# {heading}"));
@@ -60,7 +60,7 @@ fn fill(db: &Db, name: &str, keys: std::ops::Range<u32>) {
     db.write(batch, &WriteOptions::sync()).unwrap();
 }
 
-/// Changes namespaces until a change begins a new manifest; returns the lines of that change.
+/// Creates and drops a namespace until the manifest rolls over. Returns the trace of the change that caused it.
 fn roll_the_manifest(story: &Story, db: &Db) -> String {
     let name = "n".repeat(255);
     for _ in 0..10_000 {
@@ -147,7 +147,7 @@ fn golden_order() {
     story.part("put, sync; then the process is killed");
     db.put(b"key", b"value").unwrap();
     let lines = lines + &story.trace.take();
-    // What the dead process would have done at its end must not reach the disk.
+    // Fork the disk first: a killed process would not run its shutdown code.
     let disk = story.world.disk.fork();
     drop(db);
 

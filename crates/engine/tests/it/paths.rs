@@ -1,7 +1,7 @@
-//! The public paths of the engine. Programs may use all of them, so none may go, though most are hidden from the
-//! documentation.
+//! Checks that every public path of the engine still exists. Programs may use all of them, although most are hidden
+//! from the documentation.
 
-/// Imports all items from modules of the engine, and the modules.
+/// Imports the listed modules of the engine and their items.
 macro_rules! reachable {
     ($($($module:ident)::+: $($item:ident)*;)*) => {$(
         const _: () = {
@@ -92,7 +92,7 @@ reachable! {
         wait_for_flushes_until wait_idle wait_stopped;
 }
 
-/// Programs may name every field of the options, so none may be added.
+/// Programs may construct or destructure the option structs exhaustively, so no field may be added.
 const _: fn(Options, ScanOptions, WriteOptions) = |options, scan, write| {
     let Options {
         create_if_missing: _,

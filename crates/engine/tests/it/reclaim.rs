@@ -1,5 +1,4 @@
-//! Space that nobody writes for, and reads over what is gone: both as they are while nothing is flushed or compacted by
-//! hand.
+//! Space reclamation in an idle database, and scans over deleted data, without manual flushes or compactions.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,7 +13,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("key{number:08}").into_bytes()
 }
 
-/// Lets time pass, and what is due with it happen.
+/// Advances the clock second by second and runs the jobs that become due.
 fn pass(world: &World, seconds: u64) {
     for _ in 0..seconds {
         world.clock.advance(Duration::from_secs(1));
@@ -22,7 +21,7 @@ fn pass(world: &World, seconds: u64) {
     }
 }
 
-/// Puts keys that expire at a time, or never.
+/// Puts keys with an optional expiry time.
 fn fill(db: &Db, keys: std::ops::Range<u64>, value: &[u8], expires_at_ms: Option<u64>) {
     let space = db.default_namespace();
     for number in keys {
@@ -42,7 +41,7 @@ fn first(db: &Db, options: ScanOptions) -> Option<Vec<u8>> {
 
 #[test]
 fn what_has_expired_leaves_the_disk_unread() {
-    // In the tree, and in blob files.
+    // Inline values, then blob values.
     for value in [vec![7; 100], vec![7; 1000]] {
         let world = World::new(3);
         let db = world.open(tiny()).unwrap();
@@ -63,7 +62,7 @@ fn what_has_expired_leaves_the_disk_unread() {
         assert!(most < written / 5, "{most} of {written}");
         assert!(stats.disk_bytes < written / 20, "{stats:?}");
         assert!(stats.counters.files_dropped > 20);
-        // Nobody had to read most of it.
+        // Most of the data was dropped without being read.
         let read = stats.counters.compaction_read_bytes;
         assert!(read < written, "{read} of {written}");
         assert_eq!(first(&db, ScanOptions::all()), Some(key(0)));
@@ -93,13 +92,13 @@ fn tables_of_which_half_has_expired_are_written_anew() {
     assert!(after < before / 2, "{after} of {before}");
     let scan = db.scan(&space, ScanOptions::all()).unwrap();
     assert_eq!(scan.into_iter().count(), 500);
-    // It comes to an end.
+    // No further compactions follow.
     let compactions = db.stats().counters.compactions;
     pass(&world, 100);
     assert_eq!(db.stats().counters.compactions, compactions);
 }
 
-/// A table in which nothing exists any more may still hide what is older.
+/// A table whose entries have all expired may still shadow older values.
 #[test]
 fn what_has_expired_goes_on_hiding_older_values() {
     let world = World::new(3);
@@ -159,7 +158,7 @@ fn deletes_give_space_back_though_nobody_writes_on() {
         }
         let scan = db.scan(&space, ScanOptions::all()).unwrap();
         assert_eq!(scan.into_iter().count(), 20);
-        // What it costs to flush a few deletes is more than they free.
+        // A single delete frees too little to justify a flush.
         let flushes = db.stats().counters.flushes;
         db.delete(&key(0)).unwrap();
         pass(&world, 30);
@@ -167,8 +166,8 @@ fn deletes_give_space_back_though_nobody_writes_on() {
     }
 }
 
-/// Whoever stops a store right after a range delete finds the space given back soon after the next start, however few
-/// tables are opened ahead.
+/// If the database is closed right after a range delete, the space is reclaimed soon after the next open, however few
+/// tables are preloaded.
 #[test]
 fn a_deleted_range_is_given_back_after_a_restart() {
     let world = World::new(3);
@@ -188,7 +187,7 @@ fn a_deleted_range_is_given_back_after_a_restart() {
     assert!(after < before / 20, "{after} of {before}");
 }
 
-/// Nobody but the clock has them looked at.
+/// Expiry alone, without reads or writes, triggers the compaction.
 #[test]
 fn what_expired_in_one_of_many_namespaces_is_given_back() {
     const SPACES: u64 = 400;
@@ -212,7 +211,7 @@ fn what_expired_in_one_of_many_namespaces_is_given_back() {
     assert_eq!(db.stats().counters.files_dropped, 1);
 }
 
-/// A snapshot sees what a range delete covers; the files go when it does.
+/// Files under a range delete are kept until the snapshot that sees them is released.
 #[test]
 fn files_under_a_range_delete_wait_for_snapshots() {
     let world = World::new(3);
@@ -228,7 +227,7 @@ fn files_under_a_range_delete_wait_for_snapshots() {
     pass(&world, 30);
     let seen = snapshot.scan(&space, ScanOptions::all()).unwrap();
     assert_eq!(seen.into_iter().count(), 3000);
-    // So that it is not a read that has somebody look.
+    // Let work triggered by the scan finish, so that only the snapshot's release can trigger the next compaction.
     pass(&world, 1);
     assert!(db.stats().disk_bytes >= before);
     drop(snapshot);
@@ -237,8 +236,8 @@ fn files_under_a_range_delete_wait_for_snapshots() {
     assert_eq!(first(&db, ScanOptions::all()), None);
 }
 
-/// A queue: as many keys are put at one end as are taken from the other, each after a look at the first. Nothing is
-/// ever flushed.
+/// A queue workload: each round scans for the first key, deletes it and puts a new key at the other end. Nothing is
+/// flushed.
 #[test]
 fn the_first_key_behind_many_deleted_ones_costs_few_steps() {
     const KEYS: u64 = 20_000;
@@ -289,7 +288,8 @@ fn the_first_key_behind_many_deleted_ones_costs_few_steps() {
     }
 }
 
-/// Where others write, a scan cannot leap by what it learns: it is too old for that. It does not learn it again.
+/// After a concurrent write, a scan's snapshot is too old to use the deleted range that it discovers. The scan must not
+/// search for the end of that range repeatedly.
 #[test]
 fn a_scan_beside_writers_looks_for_the_end_of_a_range_once() {
     const KEYS: u64 = 50_000;
@@ -347,7 +347,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Whatever scans have learnt to leap over, they find what is there.
+    /// Skipping known deleted ranges never makes a scan miss a live key.
     #[test]
     fn scans_leap_over_nothing_that_exists(steps in proptest::collection::vec(step(), 1..60)) {
         let world = World::new(3);

@@ -1,4 +1,4 @@
-//! Repair: what can be read is kept, what cannot is told, and a crash in the middle costs nothing.
+//! Repair keeps all readable data, reports what is lost, and is safe to interrupt.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ fn repair(disk: &MemFs) -> RepairReport {
     repair_dir(&world.env, Path::new(DIR), &tiny(), &mut |_| {}).unwrap()
 }
 
-/// Everything in a database that must open and be sound.
+/// Returns the contents of a database, asserting that it opens and verifies as clean.
 fn contents(disk: &MemFs, context: &str) -> Contents {
     let report = verify(disk);
     assert!(report.is_clean(), "{context}: {:?}", report.problems);
@@ -27,7 +27,7 @@ fn contents(disk: &MemFs, context: &str) -> Contents {
         .open(tiny())
         .unwrap_or_else(|error| panic!("{context}: {error}"));
     let contents = read(&db);
-    // It goes on working, and what it writes then is sound too.
+    // The database still accepts writes and compactions and stays clean.
     db.put(b"after", b"repair").unwrap();
     db.flush().unwrap();
     for ns in db.namespaces() {
@@ -155,7 +155,7 @@ fn without_a_manifest_tables_and_log_have_everything() {
         } else {
             layered(seed)
         };
-        // Files that wait for their removal would be found again.
+        // Remove orphan files first: without a manifest, repair would pick them up.
         for path in verify(&disk).notes {
             remove(&disk, &path.path);
         }
@@ -199,7 +199,7 @@ fn damage_each_table(disk: &MemFs, written: &Contents) {
     let mut rng = Rng::new(3);
     let mut lossless = 0;
     let tables = files(disk, ".sst");
-    // Of many tables some will do.
+    // Sample about eight tables.
     for path in tables.iter().step_by(1 + tables.len() / 8) {
         let len = disk.read_file(path).unwrap().len() as u64;
         let mut offsets: Vec<u64> = (0..12).map(|_| rng.below(len)).collect();
@@ -338,7 +338,7 @@ fn values_of_a_lost_blob_file_are_told_key_by_key_and_never_replaced_by_older_on
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A database all of whose data is in the log, and the state after each write.
+/// A database whose data is only in the WAL, and its state after each write.
 fn logged() -> (MemFs, Vec<Map>) {
     let world = World::new(1);
     let db = world.open(tiny()).unwrap();
@@ -405,7 +405,7 @@ fn a_damaged_log_over_tables_keeps_the_tables() {
     }
 }
 
-/// Several things that are wrong at once.
+/// Named damaged databases: one per kind of damage, and one with several kinds at once.
 fn damages() -> Vec<(&'static str, MemFs)> {
     let (disk, _) = sample(6, &tiny());
     for note in verify(&disk).notes {
@@ -442,7 +442,7 @@ fn damages() -> Vec<(&'static str, MemFs)> {
 #[test]
 fn a_crash_at_any_operation_of_a_repair_costs_nothing() {
     for (name, damaged) in damages() {
-        // What the damage left is durable.
+        // Make the damaged state durable.
         let damaged = damaged.crash(1, CrashMode::KeepAll);
         let whole = damaged.fork();
         repair(&whole);

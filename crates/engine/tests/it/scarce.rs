@@ -1,4 +1,4 @@
-//! What runs out and comes back: space at the start, open files. And what a writer may conclude from an error.
+//! Temporary exhaustion of disk space and file descriptors, and which errors leave a write's outcome unknown.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,7 @@ fn put(db: &Db, key: &[u8], value: &[u8]) -> WriteBatch {
     batch
 }
 
-/// Fills what is left of a disk with somebody else's file.
+/// Fills the rest of the disk with an unrelated file.
 fn fill(disk: &MemFs, capacity: u64) {
     let file = disk.open("/other".as_ref(), firn_io::fs::OpenMode::Create);
     let file = file.unwrap();
@@ -72,13 +72,13 @@ fn a_full_disk_keeps_no_store_from_opening() {
             disk.remove_file("/db/BALLAST".as_ref()).unwrap();
         }
         fill(&disk, CAPACITY);
-        // Twice: the second time there is no ballast.
+        // Open twice: the second time the ballast is already gone.
         for round in 0..2 {
             let context = format!("{context}, round {round}");
             let world = World::on(disk.clone(), 4);
             let db = world.open(options.clone());
             let db = db.unwrap_or_else(|e| panic!("{context}: {e}"));
-            // What is left of the ballast, or of the log, may do for the second one.
+            // Space freed from the ballast or the WAL may suffice in the second round.
             let is_full = round == 0;
             assert!(db.stats().disk_full || !is_full, "{context}");
             for number in 10..KEYS {
@@ -125,7 +125,7 @@ fn a_namespace_is_dropped_on_a_full_disk() {
     db.drop_namespace("space").unwrap();
     let is_gone = |db: &Db| matches!(db.namespace("space"), Err(Error::NamespaceNotFound(_)));
     assert!(is_gone(&db));
-    // It stays gone, whether the process ends now or there is room first.
+    // The drop persists both after a crash and after space returns.
     let crashed = World::on(world.disk.crash(1, CrashMode::DropUnsynced), 4);
     assert!(is_gone(&crashed.open(tiny()).unwrap()));
     faults.clear_rules();
@@ -172,7 +172,7 @@ fn more_tables_and_blob_files_than_may_be_open_are_read() {
     }
 }
 
-/// Whoever has taken all descriptors gives them back some time.
+/// Running out of file descriptors is transient and must not poison the WAL.
 #[test]
 fn too_many_open_files_poison_nothing() {
     for from in (0..4000).step_by(97) {
@@ -210,7 +210,7 @@ fn only_what_came_after_a_failed_sync_was_certainly_not_written() {
     let options = WriteOptions::sync();
     let waits = db.submit(put(&db, b"waits", b"1"), &options).unwrap();
     let asks = db.submit(put(&db, b"asks", b"1"), &options).unwrap();
-    // The sync fails, and the bytes reach the disk all the same.
+    // The fsync fails, but the data still reaches the disk.
     let rule = Rule::new(Fault::Io).on(OpKind::Sync).path_ends(".wal");
     faults.add_rule(rule.times(1));
     let tell = Arc::clone(&told);
@@ -240,7 +240,7 @@ fn only_what_came_after_a_failed_sync_was_certainly_not_written() {
     assert_eq!(seen(&db), [true, true, true, true, false]);
 }
 
-/// The directory is somebody else's from then on.
+/// No file may be deleted after close returns, because another process may own the directory.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a disk that is slow in earnest")]
 fn close_waits_for_files_that_are_being_removed() {

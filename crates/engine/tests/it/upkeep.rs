@@ -1,5 +1,5 @@
-//! Background work as writers and owners meet it: stalls that end, jobs that fail, namespaces that
-//! go, checkpoints, closing in the middle of something.
+//! Background work as seen through the public API: write stalls, failing jobs, namespace drops, checkpoints, and
+//! closing while jobs run.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("key{number:06}").into_bytes()
 }
 
-/// Puts this many keys.
+/// Puts `keys` keys.
 fn fill(db: &Db, keys: u64) {
     let space = db.default_namespace();
     for number in 0..keys {
@@ -39,7 +39,7 @@ fn faulty(seed: u64) -> (World, Arc<FaultFs>) {
     (World::through(disk, faults.clone(), seed), faults)
 }
 
-/// Lets time pass, and what is due with it happen.
+/// Advances the clock and runs the jobs that become due.
 fn pass(world: &World, time: Duration) {
     for _ in 0..time.as_millis() / 100 {
         world.clock.advance(Duration::from_millis(100));
@@ -64,7 +64,7 @@ fn two_tables(world: &World) -> Db {
     db
 }
 
-/// Reads over several runs of L0 and much below them have these joined in L0, and nobody sees a difference.
+/// Reads over several L0 runs above a large last level trigger an intra-L0 compaction, which changes no read result.
 #[test]
 fn reads_have_the_runs_of_l0_joined() {
     let world = World::new(7);
@@ -133,7 +133,7 @@ fn reads_have_the_runs_of_l0_joined() {
     read("three");
     assert_eq!((files(0), files(6)), (1, base));
     assert!((now(), then()) == before);
-    // Newer ones lie above it.
+    // A newer flush lies above the merged file.
     change(3);
     let before = (now(), before.1);
     assert_eq!(files(0), 2);
@@ -146,7 +146,7 @@ fn reads_have_the_runs_of_l0_joined() {
     assert!((now(), then()) == before);
 }
 
-/// What readers use is in other files after a merge; the cache has it all the same, and nothing else.
+/// After a compaction the cache holds the hot data from the new files, and nothing else.
 #[test]
 fn what_was_in_the_cache_is_there_after_a_merge() {
     let world = World::new(7);
@@ -180,7 +180,7 @@ fn what_was_in_the_cache_is_there_after_a_merge() {
     assert!(read(1000..1500) > 100);
 }
 
-/// Scans and point reads over two tables that overlap make one of them, and then no more.
+/// Scans or point reads over two overlapping tables trigger one compaction, and no more after that.
 #[test]
 fn reads_that_ask_several_tables_have_them_merged() {
     for scans in [true, false] {
@@ -217,8 +217,8 @@ fn reads_that_ask_several_tables_have_them_merged() {
     }
 }
 
-/// A flush waits for the log where a power loss could else leave more of one write than of another, or
-/// where somebody still waits for a write to be durable; and only there.
+/// A flush waits for a WAL fsync only if necessary: another namespace or a watch needs the WAL, or a durable write is
+/// pending.
 #[test]
 fn a_flush_waits_for_the_log_where_it_must() {
     struct Case {
@@ -311,13 +311,13 @@ fn a_stall_over_many_small_memtables_ends() {
         batch.put(&space, b"key", &[7; 4000]).unwrap();
     }
     db.write(batch, &WriteOptions::sync()).unwrap();
-    // No memtable is full, all together are: more than one must be flushed before there is room.
+    // No single memtable is full, but the total is over budget: several must be flushed to end the stall.
     db.put(b"after", b"1").unwrap();
     let memtables = db.stats().memory.memtables;
     assert!(memtables < 4 * (16 << 10), "{memtables} bytes");
 }
 
-/// Whoever asks for a flush hears how that one went, not how the one before did.
+/// An explicit flush returns its own result, not the error of an earlier flush.
 #[test]
 fn a_flush_that_is_asked_for_does_not_answer_with_an_old_error() {
     let (world, faults) = faulty(4);
@@ -355,14 +355,14 @@ fn a_compaction_that_fails_holds_up_no_flush() {
     db.flush().unwrap();
     assert!(db.stats().background_error.is_some());
     assert!(db.wait_idle().is_err());
-    // What failed is gone: nothing is wrong any more once that was noticed.
+    // Dropping the namespace removes the failing work, and the next retry clears the error.
     db.drop_namespace("space").unwrap();
     pass(&world, Duration::from_secs(60));
     assert_eq!(db.stats().background_error, None);
     db.wait_idle().unwrap();
 }
 
-/// Fills a small disk, has `delete` make room, which is told how many keys there are, and waits.
+/// Fills a small disk, calls `delete` with the number of keys written, and checks that puts succeed again.
 fn make_room_by(delete: impl Fn(&World, &Db, u64)) {
     let world = World::new(3);
     world.disk.set_capacity(4 << 20);
@@ -430,7 +430,7 @@ fn a_drop_that_fails_keeps_what_was_written() {
         db.namespace("space"),
         Err(Error::NamespaceNotFound(_))
     ));
-    // Log that only the namespace needs must stay as long as a restart may find it.
+    // The WAL that only this namespace needs must be retained while a restart could still find the namespace.
     for number in 0..500u64 {
         db.put(&key(number), &[7; 100]).unwrap();
         world.step(2);
@@ -444,14 +444,14 @@ fn a_drop_that_fails_keeps_what_was_written() {
             assert_eq!(found.as_deref(), Some(&b"value"[..]));
         }
     }
-    // It can be tried again.
+    // The drop can be retried.
     db.drop_namespace("space").unwrap();
     db.create_namespace("space").unwrap();
     let space = db.namespace("space").unwrap();
     assert!(db.get_in(&space, b"key").unwrap().is_none());
 }
 
-/// Holds a compaction up until the database is being closed.
+/// Blocks a compaction until the database starts closing.
 #[derive(Default)]
 struct HoldUp {
     db: OnceLock<Weak<Db>>,
@@ -486,7 +486,7 @@ fn close_waits_for_a_compaction_that_somebody_asked_for() {
     let db = Arc::new(Db::open(dir.path().join("db"), tiny()).unwrap());
     fill(&db, 2000);
     db.wait_idle().unwrap();
-    // One file in L0 is compacted by nobody else.
+    // A single L0 file does not trigger a background compaction.
     fill(&db, 50);
     let listener = Arc::new(HoldUp::default());
     listener.db.set(Arc::downgrade(&db)).unwrap();
@@ -561,7 +561,7 @@ fn a_checkpoint_removes_a_half_made_one_and_nothing_else() {
     let db = Db::open(dir.path().join("db"), tiny()).unwrap();
     fill(&db, 3000);
     let (copy, partial) = (dir.path().join("copy"), dir.path().join("copy.partial"));
-    // Somebody's directory of that name stays as it is.
+    // An unrelated directory with the temporary name is left untouched.
     let fs = OsFs::new();
     fs.create_dir_all(&partial.join("theirs")).unwrap();
     fs.open(&partial.join("file"), OpenMode::CreateNew).unwrap();
@@ -570,7 +570,7 @@ fn a_checkpoint_removes_a_half_made_one_and_nothing_else() {
         assert!(fs.exists(&partial.join(left)).unwrap());
     }
     assert!(!fs.exists(&copy).unwrap());
-    // What a checkpoint left that was cut short goes.
+    // The remains of an interrupted checkpoint are removed.
     fs.remove_dir(&partial.join("theirs")).unwrap();
     db.checkpoint(&copy).unwrap();
     assert!(!fs.exists(&partial).unwrap());
@@ -584,13 +584,13 @@ fn check(dir: &Path) {
     }
 }
 
-/// Tables are opened by who wrote them, and after a start in the background.
+/// Tables are preloaded by the job that wrote them, and in the background after a restart.
 #[test]
 fn the_first_read_finds_tables_open() {
     let (world, faults) = faulty(11);
     let look = |db: &Db| {
         let before = faults.op_count();
-        // Behind the first key and before the last one: a filter says no.
+        // The key is within the table's range but rejected by its filter, so an open table needs no I/O.
         assert!(db.get(&[&key(50)[..], b"?"].concat()).unwrap().is_none());
         faults.op_count() - before
     };

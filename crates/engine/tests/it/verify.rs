@@ -1,4 +1,4 @@
-//! Verification finds every damage, names the file, and finds nothing where there is none.
+//! Verification detects all damage, names the damaged file, and reports no false positives.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use firn_io::rng::Rng;
 
 use crate::world::{DIR, START_MS, World, tiny};
 
-/// By namespace, what a reader must find.
+/// The expected keys and values, by namespace.
 pub(crate) type Contents = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 pub(crate) fn key(number: u64) -> Vec<u8> {
@@ -56,12 +56,12 @@ pub(crate) fn sample(seed: u64, options: &Options) -> (MemFs, Contents) {
         write(&db, &spaces, &mut contents, &mut rng, 80);
     }
     db.sync().unwrap();
-    // As a killed process leaves it: what is not flushed is in the log.
+    // Fork the disk without closing, as after a kill: unflushed data is only in the WAL.
     (world.disk.fork(), contents)
 }
 
-/// A closed database in which compaction has made levels of many files as it saw fit, so that files
-/// of different levels have operations of the same time.
+/// A closed database with many files in several levels, built by automatic compaction, so that the sequence number
+/// ranges of different levels overlap.
 pub(crate) fn layered(seed: u64) -> (MemFs, Contents) {
     let world = World::new(seed);
     let db = world.open(tiny()).unwrap();
@@ -125,7 +125,7 @@ pub(crate) fn verify(disk: &MemFs) -> VerifyReport {
     verify_dir(&world.env, Path::new(DIR), &mut |_| {}).unwrap()
 }
 
-/// What the data files hold by their own account, read through the public API.
+/// The number of SSTables, as reported by the public API.
 fn entries_of(disk: &MemFs) -> usize {
     let world = World::on(disk.fork(), 1);
     let db = world
@@ -211,11 +211,11 @@ fn a_database_in_use_is_locked_and_none_is_none() {
     assert!(verify(&world.disk).is_clean());
 }
 
-/// The files of a database whose damage must be found.
+/// The files of a database in which damage must be detected.
 fn live(disk: &MemFs) -> Vec<PathBuf> {
     let orphans = verify(disk).notes;
     let uninteresting = |path: &Path| {
-        // Neither has content that anybody reads.
+        // The contents of these files are never read.
         let name = path.file_name().unwrap().to_str().unwrap();
         name == "LOCK" || name == "BALLAST" || name.ends_with(".spare") || name.ends_with(".tmp")
     };
@@ -225,8 +225,8 @@ fn live(disk: &MemFs) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Bytes that nothing reads, by file: the unused rest of log segments behind the last frame, the
-/// padding between frames, and what lies behind the last sealed edit of a manifest.
+/// Flips one bit and returns whether verification notices, asserting that it names the right file. Some bytes are never
+/// read: the unused tail of a WAL segment, padding between frames, and anything after a manifest's last sealed edit.
 fn is_found(disk: &MemFs, path: &Path, offset: u64, bit: u8) -> bool {
     let damaged = disk.fork();
     damaged.flip_bit(path, offset, bit).unwrap();
@@ -265,7 +265,7 @@ fn a_flipped_bit_in_any_byte_is_found_and_its_file_named() {
             .iter()
             .rposition(|&byte| byte != 0)
             .map_or(0, |last| last + 1);
-        // A seal, which is written and not synced, ends a manifest: an empty frame of nine bytes.
+        // A manifest ends with a seal, an empty frame of nine bytes that is written but not synced.
         let sealed = if is_manifest {
             bytes.len() - 9
         } else {
@@ -280,8 +280,8 @@ fn a_flipped_bit_in_any_byte_is_found_and_its_file_named() {
             }
             let found = is_found(&disk, &path, offset as u64, rng.below(8) as u8);
             if is_log {
-                // The last record that was synced may be taken for one that was not (the reader's
-                // page tells); padding, and zeros behind the end, are never read.
+                // Damage to the last synced record can look like a torn write (see the WAL reader). Padding and the
+                // zeros after the end are never read.
                 continue;
             }
             assert!(
@@ -299,7 +299,7 @@ fn a_flipped_bit_in_any_byte_is_found_and_its_file_named() {
     }
 }
 
-/// Of the log all but the unsynced tail, the padding and the unused rest is found.
+/// Damage anywhere in the WAL is detected, except in the unsynced tail, the padding and the unused space.
 #[test]
 fn a_flipped_bit_in_a_record_of_the_log_is_found() {
     let world = World::new(1);
@@ -347,7 +347,7 @@ fn missing_and_cut_files_are_found() {
     for path in live(&disk) {
         let is_log = is_log(&path);
         let bytes = disk.read_file(&path).unwrap();
-        // A manifest cut between two edits is a sound manifest of an earlier time.
+        // A manifest truncated between two edits is a valid older manifest.
         let is_manifest = path.to_str().unwrap().contains("MANIFEST");
         let half = if is_manifest { 40 } else { bytes.len() / 2 };
         let almost = if is_manifest { 20 } else { bytes.len() - 1 };
@@ -371,7 +371,7 @@ fn missing_and_cut_files_are_found() {
             .unwrap();
         let report = verify(&damaged);
         if is_log && last_log.as_ref() == Some(&path) && report.is_clean() {
-            // It was made for what would come next.
+            // The last segment was preallocated and held no data.
             continue;
         }
         assert!(!report.is_clean(), "{} is missing", path.display());
@@ -482,7 +482,7 @@ fn verify_notes(disk: &MemFs) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Two tables that each have a version of one key, with the levels of the two exchanged.
+/// Two tables with different versions of the same keys, whose levels are swapped so that the older lies above.
 pub(crate) fn upside_down() -> MemFs {
     let world = World::new(1);
     let db = world.open(tiny()).unwrap();
@@ -567,7 +567,7 @@ fn a_manifest_that_says_wrong_things_of_a_table_is_found() {
         let mut meta = file.meta.clone();
         let (id, level) = (meta.id, level);
         change(&mut meta);
-        // A file cannot change in one edit.
+        // One edit cannot both remove and add the same file.
         let blobs: Vec<_> = version
             .blobs()
             .iter()

@@ -1,5 +1,5 @@
-//! The changefeed: exactly the committed batches, in order, from any version on, and a defined end
-//! where that cannot be.
+//! The changefeed delivers exactly the committed batches, in order, from any retained version, and otherwise fails with
+//! a specific error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use firn_io::rng::Rng;
 
 use crate::world::{World, tiny};
 
-/// An event with everything in it owned.
+/// An owned copy of a watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Told {
     version: u64,
@@ -83,7 +83,7 @@ fn from(version: u64) -> WatchOptions {
     WatchOptions::from(SeqNo(version))
 }
 
-/// The whole log is kept.
+/// Options that retain the whole WAL.
 fn kept() -> Options {
     Options {
         changefeed_bytes: 1 << 40,
@@ -92,7 +92,7 @@ fn kept() -> Options {
     }
 }
 
-/// Random writes, and what a watch must tell of them.
+/// Random writes, and the events that a watch must deliver for them.
 struct History {
     db: Db,
     rng: Rng,
@@ -135,7 +135,7 @@ impl History {
                     Owned::Put(key, b"soon".to_vec(), Some(5_000_000_000_000))
                 }
                 _ => {
-                    // Some are for blob files: the changefeed has them whole all the same.
+                    // Some values go to blob files; the changefeed must still deliver them in full.
                     let len = if self.rng.one_in(8) {
                         3000
                     } else {
@@ -183,7 +183,7 @@ impl History {
         }
     }
 
-    /// What a watch with these options must tell.
+    /// The events that a watch with these options must deliver.
     fn expected(&self, options: &WatchOptions) -> Vec<Told> {
         let first = options.from.unwrap().0;
         let start = options.start.clone().unwrap_or_default();
@@ -233,7 +233,7 @@ fn a_watch_tells_exactly_what_was_committed() {
                     watches.push((options, Some(watch), Vec::new()));
                 }
                 4 if step % 3 == 0 => {
-                    // A restart, clean or not: each watch goes on where it was.
+                    // After a clean or unclean restart, each watch resumes at its position.
                     let places: Vec<SeqNo> = watches
                         .iter_mut()
                         .map(|(_, watch, _)| watch.take().unwrap().next_version())
@@ -243,7 +243,7 @@ fn a_watch_tells_exactly_what_was_committed() {
                     } else {
                         history.db.sync().unwrap();
                     }
-                    // What a dead process would do at its end must not reach the disk.
+                    // Fork the disk first: a killed process would not run its shutdown code.
                     world = World::on(world.disk.fork(), seed);
                     let db = world.open(kept()).unwrap();
                     for ((options, watch, _), place) in watches.iter_mut().zip(places) {
@@ -306,8 +306,7 @@ fn from_now_on_means_what_is_committed_later() {
     assert!(db.watch(WatchOptions::default().namespace("none")).is_err());
 }
 
-/// The version that a watch begins after is not given out again after a power loss, though the writes
-/// before it did not ask for a sync.
+/// Versions before a watch's start position are not reused after a power loss, even if they were buffered writes.
 #[test]
 fn where_a_watch_begins_survives_power_loss() {
     let world = World::new(1);
@@ -325,7 +324,7 @@ fn where_a_watch_begins_survives_power_loss() {
     assert_eq!(all(&mut resumed).len(), 1);
 }
 
-/// Who rests in the middle of a large record does not keep it for itself, and goes on where it was.
+/// Paused watches share one copy of a large record, and each resumes at its position.
 #[test]
 fn resting_watches_share_what_is_large() {
     let world = World::new(1);
@@ -364,7 +363,7 @@ fn resting_watches_share_what_is_large() {
     );
 }
 
-/// The middle of a batch is a place to go on from, too.
+/// A watch can start in the middle of a batch.
 #[test]
 fn a_watch_can_begin_inside_a_batch() {
     let world = World::new(1);
@@ -384,7 +383,7 @@ fn a_watch_can_begin_inside_a_batch() {
     assert_eq!(versions, [(3, 5), (4, 5), (5, 5), (6, 6)]);
 }
 
-/// What a watch was told, power loss does not take back: a buffered write is told once it is durable.
+/// Power loss never undoes a delivered event: a buffered write is delivered only once it is durable.
 #[test]
 fn only_durable_writes_are_told() {
     let world = World::new(1);
@@ -427,7 +426,7 @@ fn fill(db: &Db, rounds: u32) {
     }
 }
 
-/// Log is kept up to the configured bytes; who wants older versions is told the oldest there is.
+/// The WAL is retained up to the configured size. A watch from an older version fails with the oldest available one.
 #[test]
 fn retention_by_bytes_and_a_defined_answer_behind_it() {
     let world = World::new(1);
@@ -493,7 +492,7 @@ fn retention_by_age_and_none_at_all() {
     assert_eq!(db.stats().watch.kept_bytes, 0);
 }
 
-/// A full disk lets go of log that only watches want.
+/// A full disk deletes WAL segments that are retained only for watches.
 #[test]
 fn a_full_disk_comes_before_the_changefeed() {
     let world = World::new(1);
@@ -515,7 +514,7 @@ fn a_full_disk_comes_before_the_changefeed() {
     assert!(matches!(db.watch(from(1)), Err(Error::WatchTooOld { .. })));
 }
 
-/// A reader far behind, beyond what memory keeps, reads the segments and then meets the others.
+/// A watch that falls behind the in-memory ring reads the segments and then catches up with the other watches.
 #[test]
 fn a_slow_reader_reads_the_segments_and_misses_nothing() {
     let world = World::new(1);
@@ -564,7 +563,7 @@ fn a_dropped_namespace_is_told_and_its_name_survives() {
         db.watch(from(1).namespace("gone")),
         Err(Error::NamespaceNotFound(_))
     ));
-    // Nobody remembers the name now: it is found further on in the log.
+    // After a reopen the name is no longer in memory and must come from the drop record later in the WAL.
     fill(&db, 20);
     db.close().unwrap();
     drop((watch, named, db));
@@ -575,8 +574,8 @@ fn a_dropped_namespace_is_told_and_its_name_survives() {
     assert_eq!(got, events);
 }
 
-/// A drop that power loss cut after its record was durable is completed by the next open, so that
-/// nobody was told of a drop that did not happen; no version is given out twice.
+/// If power is lost after a drop record is durable, the next open completes the drop, so a delivered drop event stays
+/// true. No version is reused.
 #[test]
 fn a_drop_that_was_told_is_completed() {
     let disk = MemFs::new();
@@ -604,7 +603,7 @@ fn a_drop_that_was_told_is_completed() {
     assert_eq!(db.put(b"next", b"").unwrap(), SeqNo(3));
 }
 
-/// No version is used twice when the last operations were in a namespace that is gone.
+/// No version is reused when the last operations were in a dropped namespace.
 #[test]
 fn versions_of_a_dropped_namespace_are_not_used_again() {
     let world = World::new(1);
@@ -696,7 +695,7 @@ fn a_failed_log_and_a_closed_database_end_it_after_the_last_durable_batch() {
     assert!(matches!(watch.next(), Some(Err(Error::Closed(_)))));
 }
 
-/// On threads: writers go on while watches read, wait and drop out.
+/// With real threads: writers continue while watches read, wait and end.
 #[test]
 fn watches_on_threads_see_every_write_once() {
     const WRITES: u64 = 400;

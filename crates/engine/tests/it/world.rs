@@ -1,5 +1,5 @@
-//! A world for one test: a disk in memory, a clock that is told the time, and background work that
-//! runs when the test says so.
+//! A deterministic test environment: an in-memory disk, a manual clock, and background jobs that run only when the test
+//! steps them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use firn_io::fs::Fs;
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::SeededEntropy;
 
-/// Where the database is in every test.
+/// The database directory in every test.
 pub(crate) const DIR: &str = "/db";
 
-/// When every test begins, in Unix milliseconds.
+/// The initial clock time of every test, in Unix milliseconds.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
 pub(crate) struct World {
