@@ -1,4 +1,4 @@
-//! What the engine's callers are told when something fails, and what they must do about it.
+//! The engine's errors, and how callers should respond to each.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,8 +6,7 @@ use std::path::PathBuf;
 /// The result of an operation on the engine.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A failed operation. The variants are few, because each asks something else of the caller;
-/// details are in the message.
+/// A failed operation. Each variant calls for a different response from the caller; the message has the details.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -25,66 +24,66 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// The call itself is wrong (an empty range, an unknown option). Do not repeat it.
+    /// The call is invalid, for example because of an empty range or an unknown option. Do not retry.
     InvalidArgument(String),
-    /// Something is larger than allowed. Do not repeat it.
+    /// A size limit was exceeded. Do not retry.
     LimitExceeded {
-        /// Which limit, as the options and the documentation name it: `key_bytes`, `value_bytes`...
+        /// The name of the limit, as in the options and the documentation, such as `key_bytes` or `value_bytes`.
         limit: &'static str,
-        /// Its value.
+        /// The maximum allowed value.
         max: u64,
-        /// What was asked for.
+        /// The requested value.
         actual: u64,
     },
-    /// A condition of a batch did not hold; nothing was written. Read again, decide again.
+    /// A condition of a batch did not hold; nothing was written. Read the key again before retrying.
     ConditionFailed {
         /// The position of the failed condition in the batch.
         index: usize,
         /// The version that the key has now; `None` if it does not exist.
         actual: Option<u64>,
     },
-    /// There is no namespace of this name.
+    /// No namespace has this name.
     NamespaceNotFound(String),
-    /// There is a namespace of this name already.
+    /// A namespace with this name already exists.
     NamespaceExists(String),
-    /// Stored bytes are damaged. Run verify; restore or repair.
+    /// Stored data is corrupt. Verify the database, then restore or repair it.
     Corruption {
         /// The damaged file.
         path: PathBuf,
-        /// Where in it.
+        /// The byte offset of the damage.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the damage.
         detail: String,
     },
-    /// The files are of a format version that this build does not know. Use a newer build.
+    /// The files have a format version that this build does not support. Use a newer build.
     UnsupportedFormat(String),
-    /// What was asked for would be stored in a way that came with a later level of formats than the database has (see
-    /// [`crate::base::formats`]); nothing was written. Raise its cluster.
+    /// The operation needs a newer format version than the database has (see [`crate::base::formats`]); nothing was
+    /// written. Upgrade the cluster's format version.
     #[doc(hidden)]
     FormatLevel {
-        /// The level that it takes.
+        /// The required format version.
         needs: u16,
-        /// The level that the database has.
+        /// The database's format version.
         has: u16,
     },
-    /// The disk refused an operation. For writes the engine is poisoned if durability is in doubt.
+    /// An I/O operation failed. If that leaves the durability of a write in doubt, the engine is poisoned.
     Io(firn_io::Error),
-    /// The disk is full: the write was refused and nothing was lost. Delete data or add space;
-    /// deletes are still accepted and writes resume by themselves.
+    /// The disk is full: the write was rejected and nothing was lost. Delete data or add space. Deletes are still
+    /// accepted, and other writes resume automatically.
     DiskFull(String),
-    /// A write to the log failed, so that no further write can be promised. Reads go on. Restart the process
-    /// after mending the disk. If it was this write, or one that waited with it,
-    /// [`is_outcome_unknown`](Self::is_outcome_unknown) says so.
+    /// A WAL write or fsync failed, so all further writes are rejected. Reads still work. Fix the disk and restart the
+    /// process. For writes that were in flight at the failure, [`is_outcome_unknown`](Self::is_outcome_unknown) is
+    /// true.
     Poisoned(String),
-    /// Writes arrive faster than the disk takes them; nothing was written. Repeat after the delay.
+    /// Writes arrive faster than the disk can absorb them; nothing was written. Retry after the delay.
     Overloaded {
-        /// When it is worth trying again, in milliseconds.
+        /// The suggested delay before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// A watch wants versions that the log no longer has. Read the state (a scan, a checkpoint) and
+    /// A watch requested versions that are no longer retained. Read the current state with a scan or a checkpoint, and
     /// watch from there.
     WatchTooOld {
-        /// The version it wants.
+        /// The requested version.
         wanted: u64,
         /// The oldest version that a watch can begin at.
         oldest: u64,
@@ -95,17 +94,17 @@ pub enum Error {
     Closed(&'static str),
 }
 
-/// How the detail of [`Error::Poisoned`] begins for a write that was on its way to the disk.
+/// Prefix of the [`Error::Poisoned`] detail for a write that was in flight when the WAL failed.
 const IN_DOUBT: &str = "this write may be there after a restart or not: ";
 
 impl Error {
-    /// Whether nobody can say what became of the write: read the key after a restart, or repeat the write under a
-    /// condition. If not, a write that failed was not done and will not be.
+    /// Whether the write may or may not have taken effect. If so, read the key after a restart or retry with a
+    /// condition. Otherwise a failed write has not been applied and never will be.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::Poisoned(detail) if detail.starts_with(IN_DOUBT))
     }
 
-    /// The failure of the log as those are told whose write had come into it.
+    /// Marks a WAL failure as having an unknown outcome, for writes that had already reached the WAL.
     #[must_use]
     pub(crate) fn in_doubt(self) -> Self {
         match self {
@@ -116,12 +115,12 @@ impl Error {
         }
     }
 
-    /// Whether too many files are open: it passes.
+    /// Whether the operation failed because too many files are open. This error is transient.
     pub fn is_out_of_files(&self) -> bool {
         matches!(self, Self::Io(error) if error.is_out_of_files())
     }
 
-    /// Damage found at `offset` of `path`.
+    /// Creates a corruption error for `offset` in the file `path`.
     #[doc(hidden)]
     pub fn corruption(path: impl Into<PathBuf>, offset: u64, detail: impl Into<String>) -> Self {
         Self::Corruption {
@@ -131,7 +130,7 @@ impl Error {
         }
     }
 
-    /// Whether stored bytes were found damaged.
+    /// Whether stored data was found to be corrupt.
     pub fn is_corruption(&self) -> bool {
         matches!(self, Self::Corruption { .. })
     }
@@ -145,7 +144,7 @@ impl Error {
         }
     }
 
-    /// A second copy, for a failure that several waiters must be told of.
+    /// Copies the error, so that one failure can be reported to several waiters.
     #[must_use]
     pub fn duplicate(&self) -> Self {
         match self {

@@ -1,5 +1,5 @@
-//! What the engine tells the world: typed events as they happen, and counters to be read at any
-//! time. The engine writes no log; the server turns these into log lines and metrics.
+//! Observability: typed events and counters. The engine does no logging itself; the server turns these into log lines
+//! and metrics.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,23 +8,23 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::base::key::{NamespaceId, SeqNo};
 
-/// Is told of every [`Event`], on the thread where it happens: it must be quick and must not call
-/// back into the database.
+/// Receives every [`Event`] on the thread that produced it. A listener must return quickly and must not call back into
+/// the database.
 pub trait EventListener: Send + Sync {
-    /// Something happened.
+    /// Called for each event.
     fn on_event(&self, event: &Event);
 }
 
-/// What an operator has to do about an [`Event`].
+/// How much operator attention an [`Event`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Nothing: a step of what always goes on. Counters sum them up.
+    /// Routine activity, also summarized by the counters. No action is needed.
     Debug,
-    /// Nothing: something changed that seldom does.
+    /// An infrequent change of state. No action is needed.
     Info,
-    /// To look if it comes again: it is worse than it should be, and passes or is tried again.
+    /// A problem that is transient or is being retried. Investigate if it recurs.
     Warning,
-    /// Something, or it stays as it is.
+    /// A problem that persists until an operator acts.
     Error,
 }
 
@@ -32,119 +32,120 @@ pub enum Severity {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// The database is open.
+    /// Recovery has finished and the database is open.
     RecoveryEnd {
         /// Log records replayed.
         records: u64,
         /// Log bytes replayed.
         log_bytes: u64,
-        /// Bytes of unacknowledged, torn log tail that were cut.
+        /// Bytes of torn, unacknowledged data truncated from the end of the WAL.
         torn_bytes: u64,
-        /// How long opening took.
+        /// Duration of the open, in microseconds.
         micros: u64,
     },
     /// A memtable is about to be written to L0.
     FlushBegin {
-        /// Whose.
+        /// The namespace being flushed.
         namespace: NamespaceId,
-        /// Its memory.
+        /// Size of the memtable in bytes.
         memtable_bytes: u64,
     },
     /// A memtable was written to L0.
     FlushEnd {
-        /// Whose.
+        /// The namespace that was flushed.
         namespace: NamespaceId,
-        /// Bytes of SSTable and blob file.
+        /// Bytes written to the SSTable and the blob file.
         bytes: u64,
-        /// How long it took.
+        /// Duration of the flush, in microseconds.
         micros: u64,
     },
     /// A compaction starts.
     CompactionBegin {
-        /// Whose.
+        /// The namespace being compacted.
         namespace: NamespaceId,
-        /// From which level.
+        /// The input level.
         level: usize,
-        /// To which level.
+        /// The output level.
         output_level: usize,
-        /// Bytes of its inputs.
+        /// Total size of the input files in bytes.
         input_bytes: u64,
-        /// Why it was chosen.
+        /// What triggered the compaction.
         reason: &'static str,
     },
     /// A compaction ended.
     CompactionEnd {
-        /// Whose.
+        /// The namespace that was compacted.
         namespace: NamespaceId,
-        /// To which level.
+        /// The output level.
         output_level: usize,
         /// Bytes read.
         read_bytes: u64,
         /// Bytes written.
         write_bytes: u64,
-        /// Entries that no reader needed any more.
+        /// Obsolete entries that were dropped.
         dropped_entries: u64,
-        /// How long it took.
+        /// Duration of the compaction, in microseconds.
         micros: u64,
     },
-    /// Background work failed and will be tried again.
+    /// A background job failed and will be retried.
     BackgroundError {
-        /// What failed: "flush", "compaction"...
+        /// The kind of job, such as "flush" or "compaction".
         task: &'static str,
-        /// Why.
+        /// The error message.
         error: String,
-        /// When it is tried again.
+        /// Delay until the retry, in milliseconds.
         retry_ms: u64,
     },
-    /// The disk is full: writes are refused, deletes are not.
+    /// The disk is full: puts are rejected, but deletes are accepted.
     DiskFull {
         /// What could not be written.
         detail: String,
     },
-    /// There is room again: writes are accepted.
+    /// Disk space is available again, and writes are accepted.
     DiskRecovered,
-    /// Writers wait because background work is behind.
+    /// A write stall began because background work is behind.
     StallBegin {
-        /// Behind in what.
+        /// The cause of the stall.
         reason: &'static str,
     },
-    /// Writers go on.
+    /// A write stall ended.
     StallEnd {
-        /// How long they waited.
+        /// Duration of the stall, in microseconds.
         micros: u64,
     },
-    /// The log cannot be written any more: all writes are refused from here on.
+    /// The WAL has failed, and all further writes are rejected.
     LogPoisoned {
-        /// Why.
+        /// The error message.
         error: String,
     },
-    /// Damaged bytes were read, or those of an SSTable could not be.
+    /// Corrupt data was read, or an SSTable was unreadable.
     Corruption {
-        /// From this file.
+        /// The affected file.
         path: PathBuf,
-        /// At this offset.
+        /// The byte offset in the file.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         detail: String,
     },
-    /// A damaged SSTable could not be made whole. It is tried again; that is told when the reason is another one.
+    /// A damaged SSTable could not be repaired from a peer. The repair is retried, and the event repeats only if the
+    /// reason changes.
     TableNotRefilled {
-        /// Which.
+        /// The damaged SSTable.
         path: PathBuf,
-        /// Why.
+        /// Why the repair failed.
         reason: String,
     },
-    /// A damaged SSTable was made whole by another copy of the database.
+    /// A damaged SSTable was repaired with data from another replica.
     TableRefilled {
-        /// The damaged one.
+        /// The damaged SSTable.
         path: PathBuf,
-        /// So many entries came from the copy.
+        /// The number of entries taken from the other replica.
         entries: u64,
     },
 }
 
 impl Event {
-    /// What an operator has to do about it.
+    /// How much operator attention the event needs.
     pub fn severity(&self) -> Severity {
         match self {
             Self::LogPoisoned { .. } | Self::DiskFull { .. } | Self::Corruption { .. } => {
@@ -276,17 +277,17 @@ impl fmt::Display for Event {
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// Counts since the database was opened; they only grow.
+        /// Cumulative counts since the database was opened.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Counters {
             $($(#[$doc])* pub $name: u64,)*
             /// Point reads.
             pub reads: u64,
-            /// Those that found a value.
+            /// Point reads that found a value.
             pub read_hits: u64,
-            /// Scans begun.
+            /// Scans started.
             pub scans: u64,
-            /// Entries they returned.
+            /// Entries returned by scans.
             pub scan_entries: u64,
         }
 
@@ -294,12 +295,12 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub struct LiveCounters {
             $($(#[$doc])* pub $name: Counter,)*
-            /// Those of reads.
+            /// The striped counters of point reads and scans.
             pub reading: ReadCounters,
         }
 
         impl LiveCounters {
-            /// The counts now. Each is exact; together they are not one instant.
+            /// Reads all counters. Each value is exact, but they are not read atomically together.
             pub fn read(&self) -> Counters {
                 let reading = self.reading.get();
                 Counters {
@@ -313,7 +314,7 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// Every counter by name, for whoever prints them all.
+            /// All counters with their names, for printing or export.
             pub fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![
                     $((stringify!($name), self.$name),)*
@@ -330,75 +331,75 @@ macro_rules! counters {
 counters! {
     /// Batches written.
     writes,
-    /// Operations in them.
+    /// Operations in written batches.
     write_ops,
-    /// Bytes of them, encoded.
+    /// Encoded bytes of written batches.
     write_bytes,
     /// Bytes appended to the log, with framing.
     log_bytes,
-    /// Times the log was synced.
+    /// WAL fsyncs.
     log_syncs,
-    /// Microseconds spent in it.
+    /// Total duration of WAL fsyncs, in microseconds.
     log_sync_micros,
-    /// Longest sync, in microseconds.
+    /// Longest WAL fsync, in microseconds.
     log_sync_max_micros,
     /// Blocks read from disk.
     block_reads,
-    /// Bytes of them.
+    /// Bytes of blocks read from disk.
     block_read_bytes,
     /// Blocks found in the cache.
     cache_hits,
     /// Blocks not found in the cache.
     cache_misses,
-    /// Filters asked.
+    /// Filter lookups.
     filter_checks,
-    /// Filters that ruled a table out.
+    /// Filter lookups that ruled out a table.
     filter_negatives,
-    /// Filters that let a read pass in vain.
+    /// Filter lookups that passed although the table lacked the key.
     filter_false_positives,
     /// Memtables flushed.
     flushes,
     /// Bytes written by flushes.
     flush_bytes,
-    /// Compactions done, moves not counted.
+    /// Completed compactions, excluding trivial moves.
     compactions,
-    /// Bytes they read.
+    /// Bytes read by compactions.
     compaction_read_bytes,
-    /// Bytes they wrote.
+    /// Bytes written by compactions.
     compaction_write_bytes,
-    /// Entries they dropped.
+    /// Entries dropped by compactions.
     compaction_dropped_entries,
     /// SSTables moved to the next level without being rewritten.
     trivial_moves,
-    /// SSTables dropped without being read: nothing in them existed any more.
+    /// SSTables dropped unread because they had no live entries.
     files_dropped,
-    /// Compactions and flushes that failed and were repeated.
+    /// Failed flushes and compactions, each of which is retried.
     background_failures,
     /// Times a writer was delayed.
     write_stalls,
-    /// Microseconds of delay.
+    /// Total delay of writers, in microseconds.
     write_stall_micros,
     /// Bytes of values written to blob files.
     blob_bytes_written,
-    /// Of these, moved out of old blob files.
+    /// The part of `blob_bytes_written` that was relocated from old blob files.
     blob_bytes_relocated,
     /// Expired entries dropped by compaction.
     expired_dropped,
-    /// Times that a namespace was looked at for what there is to compact.
+    /// Times that the compaction picker examined a namespace.
     trees_looked_at,
-    /// Keys that scans stepped over in many at a time because they did not exist any more.
+    /// Deleted or expired keys that scans stepped over in long runs.
     scan_skipped,
-    /// Damaged blocks, records or files met, and SSTables that the disk could not read.
+    /// Damaged blocks, records or files encountered, and unreadable SSTables.
     corruptions,
-    /// Damaged SSTables that were made whole by another copy of the database.
+    /// Damaged SSTables repaired with data from another replica.
     tables_refilled,
-    /// Batches that watches were given, counted for each watch.
+    /// Batches delivered to watches, counted once per watch.
     watch_batches,
-    /// Changes in them.
+    /// Changes delivered to watches.
     watch_events,
     /// Log records that were read for watches.
     watch_records,
-    /// Watches that ended because the log they wanted is gone.
+    /// Watches that failed because their versions were no longer retained.
     watch_too_old,
 }
 
@@ -413,26 +414,26 @@ impl Counter {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// Raises it to `n` if it is lower.
+    /// Raises the counter to `n` if it is lower.
     pub fn raise(&self, n: u64) {
         self.0.fetch_max(n, Ordering::Relaxed);
     }
 
-    /// The count now.
+    /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Counters of reads, which many threads raise millions of times a second: each thread has a cache line
-/// that few others share.
+/// Read counters, which many threads increment millions of times per second. They are striped across cache lines to
+/// reduce contention.
 #[derive(Debug, Default)]
 pub struct ReadCounters([ReadStripe; READ_STRIPES]);
 
-/// So many lines are shared by all threads.
+/// Number of stripes that threads are distributed over.
 const READ_STRIPES: usize = 16;
 
-/// One line: reads, those that found a value, scans, entries they returned.
+/// One cache line of counters: point reads, hits, scans and entries returned by scans.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct ReadStripe([AtomicU64; 4]);
@@ -446,15 +447,15 @@ thread_local! {
 }
 
 impl ReadCounters {
-    /// Adds to a counter of this thread's line, and returns how much it was before.
+    /// Adds to a counter in this thread's stripe and returns its previous value.
     #[inline]
     fn add(&self, which: usize, n: u64) -> u64 {
-        // While a thread ends it has none of its own.
+        // Thread-local storage is unavailable while a thread exits.
         let stripe = STRIPE.try_with(|stripe| *stripe).unwrap_or(0);
         self.0[stripe].0[which].fetch_add(n, Ordering::Relaxed)
     }
 
-    /// Counts a point read; returns how many this thread's line had before.
+    /// Counts a point read. Returns the previous count of this thread's stripe.
     #[inline]
     pub fn read(&self) -> u64 {
         self.add(0, 1)
@@ -473,7 +474,7 @@ impl ReadCounters {
         self.add(1, 1);
     }
 
-    /// Counts a scan; returns how many this thread's line had before.
+    /// Counts a scan. Returns the previous count of this thread's stripe.
     #[inline]
     pub fn scan(&self) -> u64 {
         self.add(2, 1)
@@ -485,7 +486,7 @@ impl ReadCounters {
         self.add(3, n);
     }
 
-    /// The sums, in the order of a line.
+    /// The totals over all stripes, in the order of `ReadStripe`.
     fn get(&self) -> [u64; 4] {
         let sum = |which: usize| {
             let lines = self.0.iter().map(|line| &line.0[which]);
@@ -495,7 +496,7 @@ impl ReadCounters {
     }
 }
 
-/// Where the memory budget goes, in bytes.
+/// Memory use by component, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryStats {
     /// The whole budget.
@@ -508,49 +509,49 @@ pub struct MemoryStats {
     pub tables: u64,
 }
 
-/// The log.
+/// Statistics of the WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Segments in use.
     pub segments: u64,
-    /// Bytes of their files, with those kept for reuse.
+    /// Size of the segment files in bytes, including those kept for reuse.
     pub disk_bytes: u64,
     /// Bytes appended but not yet synced.
     pub unsynced_bytes: u64,
 }
 
-/// The changefeed.
+/// Statistics of the changefeed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchStats {
     /// Open watches.
     pub watches: u64,
-    /// How many versions the slowest of them is behind the newest operation.
+    /// How many versions the slowest watch is behind the newest operation.
     pub lag: u64,
-    /// Bytes of log that is kept for watches only.
+    /// Bytes of WAL retained only for watches.
     pub kept_bytes: u64,
     /// Bytes of records that are kept in memory.
     pub memory_bytes: u64,
 }
 
-/// One level, over all namespaces.
+/// Statistics of one LSM level, summed over all namespaces.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LevelStats {
-    /// Its number.
+    /// The level number; 0 for L0.
     pub level: usize,
-    /// SSTables in it.
+    /// Number of SSTables in the level.
     pub files: u64,
-    /// Bytes of them.
+    /// Total size of those SSTables in bytes.
     pub bytes: u64,
 }
 
-/// One namespace.
+/// Statistics of one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamespaceStats {
-    /// Its number.
+    /// The namespace id.
     pub id: u32,
-    /// Its name.
+    /// The namespace name.
     pub name: String,
-    /// Keys, estimated: entries less twice the tombstones.
+    /// Estimated number of keys: entries minus twice the tombstones.
     pub approximate_keys: u64,
     /// Bytes of SSTables and blob files.
     pub disk_bytes: u64,
@@ -558,42 +559,42 @@ pub struct NamespaceStats {
     pub memtable_bytes: u64,
 }
 
-/// Everything that can be measured about a database now.
+/// The current statistics of a database.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
-    /// What has happened since it was opened.
+    /// Cumulative counts since the database was opened.
     pub counters: Counters,
-    /// Where the memory is.
+    /// Memory use by component.
     pub memory: MemoryStats,
-    /// The log.
+    /// Statistics of the WAL.
     pub log: LogStats,
-    /// The changefeed.
+    /// Statistics of the changefeed.
     pub watch: WatchStats,
-    /// The levels.
+    /// Statistics per level.
     pub levels: Vec<LevelStats>,
-    /// The namespaces.
+    /// Statistics per namespace.
     pub namespaces: Vec<NamespaceStats>,
-    /// Blob files.
+    /// Number of blob files.
     pub blob_files: u64,
-    /// Bytes of values in them.
+    /// Bytes of values in blob files.
     pub blob_bytes: u64,
-    /// Of these, no longer referred to.
+    /// The part of `blob_bytes` that is no longer referenced.
     pub blob_garbage_bytes: u64,
     /// Bytes of SSTables and blob files.
     pub disk_bytes: u64,
     /// Open snapshots.
     pub snapshots: u64,
-    /// What the oldest of them sees; the newest operation if there is none.
+    /// Sequence number of the oldest snapshot, or of the newest operation if there is no snapshot.
     pub oldest_snapshot: SeqNo,
-    /// The newest operation that readers see.
+    /// Sequence number of the newest operation that readers see.
     pub last_seqno: SeqNo,
-    /// Bytes that compaction is behind.
+    /// Estimated bytes of pending compaction work.
     pub compaction_debt_bytes: u64,
     /// Whether writes are refused because the disk is full.
     pub disk_full: bool,
-    /// Why writes are refused for good, if they are.
+    /// The reason why all writes are rejected until a restart, if they are.
     pub poisoned: Option<String>,
-    /// Why the last background work failed, if it did and has not succeeded since.
+    /// The error of the last failed background job, unless a job of that kind has since succeeded.
     pub background_error: Option<String>,
 }
 
@@ -611,7 +612,7 @@ impl Observer {
         *self.listener.write() = Some(listener);
     }
 
-    /// Tells the listener, if there is one.
+    /// Passes an event to the listener, if there is one.
     pub fn emit(&self, event: Event) {
         let listener = self.listener.read().clone();
         if let Some(listener) = listener {

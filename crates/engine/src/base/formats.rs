@@ -1,27 +1,28 @@
-//! The level of formats: one number for everything that is stored and sent.
+//! The format version (a "level" in the API): one number for all stored and transmitted data.
 //!
-//! A build knows the levels up to [`NEWEST`]. What a database holds is of its level or below, so every build that
-//! knows the level reads it, and one that does not refuses it by the manifest (see `tree::version::edit`) before it
-//! changes anything. Whoever is about to write something that came with a later level asks
-//! [`Db::need_format_level`](crate::Db::need_format_level) first. That raises a database of its own, for good. One
-//! whose log is a cluster's is raised by that log (see
-//! [`Applier::raise_format_level`](crate::Applier::raise_format_level)): until then the answer is
+//! A build supports versions up to [`NEWEST`]. A database holds only data of its format version or older, so every
+//! build that supports that version can read it. Other builds refuse it when they read the manifest (see
+//! `tree::version::edit`), before they change anything.
+//!
+//! Before writing data that needs a newer version, call [`Db::need_format_level`](crate::Db::need_format_level). This
+//! permanently upgrades a standalone database. In a cluster only the replicated log raises the version (see
+//! [`Applier::raise_format_level`](crate::Applier::raise_format_level)), and until then the call fails with
 //! [`Error::FormatLevel`](crate::Error::FormatLevel).
 //!
-//! | level | what came with it |
+//! | Version | Introduces |
 //! |---|---|
-//! | 1 | everything up to the release that knew no levels |
-//! | 2 | the number itself: in manifests, in the file HOME of nodes, in the replicated log |
-//! | 3 | typed values (kinds 6 and 7), in which the collections of the Redis protocol are kept |
+//! | 1 | everything that predates format versions |
+//! | 2 | the version number itself: in manifests, in a node's `HOME` file and in the replicated log |
+//! | 3 | typed values (kinds 6 and 7), which store Redis collections |
 
-/// The level of every database that does not say another one.
+/// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
-/// The latest level that this build knows.
+/// The newest format version that this build supports.
 pub const NEWEST: u16 = 3;
-/// The level that came with typed values.
+/// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
 
-/// Why something of this level is not for this build, if so.
+/// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {
     let is_known = (OLDEST..=NEWEST).contains(&level);
     (!is_known).then(|| {

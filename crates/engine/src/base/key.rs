@@ -1,4 +1,4 @@
-//! The order of entries: user key ascending, then sequence number descending.
+//! Internal key order: user key ascending, then sequence number descending.
 //!
 //! An *entry* is (user key, [`Trailer`], value). The trailer packs the sequence number and the kind
 //! into 64 bits, in memory and on disk:
@@ -10,20 +10,20 @@
 //!  +--------------------------------------+--------+
 //! ```
 //!
-//! Every operation of every batch has a sequence number of its own, so two entries of one tree
-//! never have the same trailer and the kind takes no part in the order.
+//! Every operation has its own sequence number, so no two entries of a tree share one and the kind does not affect the
+//! order.
 
 use std::fmt;
 
-/// The position of an operation in the history of the whole database. The version of a key, which
-/// compare-and-set checks, is the sequence number of the operation that wrote it. 56 bits.
+/// A 56-bit sequence number: the position of an operation in the history of the whole database. A key's version, which
+/// compare-and-set checks, is the sequence number of the operation that wrote it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SeqNo(pub u64);
 
 impl SeqNo {
     /// Before the first operation.
     pub const ZERO: Self = Self(0);
-    /// After every possible operation: reads at it see everything.
+    /// The highest sequence number. A read at this number sees every operation.
     pub const MAX: Self = Self((1 << 56) - 1);
 }
 
@@ -33,27 +33,28 @@ impl fmt::Display for SeqNo {
     }
 }
 
-/// Number of a namespace, never used again after a drop. 0 is the default namespace.
+/// The id of a namespace, never reused after a drop. 0 is the default namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespaceId(pub u32);
 
-/// Number of an SSTable, blob or manifest file. Most are counted and never used again; see
+/// The number of an SSTable, blob file or manifest. Most come from a counter and are never reused; see
 /// [`FileId::from_contents`] for the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
-/// Numbers from here on are not counted, but for those of builds that did not know that.
+/// Start of the content-derived file numbers. Only older builds let the counter enter this range.
 const FROM_CONTENTS: u64 = 1 << 56;
 
 impl FileId {
-    /// The number of a blob file whose first value was written by operation `first`: the same in every copy of a
-    /// replicated database, where numbers that are counted differ. (A blob file's checksums are seeded with its
-    /// number.) It is used again if the flush failed, and where the name is taken a counted one is used.
+    /// The number of a blob file whose first value was written by operation `first`.
+    ///
+    /// Unlike numbers from the counter, it is the same on every replica. That matters because a blob file's checksums
+    /// are seeded with its number. A retried flush reuses the number, or falls back to the counter if the file exists.
     pub fn from_contents(first: SeqNo) -> Self {
         Self(FROM_CONTENTS | first.0)
     }
 
-    /// The number to count on with if this one is used, at least 1.
+    /// The lowest counter value that does not collide with this number; 1 for a content-derived number.
     pub fn next_counted(self) -> Self {
         match self.0 < FROM_CONTENTS {
             true => Self(self.0 + 1),
@@ -61,7 +62,7 @@ impl FileId {
         }
     }
 
-    /// A number that was recorded as the next one, if it can be: other builds have counted on from one that was not.
+    /// Sanitizes a stored counter value: returns 1 if an older build continued counting from a content-derived number.
     pub fn if_counted(self) -> Self {
         match self.0 <= FROM_CONTENTS {
             true => self,
@@ -76,11 +77,11 @@ impl fmt::Display for FileId {
     }
 }
 
-/// What an entry says about its key. **Stored on disk: never change these values.**
+/// The type of an entry. **Stored on disk: never change these values.**
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// The key does not exist. No value.
+    /// A tombstone: the key is deleted. There is no value.
     Delete = 0,
     /// The value is the user's bytes.
     Put = 1,
@@ -90,12 +91,12 @@ pub enum Kind {
     BlobPut = 3,
     /// The value is the expiry as in `PutExpiring`, then an encoded pointer into a blob file.
     BlobPutExpiring = 4,
-    /// Only in batches and logs: the key is the start, the value the (exclusive) end of a range of
-    /// keys that do not exist. In trees range tombstones are stored apart.
+    /// A range tombstone: the key is the start of the deleted range and the value its exclusive end. Appears only in
+    /// batches and logs; trees store range tombstones separately.
     RangeDelete = 5,
-    /// As `Put`, with a value whose first byte says what it is: see [`Value::is_typed`](crate::Value::is_typed).
+    /// Like `Put`, but the value's first byte is a type tag: see [`Value::is_typed`](crate::Value::is_typed).
     PutTyped = 6,
-    /// As `PutExpiring`, with such a value behind the expiry.
+    /// Like `PutExpiring`, but a typed value follows the expiry.
     PutTypedExpiring = 7,
 }
 
@@ -139,17 +140,17 @@ impl Kind {
 pub struct Trailer(pub u64);
 
 impl Trailer {
-    /// Packs the two.
+    /// Packs a sequence number and a kind.
     pub const fn new(seqno: SeqNo, kind: Kind) -> Self {
         Self(seqno.0 << 8 | kind as u8 as u64)
     }
 
-    /// When it was written.
+    /// The entry's sequence number.
     pub const fn seqno(self) -> SeqNo {
         SeqNo(self.0 >> 8)
     }
 
-    /// What it says. `None` if the stored byte is no kind: damage.
+    /// The entry's kind; `None` if the stored byte is invalid, which indicates corruption.
     pub const fn kind(self) -> Option<Kind> {
         Kind::from_u8((self.0 & 0xff) as u8)
     }
@@ -170,8 +171,8 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// Eight bytes of `key` from `skip` on, as an integer that orders like them. Where the key ends
-/// zeros stand in, so equal windows do not mean equal keys: `a` and `a\0` have the same.
+/// The eight bytes of `key` from offset `skip`, as a big-endian integer that sorts like them. Short keys are padded
+/// with zeros, so equal windows do not imply equal keys: `a` and `a\0` have the same window.
 #[inline]
 pub(crate) fn window(key: &[u8], skip: usize) -> u64 {
     let len = key.len().saturating_sub(skip);
@@ -182,7 +183,7 @@ pub(crate) fn window(key: &[u8], skip: usize) -> u64 {
     }
     match key.last_chunk() {
         _ if len == 0 => 0,
-        // The last eight bytes, without those before `skip`: one read, unlike a copy of a few bytes.
+        // Load the last eight bytes and shift out those before `skip`: one read instead of a variable-length copy.
         Some(bytes) => u64::from_le_bytes(*bytes).swap_bytes() << (64 - 8 * len),
         None => {
             let bytes = key[skip..].iter().zip((0..64).step_by(8).rev());

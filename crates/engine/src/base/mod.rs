@@ -1,4 +1,4 @@
-//! What every part of the engine may use: errors and options, keys and batches, names of files.
+//! Types that every part of the engine may use: errors, options, keys, batches and file names.
 
 pub mod batch;
 pub mod directory;

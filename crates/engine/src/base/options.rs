@@ -1,6 +1,5 @@
-//! Every option of the engine, its default, and the reason for it. Two numbers are meant to be
-//! tuned: [`Options::memory_bytes`] and the size of the disk; the rest has defaults that tests and
-//! benchmarks vary.
+//! The engine's options and their defaults. Usually only [`Options::memory_bytes`] and the disk size need tuning; the
+//! other options are mainly varied by tests and benchmarks.
 
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use std::time::Duration;
 pub const MAX_KEY_BYTES: usize = 64 << 10;
 /// Longest value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 256 << 20;
-/// Largest batch, encoded, in bytes. It is one log record and must fit into memory.
+/// Largest encoded batch, in bytes. A batch is one WAL record and must fit in memory.
 pub const MAX_BATCH_BYTES: usize = 512 << 20;
 /// Longest name of a namespace, in bytes.
 pub const MAX_NAMESPACE_BYTES: usize = 255;
@@ -26,17 +25,17 @@ pub const LEVELS: usize = 7;
 /// for line in ["one", "two", "three"] {
 ///     let mut batch = WriteBatch::new();
 ///     batch.put(&log, line.as_bytes(), b"")?;
-///     db.write(batch, &WriteOptions::buffered())?; // waits for no disk
+///     db.write(batch, &WriteOptions::buffered())?; // does not wait for an fsync
 /// }
 /// db.sync()?; // now all of them survive power loss
 /// # Ok::<(), firn_engine::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Durability {
-    /// When it survives the death of the process. Power loss may take the writes of the last
-    /// [`Options::background_sync`].
+    /// Acknowledge once the write would survive a process crash. Power loss may lose the writes of the last
+    /// [`Options::background_sync`] interval.
     Buffered,
-    /// When it survives power loss: the log was synced.
+    /// Acknowledge after the WAL fsync, once the write would survive power loss.
     #[default]
     Sync,
 }
@@ -46,7 +45,7 @@ pub enum Durability {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Compression {
-    /// As they are.
+    /// No compression.
     None = 0,
     /// LZ4 block format: fast, about half the size.
     Lz4 = 1,
@@ -54,7 +53,7 @@ pub enum Compression {
     Zstd = 2,
 }
 
-/// How a database is opened.
+/// Options for opening a database.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -70,22 +69,22 @@ pub enum Compression {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Make the database if it is not there. Default: true.
+    /// Create the database if it does not exist. Default: true.
     pub create_if_missing: bool,
     /// Memory for memtables, caches, indexes and filters together, in bytes. Default: 512 MiB.
     pub memory_bytes: usize,
-    /// Bytes of one memtable and of what is written beside it while it is flushed: seven tenths of it are
-    /// filled before, or all of it on a node of a cluster. Default (`None`): an eighth of the memory, at
-    /// least 1 MiB, at most 64 MiB: larger ones make recovery longer than they make writes faster.
+    /// Memory in bytes for one memtable plus the writes that arrive during its flush. A memtable is flushed at 70% of
+    /// this size, or at 100% on a cluster node. Default (`None`): an eighth of [`Self::memory_bytes`], between 1 MiB
+    /// and 64 MiB. Larger memtables slow down recovery more than they speed up writes.
     pub memtable_bytes: Option<usize>,
-    /// Bytes of the block cache. Default (`None`): what the memtables leave, less a reserve for
-    /// work in flight.
+    /// Size of the block cache in bytes. Default (`None`): the memory left after memtables and a reserve for background
+    /// work.
     pub cache_bytes: Option<usize>,
-    /// Background jobs at a time. Default: 2, one of which flushes; the log has a thread of its own.
+    /// Number of concurrent background jobs. Default: 2, one of them for flushes. The WAL has its own thread.
     pub background_threads: usize,
-    /// Uncompressed bytes of a data block, about; a block of less than four entries may have four
-    /// times as many. Default: 2 KiB. Smaller blocks make random reads of small values faster, larger
-    /// ones long scans; indexes take 17 bytes of memory a block.
+    /// Target uncompressed size of a data block, in bytes. A block with fewer than four entries may be four times as
+    /// large. Default: 2 KiB. Smaller blocks speed up random reads of small values, and larger ones speed up long
+    /// scans. The index takes 17 bytes of memory per block.
     pub block_bytes: usize,
     /// Entries between restart points in a block. Default: 16.
     pub restart_interval: usize,
@@ -93,44 +92,44 @@ pub struct Options {
     pub filter_bits_per_key: u32,
     /// Compression of data blocks and blobs. Default: LZ4.
     pub compression: Compression,
-    /// Compression of the bottom level, where most data is. Default (`None`): as the others.
+    /// Compression of the bottom level, which holds most data. Default (`None`): the same as [`Self::compression`].
     pub bottom_compression: Option<Compression>,
     /// Values of at least this many bytes go to blob files. Default: 4 KiB.
     pub min_blob_bytes: usize,
-    /// Share of a blob file that must be garbage before its live values are moved. Default: 0.5.
+    /// Fraction of a blob file that must be garbage before its live values are relocated. Default: 0.5.
     pub blob_garbage_ratio: f64,
     /// Target size of an SSTable. Default (`None`): [`Self::memtable_bytes`], at least 2 MiB.
     pub sstable_bytes: Option<u64>,
-    /// Number of L0 runs that starts a compaction; far smaller ones than the largest count half. Four
-    /// memtables' bytes in files start one, too. Default: 7.
+    /// Number of L0 runs that triggers a compaction. Runs far smaller than the largest count as half. L0 is also
+    /// compacted when it holds four memtables' worth of bytes. Default: 7.
     pub l0_compaction_trigger: usize,
     /// Size ratio between levels. Default: 10.
     pub level_ratio: u64,
-    /// Bytes of one log segment. Default (`None`): an eighth of a memtable, so that little more log is
-    /// kept than memtables need.
+    /// Size of a WAL segment in bytes. Default (`None`): an eighth of a memtable, so that little more WAL is retained
+    /// than the memtables need.
     pub log_segment_bytes: Option<u64>,
-    /// Bytes of log kept before the trees that hold it back are flushed. Default (`None`): four
-    /// memtables.
+    /// WAL size in bytes above which the trees that need its oldest records are flushed. Default (`None`): four times
+    /// the memtable size.
     pub log_bytes: Option<u64>,
-    /// Bytes of log kept for the changefeed beyond what recovery needs, so that a watch can go on
-    /// where it was after a disconnect or a restart. Default: 0, what recovery needs and no more;
-    /// the server's is 64 MiB. On a node of a cluster it is the bytes of batches in memory, at most a
-    /// sixteenth of [`Self::memory_bytes`] and at least a sixty-fourth of it (up to 8 MiB).
+    /// Bytes of WAL retained for the changefeed beyond what recovery needs, so that a watch can resume after a
+    /// disconnect or a restart. Default: 0; the server uses 64 MiB.
+    ///
+    /// On a cluster node this is the size of the in-memory history instead. It is at most 1/16 of
+    /// [`Self::memory_bytes`], and at least 1/64 of it or 8 MiB, whichever is smaller.
     pub changefeed_bytes: u64,
-    /// How long log is kept for the changefeed after it was filled, if the bytes allow it; looked
-    /// at when memtables are flushed. Default: 10 minutes.
+    /// How long a full WAL segment is retained for the changefeed, within [`Self::changefeed_bytes`]. Checked after
+    /// each flush. Default: 10 minutes.
     pub changefeed_age: Duration,
-    /// Write the log through a shared mapping, unless it is synced often or the file system may need space to
-    /// overwrite it: a buffered write costs no system call. Default: true.
+    /// Write the WAL through a shared memory mapping, so that a buffered write needs no system call. The mapping is not
+    /// used if the WAL is synced often or the file system may need space to overwrite it. Default: true.
     pub log_mapped: bool,
-    /// How long a buffered write may stay unsynced. Default: 1 s. `None`: until the next sync write or
-    /// close, or until it is in an SSTable; a loss of power can then take several memtables.
+    /// How long a buffered write may stay unsynced. Default: 1 s. With `None` it stays unsynced until the next `sync`
+    /// write, flush or close, so power loss can lose several memtables of writes.
     pub background_sync: Option<Duration>,
-    /// Disk space held in reserve, so that a full disk leaves room for deletes and compaction.
-    /// Default: 64 MiB, less on small disks. 0 turns it off.
+    /// Disk space in bytes reserved in a ballast file, so that deletes and compaction still work on a full disk.
+    /// Default: 64 MiB, less on small disks. 0 disables the reserve.
     pub ballast_bytes: u64,
-    /// The longest a write is delayed by backpressure before it is refused as overloaded.
-    /// Default: `None`, as long as it takes.
+    /// Longest backpressure delay before a write is rejected as overloaded. Default: `None`, no limit.
     pub max_write_delay: Option<Duration>,
     /// Open for reading only: no lock, no recovery writes, no background work. Default: false.
     pub read_only: bool,

@@ -1,8 +1,7 @@
-//! A word to the processor: this memory will be read soon. Costs an instruction for each cache line and
-//! never a wait for it. Does nothing on processors other than x86-64.
+//! CPU prefetch hints. Each cache line costs one instruction, which never waits for memory. No-ops except on x86-64.
 #![allow(unsafe_code, reason = "there is no safe prefetch")]
 
-/// The memory of a value, up to its first eight lines, every `step`th of them.
+/// Prefetches every `step`th cache line among the first eight of `value`.
 #[inline]
 pub(crate) fn prefetch_lines<T>(value: &T, step: usize) {
     let at = std::ptr::from_ref(value).cast::<u8>();
@@ -11,7 +10,7 @@ pub(crate) fn prefetch_lines<T>(value: &T, step: usize) {
     }
 }
 
-/// The lines of the `len` bytes from `at` on; there need be nothing.
+/// Prefetches the cache lines of `len` bytes starting at `at`. The address need not be valid.
 #[inline]
 pub(crate) fn prefetch_span(at: *const u8, len: usize) {
     let before = at.addr() % 64;
@@ -25,8 +24,8 @@ fn prefetch(at: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a prefetch changes nothing that the program could see and cannot fault, whatever the
-        // address. Miri, which has no prefetch, leaves it out.
+        // SAFETY: a prefetch has no observable effect and cannot fault, whatever the address. Miri does not support
+        // prefetch, so it is compiled out there.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) };
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]

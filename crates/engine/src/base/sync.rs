@@ -1,5 +1,5 @@
-//! The atomics and the lock of what is model-checked (`memtable`, `publish`, `group`): the standard library's,
-//! or loom's in `cargo xtask loom`.
+//! Synchronization primitives for the model-checked modules (`memtable`, `publish`, `group`). `cargo xtask loom`
+//! replaces them by loom's.
 
 #[cfg(not(all(test, loom)))]
 pub(crate) use self::real::*;
@@ -17,8 +17,8 @@ mod real {
 
     use std::sync::OnceLock;
 
-    /// A value that comes once, for which any number of threads wait. They are all woken by one system call, where
-    /// the system has such a one.
+    /// A value that is set once and that any number of threads can wait for. One system call wakes them all, where the
+    /// OS supports it.
     #[derive(Debug)]
     pub(crate) struct Told<T>(OnceLock<T>);
 
@@ -27,7 +27,7 @@ mod real {
             Self(OnceLock::new())
         }
 
-        /// Once.
+        /// Sets the value and wakes all waiters. Must be called at most once.
         pub(crate) fn tell(&self, value: T) {
             let is_first = self.0.set(value).is_ok();
             debug_assert!(is_first, "told twice");
@@ -38,7 +38,7 @@ mod real {
         }
     }
 
-    /// Nothing: see the model's.
+    /// A no-op. Under loom, this marker checks that reads of write-once memory happen after the write.
     #[derive(Debug)]
     pub(crate) struct Written;
 
@@ -52,7 +52,7 @@ mod real {
         pub(crate) const fn check(&self) {}
     }
 
-    /// Before an attempt that failed because another thread was faster is repeated.
+    /// Called before retrying after losing a race. A no-op except under loom.
     #[inline]
     pub(crate) const fn before_retry() {}
 }
@@ -62,12 +62,11 @@ mod model {
     pub(crate) use loom::sync::atomic::{Ordering, fence};
     pub(crate) use loom::thread;
 
-    /// Declares an atomic that marks every access in a `gate` beside it.
+    /// Declares an atomic that also records every access in an adjacent `gate`.
     ///
-    /// Loom looks for races with the last access to an atomic only. A writer that loads before it
-    /// stores, as ours do, hides every other thread's earlier load from it, and loom then explores
-    /// almost nothing. The gate is only stored to, never loaded: two accesses are always a race
-    /// to explore, and it orders nothing.
+    /// Loom checks for races only against the last access to an atomic. Our writers load before they store, which hides
+    /// other threads' earlier loads, so loom would explore almost nothing. The gate is only stored to: any two accesses
+    /// to it conflict and get explored, and it adds no ordering.
     macro_rules! atomic {
         ($name:ident $(<$t:ident>)?, $value:ty) => {
             #[derive(Debug)]
@@ -127,7 +126,7 @@ mod model {
         }
     }
 
-    /// A value that comes once, for which any number of threads wait.
+    /// A value that is set once and that any number of threads can wait for.
     #[derive(Debug)]
     pub(crate) struct Told<T> {
         value: std::sync::OnceLock<T>,
@@ -160,8 +159,8 @@ mod model {
         }
     }
 
-    /// Beside memory that is written once and then read without atomics. The model fails where a
-    /// read does not happen after the write.
+    /// A marker next to memory that is written once and then read without atomics. The model fails if a read does not
+    /// happen after the write.
     #[derive(Debug)]
     pub(crate) struct Written(loom::cell::UnsafeCell<()>);
 
@@ -175,7 +174,7 @@ mod model {
         }
     }
 
-    /// Loom may answer loads with old values again and again; not after this.
+    /// Yields, so that loom stops returning stale values to a retry loop.
     pub(crate) fn before_retry() {
         loom::thread::yield_now();
     }
