@@ -1,12 +1,12 @@
-//! What a message costs: two ends in one process over loopback, as consensus uses them (a call is
-//! answered by 8 bytes).
+//! Benchmarks the peer transport with two nodes in one process over loopback. As in Raft replication, responses are
+//! small (8 bytes).
 //!
 //! ```text
 //! cargo run --release -p firn-peer --example loopback [-- CERT KEY CA]
 //! ```
 //!
-//! Prints, for each length of a request and number of requests in flight: messages and bytes a second,
-//! the time of a call, and the processor time of both ends together for each message.
+//! For each request size and number of in-flight requests, prints messages and bytes per second, call latency, and the
+//! combined CPU time of both nodes per message.
 #![allow(
     clippy::print_stdout,
     clippy::unwrap_used,
@@ -33,7 +33,7 @@ impl Handler for Acknowledge {
     }
 }
 
-/// User and system time of this process so far.
+/// User plus system CPU time of this process.
 fn processor_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat
@@ -42,7 +42,7 @@ fn processor_time() -> Duration {
         .unwrap()
         .split_whitespace()
         .collect();
-    // In ticks, of which Linux has 100 a second.
+    // Linux reports clock ticks, 100 per second.
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
     Duration::from_millis(ticks * 10)
 }
@@ -108,7 +108,7 @@ async fn run(files: &[String]) {
     }
 }
 
-/// Calls for two seconds. How many, how long, and at what cost.
+/// Sends requests for two seconds. Returns the request count, elapsed time and CPU time.
 async fn measure(
     client: Arc<Peers>,
     to: Peer,

@@ -1,18 +1,17 @@
-//! The bytes between two nodes: frames.
+//! Frame format of the peer protocol.
 //!
 //! ```text
 //! frame   len u32 | crc u32 | kind u8 | flags u8 | group u32 | stream u32 | id u64 | body
 //! ```
 //!
-//! Integers are little-endian. `len` counts the bytes after `crc`: 18 and the body. `crc` is the
-//! CRC-32C of `len` and of everything after `crc`; it stays under TLS, where it protects against
-//! mistakes of our own. A kind that is not in [`Kind`], and any flag, is refused: nothing is ever
-//! skipped. `group` is the replicated log that a request is about (there is one so far), `stream` the
-//! class of the connection, `id` the number by which a request and its answer, or a ping and its
-//! pong, belong together. **Sent between versions: numbers are never changed or used again.**
+//! Integers are little-endian. `len` counts the bytes after `crc`: 18 plus the body length. `crc` is the CRC-32C of
+//! `len` and everything after `crc`. It is also used under TLS, where it catches bugs in our own code. Any flag, and
+//! any kind not in [`Kind`], is an error; frames are never skipped. `group` identifies the Raft group (there is only
+//! one so far) and `stream` the connection's request class. `id` matches a response to its request, or a pong to its
+//! ping. **Different releases exchange these frames: never change or reuse a code.**
 //!
-//! [`decode`] takes bytes as they come from a socket: it asks for more, gives a frame, or says what is
-//! wrong, after which nothing that follows can be trusted and the connection ends.
+//! [`decode`] is incremental: it returns a frame, asks for more bytes, or fails. After an error the rest of the input
+//! cannot be trusted and the connection must be closed.
 
 use std::fmt;
 
@@ -21,31 +20,31 @@ use firn_io::checksum::{crc32c, crc32c_append};
 use firn_replica::command::MAX_WRITE_BYTES;
 use firn_replica::types::GROUP;
 
-/// Bytes before the body.
+/// Length of the frame header.
 pub const HEADER_BYTES: usize = 26;
-/// What `len` counts without a body.
+/// Header bytes that are included in `len`.
 const COUNTED_BYTES: usize = HEADER_BYTES - 8;
-/// Longest body: the largest write there is, with what surrounds it.
+/// Maximum body length: the largest write plus room for its envelope.
 pub const MAX_BODY_BYTES: usize = MAX_WRITE_BYTES + (64 << 20);
 
-/// What a frame is for.
+/// The frame type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Who calls, and whom; the first frame of a connection.
+    /// The caller's handshake message, and the first frame of a connection.
     Hello,
-    /// Who answers; the first frame back.
+    /// The receiver's reply to an accepted hello.
     Welcome,
-    /// Why not; the only frame back.
+    /// Rejects the handshake. The sender then closes the connection.
     Refusal,
     /// A request.
     Request,
-    /// Its answer.
+    /// The response to a request.
     Answer,
-    /// So many more bytes of requests may be sent.
+    /// Returns bytes to the caller's flow-control window.
     Credit,
-    /// Is somebody there?
+    /// A liveness probe from the caller.
     Ping,
-    /// Yes.
+    /// The reply to a ping.
     Pong,
 }
 
@@ -81,29 +80,29 @@ impl Kind {
 /// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What it is for.
+    /// The frame type.
     pub kind: Kind,
-    /// The class of the connection.
+    /// The connection's request class, or 0 during the handshake.
     pub stream: u32,
-    /// Which request or ping.
+    /// The request or ping ID.
     pub id: u64,
-    /// The rest.
+    /// The payload.
     pub body: Bytes,
 }
 
-/// Why bytes are no frame.
+/// A frame decoding error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FrameError {
-    /// `len` is beyond the limit.
+    /// `len` exceeds the limit.
     TooLong {
-        /// What it says.
+        /// The value of `len`.
         bytes: u64,
         /// The limit.
         limit: u64,
     },
-    /// `len` is less than a header has.
+    /// `len` is too small to cover the header.
     TooShort(u32),
-    /// Other bytes arrived than were sent.
+    /// The checksum does not match.
     Checksum,
     /// A kind that this build does not know.
     Kind(u8),
@@ -111,7 +110,7 @@ pub enum FrameError {
     Flags(u8),
     /// A group that this build does not know.
     Group(u32),
-    /// It is the beginning of a TLS connection.
+    /// The bytes look like a TLS handshake.
     Tls,
 }
 
@@ -138,10 +137,10 @@ impl fmt::Display for FrameError {
 
 impl std::error::Error for FrameError {}
 
-/// The header of a frame with this body.
+/// Builds the header for a frame with this body.
 pub fn header(kind: Kind, stream: u32, id: u64, body: &[u8]) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
-    // No body is longer than the limit, which fits.
+    // Bodies are limited to `MAX_BODY_BYTES`, so the length fits in a `u32`.
     let len = (COUNTED_BYTES + body.len()) as u32;
     out[0..4].copy_from_slice(&len.to_le_bytes());
     out[8] = kind.code();
@@ -158,19 +157,19 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     firn_io::codec::get_u32(bytes, at).unwrap_or_default()
 }
 
-/// What [`decode`] found.
+/// The result of [`decode`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decoded {
-    /// A frame, which is no longer in the buffer.
+    /// A complete frame, which was removed from the buffer.
     Frame(Frame),
-    /// At least so many bytes more are needed.
+    /// At least this many more bytes are needed.
     More(usize),
 }
 
-/// Takes the first frame out of `buffer`, with a body of at most `most` bytes.
+/// Removes the first frame from `buffer`. `most` is the maximum body length in bytes.
 ///
 /// # Errors
-/// What is wrong. The buffer is of no use then.
+/// The frame is invalid. The caller must discard the buffer.
 pub fn decode(buffer: &mut BytesMut, most: usize) -> Result<Decoded, FrameError> {
     if buffer.len() < 4 {
         return Ok(Decoded::More(HEADER_BYTES - buffer.len()));
@@ -181,8 +180,8 @@ pub fn decode(buffer: &mut BytesMut, most: usize) -> Result<Decoded, FrameError>
         return Err(FrameError::TooShort(len));
     }
     if len as usize > limit {
-        // A handshake record of TLS 1.x, which as a length is far beyond what a hello may have. (Below the limit it
-        // is the length of a frame: there are frames of 66,326 bytes.)
+        // A TLS 1.x handshake record, read as a length, far exceeds the hello size limit. Check for it only above the
+        // limit: a valid frame with a `len` of 66,326 starts with the same bytes.
         if buffer[0] == 0x16 && buffer[1] == 3 && (1..=4).contains(&buffer[2]) {
             return Err(FrameError::Tls);
         }
@@ -194,7 +193,7 @@ pub fn decode(buffer: &mut BytesMut, most: usize) -> Result<Decoded, FrameError>
     if buffer.len() < HEADER_BYTES {
         return Ok(Decoded::More(HEADER_BYTES - buffer.len()));
     }
-    // Before the body is waited for.
+    // Validate the header before waiting for the body.
     let kind = Kind::from_code(buffer[8]).ok_or(FrameError::Kind(buffer[8]))?;
     if buffer[9] != 0 {
         return Err(FrameError::Flags(buffer[9]));
@@ -226,7 +225,7 @@ pub fn decode(buffer: &mut BytesMut, most: usize) -> Result<Decoded, FrameError>
 }
 
 impl Frame {
-    /// The bytes.
+    /// Encodes the header and the body.
     pub fn encode(&self) -> Vec<u8> {
         let header = header(self.kind, self.stream, self.id, &self.body);
         [&header[..], &self.body].concat()
@@ -269,8 +268,7 @@ mod tests {
         assert_eq!(decoded(&want, 3), Ok(Decoded::Frame(frame(b"abc"))));
     }
 
-    /// The seeds of the fuzz target, which were made after `docs/peer-protocol.md` and not with the
-    /// encoders.
+    /// Decodes the fuzz seeds, which were written from `docs/peer-protocol.md` without using the encoders.
     #[test]
     fn what_others_write_after_the_page_is_taken() {
         macro_rules! seed {
@@ -319,7 +317,7 @@ mod tests {
         };
         assert_eq!(head(0, 200), Err(too_long));
         assert_eq!(head(8, 4), Ok(Decoded::More(3)));
-        // The shortest record there may be of each version.
+        // The shortest possible handshake record of each TLS version.
         for version in 1..=4 {
             let hello = [0x16, 3, version, 0, 41];
             let found = decoded(&hello, crate::hello::MAX_HELLO_BYTES);
@@ -329,7 +327,7 @@ mod tests {
 
     #[test]
     fn no_length_of_a_frame_is_taken_for_something_else() {
-        // Those that begin like a record of TLS, and their neighbours.
+        // Lengths whose bytes look like a TLS record header, and adjacent lengths.
         for version in 0..=5_usize {
             for len in [0x0315, 0x0316, 0x0317].map(|low| version << 16 | low) {
                 let frame = Frame {

@@ -1,4 +1,4 @@
-//! The first words of a connection: who calls whom, and whether they may talk.
+//! Handshake messages, which identify both nodes and negotiate the protocol version.
 //!
 //! ```text
 //! hello     "FIRNPEER" | min u16 | max u16 | class u8 | cluster 16 bytes
@@ -8,10 +8,9 @@
 //! refusal   code u8 | text (UTF-8, at most 1024 bytes)
 //! ```
 //!
-//! These are the bodies of the frames of these kinds (see [`crate::frame`]); their layout is the same in
-//! every version of the protocol. The caller says which versions it speaks, the other side picks the
-//! newest that both do. *Window* is how many bytes of requests, *requests* how many of them may be
-//! without an answer; see the module `incoming`.
+//! Each message is the body of a frame of the same kind (see [`crate::frame`]). The layouts are identical in all
+//! protocol versions. The caller offers a range of versions and the receiver picks the newest common one. `window` and
+//! `requests` limit the bytes and the number of unanswered requests; the `incoming` module describes flow control.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,22 +20,22 @@ use firn_replica::transport::Class;
 use firn_replica::{NodeId, formats};
 
 const MAGIC: &[u8; 8] = b"FIRNPEER";
-/// The oldest version of the protocol that this build speaks, in a cluster that was not raised.
+/// The oldest protocol version that this build supports. A cluster upgrade raises the effective minimum.
 pub const MIN_VERSION: u16 = formats::OLDEST;
-/// The newest: the latest level of formats that this build knows.
+/// The newest protocol version that this build supports, which equals its newest format version.
 pub const MAX_VERSION: u16 = formats::NEWEST;
-/// Longest body of any of the three.
+/// Maximum body length of a handshake frame.
 pub const MAX_HELLO_BYTES: usize = 2048;
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// Which cluster: drawn when it is made, the same on all of its nodes. Nodes of different clusters do
-/// not talk, whatever their addresses say.
+/// Identifies a cluster. Chosen at bootstrap and shared by all its nodes. Nodes with different cluster IDs refuse each
+/// other's connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Most are numbers of 64 bits, and shown as those elsewhere.
+        // Most IDs are 64-bit numbers. Print those with 16 digits, as the rest of the system does.
         let short = self.0.strip_prefix(&[0; 8]);
         let mut bytes = short.unwrap_or(&self.0).iter();
         bytes.try_for_each(|byte| write!(f, "{byte:02x}"))
@@ -67,7 +66,7 @@ impl FromStr for ClusterId {
     }
 }
 
-/// The number of a class, in hellos and as `stream` of frames.
+/// Wire code of a request class, used in the hello and as the `stream` field of frames.
 pub(crate) fn class_code(class: Class) -> u8 {
     match class {
         Class::Urgent => 1,
@@ -87,67 +86,67 @@ fn class_from_code(code: u8) -> Option<Class> {
     })
 }
 
-/// Who calls, and whom.
+/// The caller's handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The oldest version of the protocol that the caller speaks.
+    /// The oldest protocol version that the caller supports.
     pub min: u16,
-    /// The newest.
+    /// The newest protocol version that the caller supports.
     pub max: u16,
-    /// What the connection is for.
+    /// The request class of the connection.
     pub class: Class,
-    /// The caller's cluster.
+    /// The caller's cluster ID.
     pub cluster: ClusterId,
-    /// The caller.
+    /// The caller's node ID.
     pub from: NodeId,
-    /// Its incarnation.
+    /// The caller's incarnation.
     pub incarnation: u64,
-    /// Whom it believes it is talking to.
+    /// The node ID that the caller expects the receiver to have.
     pub to: NodeId,
 }
 
-/// Who answers.
+/// The receiver's reply to an accepted [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// The version that is spoken from here on.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// Its cluster.
+    /// The receiver's cluster ID.
     pub cluster: ClusterId,
-    /// Who.
+    /// The receiver's node ID.
     pub node: NodeId,
-    /// Its incarnation.
+    /// The receiver's incarnation.
     pub incarnation: u64,
-    /// Bytes of requests that may be without an answer.
+    /// Maximum bytes of unanswered requests.
     pub window: u64,
-    /// Requests that may be without an answer.
+    /// Maximum number of unanswered requests.
     pub requests: u32,
 }
 
-/// Why they may not talk.
+/// Rejects a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Which reason.
+    /// The reason code.
     pub reason: Reason,
-    /// In words, for the caller's operator.
+    /// Explanation for the operator of the other node.
     pub text: String,
 }
 
-/// Reasons of a refusal.
+/// Reason code of a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// No version of the protocol is common.
+    /// The nodes have no protocol version in common.
     Version,
-    /// They belong to different clusters.
+    /// The nodes belong to different clusters.
     Cluster,
-    /// The caller wanted somebody else.
+    /// The caller expected another node ID.
     Node,
-    /// The caller has the number of a node that was another one.
+    /// The caller's node ID is known with another incarnation, or its incarnation cannot be recorded.
     Incarnation,
-    /// There are too many connections.
+    /// The receiver has reached its connection limit.
     Busy,
-    /// What was said makes no sense.
+    /// The first frame is not a valid hello.
     Malformed,
-    /// The caller says so: another node answers than it wanted.
+    /// Sent by the caller: the welcome is malformed or does not match the expected node.
     Welcome,
     /// A reason that this build does not know.
     Other(u8),
@@ -189,7 +188,7 @@ impl Refusal {
         }
     }
 
-    /// The bytes.
+    /// Encodes the frame body. Truncates the text to 1024 bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         put_u8(&mut out, self.reason.code());
@@ -201,7 +200,7 @@ impl Refusal {
         out
     }
 
-    /// Reads the bytes.
+    /// Decodes a frame body. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&code, text) = bytes.split_first()?;
         let text = Some(text).filter(|text| text.len() <= MAX_TEXT_BYTES)?;
@@ -214,14 +213,14 @@ impl Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // It goes into logs: no line of theirs may look like one of ours.
+        // The text is logged. Strip control characters so that a peer cannot forge log lines.
         let shown = self.text.chars().filter(|c| !c.is_control());
         f.write_str(&shown.collect::<String>())
     }
 }
 
 impl Hello {
-    /// The bytes.
+    /// Encodes the frame body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         put_u16(&mut out, self.min);
@@ -234,7 +233,7 @@ impl Hello {
         out
     }
 
-    /// Reads the bytes.
+    /// Decodes a frame body. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut r = Reader::new(bytes);
         if r.array::<8>()? != *MAGIC {
@@ -252,10 +251,10 @@ impl Hello {
         (r.is_empty() && hello.min <= hello.max).then_some(hello)
     }
 
-    /// The version that this build and the caller speak; `least` is the oldest that the cluster has use for.
+    /// Picks the newest version that both this build and the caller support. `least` is the cluster's minimum version.
     ///
     /// # Errors
-    /// There is none.
+    /// There is no common version.
     pub fn version(&self, least: u16) -> Result<u16, Refusal> {
         let version = self.max.min(MAX_VERSION);
         if version >= self.min.max(least) {
@@ -276,7 +275,7 @@ impl Hello {
 }
 
 impl Welcome {
-    /// The bytes.
+    /// Encodes the frame body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         put_u16(&mut out, self.version);
@@ -288,7 +287,7 @@ impl Welcome {
         out
     }
 
-    /// Reads the bytes.
+    /// Decodes a frame body. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut r = Reader::new(bytes);
         let welcome = Self {

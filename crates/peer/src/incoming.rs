@@ -1,26 +1,30 @@
-//! Connections that other nodes make.
+//! Incoming peer connections.
 //!
-//! 1. Whoever connects has [`PeerOptions::hello_timeout`] to get through TLS and say hello; few may
-//!    be at that at once, so that silent ones take no places.
-//! 2. The hello is checked: same cluster, meant for this node, the incarnation that its number always
-//!    had, a version that both speak. If not, the answer is the reason, and the connection ends.
-//! 3. Requests are handed to the [`Handler`] in the order in which they came: each is begun before the
-//!    next one is. Answers go back as they are ready.
+//! 1. A new connection must complete the TLS handshake and send its hello within [`PeerOptions::hello_timeout`].
+//!    Pending handshakes have their own small limit, so silent clients cannot use up the connection limit.
+//! 2. The hello must have this cluster's ID, this node as its target, the incarnation recorded for the caller, and a
+//!    common protocol version. Otherwise the node sends a refusal and closes the connection.
+//! 3. Requests are passed to the [`Handler`] in arrival order: each is polled once before the next one starts.
+//!    Responses are sent as they complete.
 //!
-//! # Credit
+//! # Flow control
 //!
-//! The welcome says how many bytes of requests, and how many requests, may be without an answer. The
-//! caller sends a request if it is within both, or if nothing is without an answer (so that a request
-//! longer than the window comes through, alone). Bytes come back by `Credit` frames, when those of
-//! the requests that were answered since the last one are a quarter of the window. A caller that does not
-//! keep to it is cut off.
+//! The welcome limits the bytes and the number of unanswered requests. The caller may send a request if it stays within
+//! both limits, or if no request is in flight, so that a request larger than the window can still be sent. The receiver
+//! sends a `Credit` frame whenever the requests answered since the last one add up to a quarter of the window. A caller
+//! that exceeds the limits is disconnected.
 //!
-//! # Ends
+//! # Closing
 //!
-//! A connection ends when the caller closes it, when nothing came from it for four times
-//! [`PeerOptions::silence`] (callers that live ping far more often), when it does not take its answers
-//! for as long, when the same node makes another one for the same class (it lost this one), and when
-//! anything arrives that is not right. Requests that were begun go on; their answers are lost.
+//! A connection ends when:
+//!
+//! * the caller closes it;
+//! * nothing arrives for four times [`PeerOptions::silence`] (a live caller pings far more often);
+//! * the caller does not read its responses for that long;
+//! * the same node opens another connection for the same class, which means that it lost this one;
+//! * the caller violates the protocol.
+//!
+//! Work that a request has already handed to the node continues, but the response is lost.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,16 +55,16 @@ use crate::spoken::Spoken;
 use crate::stats::{Counters, Direction, Registry, add, set};
 use crate::wire::{FULL_BYTES, Stream, Wire, WireError};
 
-/// Connections that have not said who they are.
+/// Maximum number of concurrent handshakes.
 const STRANGERS: usize = 64;
 
-/// Refusals are warned of once in this time; the others are for who debugs.
+/// Minimum interval between warnings about refused connections. Other refusals are logged at debug level.
 const NOTE_EVERY: Duration = Duration::from_secs(5);
 
-/// Does what other nodes ask.
+/// Handles requests from other nodes.
 pub trait Handler: Send + Sync + 'static {
-    /// Begins a request and answers it. What is done before the first wait is done in the order of the
-    /// requests of a connection.
+    /// Handles a request and returns the response. Code up to the first suspension point runs in the order in which the
+    /// requests arrived on the connection.
     fn handle(&self, from: NodeId, class: Class, request: Bytes) -> BoxFuture<'static, Bytes>;
 }
 
@@ -79,7 +83,7 @@ impl Handler for Node {
     }
 }
 
-/// A listener for other nodes, which accepts nobody yet.
+/// A bound peer listener that is not accepting connections yet.
 pub struct Listener {
     pub(crate) listener: TcpListener,
     pub(crate) address: SocketAddr,
@@ -98,7 +102,7 @@ impl fmt::Debug for Listener {
     }
 }
 
-/// The connection of each node for each class, and what ends it.
+/// The current connection for each node and class, with the signal that closes it.
 type Guests = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
 
 struct House {
@@ -108,12 +112,12 @@ struct House {
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
     guests: Guests,
-    /// When a refusal was in the log last.
+    /// When the last refusal was logged as a warning.
     noted: Mutex<Option<Instant>>,
     closed: watch::Receiver<bool>,
 }
 
-/// The place of a connection; another one of the same node may have taken it.
+/// A connection's entry in [`Guests`]. Dropping it removes the entry, unless a newer connection has replaced it.
 struct Place {
     house: Arc<House>,
     key: (NodeId, Class),
@@ -133,13 +137,12 @@ impl Drop for Place {
 }
 
 impl Listener {
-    /// Where it listens, with the port that was picked.
+    /// The bound address, including the port if the OS chose it.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Accepts connections and hands their requests to `handler`, until the node's [`crate::Peers`]
-    /// are closed.
+    /// Accepts connections and passes their requests to `handler` until the node's [`crate::Peers`] is closed.
     pub async fn serve(self, handler: Arc<dyn Handler>) {
         let house = Arc::new(House {
             options: self.options,
@@ -162,7 +165,7 @@ impl Listener {
             let (stream, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Out of descriptors, most likely: what helps is that somebody closes one.
+                    // Most likely out of file descriptors. Retry until one is freed.
                     if told.is_none_or(|at| at.elapsed() >= NOTE_EVERY) {
                         told = Some(Instant::now());
                         tracing::warn!(%error, "cannot accept connections of other nodes; trying again");
@@ -191,7 +194,7 @@ impl Listener {
     }
 }
 
-/// Who came in.
+/// A connection that has completed the handshake.
 struct Guest {
     wire: Wire,
     hello: Hello,
@@ -200,7 +203,7 @@ struct Guest {
 }
 
 impl House {
-    /// Tells the operator, but not as often as somebody else likes.
+    /// Logs a refusal. Warnings are rate-limited so that a remote party cannot flood the log.
     fn note_refusal(&self, from: SocketAddr, why: &str) {
         let mut noted = self.noted.lock();
         let is_new = noted.is_none_or(|at| at.elapsed() >= NOTE_EVERY);
@@ -212,9 +215,9 @@ impl House {
         }
     }
 
-    /// Gets through the handshakes.
+    /// Runs the TLS and protocol handshakes.
     async fn meet(self: &Arc<Self>, stream: TcpStream, from: SocketAddr) -> Result<Guest, String> {
-        // Small answers must not wait for the acknowledgement of earlier ones.
+        // Disable Nagle's algorithm, which would delay small responses.
         let _ = stream.set_nodelay(true);
         let stream: Box<dyn Stream> = match &self.options.tls {
             None if !self.options.may_be_plain(from) => {
@@ -257,14 +260,14 @@ impl House {
             }
             Err(refusal) => {
                 wire.push(Kind::Refusal, 0, refusal.encode().into());
-                // It may be gone; the reason is in our log too.
+                // The caller may have disconnected. The reason is logged locally too.
                 let _ = wire.flush().await;
                 Err(refusal.to_string())
             }
         }
     }
 
-    /// Decides whether a caller may come in, and gives it a place.
+    /// Validates the hello and registers the connection, closing any older one of the same node and class.
     async fn admit(self: &Arc<Self>, frame: &Frame) -> Result<(Hello, Place), Refusal> {
         let hello = Some(frame)
             .filter(|frame| frame.kind == Kind::Hello)
@@ -319,7 +322,7 @@ impl House {
         Ok((hello, place))
     }
 
-    /// Serves a caller until its connection ends.
+    /// Serves requests until the connection ends.
     async fn host(self: Arc<Self>, guest: Guest, from: SocketAddr) {
         let (hello, place, counters) = (guest.hello, guest.place, guest.counters);
         let (node, class) = (hello.from, hello.class);
@@ -351,7 +354,8 @@ impl House {
             }
         };
         set(&counters.waiting_bytes, 0);
-        // Of the node's next connection, if there is one already, this is the truth as well.
+        // The counter is shared with the node's next connection. If that connection has replaced this one, the map no
+        // longer holds `place.end` and the link is still connected.
         set(
             &counters.connected,
             u64::from(Arc::strong_count(&place.end) == 1),
@@ -372,7 +376,7 @@ fn ticks(period: Duration) -> Interval {
     tick
 }
 
-/// A request that was begun.
+/// A request that is being handled.
 struct Running {
     id: u64,
     bytes: u64,
@@ -389,7 +393,7 @@ impl Future for Running {
     }
 }
 
-/// A connection that is in use.
+/// State of an established incoming connection.
 struct Serving<'a> {
     from: NodeId,
     class: Class,
@@ -397,11 +401,11 @@ struct Serving<'a> {
     handler: &'a dyn Handler,
     wire: Wire,
     running: FuturesUnordered<Running>,
-    /// Bytes of requests that have no answer yet.
+    /// Bytes of unanswered requests.
     taken_bytes: u64,
-    /// Requests that have none.
+    /// Number of unanswered requests.
     taken: u32,
-    /// Bytes of requests that were answered and not given back as credit.
+    /// Bytes of answered requests that have not been returned as credit yet.
     owed: u64,
     counters: Arc<Counters>,
     silence: Duration,
@@ -409,7 +413,7 @@ struct Serving<'a> {
 }
 
 impl Serving<'_> {
-    /// Does what can be done. Ready when the connection is over, with the reason.
+    /// Drives the connection. Ready with the reason when the connection ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WireError> {
         match self.step(cx) {
             Ok(()) => Poll::Pending,
@@ -487,7 +491,7 @@ impl Serving<'_> {
             bytes,
             answer: self.handler.handle(self.from, self.class, frame.body),
         };
-        // Begun now, so that they are in order; woken when it is polled again with the others.
+        // Poll once now so that requests start in order. `FuturesUnordered` polls the request again with a real waker.
         let mut nobody = Context::from_waker(Waker::noop());
         match Pin::new(&mut running).poll(&mut nobody) {
             Poll::Ready((id, bytes, answer)) => self.answer(id, bytes, answer),

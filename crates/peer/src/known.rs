@@ -1,18 +1,17 @@
-//! Which incarnation of each node was seen first.
+//! Records the first incarnation seen for each node ID.
 //!
-//! The number of a node is given once. A disk that was wiped, or replaced, comes back with another
-//! incarnation (see [`firn_replica::home`]) under the old number, with votes and entries forgotten
-//! that others count on. So whoever has seen a node once talks to no other node with its number. What
-//! was seen is in a file of the node's directory, so that a restart does not forget it:
+//! Node IDs are never reused. A node whose disk was wiped or replaced comes back with its old ID and a new incarnation
+//! (see [`firn_replica::home`]). It has lost votes and log entries that other nodes rely on, so they refuse every
+//! incarnation but the first. The records are stored in the node's directory to survive a restart:
 //!
 //! ```text
 //! PEERS   "FIRNSEEN" | version u32 (1) | n u32 | n * (node u64 | incarnation u64), ascending
-//!         | crc u32 (masked CRC-32C of all before)
+//!         | crc u32 (masked CRC-32C of all preceding bytes)
 //! ```
 //!
-//! It is written beside and renamed into place, durably, before the first word with a new node is
-//! exchanged; a crash leaves the old file or the new one. Without the file nothing is known: it may be
-//! removed while the node is down, by who knows what that means.
+//! The file is replaced atomically and durably before the first request to or from a new node, so a crash leaves either
+//! the old or the new file. An operator may delete it while the node is down. The node then forgets all incarnations
+//! and can no longer detect a peer that was wiped before.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,10 +27,10 @@ use parking_lot::Mutex;
 const FILE: &str = "PEERS";
 const MAGIC: &[u8; 8] = b"FIRNSEEN";
 const VERSION: u32 = 1;
-/// Most nodes that are remembered: a cluster has 64 at a time.
+/// Maximum number of recorded nodes. A cluster has at most 64 members at a time.
 pub const MAX_KNOWN: usize = 4096;
 
-/// See the module's page.
+/// The recorded incarnations, backed by the `PEERS` file.
 pub(crate) struct Known {
     fs: Arc<dyn Fs>,
     root: PathBuf,
@@ -45,7 +44,7 @@ impl fmt::Debug for Known {
 }
 
 impl Known {
-    /// Reads the file. Errors: it is damaged.
+    /// Loads the file if it exists. Fails if it is corrupt or unreadable.
     pub(crate) fn open(fs: Arc<dyn Fs>, root: PathBuf) -> firn_io::Result<Self> {
         let path = root.join(FILE);
         let mut seen = BTreeMap::new();
@@ -63,13 +62,13 @@ impl Known {
         })
     }
 
-    /// What is known of a node.
+    /// The recorded incarnation of a node.
     pub(crate) fn incarnation(&self, node: NodeId) -> Option<u64> {
         self.seen.lock().get(&node).copied()
     }
 
-    /// Whether a node is the one that was seen before under its number; remembered, durably, if there
-    /// was none. May write a file.
+    /// Checks `incarnation` against the one recorded for `node`. For a new node, records it durably, which blocks on
+    /// disk I/O.
     pub(crate) fn check(&self, node: NodeId, incarnation: u64) -> Result<(), String> {
         let mut seen = self.seen.lock();
         match seen.get(&node) {

@@ -1,35 +1,33 @@
-//! How nodes talk: framed TCP, encrypted, with credit.
+//! Transport between cluster nodes: framed TCP with TLS and credit-based flow control.
 //!
-//! [`Peers`] is the [`Transport`](firn_replica::transport::Transport) of a node. There is one
-//! connection for each class of requests and each direction, so that a snapshot does not hold up
-//! entries, nor entries heartbeats. `docs/peer-protocol.md` has every byte.
+//! [`Peers`] is a node's [`Transport`](firn_replica::transport::Transport). Each request class has its own connection
+//! in each direction, so snapshots do not delay log entries and log entries do not delay heartbeats.
+//! `docs/peer-protocol.md` specifies the wire format.
 //!
 //! ```text
 //!  firn_replica::Transport::call                     firn_replica::Node::handle
 //!            │                                                   ▲
 //!        outgoing ── one lane for each node and class         incoming
-//!            └──────── wire (frames, one flush for many) ────────┘
+//!            └──────── wire (frames, batched flushes) ───────────┘
 //!                        │
-//!               tls, or plain text on loopback
+//!               tls, or plaintext on loopback
 //! ```
 //!
-//! # What is promised
+//! # Guarantees
 //!
-//! * Requests of one class to one node arrive in the order of the calls, as far as they arrive, each
-//!   at most once; classes do not wait for each other.
-//! * They arrive unaltered (CRC-32C of every frame), at the node with that number, in that cluster, on
-//!   the disk that it always had ([`hello`], [`known`](Peers::new)), or not at all.
-//! * A call ends when its time is over, or earlier if there is no way. It says whether the request may
-//!   have been done ([`TransportError`](firn_replica::transport::TransportError)).
-//! * Everything that another node, or anybody else who connects, can make grow has a limit
-//!   ([`PeerOptions`]).
+//! * Requests of one class to one node are delivered in call order and at most once. Classes do not block each other.
+//! * A request is delivered only if it is intact (each frame has a CRC-32C) and the receiver has the expected cluster
+//!   ID, node ID and incarnation ([`hello`], [`known`](Peers::new)).
+//! * A call fails at its timeout, or earlier if the node is unreachable. The error tells whether the request may have
+//!   been executed ([`TransportError`](firn_replica::transport::TransportError)).
+//! * Every resource that a remote party can consume is bounded ([`PeerOptions`]).
 //!
-//! # Silence
+//! # Failure detection
 //!
-//! A connection is pinged; one from which nothing comes is given up within
-//! [`PeerOptions::silence`], so that a machine that lost its power is not waited for.
+//! The caller pings each connection and closes it after [`PeerOptions::silence`] without traffic. This detects a peer
+//! that went away without closing its socket, for example after a power failure.
 //!
-//! Module order, bottom first (a module names only modules above it in this list): `frame`, `hello`,
+//! Module order, bottom first (a module uses only modules before it in this list): `frame`, `hello`,
 //! `stats`, `known`, `places`, `spoken`, `tls`, `options`, `wire`, `outgoing`, `incoming`, `peers`.
 
 #![deny(missing_docs)]

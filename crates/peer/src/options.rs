@@ -1,4 +1,4 @@
-//! What a node says about itself, and the limits of its connections.
+//! Node identity, timeouts and connection limits.
 
 use std::fmt;
 use std::io;
@@ -12,61 +12,62 @@ use firn_replica::{NodeId, Timing};
 use crate::hello::ClusterId;
 use crate::tls::Tls;
 
-/// The name of the protocol within TLS, so that no other service's connection is taken for one.
+/// ALPN protocol name. Prevents a TLS connection for another service from being taken for a peer connection.
 pub(crate) const ALPN: &[&[u8]] = &[b"firn-peer"];
 
-/// Limits of one connection, as the side that takes requests grants them.
+/// Flow-control limits of one connection. The receiver grants the window; the caller enforces the queue limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClassLimits {
-    /// Bytes of requests that may be without an answer. A longer one may come alone.
+    /// Maximum bytes of unanswered requests. A larger request is allowed if it is the only one in flight.
     pub window_bytes: u64,
-    /// Requests that may be without an answer.
+    /// Maximum number of unanswered requests.
     pub requests: u32,
-    /// Bytes of requests that may wait at the caller until they can be sent; beyond that a call fails
-    /// at once. A longer one may wait alone.
+    /// Maximum bytes in the caller's send queue. Further calls fail immediately. A larger request is allowed if the
+    /// queue is empty.
     pub queue_bytes: u64,
 }
 
-/// How a node talks to others.
+/// Options for a node's peer connections.
 #[derive(Clone, Debug)]
 pub struct PeerOptions {
-    /// Its cluster.
+    /// This node's cluster ID.
     pub cluster: ClusterId,
-    /// Its number.
+    /// This node's ID.
     pub node: NodeId,
-    /// Its incarnation (see [`firn_replica::home`]).
+    /// This node's incarnation (see [`firn_replica::home`]).
     pub incarnation: u64,
-    /// Certificates. Without them only nodes on the same machine can be reached, and only from there.
+    /// TLS configuration. Without it, only loopback connections are allowed unless `insecure` is set.
     pub tls: Option<Arc<Tls>>,
-    /// Without certificates, talk in plain text to everybody all the same.
+    /// Allows plaintext on non-loopback addresses when `tls` is `None`.
     pub insecure: bool,
-    /// How long a connection may take to be made, handshakes included. Default: 2 s.
+    /// Timeout for an outgoing connection, including handshakes. Default: 2 s.
     pub connect_timeout: Duration,
-    /// How long whoever connects to this node may take to say who it is. Default: 3 s.
+    /// Timeout for the handshakes of an incoming connection. Default: 3 s.
     pub hello_timeout: Duration,
-    /// How often a connection is asked whether it is alive. Default: 200 ms.
+    /// Interval between pings. Default: 200 ms.
     pub ping_interval: Duration,
-    /// A connection from which nothing came for so long is given up. Default: 1.2 s.
+    /// The caller closes a connection after this long without traffic from the peer. The receiver waits four times as
+    /// long. Default: 1.2 s.
     pub silence: Duration,
-    /// A connection without requests is closed after this. Default: 60 s.
+    /// The caller closes a connection after this long without requests. Default: 60 s.
     pub idle: Duration,
-    /// First and longest pause before the next attempt to connect. Default: 25 ms and 100 ms: a node
-    /// that comes back is not heard of otherwise.
+    /// Initial and maximum reconnect backoff. Default: 25 ms and 100 ms. The maximum is short because reconnecting is
+    /// the only way to notice that a node is back.
     pub pause: (Duration, Duration),
-    /// Connections that other nodes may have here. Default: 256.
+    /// Maximum number of incoming connections. Default: 256.
     pub connections: usize,
-    /// Of urgent requests: votes, heartbeats, reads.
+    /// Limits for urgent requests: votes, heartbeats and read indexes.
     pub urgent: ClassLimits,
-    /// Of the log.
+    /// Limits for log replication and forwarded writes.
     pub log: ClassLimits,
-    /// Of snapshots.
+    /// Limits for snapshot transfers.
     pub bulk: ClassLimits,
-    /// Of calls of the service.
+    /// Limits for requests that the service layer forwards.
     pub call: ClassLimits,
 }
 
 impl PeerOptions {
-    /// With every default.
+    /// Creates options with default values.
     pub fn new(cluster: ClusterId, node: NodeId, incarnation: u64) -> Self {
         let limits = |window_bytes, requests, queue_bytes| ClassLimits {
             window_bytes,
@@ -87,15 +88,15 @@ impl PeerOptions {
             pause: (Duration::from_millis(25), Duration::from_millis(100)),
             connections: 256,
             urgent: limits(1 << 20, 1024, 1 << 20),
-            // Consensus has up to 32 requests of about 2 MiB on their way to one node.
+            // Raft has up to 32 requests of about 2 MiB in flight to one node.
             log: limits(16 << 20, 1024, 96 << 20),
             bulk: limits(16 << 20, 64, 64 << 20),
             call: limits(16 << 20, 4096, 96 << 20),
         }
     }
 
-    /// With the times that suit these of elections: a connection that died is noticed about when an
-    /// election would be called.
+    /// Derives the ping interval and silence timeout from the election timeout, so that a dead connection is detected
+    /// at about the time an election would start.
     #[must_use]
     pub fn timed(mut self, timing: &Timing) -> Self {
         self.ping_interval = timing.election_max / 4;
@@ -112,26 +113,26 @@ impl PeerOptions {
         }
     }
 
-    /// Whether bytes may go to or come from an address as they are.
+    /// Whether plaintext traffic to or from `address` is allowed.
     pub(crate) fn may_be_plain(&self, address: SocketAddr) -> bool {
         self.insecure || address.ip().is_loopback()
     }
 }
 
-/// Why a node cannot listen for others.
+/// An error from setting up the peer transport.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// What it was told does not go together.
+    /// The options are inconsistent.
     Options(String),
-    /// The address cannot be listened on.
+    /// Cannot listen on the address.
     Bind {
-        /// Which.
+        /// The listen address.
         address: String,
-        /// Why.
+        /// The underlying error.
         cause: io::Error,
     },
-    /// The directory of the node.
+    /// An I/O error in the node's directory.
     Io(firn_io::Error),
 }
 

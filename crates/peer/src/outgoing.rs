@@ -1,21 +1,22 @@
-//! Connections that this node makes: one for each node and class, made when the first request is there.
+//! Outgoing peer connections. A *lane* is the send queue and connection for one node and class. It connects on the
+//! first request.
 //!
 //! ```text
 //!             a call                     welcome
 //!   idle ──────────────► connecting ──────────────► connected
-//!    ▲  ◄── pause ── failure │                         │ lost, or nothing to do for long
+//!    ▲  ◄─ backoff ─ failure │                         │ lost, or idle timeout
 //!    └───────────────────────┴─────────────────────────┘
 //! ```
 //!
-//! * A call puts its request into the queue of its lane, where it has its place in the order. While a
-//!   connection is being made requests wait, each no longer than its own time; if it cannot be made
-//!   they fail, and so does every call until the pause is over. The pause doubles, with a part of it
-//!   by chance, so that many nodes do not come back at once. It ends when another lane reaches the node.
-//! * What waits is limited in bytes and in number; beyond that a call fails at once.
-//! * A connection sends no more requests than the other side granted (see [`crate::incoming`]).
-//! * When it is lost, requests that were sent are [`TransportError::Lost`]: they may have been done.
-//!   Those that were not are [`TransportError::Unreachable`].
-//! * A request whose caller gave up is not sent, if it was not yet.
+//! * A call appends its request to the lane's FIFO queue. While the lane connects, each request waits up to its own
+//!   timeout. If connecting fails, the queued requests fail, and so do new calls until the backoff expires. The backoff
+//!   doubles and has jitter, so that nodes do not reconnect all at once. It ends early when another lane reaches the
+//!   node.
+//! * The queue is bounded in bytes and in requests. When it is full, calls fail immediately.
+//! * A connection stays within the window that the receiver granted (see [`crate::incoming`]).
+//! * When a connection is lost, requests that were sent fail with [`TransportError::Lost`] and may have been executed.
+//!   Unsent requests fail with [`TransportError::Unreachable`].
+//! * A queued request is dropped if its caller has timed out or cancelled the call.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -46,9 +47,9 @@ use crate::spoken::Spoken;
 use crate::stats::{Counters, Direction, Registry, add, set};
 use crate::wire::{FULL_BYTES, Stream, Wire, WireError};
 
-/// Requests that may wait in one queue.
+/// Maximum number of requests in one queue.
 const QUEUE_REQUESTS: usize = 8192;
-/// A request that has no answer after this is a sign that the other side has forgotten it.
+/// Close the connection if a request stays unanswered this long, assuming that the peer has lost the request.
 const FORGOTTEN: Duration = Duration::from_secs(300);
 
 const WAITS: u8 = 0;
@@ -57,26 +58,27 @@ const GIVEN_UP: u8 = 2;
 
 type Reply = oneshot::Sender<Result<Bytes, TransportError>>;
 
-/// A request that waits to be sent.
+/// A queued request.
 struct Call {
     body: Bytes,
-    /// Whoever changes it from [`WAITS`] first decides whether it is sent.
+    /// The connection and the caller's timeout race to move this from [`WAITS`]. The winner decides whether the request
+    /// is sent.
     state: Arc<AtomicU8>,
     reply: Reply,
 }
 
 impl Call {
     fn fail(self, error: TransportError) {
-        // Whoever called may have given up.
+        // The caller may have dropped the receiver.
         let _ = self.reply.send(Err(error));
     }
 }
 
 enum Phase {
     Idle {
-        /// No attempt before.
+        /// End of the reconnect backoff.
         not_before: Option<Instant>,
-        /// Why the last one failed.
+        /// Error of the last connection or attempt.
         why: String,
     },
     Running,
@@ -85,18 +87,18 @@ enum Phase {
 struct LaneState {
     phase: Phase,
     failures: u32,
-    /// Attempts to connect that failed in a row.
+    /// Consecutive failed connection attempts. Selects the next address to try.
     refused: usize,
     queue: VecDeque<Call>,
     queued_bytes: u64,
-    /// Another lane has taken its place.
+    /// Whether a lane with a newer address has replaced this one.
     is_retired: bool,
 }
 
-/// The way to one node for one class.
+/// The send queue and connection for one node and class.
 struct Lane {
     peer: Peer,
-    /// Of its address, see [`Places`].
+    /// Insertion number of the lane's address in [`Places`].
     order: u64,
     class: Class,
     state: Mutex<LaneState>,
@@ -104,7 +106,7 @@ struct Lane {
     counters: Arc<Counters>,
 }
 
-/// All ways to other nodes.
+/// All outgoing lanes of this node.
 pub(crate) struct Lanes {
     options: Arc<PeerOptions>,
     known: Arc<Known>,
@@ -156,7 +158,7 @@ impl Lanes {
         }
         let order = self.places.official(to.id, &to.address);
         if let Some(lane) = known {
-            // Not everybody who calls has heard of the newest address.
+            // This caller may still have an older address. Keep the lane with the newer one.
             if order < lane.order {
                 return Arc::clone(lane);
             }
@@ -282,7 +284,7 @@ impl Lanes {
         Ok((waits, told))
     }
 
-    /// Makes a connection, uses it, and goes on as long as there is something to send.
+    /// The lane's task: connects and sends requests until the lane becomes idle or fails.
     async fn run(self: Arc<Self>, lane: Arc<Lane>) {
         loop {
             let connecting = timeout(self.options.connect_timeout, self.connect(&lane));
@@ -347,7 +349,7 @@ impl Lanes {
         }
     }
 
-    /// It is there: its other lanes need not wait before they try.
+    /// Cancels the backoff of all lanes to `node`, which is probably reachable now.
     fn end_pauses(&self, node: NodeId) {
         for lane in self.lanes.lock().values() {
             if lane.peer.id == node
@@ -358,13 +360,13 @@ impl Lanes {
         }
     }
 
-    /// Another address at which a node may be.
+    /// Adds a candidate address for a node.
     pub(crate) fn learn(&self, node: NodeId, address: &str) {
         self.places.learn(node, address);
         self.end_pauses(node);
     }
 
-    /// Whether a node answers at an address. Makes a connection for bulk, which is used least.
+    /// Checks that the node completes a handshake at the given address. Uses the bulk class, which is the least used.
     pub(crate) async fn find(&self, at: &Peer) -> Result<(), TransportError> {
         let lane = Lane {
             peer: at.clone(),
@@ -426,14 +428,14 @@ impl Lanes {
         Err(problem)
     }
 
-    /// Handshakes.
+    /// Runs the TLS and protocol handshakes.
     async fn greet(
         &self,
         lane: &Lane,
         place: &Place,
         stream: TcpStream,
     ) -> Result<(Wire, Welcome), String> {
-        // Small requests must not wait for the acknowledgement of earlier ones.
+        // Disable Nagle's algorithm, which would delay small requests.
         let _ = stream.set_nodelay(true);
         let stream: Box<dyn Stream> = match &self.options.tls {
             None => Box::new(stream),
@@ -466,7 +468,7 @@ impl Lanes {
                 if frame.kind == Kind::Welcome {
                     let refusal = Refusal::new(Reason::Welcome, &*why);
                     wire.push(Kind::Refusal, 0, refusal.encode().into());
-                    // So that its log says it too; if that fails, ours does.
+                    // Best effort, so that the peer logs the reason too. It is logged locally in any case.
                     let _ = wire.flush().await;
                 }
                 Err(why)
@@ -533,13 +535,13 @@ impl Lanes {
 }
 
 impl Lane {
-    /// Lets go of the connection when everything that waits is sent and answered.
+    /// Closes the connection once all queued requests have been sent and answered.
     fn retire(&self) {
         self.state.lock().is_retired = true;
         self.came.wake();
     }
 
-    /// The connection was closed in good order. Whether there is nothing to do.
+    /// Called after a clean close. If the queue is empty, marks the lane idle and returns true.
     fn rest(&self) -> bool {
         let state = &mut *self.state.lock();
         if state.queue.is_empty() {
@@ -551,13 +553,13 @@ impl Lane {
         state.queue.is_empty()
     }
 
-    /// Fails all that waits, and sets the pause.
+    /// Fails all queued requests and starts the backoff.
     fn fail(&self, why: &str, options: &PeerOptions, entropy: &dyn Entropy) {
         let state = &mut *self.state.lock();
         let (first, most) = options.pause;
         let pause = most.min(first.saturating_mul(1 << state.failures.min(16)));
         state.failures = state.failures.saturating_add(1);
-        // Between a half and the whole.
+        // Jitter: between 50% and 100% of the backoff.
         let half = pause / 2;
         let part = entropy.next_u64() % (half.as_micros() as u64).max(1);
         let pause = half + Duration::from_micros(part);
@@ -574,7 +576,7 @@ impl Lane {
         }
     }
 
-    /// The next request that somebody still waits for, if it is not longer than `room`.
+    /// Dequeues the next request that has not been cancelled, if `room` accepts its length.
     fn take(&self, room: impl Fn(u64) -> bool) -> Option<Call> {
         let state = &mut *self.state.lock();
         loop {
@@ -599,30 +601,30 @@ impl Lane {
     }
 }
 
-/// A request that was sent.
+/// An in-flight request.
 struct Pending {
     reply: Reply,
     since: Instant,
 }
 
-/// A connection that is in use.
+/// State of an established outgoing connection.
 struct Connection<'a> {
     lane: &'a Lane,
     wire: Wire,
     pending: BTreeMap<u64, Pending>,
     next_id: u64,
-    /// Bytes of requests for which there was no credit yet.
+    /// Request bytes sent and not yet returned as credit.
     unpaid: u64,
     window: u64,
     requests: usize,
-    /// Of the protocol, and what the cluster has use for.
+    /// The negotiated protocol version, which must stay at or above the minimum in `spoken`.
     version: u16,
     spoken: &'a Spoken,
     tick: Interval,
     ping_interval: Duration,
     silence: Duration,
     idle: Duration,
-    /// A ping that is on its way: its number, and since when.
+    /// ID and send time of the outstanding ping.
     ping: Option<(u64, Instant)>,
     pinged_at: Instant,
     used_at: Instant,
@@ -655,8 +657,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Does what can be done. Ready when the connection is over: without an error if it was not needed
-    /// any more.
+    /// Drives the connection. Ready when the connection ends, with `Ok` if it was idle or retired.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
         self.lane.came.register(cx.waker());
         loop {
@@ -674,14 +675,15 @@ impl<'a> Connection<'a> {
             self.check_version()?;
             has_moved |= self.send();
             let is_out = self.wire.poll_flush(cx)?.is_ready();
-            // What stopped at a full buffer goes on.
+            // If the flush made room in a full buffer, loop to send more.
             if !has_moved || (!is_out && self.wire.backlog() >= FULL_BYTES) {
                 return Poll::Pending;
             }
         }
     }
 
-    /// A connection from before the cluster was raised may be to a build that would stop at what comes now.
+    /// Fails if the cluster was upgraded past this connection's version. The peer may run an older build, which would
+    /// halt on the newer formats.
     fn check_version(&self) -> Result<(), WireError> {
         let (version, least) = (self.version, self.spoken.least());
         if version >= least {
@@ -693,7 +695,8 @@ impl<'a> Connection<'a> {
         )))
     }
 
-    /// Takes requests out of the queue until the buffer is full. Whether there was one.
+    /// Moves requests from the queue to the output buffer until the buffer or the window is full. Returns whether it
+    /// moved any.
     fn send(&mut self) -> bool {
         let mut has_sent = false;
         while self.wire.backlog() < FULL_BYTES && self.pending.len() < self.requests {
@@ -723,7 +726,7 @@ impl<'a> Connection<'a> {
                 let Some(pending) = self.pending.remove(&frame.id) else {
                     return wrong("an answer to what was not asked");
                 };
-                // Whoever called may have given up.
+                // The caller may have dropped the receiver.
                 let _ = pending.reply.send(Ok(frame.body));
                 Ok(())
             }
@@ -751,8 +754,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Asks whether the other side is alive, and gives it up if it is not. Whether the connection is
-    /// needed no more.
+    /// Periodic check: enforces timeouts and sends a ping if one is due. Returns true if the connection is idle or
+    /// retired and should be closed.
     fn look_around(&mut self) -> Result<bool, WireError> {
         let now = Instant::now();
         let silent = now.duration_since(self.wire.alive_at);
@@ -780,10 +783,10 @@ impl<'a> Connection<'a> {
         Ok(false)
     }
 
-    /// Tells those who wait for answers.
+    /// Fails all in-flight requests with [`TransportError::Lost`].
     fn lose(self, why: &str) {
         for pending in self.pending.into_values() {
-            // Whoever called may have given up.
+            // The caller may have dropped the receiver.
             let _ = pending
                 .reply
                 .send(Err(TransportError::Lost(why.to_owned())));

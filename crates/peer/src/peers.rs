@@ -1,4 +1,4 @@
-//! A node's end of everything: the ways to others, and the listener for them.
+//! A node's peer transport: outgoing connections and the listener.
 
 use std::fmt;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::outgoing::Lanes;
 use crate::spoken::Spoken;
 use crate::stats::{Direction, LinkStats, Registry};
 
-/// The other nodes, as seen from this one. It is the [`Transport`] of the node.
+/// A node's connections to its peers. Implements [`Transport`].
 pub struct Peers {
     options: Arc<PeerOptions>,
     known: Arc<Known>,
@@ -38,12 +38,13 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Connects to nobody yet. `root` is the directory of the node, where is kept who was seen;
-    /// `runtime` runs the connections, and must have timers and sockets enabled. Best it is the
-    /// node's, whose thread a message then need not wake.
+    /// Creates the transport. Connections are opened on demand.
+    ///
+    /// `root` is the node's directory, where peer incarnations are recorded. `runtime` drives the connections and must
+    /// have timers and I/O enabled. Prefer the node's own runtime, which avoids a thread wakeup per message.
     ///
     /// # Errors
-    /// The file with those who were seen is damaged or cannot be read.
+    /// The file of peer incarnations is corrupt or unreadable.
     pub fn new(
         options: PeerOptions,
         env: &Env,
@@ -72,11 +73,10 @@ impl Peers {
         }))
     }
 
-    /// Binds an address for other nodes. Nobody is accepted before [`Listener::serve`] runs.
+    /// Binds the peer listener. Connections are not accepted until [`Listener::serve`] runs.
     ///
     /// # Errors
-    /// The address is in use, is not this machine's, or can be reached from others although there are
-    /// no certificates.
+    /// The address is in use or not local, or it is not a loopback address and neither TLS nor `insecure` is set.
     pub async fn listen(&self, address: &str) -> Result<Listener, PeerError> {
         let bound = async {
             let listener = incoming::bind(address, &self.options).await?;
@@ -99,12 +99,12 @@ impl Peers {
         })
     }
 
-    /// What every connection did, by node, class and direction.
+    /// Connection statistics by node, class and direction.
     pub fn stats(&self) -> Vec<(NodeId, Class, Direction, LinkStats)> {
         self.registry.read()
     }
 
-    /// Ends all connections, and accepts none any more. Requests that are on their way are lost.
+    /// Closes all connections and stops accepting new ones. In-flight requests fail.
     pub fn close(&self) {
         self.close.send_replace(true);
     }

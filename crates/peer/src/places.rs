@@ -1,34 +1,34 @@
-//! Where other nodes are or may be.
+//! Address book: candidate addresses for each peer.
 //!
-//! The membership has an address for each node; a node that was moved is not there any more. What it says itself, or
-//! others say of it, is tried beside that. Who answers there must be the node all the same (see
-//! [`crate::hello`]); so an address that is wrong costs an attempt, and nobody takes a node's place.
+//! The membership holds one address per node, which is stale once the node has moved. Addresses that the node announces
+//! or that other nodes report are therefore tried too. The handshake verifies the peer's identity (see
+//! [`crate::hello`]), so a wrong address only costs a connection attempt.
 
 use std::collections::BTreeMap;
 
 use firn_replica::NodeId;
 use parking_lot::Mutex;
 
-/// Addresses that are remembered of a node.
+/// Maximum number of addresses kept per node.
 const MOST: usize = 6;
 
-/// An address of a node.
+/// A candidate address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     /// Host and port.
     pub(crate) address: String,
-    /// The membership says so, or has said so.
+    /// Whether the address is, or once was, in the membership.
     pub(crate) is_official: bool,
-    /// Counts up: which of two was heard of later.
+    /// Insertion number. A higher number means that the address was learned later.
     pub(crate) order: u64,
 }
 
-/// See the module's page.
+/// The last insertion number, and each node's addresses in the order in which they are tried.
 #[derive(Debug, Default)]
 pub(crate) struct Places(Mutex<(u64, BTreeMap<NodeId, Vec<Place>>)>);
 
 impl Places {
-    /// Notes an address; answers its order. One that is new is tried first.
+    /// Records an address and returns its insertion number. A new address is tried first.
     fn note(&self, node: NodeId, address: &str, is_official: bool) -> u64 {
         let (count, places) = &mut *self.0.lock();
         let places = places.entry(node).or_default();
@@ -47,24 +47,24 @@ impl Places {
         *count
     }
 
-    /// The membership has this address.
+    /// Records an address from the membership and returns its insertion number.
     pub(crate) fn official(&self, node: NodeId, address: &str) -> u64 {
         self.note(node, address, true)
     }
 
-    /// Somebody says that the node is there.
+    /// Records an unconfirmed address from discovery.
     pub(crate) fn learn(&self, node: NodeId, address: &str) {
         self.note(node, address, false);
     }
 
-    /// Where to try after so many failures in a row.
+    /// Returns the address to try after `failures` consecutive failures (round robin).
     pub(crate) fn pick(&self, node: NodeId, failures: usize) -> Option<Place> {
         let places = self.0.lock();
         let places = places.1.get(&node).filter(|places| !places.is_empty())?;
         places.get(failures % places.len()).cloned()
     }
 
-    /// The node answered there: it is tried there first.
+    /// Moves an address to the front after a successful connection.
     pub(crate) fn found(&self, node: NodeId, address: &str) {
         let places = &mut self.0.lock().1;
         if let Some(places) = places.get_mut(&node)

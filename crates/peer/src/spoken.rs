@@ -1,7 +1,8 @@
-//! Which version of the protocol other nodes have in common with this one.
+//! The protocol version negotiated with each peer.
 //!
-//! Every handshake says it, in either direction. Whoever comes back with another build makes new connections first, so
-//! the last handshake is right. A cluster that was raised to a level of formats has no use for versions below it.
+//! Every handshake, incoming or outgoing, records the version. A node that restarts with another build has to
+//! reconnect, so the latest handshake is authoritative. After a cluster upgrade, versions below the cluster's format
+//! version are refused.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::hello::MIN_VERSION;
 
-/// See the module's page.
+/// The minimum accepted protocol version, and the version negotiated with each peer.
 #[derive(Debug)]
 pub(crate) struct Spoken {
     least: AtomicU16,
@@ -28,27 +29,27 @@ impl Default for Spoken {
 }
 
 impl Spoken {
-    /// A handshake with a node came to this version.
+    /// Records the version negotiated with a node.
     pub(crate) fn agree(&self, node: NodeId, version: u16) {
         self.with.lock().insert(node, version);
     }
 
-    /// What the last handshake with a node came to.
+    /// The version from the latest handshake with a node.
     pub(crate) fn with(&self, node: NodeId) -> Option<u16> {
         self.with.lock().get(&node).copied()
     }
 
-    /// The oldest version that is spoken with anybody.
+    /// The minimum accepted version.
     pub(crate) fn least(&self) -> u16 {
         self.least.load(Ordering::Acquire)
     }
 
-    /// From now on it is at least this one.
+    /// Raises the minimum version to `version`. Never lowers it.
     pub(crate) fn require(&self, version: u16) {
         self.least.fetch_max(version, Ordering::AcqRel);
     }
 
-    /// From now on it is this one.
+    /// Sets the minimum version, even to a lower value.
     pub(crate) fn allow(&self, version: u16) {
         self.least.store(version, Ordering::Release);
     }

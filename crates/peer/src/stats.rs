@@ -1,4 +1,4 @@
-//! What connections did, counted where it happens, for metrics.
+//! Connection counters, exported as metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,38 +12,38 @@ use parking_lot::Mutex;
 /// Which end of a connection this node is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Direction {
-    /// It called.
+    /// This node opened the connection.
     Outgoing,
-    /// It was called.
+    /// The peer opened the connection.
     Incoming,
 }
 
-/// The connections of one class with one node in one direction, since this process started.
+/// Statistics for one peer, request class and direction since the process started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
-    /// Connections that exist now: 0 or 1.
+    /// Open connections: 0 or 1.
     pub connected: u64,
-    /// Connections that were made, and accepted at the other end.
+    /// Connections that completed the handshake.
     pub connects: u64,
-    /// Attempts that failed, or were refused.
+    /// Connection attempts that failed or were refused.
     pub connect_failures: u64,
-    /// Connections that ended by an error after they had been made.
+    /// Established connections that ended with an error.
     pub losses: u64,
-    /// Frames that were sent.
+    /// Frames sent.
     pub frames_sent: u64,
-    /// Frames that arrived.
+    /// Frames received.
     pub frames_received: u64,
-    /// Bytes that were sent, before encryption.
+    /// Bytes sent, before encryption.
     pub bytes_sent: u64,
-    /// Bytes that arrived, after decryption.
+    /// Bytes received, after decryption.
     pub bytes_received: u64,
-    /// Requests: made if outgoing, taken if incoming.
+    /// Requests issued (outgoing) or accepted (incoming).
     pub requests: u64,
-    /// Requests that were given up before they were answered, or never sent.
+    /// Requests that failed or timed out, including those that were never sent.
     pub failures: u64,
-    /// Bytes of requests that wait to be sent, or are being handled.
+    /// Request bytes that are queued for sending (outgoing) or being handled (incoming).
     pub waiting_bytes: u64,
-    /// The way there and back, as pings measured it last. Outgoing only.
+    /// Round-trip time of the last ping. Outgoing only.
     pub round_trip: Option<Duration>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Counters {
     pub(crate) requests: AtomicU64,
     pub(crate) failures: AtomicU64,
     pub(crate) waiting_bytes: AtomicU64,
-    /// In nanoseconds; 0: not measured.
+    /// Round-trip time in nanoseconds, or 0 if not measured yet.
     pub(crate) round_trip_ns: AtomicU64,
 }
 
@@ -95,13 +95,13 @@ impl Counters {
 
 type Link = (NodeId, Class, Direction);
 
-/// All counters of a node.
+/// The counters of all of this node's links.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     links: Mutex<BTreeMap<Link, Arc<Counters>>>,
 }
 
-/// Most links that are counted; further ones are, but nobody sees it.
+/// Maximum number of registered links. Further links get counters that are not reported.
 const MAX_LINKS: usize = 1024;
 
 impl Registry {

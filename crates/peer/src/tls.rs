@@ -1,36 +1,35 @@
-//! TLS: which certificate a server shows, whom it trusts, and how both are renewed.
+//! TLS for peer and client connections: loads and reloads certificates and trusted CAs.
 //!
-//! | | between nodes ([`TlsFiles`]) | at the doors for clients ([`DoorFiles`]) |
+//! | | Between nodes ([`TlsFiles`]) | Client listeners ([`DoorFiles`]) |
 //! |---|---|---|
-//! | versions | 1.3 | 1.2 and 1.3 |
-//! | who connects | must show a certificate of the cluster's authority | may show one, if `client_ca` is given |
-//! | who is called | must show one of the same authority | must show one of `server_ca`, or of whom the system trusts |
+//! | TLS versions | 1.3 | 1.2 and 1.3 |
+//! | Client certificate | required, issued by the cluster CA | optional, requested if `client_ca` is set |
+//! | Server certificate | issued by the cluster CA | issued by `server_ca` or a system CA |
 //!
-//! Whoever opens or takes a connection names the protocols that are spoken within it (ALPN).
+//! Callers of [`Tls::connect`] and [`Tls::accept`] supply the ALPN protocol names.
 //!
-//! # What is authenticated between nodes, and what is not
+//! # Authentication between nodes
 //!
-//! Both ends prove that they have the key of a certificate that the authority in `ca` issued, so that
-//! nobody else can listen, alter, or take part. The caller also checks that the certificate it is
-//! shown is for the host that it called, or for [`TlsFiles::server_name`] if that is given. The
-//! *number* that a node gives in its hello is not in its certificate: any node of the cluster could
-//! claim to be another one. Use the authority for nothing but one cluster, for the same reason:
-//! whoever has a certificate of it is let in.
+//! Both ends prove that they hold the key of a certificate issued by the CA in `ca`, so outsiders cannot read or alter
+//! traffic, or join. The connecting node also checks that the peer's certificate is valid for the host it dialled, or
+//! for [`TlsFiles::server_name`] if set. The certificate does not contain the *node ID* from the hello, so any member
+//! could impersonate another. Use the CA for one cluster only, because every certificate that it issues is accepted.
 //!
-//! A node's certificate needs the extended key usages *server authentication* and *client
-//! authentication*, if it has any, since every node is both.
+//! Every node acts as both server and client. If its certificate lists extended key usages, they must include *server
+//! authentication* and *client authentication*.
 //!
 //! # Files
 //!
-//! PEM. `cert` holds the certificate first, then intermediate ones if there are any; `key` its
-//! private key (PKCS#8, PKCS#1 or SEC1; ECDSA P-256 or P-384, Ed25519, RSA). [`Tls::reload`] reads all
-//! files anew, for the connections from then on. If anything is wrong with them, or the other ends
-//! would refuse the certificate, what was in force stays. [`Tls::load`] takes such a certificate: nothing
-//! better would be in force, and the clock of a machine that has just started may be wrong for a while.
+//! All files are PEM. `cert` holds the leaf certificate followed by any intermediates. `key` holds the private key
+//! (PKCS#8, PKCS#1 or SEC1; ECDSA P-256 or P-384, Ed25519, RSA).
 //!
-//! Sessions are not resumed, so that a renewal is in force for every connection that comes after it.
+//! [`Tls::reload`] rereads all files and applies them to new connections. If a file is invalid, or the remote side
+//! would reject the certificate, the current configuration stays in effect. [`Tls::load`] accepts a certificate that
+//! would be rejected, because there is no earlier one to fall back on and the clock may be wrong just after boot.
 //!
-//! The cryptography is AWS-LC, which detects the features of the CPU at run time.
+//! Session resumption is disabled, so a reload applies to every later connection.
+//!
+//! The crypto provider is AWS-LC, which detects CPU features at run time.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -56,36 +55,35 @@ use rustls::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-/// What nodes speak.
+/// TLS versions allowed between nodes.
 static LATEST: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
-/// Longest file.
+/// Maximum size of a PEM file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Where certificates and keys of a node are.
+/// Certificate and key files for connections between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The node's certificate, and those between it and the authority's.
+    /// The node's certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// The certificates of the cluster's authority.
+    /// The cluster's CA bundle.
     pub ca: PathBuf,
-    /// What the certificates of the other nodes are for. `None`: for the host in their address.
+    /// The name that peer certificates must be valid for. If `None`, the host in the peer's address.
     pub server_name: Option<String>,
 }
 
-/// Where certificates and keys of the doors for clients are.
+/// Certificate and key files for the client listeners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DoorFiles {
-    /// The server's certificate, and those between it and its authority's.
+    /// The server's certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// The certificates of the authorities that signed those of clients. `None`: clients are not asked
-    /// for a certificate.
+    /// CA bundle for verifying client certificates. If `None`, no client certificate is requested.
     pub client_ca: Option<PathBuf>,
-    /// The certificates of the authorities that signed those of the doors of other servers. Empty: the
-    /// authorities that the system trusts. `None`: this server calls no other.
+    /// CA bundles for verifying the client listeners of other servers. If empty, the system's CAs are used. If `None`,
+    /// this server makes no outgoing connections.
     pub server_ca: Option<Vec<PathBuf>>,
 }
 
@@ -108,7 +106,7 @@ impl From<DoorFiles> for Files {
 }
 
 impl Files {
-    /// The certificate and its key.
+    /// Paths of this server's certificate and private key.
     fn own(&self) -> (&Path, &Path) {
         match self {
             Self::Node(files) => (&files.cert, &files.key),
@@ -131,7 +129,7 @@ impl Files {
     }
 }
 
-/// What is wrong with certificates and keys.
+/// An error from loading certificates or keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsError(String);
 
@@ -145,22 +143,22 @@ impl std::error::Error for TlsError {}
 
 struct Configs {
     server: ServerConfig,
-    /// `None`: it calls nobody.
+    /// `None` if this server makes no outgoing connections.
     client: Option<ClientConfig>,
 }
 
-/// What the files say.
+/// The parsed contents of the files.
 struct Read {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     provider: Arc<CryptoProvider>,
-    /// Decides about those who connect.
+    /// Verifies client certificates.
     clients: Arc<dyn ClientCertVerifier>,
-    /// The authorities of those who are called, if anybody is.
+    /// CAs for verifying servers. `None` if this server makes no outgoing connections.
     servers: Option<Arc<RootCertStore>>,
 }
 
-/// Certificates and keys in force.
+/// A reloadable TLS configuration.
 pub struct Tls {
     files: Files,
     fs: Arc<dyn Fs>,
@@ -222,7 +220,7 @@ fn certificates(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<CertificateDer<'sta
     Ok(certificates)
 }
 
-/// The authorities in these files.
+/// Loads the CA certificates from `paths`.
 fn authorities(fs: &Arc<dyn Fs>, paths: &[PathBuf]) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for path in paths {
@@ -233,7 +231,7 @@ fn authorities(fs: &Arc<dyn Fs>, paths: &[PathBuf]) -> Result<Arc<RootCertStore>
     Ok(Arc::new(roots))
 }
 
-/// The authorities that the system trusts.
+/// Loads the system's trusted CA certificates.
 fn authorities_of_system() -> Result<Arc<RootCertStore>, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
@@ -300,7 +298,7 @@ impl Read {
         })
     }
 
-    /// Whether the other ends would take this server's certificate, as far as that can be known here.
+    /// Checks, as far as is possible locally, that the remote side would accept this server's certificate.
     fn check_own(&self, files: &Files, clock: &Arc<dyn Clock>) -> Result<(), TlsError> {
         let (own, between) = (&self.chain[0], &self.chain[1..]);
         let now = Time(Arc::clone(clock)).now();
@@ -315,7 +313,7 @@ impl Read {
                 let verified = as_server(roots).and_then(|()| as_client().map(drop));
                 (verified, format!("nodes that trust {}", files.ca.display()))
             }
-            // Whom clients trust is not known. All of them look at the dates and at what it is for.
+            // The CAs that clients trust are unknown, but every client checks the validity period and key usage.
             _ => {
                 let verified = match as_server(&RootCertStore::empty()) {
                     Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -361,7 +359,8 @@ impl Read {
                     Files::Node(_) => client
                         .with_client_auth_cert(self.chain, self.key)
                         .map_err(unusable)?,
-                    // A door that trusts other authorities would refuse a certificate that it need not see.
+                    // Send no client certificate. It is optional, and a listener with another client CA would reject
+                    // it.
                     Files::Doors(_) => client.with_no_client_auth(),
                 };
                 client.resumption = Resumption::disabled();
@@ -377,18 +376,18 @@ fn owned(alpn: &[&[u8]]) -> Vec<Vec<u8>> {
 }
 
 impl Tls {
-    /// Reads the files of a node.
+    /// Loads the configuration for connections between nodes.
     ///
     /// # Errors
-    /// Which of them is missing or wrong, and why.
+    /// A file is missing or invalid. The error names the file and the cause.
     pub fn load(env: &Env, files: TlsFiles) -> Result<Arc<Self>, TlsError> {
         Self::load_any(env, files.into())
     }
 
-    /// Reads the files of the doors for clients. The log warns if clients would refuse the certificate.
+    /// Loads the configuration for the client listeners. Logs a warning if clients would reject the certificate.
     ///
     /// # Errors
-    /// As [`Tls::load`].
+    /// Fails in the same cases as [`Tls::load`].
     pub fn load_for_doors(env: &Env, files: DoorFiles) -> Result<Arc<Self>, TlsError> {
         Self::load_any(env, files.into())
     }
@@ -408,11 +407,12 @@ impl Tls {
         }))
     }
 
-    /// Reads the files anew, for the connections from now on. Blocks.
+    /// Rereads the files and applies them to new connections. Blocks on disk I/O.
     ///
     /// # Errors
-    /// As [`Tls::load`]; also a certificate that the other ends would not take: it has expired, is for
-    /// another use, or, of a node, is not the authority's. What was in force stays.
+    /// Fails in the same cases as [`Tls::load`], and if the remote side would reject the certificate: it has expired,
+    /// has the wrong key usage or, for a node, was not issued by the cluster CA. The current configuration then stays
+    /// in effect.
     pub fn reload(&self) -> Result<(), TlsError> {
         let (files, clock) = (&self.files, &self.clock);
         let read = Read::new(files, &self.fs)?;
@@ -421,10 +421,11 @@ impl Tls {
         Ok(())
     }
 
-    /// Encrypts a connection that this server made to `address`, which is `host:port`.
+    /// Runs the client side of the TLS handshake on a connection to `address` (`host:port`).
     ///
     /// # Errors
-    /// The other end speaks no TLS, none of these protocols, or is not trusted; the connection broke.
+    /// The remote side does not support TLS or any protocol in `alpn`, its certificate is not trusted, or the
+    /// connection failed.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         address: &str,
@@ -444,16 +445,17 @@ impl Tls {
             .await
     }
 
-    /// Encrypts a connection that somebody made to this server. Without `alpn` any protocol is taken.
+    /// Runs the server side of the TLS handshake. An empty `alpn` accepts any protocol.
     ///
     /// # Errors
-    /// As [`Tls::connect`], with the connection: the other end was told why, and may not have read it yet.
+    /// Fails in the same cases as [`Tls::connect`]. The stream is returned with the error, because the client may not
+    /// have read the TLS alert yet.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         alpn: &[&[u8]],
         stream: S,
     ) -> Result<server::TlsStream<S>, (std::io::Error, S)> {
-        // Copies some pointers, which is nothing beside a handshake.
+        // The clone copies a few pointers, which is negligible compared to a handshake.
         let mut config = self.configs.load().server.clone();
         config.alpn_protocols = owned(alpn);
         let accepting = TlsAcceptor::from(Arc::new(config)).accept(stream);
@@ -461,7 +463,7 @@ impl Tls {
     }
 }
 
-/// The first DNS name in the certificate that a client showed, which was verified in the handshake.
+/// Returns the first DNS name in the client's certificate, which the handshake has verified.
 pub fn certified_name(connection: &ServerConnection) -> Option<Arc<str>> {
     let shown = connection.peer_certificates()?.first()?;
     let certificate = webpki::EndEntityCert::try_from(shown).ok()?;

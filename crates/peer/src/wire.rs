@@ -1,9 +1,7 @@
-//! A connection as frames: what arrives is cut into them, what is sent is put together until it is
-//! worth a system call.
+//! Frame I/O on a connection: splits input into frames and batches output to save system calls.
 //!
-//! Small bodies are copied behind their headers into one buffer, large ones are sent from where they
-//! are. Nothing waits for a timer: whoever fills the connection stops at [`FULL_BYTES`] or when there
-//! is nothing more to send, and flushes.
+//! Small bodies are copied into one buffer with their headers. Large bodies are sent without a copy. There is no flush
+//! timer: the caller pushes frames until it reaches [`FULL_BYTES`] or has nothing more to send, then flushes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,33 +18,33 @@ use tokio::time::Instant;
 use crate::frame::{self, Decoded, Frame, FrameError, HEADER_BYTES, Kind};
 use crate::stats::{Counters, add};
 
-/// With so much to be sent it is sent before more is added.
+/// Output backlog at which the caller should flush before pushing more frames.
 pub(crate) const FULL_BYTES: usize = 64 << 10;
-/// Bodies up to this length are copied.
+/// Bodies up to this length are copied into the output buffer.
 const COPIED_BYTES: usize = 8 << 10;
-/// Room for reading, at least.
+/// Minimum free space in the input buffer before a read.
 const READ_BYTES: usize = 32 << 10;
-/// The buffer of a long frame grows by as much as it has, at least by this: memory follows what
-/// arrives, not what was announced.
+/// Minimum growth step of the input buffer for a large frame. Beyond this size the buffer doubles, so memory use
+/// follows the bytes received and not the announced length.
 const GROWTH_BYTES: usize = 1 << 20;
-/// Pieces of one system call.
+/// Maximum number of buffers in one vectored write.
 const SLICES: usize = 16;
 
-/// A socket, encrypted or not.
+/// A TLS or plaintext socket.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Why a connection is of no use any more.
+/// A fatal connection error.
 #[derive(Debug)]
 pub(crate) enum WireError {
-    /// The other end closed it, between two frames.
+    /// The peer closed the connection at a frame boundary.
     Closed,
     Io(io::Error),
     Frame(FrameError),
-    /// Frames that are right, but not now.
+    /// A protocol violation, such as an unexpected frame, or another reason to close the connection.
     Protocol(String),
-    /// Nothing came for so long.
+    /// Nothing was received for this duration.
     Silent(std::time::Duration),
 }
 
@@ -74,13 +72,13 @@ impl From<FrameError> for WireError {
     }
 }
 
-/// See the module's page.
+/// A buffered, framed connection.
 pub(crate) struct Wire {
     io: Box<dyn Stream>,
     arrived: BytesMut,
-    /// Longest body that is taken.
+    /// Maximum accepted body length in bytes.
     most: usize,
-    /// Headers and small bodies after the last large one.
+    /// Headers and small bodies that follow the last buffer in `parts`.
     tail: BytesMut,
     parts: VecDeque<Bytes>,
     /// Bytes in `tail` and `parts`.
@@ -88,9 +86,9 @@ pub(crate) struct Wire {
     needs_flush: bool,
     stream: u32,
     counters: Arc<Counters>,
-    /// When bytes arrived last, or a part of what could not be sent at once was taken.
+    /// Last sign of life from the peer: bytes received, or progress on a partial write.
     pub(crate) alive_at: Instant,
-    /// When the other end took something last, or there was nothing to take.
+    /// Last progress on a partial write, or the time at which the backlog became non-empty.
     pub(crate) taken_at: Instant,
 }
 
@@ -111,19 +109,19 @@ impl Wire {
         }
     }
 
-    /// Both ends know each other now: longer frames are taken.
+    /// Ends the handshake phase: sets the stream ID and counters, and lifts the handshake's frame size limit.
     pub(crate) fn open(&mut self, stream: u32, counters: Arc<Counters>) {
         self.most = frame::MAX_BODY_BYTES;
         self.stream = stream;
         self.counters = counters;
     }
 
-    /// Bytes that wait to be sent.
+    /// Bytes buffered for sending.
     pub(crate) fn backlog(&self) -> usize {
         self.backlog
     }
 
-    /// Adds a frame to what is sent with the next flush.
+    /// Buffers a frame for the next flush.
     pub(crate) fn push(&mut self, kind: Kind, id: u64, body: Bytes) {
         let header = frame::header(kind, self.stream, id, &body);
         add(&self.counters.frames_sent, 1);
@@ -140,7 +138,7 @@ impl Wire {
         }
     }
 
-    /// Sends what was added. Ready when all of it is out.
+    /// Writes the buffered frames. Ready when all of them are flushed.
     pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
         if !self.tail.is_empty() {
             self.parts.push_back(self.tail.split().freeze());
@@ -179,7 +177,7 @@ impl Wire {
         Poll::Ready(Ok(()))
     }
 
-    /// The next frame that arrives, which must be of this stream.
+    /// Reads the next frame. A frame with another stream ID is a protocol error.
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, WireError>> {
         loop {
             let more = match frame::decode(&mut self.arrived, self.most)? {
@@ -200,7 +198,7 @@ impl Wire {
             self.arrived.reserve(more.min(growth).max(READ_BYTES));
             let read = pin!(self.io.read_buf(&mut self.arrived)).poll(cx);
             let read = match ready!(read) {
-                // TLS says so when the other side just went.
+                // rustls returns this error when the peer closes without `close_notify`.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
                 read => read?,
             };

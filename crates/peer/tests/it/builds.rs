@@ -1,4 +1,4 @@
-//! Nodes of builds that differ.
+//! Version negotiation between different builds.
 
 use firn_peer::frame::Kind;
 use firn_peer::hello::{Hello, Welcome};
@@ -7,7 +7,7 @@ use firn_replica::transport::{Class, Transport as _};
 use crate::common::{End, echo, options, peer, why};
 use crate::hostile::{framed, hello, talk};
 
-/// A node changes its build: what it has in common with another one is known on both sides as soon as they meet again.
+/// After a node changes its build, the next handshake updates the negotiated version on both sides.
 #[tokio::test]
 async fn what_two_builds_have_in_common_is_known_when_they_meet() {
     let server = End::new(options(2));
@@ -19,7 +19,7 @@ async fn what_two_builds_have_in_common_is_known_when_they_meet() {
         ..hello()
     };
     let said = framed(Kind::Hello, 0, 0, old.encode());
-    // Said twice, so that the connection ends.
+    // Send the hello twice so that the server closes the connection.
     let frames = talk(&address, &said.repeat(2)).await;
     let welcome = Welcome::decode(&frames[0].body).unwrap();
     assert_eq!((welcome.version, server.peers.speaks(1)), (1, Some(1)));
@@ -34,7 +34,7 @@ async fn what_two_builds_have_in_common_is_known_when_they_meet() {
     );
 }
 
-/// What is sent after the cluster was raised may be an entry at which the older build would stop.
+/// After a cluster upgrade, a request may carry a log entry on which an older build would halt.
 #[tokio::test]
 async fn a_connection_from_before_the_cluster_was_raised_carries_nothing_more() {
     let (server, client) = (End::new(options(2)), End::new(options(1)));

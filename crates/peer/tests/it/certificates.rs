@@ -28,7 +28,7 @@ pub(crate) fn authority(number: u8) -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Writes what a node needs into a directory: a certificate of an authority, and those it trusts.
+/// Writes a node's TLS files to `dir`: a certificate issued by `authority`, its key, and the `trusted` CAs.
 pub(crate) fn issue(
     dir: &Path,
     authority: &Authority,

@@ -1,4 +1,4 @@
-//! Whole nodes: consensus, log and engine, over real sockets and a real disk.
+//! Complete nodes (Raft, log and engine) over real sockets and a real disk.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,12 +28,12 @@ struct Running {
 }
 
 impl Running {
-    /// Starts a node in a directory; the same again is a restart.
+    /// Starts a node in `root`. Reusing a directory restarts its node.
     async fn start(id: NodeId, root: PathBuf, address: &str) -> Self {
         let (env, log_env) = (Env::os(2), Env::os(1));
         let home = Home::open(Arc::clone(&env.fs), &root, id, &*env.entropy).unwrap();
         let mut options = PeerOptions::new(CLUSTER, id, home.incarnation());
-        // Machines that run tests may be slow.
+        // Allow for slow test machines.
         options.silence = Duration::from_secs(5);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -45,7 +45,7 @@ impl Running {
         let address = listener.address().to_string();
         let options = NodeOptions {
             engine: Options {
-                // Nothing is flushed but for snapshots, and nothing is compacted.
+                // Large enough that only snapshots cause flushes and no compaction runs.
                 memory_bytes: 64 << 20,
                 memtable_bytes: Some(16 << 20),
                 ballast_bytes: 0,
@@ -86,7 +86,7 @@ impl Running {
     async fn stop(self) {
         self.thread.node().shutdown().await.unwrap();
         self.peers.close();
-        // Ends its thread.
+        // Dropping the handle stops the node's thread.
         tokio::task::spawn_blocking(move || drop(self.thread))
             .await
             .unwrap();
@@ -107,7 +107,7 @@ fn put(key: &str, value: &[u8]) -> Write {
     Write::batch(&mut batch)
 }
 
-/// Waits until a node says what is wanted.
+/// Polls until the condition holds. Panics with `what` on timeout.
 async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !is_so() {
@@ -122,7 +122,7 @@ fn leader(nodes: &BTreeMap<NodeId, Running>) -> Option<NodeId> {
 }
 
 fn value(n: u32) -> Vec<u8> {
-    // Not to be compressed.
+    // Incompressible data.
     let mut rng = firn_io::rng::Rng::new(u64::from(n));
     let mut bytes = vec![0; 1000];
     rng.fill_bytes(&mut bytes);
@@ -132,7 +132,7 @@ fn value(n: u32) -> Vec<u8> {
 async fn write(nodes: &BTreeMap<NodeId, Running>, keys: std::ops::Range<u32>) {
     let ids: Vec<NodeId> = nodes.keys().copied().collect();
     let writes = keys.map(|n| {
-        // Through every node: those that follow pass it on.
+        // Write through every node. Followers forward to the leader.
         let node = nodes[&ids[n as usize % ids.len()]].thread.node().clone();
         async move { node.propose(put(&format!("k{n:06}"), &value(n))).await }
     });
@@ -157,12 +157,12 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
     until("a leader", || leader(&nodes).is_some()).await;
     write(&nodes, 0..2000).await;
 
-    // A fourth joins. The log does not reach back to the beginning: it gets a snapshot.
+    // A fourth node joins. The start of the log has been purged, so it needs a snapshot.
     let leads = leader(&nodes).unwrap();
     let status = || nodes[&leads].thread.node().status();
     let last = status().last_index.unwrap();
     let begin = Instant::now();
-    // On a slow machine one was made, and its entries went, while half of them were written.
+    // On a slow machine, a snapshot and purge may have happened midway through the writes. Wait for a recent one.
     while status().purged.is_none_or(|id| id.index + 10 < last) {
         nodes[&leads].thread.node().snapshot().await.unwrap();
         assert!(begin.elapsed() < LONG * 2, "no purge");
@@ -182,9 +182,9 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
     let hash = |node: &Running| node.thread.node().content_hash().unwrap();
     assert_eq!(hash(&fourth), hash(&nodes[&leads]));
 
-    // It is away while others write; most of the next snapshot it has already.
+    // The fourth node is down during more writes. It already has most files of the next snapshot.
     fourth.stop().await;
-    // Many entries, so that the log lets go of those before.
+    // Write many entries so that the earlier ones are purged.
     for n in (2000..2300).step_by(10) {
         write(&nodes, n..n + 10).await;
     }
@@ -207,7 +207,7 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
     let incoming = root(4).join("incoming");
     until("nothing is left over", || !incoming.exists()).await;
 
-    // The leader goes; the others go on.
+    // Stop the leader. The other nodes continue.
     nodes.insert(4, fourth);
     nodes.remove(&leads).unwrap().stop().await;
     until("another leader", || leader(&nodes).is_some()).await;

@@ -1,4 +1,4 @@
-//! A node without a store: it answers what a test tells it to.
+//! Test fixture: a node without storage, whose request handler the test supplies.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 pub(crate) const CLUSTER: ClusterId = ClusterId([5; 16]);
 pub(crate) const LONG: Duration = Duration::from_secs(20);
 
-/// An answer made of a request by a function.
+/// A [`Handler`] that wraps a closure.
 pub(crate) struct Answers<F>(pub(crate) F);
 
 impl<F> Handler for Answers<F>
@@ -28,7 +28,7 @@ where
     }
 }
 
-/// Gives every request back.
+/// A handler that echoes every request.
 pub(crate) fn echo() -> Arc<dyn Handler> {
     Arc::new(Answers(|request: Bytes| -> BoxFuture<'static, Bytes> {
         Box::pin(async move { request })
@@ -37,12 +37,12 @@ pub(crate) fn echo() -> Arc<dyn Handler> {
 
 pub(crate) fn options(node: NodeId) -> PeerOptions {
     let mut options = PeerOptions::new(CLUSTER, node, 100 + node);
-    // Machines that run tests may be slow.
+    // Allow for slow test machines.
     options.silence = Duration::from_secs(5);
     options
 }
 
-/// One end.
+/// One node's transport and its temporary directory.
 pub(crate) struct End {
     pub(crate) peers: Arc<Peers>,
     dir: TempDir,
@@ -59,7 +59,7 @@ impl End {
         self.dir.path()
     }
 
-    /// Listens, on any port or on a given one.
+    /// Serves `handler` on `address`. Returns the bound address and the listener task.
     pub(crate) async fn serve(
         &self,
         address: &str,
@@ -80,7 +80,7 @@ impl End {
         self.peers.call(to, class, request, LONG).await
     }
 
-    /// Asks until there is an answer: a listener may just be coming back.
+    /// Retries a request until it succeeds, for a listener that is restarting.
     pub(crate) async fn ask_until_answered(&self, to: &Peer) -> Bytes {
         let begin = tokio::time::Instant::now();
         loop {
@@ -100,7 +100,7 @@ pub(crate) fn peer(id: NodeId, address: &str) -> Peer {
     }
 }
 
-/// Why a call could not be delivered.
+/// Returns the message of an `Unreachable` error. Panics on any other result.
 pub(crate) fn why(result: Result<Bytes, TransportError>) -> String {
     match result {
         Err(TransportError::Unreachable(why)) => why,

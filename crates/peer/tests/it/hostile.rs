@@ -1,4 +1,4 @@
-//! Whoever does not belong, or does not behave.
+//! Peers that are not members or that violate the protocol.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(crate) fn framed(kind: Kind, stream: u32, id: u64, body: impl Into<Bytes>) -
 /// Sends bytes, and reads until the other side closes.
 pub(crate) async fn talk(address: &str, bytes: &[u8]) -> Vec<Frame> {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    // It may close before everything is written.
+    // The server may close the connection before everything is written.
     let _ = stream.write_all(bytes).await;
     let mut read = Vec::new();
     let reading = tokio::time::timeout(LONG, stream.read_to_end(&mut read));
@@ -89,7 +89,7 @@ async fn whoever_does_not_belong_is_told_why() {
     assert!(text.contains("two nodes have one number"), "{text}");
 }
 
-/// The same from the caller's side: the reason is in the error.
+/// The caller's error includes the reason for the refusal.
 #[tokio::test]
 async fn the_caller_reads_the_reason() {
     let (server, address) = server(options(2)).await;
@@ -103,11 +103,11 @@ async fn the_caller_reads_the_reason() {
         .ask(&peer(2, &address), Class::Log, b"x")
         .await
         .unwrap();
-    // A disk that was wiped comes back under the old number.
+    // A wiped node comes back with its old ID.
     let wiped = End::new(PeerOptions::new(CLUSTER, 1, 999));
     let error = why(wiped.ask(&peer(2, &address), Class::Log, b"x").await);
     assert!(error.contains("give it a new number"), "{error}");
-    // And the other way round; also after a restart of who knew it.
+    // The caller also detects a wiped receiver, even after the caller restarts.
     server.peers.close();
     let again = End::new(PeerOptions::new(CLUSTER, 2, 999));
     let (address, _) = again.serve("127.0.0.1:0", echo()).await;
@@ -200,12 +200,12 @@ async fn the_silent_are_dropped() {
     let (_server, address) = server(quick).await;
     assert!(talk(&address, b"").await.is_empty());
     assert!(talk(&address, &[0x20, 0]).await.is_empty());
-    // Somebody who said hello, and then nothing.
+    // A client that sends a hello and then goes silent.
     let frames = talk(&address, &framed(Kind::Hello, 0, 0, hello().encode())).await;
     assert_eq!(frames[0].kind, Kind::Welcome);
 }
 
-/// A machine that lost its power answers nothing and says nothing.
+/// A peer that loses power neither responds nor closes its socket.
 #[tokio::test]
 async fn a_peer_that_fell_silent_is_noticed() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! Order, classes, limits, time and loss.
+//! Ordering, request classes, limits, timeouts and connection loss.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::common::{Answers, End, LONG, echo, options, peer, why};
 async fn requests_of_a_class_begin_in_the_order_of_the_calls() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let order = Arc::clone(&seen);
-    // Later ones are answered first.
+    // The handler answers later requests first.
     let server = End::new(options(2));
     let handler = Answers(move |request: Bytes| -> BoxFuture<'static, Bytes> {
         let number = request[0];
@@ -31,7 +31,7 @@ async fn requests_of_a_class_begin_in_the_order_of_the_calls() {
     let (address, _) = server.serve("127.0.0.1:0", Arc::new(handler)).await;
     let client = End::new(options(1));
     let to = peer(2, &address);
-    // Of all lengths: some are copied, some are not.
+    // Mix small bodies, which are copied, with large ones, which are not.
     let calls: Vec<_> = (0..=255_u8)
         .map(|n| {
             let body = vec![n; 1 + usize::from(n % 5) * 5000];
@@ -54,7 +54,7 @@ async fn requests_of_a_class_begin_in_the_order_of_the_calls() {
     );
 }
 
-/// A class whose requests are not answered holds up nobody else.
+/// Unanswered requests of one class do not block other classes.
 #[tokio::test]
 async fn classes_do_not_wait_for_each_other() {
     let gate = Arc::new(Semaphore::new(0));
@@ -119,7 +119,7 @@ async fn what_waits_to_be_sent_is_limited_and_so_is_what_is_under_way() {
             .peers
             .call(&to, Class::Log, vec![7; bytes].into(), LONG)
     };
-    // More than the window, alone; then what is within it.
+    // A request larger than the window is sent alone. Smaller ones queue behind it.
     let mut calls = vec![call(15_000)];
     while begun.load(Ordering::SeqCst) < 1 {
         tokio::task::yield_now().await;
@@ -128,7 +128,7 @@ async fn what_waits_to_be_sent_is_limited_and_so_is_what_is_under_way() {
     let error = why(call(9_000).await);
     assert!(error.contains("at most 20000 bytes"), "{error}");
     assert_eq!(begun.load(Ordering::SeqCst), 1);
-    // Given up before it was sent: not delivered, and known not to be.
+    // A request that times out in the queue is not delivered, and the error says so.
     let timeout = Duration::from_millis(20);
     let late = client
         .peers
@@ -174,7 +174,7 @@ async fn a_call_ends_when_its_time_is_over() {
     let (address, _) = server.serve("127.0.0.1:0", Arc::new(handler)).await;
     let client = End::new(options(1));
     let to = peer(2, &address);
-    // There is a connection.
+    // Establish the connection first.
     client.ask(&to, Class::Urgent, b"now").await.unwrap();
     let (request, time) = (Bytes::from_static(b"never"), Duration::from_secs(1));
     let call = client.peers.call(&to, Class::Urgent, request, time);
@@ -188,7 +188,7 @@ async fn a_node_that_is_away_is_found_again() {
     let (address, serving) = first.serve("127.0.0.1:0", echo()).await;
     let to = peer(2, &address);
     assert_eq!(client.ask(&to, Class::Urgent, b"1").await.unwrap(), "1");
-    // A request that was sent is lost with the connection, and it is known that it may have been done.
+    // A request in flight when the connection closes fails with `Lost`: it may have been executed.
     let (tell, told) = oneshot::channel();
     let tell = Mutex::new(Some(tell));
     let second = End::new(options(3));
@@ -206,7 +206,7 @@ async fn a_node_that_is_away_is_found_again() {
 
     first.peers.close();
     serving.await.unwrap();
-    // The connection may take a moment to end.
+    // The connection may take a moment to close.
     while client.ask(&to, Class::Urgent, b"2").await.is_ok() {}
     let again = End::new(options(2));
     let (_, _) = again.serve(&address, echo()).await;
@@ -218,7 +218,7 @@ async fn a_node_that_is_away_is_found_again() {
 
 #[tokio::test]
 async fn nobody_there_is_said_at_once_and_not_asked_too_often() {
-    // A port that nobody listens on.
+    // A port without a listener.
     let address = {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         socket.local_addr().unwrap().to_string()

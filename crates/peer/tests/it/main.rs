@@ -1,4 +1,4 @@
-//! Nodes over real sockets.
+//! Integration tests of the peer transport over real sockets.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -48,7 +48,7 @@ async fn nodes_with_certificates_of_one_authority_talk() {
         crate::common::LONG,
     );
     assert_eq!(call.await.unwrap(), large);
-    // In plain text nobody gets in, and both sides say what is the matter.
+    // Plaintext and TLS nodes cannot connect in either direction, and each caller reports why.
     let plain = End::new(PeerOptions::new(CLUSTER, 3, 103));
     let error = why(plain.ask(&to, Class::Log, b"x").await);
     assert!(error.contains("handshake failed"), "{error}");
@@ -65,19 +65,19 @@ async fn a_certificate_of_another_authority_or_for_another_host_is_refused() {
     let server = End::new(encrypted(2, &server_tls));
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     let to = peer(2, &address);
-    // It trusts the right authority, but was not certified by it.
+    // The client trusts the cluster CA, but its certificate is from another CA.
     let stranger = load(issue(dirs[1].path(), &theirs, &[&ours], "127.0.0.1"));
     let error = why(End::new(encrypted(1, &stranger))
         .ask(&to, Class::Log, b"x")
         .await);
     assert!(error.contains("handshake failed"), "{error}");
-    // The other way round.
+    // The client's certificate is from the cluster CA, but the client trusts another CA.
     let stranger = load(issue(dirs[2].path(), &ours, &[&theirs], "127.0.0.1"));
     let error = why(End::new(encrypted(1, &stranger))
         .ask(&to, Class::Log, b"x")
         .await);
     assert!(error.contains("invalid peer certificate"), "{error}");
-    // The certificate of the server is for its address, and not for that name.
+    // The server's certificate is valid for its IP address, not for this name.
     let mut files = issue(dirs[3].path(), &ours, &[&ours], "127.0.0.1");
     files.server_name = Some("node.firn.internal".into());
     let error = why(End::new(encrypted(1, &load(files)))
@@ -96,10 +96,10 @@ async fn certificates_are_read_anew() {
     let server = End::new(encrypted(2, &server_tls));
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     let to = peer(2, &address);
-    // Nothing below is to do anything to this one's connection.
+    // The reloads below must not affect this established connection.
     let witness = End::new(encrypted(3, &client_tls));
     assert_eq!(witness.ask(&to, Class::Log, b"x").await.unwrap(), "x");
-    // A node that was not there yet, so that its connection is new.
+    // Use a new node each time to force a new connection.
     let mut number = 10;
     let mut ask_anew = async || {
         number += 1;
@@ -107,7 +107,7 @@ async fn certificates_are_read_anew() {
         client.ask(&to, Class::Log, b"x").await
     };
     assert_eq!(ask_anew().await.unwrap(), "x");
-    // First everybody trusts both, then each shows the new one, then the old one goes.
+    // Rotate the CA: trust both, switch to certificates of the new CA, then remove the old CA.
     for (by, trusted) in [
         (&old, &[&old, &new][..]),
         (&new, &[&old, &new]),
@@ -120,7 +120,7 @@ async fn certificates_are_read_anew() {
         client_tls.reload().unwrap();
         assert_eq!(ask_anew().await.unwrap(), "x");
     }
-    // The old one is of no use any more: to nobody who calls, and to nobody who is called.
+    // The old CA no longer works, either for verifying the server or as the issuer of a client certificate.
     issue(1, &old, &[&old]);
     client_tls.reload().unwrap();
     let error = why(ask_anew().await);
@@ -151,7 +151,7 @@ async fn files_that_are_wrong_change_nothing() {
     let mut refused = async |file: &str, why: &str| {
         let error = server_tls.reload().unwrap_err().to_string();
         assert!(error.contains(file) && error.contains(why), "{error}");
-        // What was in force is, for connections from now on.
+        // New connections still use the previous configuration.
         number += 1;
         let client = End::new(encrypted(number, &client_tls));
         assert_eq!(client.ask(&to, Class::Log, b"x").await.unwrap(), "x");
@@ -163,16 +163,16 @@ async fn files_that_are_wrong_change_nothing() {
         std::fs::remove_file(dirs[0].path().join(file)).unwrap();
         refused(file, "").await;
     }
-    // Half of a pair.
+    // The key does not match the certificate.
     of_server(&old, &old);
     let key = read("node.key");
     of_server(&new, &new);
     write("node.key", &key);
     refused("node.key", "KeyMismatch").await;
-    // Nodes with the same authorities would refuse it.
+    // Peers with the same CA bundle would reject this certificate.
     of_server(&new, &old);
     refused("node.crt", "would refuse it").await;
-    // All is well again, and in force.
+    // Valid files reload and take effect.
     of_server(&new, &new);
     server_tls.reload().unwrap();
     let late = End::new(encrypted(9, &client_tls));
@@ -201,7 +201,7 @@ fn what_is_wrong_with_the_files_is_said() {
         ..files.clone()
     };
     assert!(error(named).contains("name of nodes"));
-    // The key of another certificate.
+    // The key belongs to another certificate.
     let elsewhere = tempfile::tempdir().unwrap();
     let foreign = TlsFiles {
         key: issue(elsewhere.path(), &other, &[&ca], "127.0.0.1").key,
@@ -273,13 +273,13 @@ fn a_certificate_that_clients_would_refuse_takes_no_other_ones_place() {
     };
     let tls = Tls::load_for_doors(&env, door(&files)).unwrap();
     tls.reload().unwrap();
-    // Long before it was made.
+    // Set the clock to before the certificate's validity period.
     clock.set_unix_ms(1_000);
     let error = tls.reload().unwrap_err().to_string();
     assert!(
         error.contains("node.crt") && error.contains("not valid yet"),
         "{error}"
     );
-    // At the start there is no better one.
+    // The initial load accepts the certificate, because there is none to fall back on.
     Tls::load_for_doors(&env, door(&files)).unwrap();
 }
