@@ -1,18 +1,18 @@
-//! When the log has grown so much that a snapshot should be made, and which entries can be purged then.
+//! Log retention policy: when to take a snapshot, and which entries to purge afterwards.
 //!
-//! What counts is what entries take, not the files that wait to be used again. After each snapshot the log
-//! has to grow by a part of the budget before there is another, or a node whose entries may not go yet
-//! would flush its memtable whenever it looks.
+//! The budget counts the bytes of entries, not spare segments that await reuse. Between two snapshots the log must grow
+//! by a fraction of the budget. Otherwise a node that cannot purge yet would flush its memtables on every check.
 //!
-//! A snapshot is of the last cut of the memtables if it can be, which may be a while ago: then less can go, and the
-//! next snapshot comes as soon as the log has grown by that part again.
+//! A snapshot uses the last memtable cut if possible, which may be some way back. Less is purged then, and the next
+//! snapshot follows once the log has grown by that fraction again.
 //!
-//! A number of entries that a snapshot has stay all the same, so that a follower that was away for a moment
-//! needs no snapshot. Where they are so long that the log is beyond its budget for them, those go that do not
-//! fit into half of it. But not what a follower needs that is catching up, or it would be sent one snapshot
-//! after the other under load: by the time that it has one, what follows would be gone. Followers that do not
-//! move, and a log of several budgets, are not waited for. (Consensus itself keeps what it is sending to a
-//! follower that answers, however slow that is.)
+//! A fixed number of entries is retained behind the snapshot, so that a follower that was briefly down does not need a
+//! snapshot. If the log exceeds its budget, only as many are retained as fit in half of it.
+//!
+//! Entries that a catching-up follower needs are retained in any case. Otherwise, under load, the entries after each
+//! snapshot would be purged before the follower had installed it, and it would receive snapshots forever. This
+//! protection ends when the follower stops making progress or the log reaches several times its budget. Independently
+//! of this, openraft retains the entries that it is sending to a responsive follower, however slow.
 
 use std::collections::BTreeMap;
 
@@ -20,32 +20,32 @@ use firn_io::wal::LogStats;
 
 use crate::types::NodeId;
 
-/// After a snapshot the log grows by one part in so many of the budget before the next.
+/// Between two snapshots the log must grow by 1/`GROWTH` of the budget.
 const GROWTH: u64 = 8;
 
-/// So many entries stay, unless another number is asked for.
+/// Default number of entries retained behind the snapshot.
 const KEPT_ENTRIES: u64 = 10_000;
 
-/// A follower that has got nothing for so many looks does not move.
+/// A follower is considered stalled after more than this many checks without progress.
 const PATIENCE: u32 = 1;
 
-/// No follower is waited for when the log has so many times its budget.
+/// Followers no longer hold back a purge once the log exceeds this multiple of its budget.
 const MOST_BUDGETS: u64 = 4;
 
-/// What a follower has got so far.
+/// A follower's replication progress.
 #[derive(Debug, Default)]
 struct Progress {
     matched: u64,
-    /// For so many looks no more than that.
+    /// Consecutive checks in which `matched` did not change.
     still: u32,
 }
 
-/// How long the log may become, and whether it is time to do something about it.
+/// The log's size budget, and the state needed to enforce it.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes: u64,
     kept_entries: u64,
-    /// Not before so many bytes were appended.
+    /// The log's total of appended bytes at which the next snapshot is allowed.
     next: u64,
     followers: BTreeMap<NodeId, Progress>,
 }
@@ -60,7 +60,7 @@ impl Budget {
         }
     }
 
-    /// Whether a snapshot is due; if so, the caller makes one.
+    /// Whether a snapshot is due. If this returns true, the caller must take one.
     pub(crate) fn is_exceeded(&mut self, log: &LogStats) -> bool {
         let is_exceeded = log.used_bytes > self.bytes && log.appended_bytes >= self.next;
         if is_exceeded {
@@ -69,9 +69,11 @@ impl Budget {
         is_exceeded
     }
 
-    /// Looks at the followers of a leader: what each is known to have, and the last entry of snapshots that
-    /// are being sent; what was purged before. Returns up to where none needs the log that moves. To be
-    /// called at every look.
+    /// Updates follower progress and returns the index after which progressing followers still need the log, or
+    /// `u64::MAX` if there are none. Call this on every check.
+    ///
+    /// `progress` holds each follower's matched index, `sent` the last index of each snapshot in transfer, and `purged`
+    /// the last purged index.
     pub(crate) fn needed_after(
         &mut self,
         progress: &BTreeMap<NodeId, Option<u64>>,
@@ -91,7 +93,7 @@ impl Budget {
             }
             follower.matched = matched;
             let has = matched.max(sent.unwrap_or(0));
-            // A snapshot behind what was purged is of no use any more: there will be another.
+            // A snapshot older than the purge point is useless: the follower will need another one.
             let is_too_late = sent.is_some() && has < purged;
             if follower.still <= PATIENCE && !is_too_late {
                 needed_after = needed_after.min(has);
@@ -100,9 +102,8 @@ impl Budget {
         needed_after
     }
 
-    /// Up to which entry the log should be purged, if the last that the snapshot has is `snapshot` and
-    /// followers need what is after `needed_after`; `last_beyond` tells the last one before the newest ones
-    /// that take so many bytes, if it is after the one given.
+    /// Returns the last index to purge. `snapshot` is the last index that the snapshot covers, and followers need the
+    /// entries after `needed_after`. `last_beyond(bytes, after)` must behave like `LogStore::last_beyond`.
     pub(crate) fn purge_upto(
         &self,
         log: &LogStats,
@@ -137,13 +138,13 @@ mod tests {
             budget.needed_after(&progress, &sent.iter().copied().collect(), 30)
         };
         assert_eq!(look(None, &[]), 0);
-        // However long it takes.
+        // A snapshot transfer counts as progress for as long as it lasts.
         for _ in 0..3 * PATIENCE {
             assert_eq!(look(None, &[(2, 40)]), 40);
         }
         assert_eq!(look(None, &[(2, 30)]), 30);
         assert_eq!(look(None, &[(2, 29)]), u64::MAX);
-        // It is done, and not yet known to be.
+        // The transfer has finished, but the matched index is not updated yet.
         assert_eq!(look(None, &[]), 0);
         assert_eq!(look(Some(40), &[]), 40);
         assert_eq!(look(Some(45), &[]), 45);
@@ -152,7 +153,7 @@ mod tests {
         }
         assert_eq!(look(Some(45), &[]), u64::MAX);
         assert_eq!(look(Some(46), &[]), 46);
-        // Nobody leads here.
+        // This node is not the leader.
         assert_eq!(
             budget.needed_after(&BTreeMap::new(), &BTreeMap::new(), 0),
             u64::MAX
@@ -165,17 +166,17 @@ mod tests {
         let log = |used_bytes, appended_bytes| LogStats {
             used_bytes,
             appended_bytes,
-            // Spares do not count.
+            // Spare segments do not count.
             disk_bytes: 10_000,
             ..LogStats::default()
         };
         assert!(!budget.is_exceeded(&log(800, 800)));
         assert!(budget.is_exceeded(&log(801, 801)));
-        // It freed nothing.
+        // The snapshot freed nothing.
         assert!(!budget.is_exceeded(&log(801, 801)));
         assert!(!budget.is_exceeded(&log(900, 900)));
         assert!(budget.is_exceeded(&log(901, 901)));
-        // It freed most.
+        // The snapshot freed most of the log.
         assert!(!budget.is_exceeded(&log(100, 1100)));
         assert!(!budget.is_exceeded(&log(800, 1800)));
         assert!(budget.is_exceeded(&log(801, 1801)));

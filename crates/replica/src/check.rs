@@ -1,4 +1,4 @@
-//! Verification of a node that is not running.
+//! Offline verification of a node's files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::home::Home;
 use crate::log_store::RECORD_ENTRY;
 use crate::types::Entry;
 
-/// Checks the files of a node: the state that is in force, and every record of the replicated log. Changes
-/// nothing. `None`: the directory is no node's.
+/// Verifies a node's current state directory and every record of its Raft log, without modifying anything. Returns
+/// `None` if `root` is not a node's directory.
 ///
 /// # Errors
-/// It is running; HOME is damaged.
+/// The node is running, or its `HOME` file is corrupt.
 pub fn verify_dir(
     env: &Env,
     root: &Path,

@@ -1,21 +1,22 @@
-//! The small pieces that all encodings of this crate are made of.
+//! Encoding helpers shared by all formats of this crate.
 //!
-//! Integers are little-endian or varints as [`firn_io::codec`] has them; bytes are a varint length
-//! and the bytes. An optional thing is a byte 0, or 1 and the thing. Whoever decodes takes any
-//! bytes: nothing is allocated for a count before the bytes that it counts are seen, and what is
-//! left over is an error. Every stored or sent thing begins with a version; an unknown one is
-//! refused, never guessed.
+//! Integers are little-endian or varints, as in [`firn_io::codec`]. A byte string is a varint length followed by the
+//! bytes. An optional value is the byte 0, or the byte 1 followed by the value.
+//!
+//! Decoders must be safe on arbitrary input: they never allocate based on a count before reading the counted items, and
+//! trailing bytes are an error. Every stored or sent structure starts with a version, and unknown versions are
+//! rejected.
 
 use std::fmt;
 
 use firn_io::codec::{Reader, put_u8};
 
-/// Why bytes are not what they should be.
+/// An error from decoding malformed bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DecodeError {
-    /// What they should be.
+    /// The kind of structure that was being decoded.
     pub what: &'static str,
-    /// What is wrong with them.
+    /// What is wrong with the input.
     pub detail: &'static str,
 }
 
@@ -27,7 +28,7 @@ impl fmt::Display for DecodeError {
 
 impl std::error::Error for DecodeError {}
 
-/// Reads all of `bytes` with `get`.
+/// Decodes `bytes` with `get`. Fails unless `get` consumes all of them.
 pub(crate) fn decode_all<'a, T>(
     what: &'static str,
     bytes: &'a [u8],
@@ -53,7 +54,7 @@ pub(crate) fn put_option<T>(
     }
 }
 
-/// The outer `None` is malformed, the inner one absent.
+/// Decodes an optional value. Returns `None` if the input is malformed and `Some(None)` if the value is absent.
 pub(crate) fn get_option<'a, T>(
     r: &mut Reader<'a>,
     get: impl FnOnce(&mut Reader<'a>) -> Option<T>,

@@ -1,29 +1,30 @@
-//! What an entry makes the state machine do: the writes of many clients, under one time.
+//! State machine commands. A command is the payload of a log entry: a batch of client writes with one timestamp.
 //!
 //! ```text
 //! command      version u8 (1) | time u64 (Unix milliseconds) | n varint, n times: write (bytes)
 //! write        kind u8 | body (the rest)
-//!              1  requirements, then a batch as `firn_engine::batch` has it
-//!              2  make a namespace: its name        3  drop a namespace: its name
-//!             12  raise the level of formats: to varint; from level 2 on, and alone in its command
+//!              1  requirements, then a batch in the format of `firn_engine::batch`
+//!              2  create a namespace: its name      3  drop a namespace: its name
+//!             12  upgrade the format version: varint (2 or later); must be the command's only write
 //! requirements n varint, n times: namespace varint | key bytes | condition
-//! condition    0  absent      1  exists      2 version varint  last written by that operation
-//! outcome      kind u8 | numbers as varints (see the code); version 1 of messages
+//! condition    0  absent      1  exists      2 version varint  the key has this version
+//! outcome      kind u8 | numbers as varints (see `put_outcome`); part of message version 1
 //! ```
 //!
-//! A command of time 0 without a write is a *cut*: every node retires its memtables behind it, so that what is flushed
-//! of them is the same everywhere. (To builds that do not know cuts it says nothing.)
+//! A command with time 0 and no writes is a *cut*: every node rotates its memtables after it, so all nodes flush the
+//! same data. Builds that predate cuts treat it as a no-op.
 //!
-//! The level (see [`firn_engine::formats`]) is raised by an entry that every member knows how to read: the leader
-//! sees to that. A build that does not know it stops at it.
+//! The leader proposes an upgrade of the format version (see [`firn_engine::formats`]) only if every member supports
+//! the new version. A build that does not support it halts at that entry.
 //!
-//! A write is encoded once, by the node that took it from a client, checked once by the leader that
-//! proposes it, and from then on copied as it is. Several writes in one entry are decided and applied
-//! in their order, each seeing those before it; each stands or falls alone.
+//! A write is encoded once, by the node that received it from the client. The leader validates a forwarded write once,
+//! and after that it is only copied. The writes of an entry are evaluated and applied in order. Each sees the earlier
+//! ones and succeeds or fails on its own.
 //!
-//! Of an entry that shall live for some time ([`WriteBatch::put_living`]) the leader makes the moment at which it
-//! ceases to exist, from the time of the command: until then a write knows its [`Lifetime`]s.
-//! **Stored on disk and sent: kinds are never changed or used again.**
+//! A value with a TTL ([`WriteBatch::put_living`]) carries a relative [`Lifetime`] until the leader converts it to an
+//! absolute expiry time, using the command's timestamp.
+//!
+//! **Stored on disk and sent between nodes: never change or reuse a kind.**
 
 use bytes::Bytes;
 use firn_engine::batch::{BatchReader, Condition, Lifetime, Requirement};
@@ -35,11 +36,11 @@ use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u32, put_var
 
 use crate::codec::{DecodeError, decode_all, get_option, put_option};
 
-/// The version of commands that this build writes and reads.
+/// The command format version that this build reads and writes.
 pub const COMMAND_VERSION: u8 = 1;
-/// Most requirements of one write.
+/// Maximum number of conditions in one write.
 pub const MAX_REQUIREMENTS: usize = 1 << 16;
-/// Largest write, encoded, in bytes.
+/// Maximum encoded size of a write, in bytes.
 pub const MAX_WRITE_BYTES: usize = MAX_BATCH_BYTES + (64 << 20);
 
 const KIND_BATCH: u8 = 1;
@@ -47,15 +48,15 @@ const KIND_CREATE: u8 = 2;
 const KIND_DROP: u8 = 3;
 const KIND_LEVEL: u8 = 12;
 
-/// One client's write, encoded. All or nothing.
+/// One encoded client write, which is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     bytes: Bytes,
-    /// By position in the bytes.
+    /// Relative TTLs, ordered by their offset in `bytes`.
     lifetimes: Vec<Lifetime>,
 }
 
-/// Puts the moments into an encoded write that its lifetimes come to at this time.
+/// Sets the expiry fields of an encoded write to `time_ms` plus their TTLs.
 fn set_moments(bytes: &mut [u8], lifetimes: &[Lifetime], time_ms: u64) {
     for lifetime in lifetimes {
         let moment = time_ms.saturating_add(lifetime.ms).to_le_bytes();
@@ -66,7 +67,7 @@ fn set_moments(bytes: &mut [u8], lifetimes: &[Lifetime], time_ms: u64) {
 }
 
 impl Write {
-    /// A batch with its conditions.
+    /// Encodes a batch and its conditions.
     pub fn batch(batch: &mut WriteBatch) -> Self {
         let mut out = vec![KIND_BATCH];
         put_varint_u64(&mut out, batch.requirements().len() as u64);
@@ -102,18 +103,17 @@ impl Write {
         }
     }
 
-    /// A new namespace.
+    /// A write that creates a namespace.
     pub fn create_namespace(name: &str) -> Self {
         Self::plain([&[KIND_CREATE], name.as_bytes()].concat())
     }
 
-    /// The end of a namespace and of everything in it.
+    /// A write that drops a namespace and all its data.
     pub fn drop_namespace(name: &str) -> Self {
         Self::plain([&[KIND_DROP], name.as_bytes()].concat())
     }
 
-    /// A write that another node encoded: every part of it is checked, limits too. `lifetimes` are in the order of
-    /// their positions.
+    /// Validates a write that another node encoded, including all size limits. `lifetimes` must be ordered by position.
     pub fn from_bytes(bytes: Bytes, lifetimes: Vec<Lifetime>) -> Result<Self, DecodeError> {
         let error = |detail| DecodeError {
             what: "write",
@@ -163,17 +163,18 @@ impl Write {
         Ok(Self { bytes, lifetimes })
     }
 
-    /// The bytes.
+    /// The encoded write.
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// How long its entries shall live of which the leader makes the moment, by position in the bytes.
+    /// The TTLs that the leader will convert to expiry times, ordered by their offset in the encoded write.
     pub fn lifetimes(&self) -> &[Lifetime] {
         &self.lifetimes
     }
 
-    /// The same with moments in place of lifetimes, for who knows moments only.
+    /// Returns a copy whose TTLs are converted to expiry times, counted from `time_ms`. Used for leaders whose build
+    /// does not support TTLs.
     pub fn with_moments(&self, time_ms: u64) -> Self {
         if self.lifetimes.is_empty() {
             return self.clone();
@@ -183,7 +184,7 @@ impl Write {
         Self::plain(bytes)
     }
 
-    /// Whether it only deletes: then a full disk takes it, for the room that it makes.
+    /// Whether the write only deletes. Such writes are accepted on a full disk because they free space.
     pub fn only_deletes(&self) -> bool {
         match Parsed::read(&self.bytes) {
             Ok(Parsed::Batch { batch, .. }) => batch.operations().all(|operation| {
@@ -196,7 +197,7 @@ impl Write {
     }
 }
 
-/// A write, taken apart.
+/// A parsed write.
 enum Parsed<'a> {
     Batch {
         requirements: Vec<Requirement>,
@@ -217,7 +218,7 @@ impl<'a> Parsed<'a> {
         if kind == KIND_BATCH {
             let requirements = get_requirements(&mut r).ok_or(error("conditions"))?;
             let batch = BatchReader::new(r.rest()).map_err(error)?;
-            // One that claims more operations than it has, or has more, is malformed as a whole.
+            // Reject the whole batch if its operation count does not match its contents.
             let mut operations = batch.clone().operations();
             if operations.by_ref().any(|operation| operation.is_err()) {
                 return Err(error("an operation of its batch"));
@@ -259,20 +260,20 @@ fn get_requirements(r: &mut Reader<'_>) -> Option<Vec<Requirement>> {
     Some(requirements)
 }
 
-/// Room for what is before the writes, whose number is known last.
+/// Space reserved for the command header, which is written last because it holds the number of writes.
 const HEAD_BYTES: usize = 1 + 8 + 10;
 
-/// Puts writes together to what an entry carries.
+/// Builds a command from writes.
 #[derive(Debug)]
 pub struct CommandBuilder {
     time_ms: u64,
-    /// Behind [`HEAD_BYTES`], as soon as there is anything.
+    /// Empty, or [`HEAD_BYTES`] of reserved space followed by the writes.
     bytes: Vec<u8>,
     count: u64,
 }
 
 impl CommandBuilder {
-    /// For a command of this time, in Unix milliseconds.
+    /// Starts a command with the timestamp `time_ms`, in Unix milliseconds.
     pub fn new(time_ms: u64) -> Self {
         Self {
             time_ms,
@@ -281,7 +282,7 @@ impl CommandBuilder {
         }
     }
 
-    /// Adds a write.
+    /// Adds a write and converts its TTLs to expiry times.
     pub fn add(&mut self, write: &Write) {
         self.bytes.resize(self.bytes.len().max(HEAD_BYTES), 0);
         put_bytes(&mut self.bytes, &write.bytes);
@@ -290,17 +291,17 @@ impl CommandBuilder {
         self.count += 1;
     }
 
-    /// Bytes of the writes so far.
+    /// Encoded size of the writes added so far, in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len().saturating_sub(HEAD_BYTES)
     }
 
-    /// Whether there is no write yet.
+    /// Whether no write has been added.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The command. Copies nothing.
+    /// Returns the encoded command without copying the writes.
     pub fn finish(self) -> Bytes {
         let mut head = Vec::with_capacity(HEAD_BYTES);
         put_u8(&mut head, COMMAND_VERSION);
@@ -314,12 +315,12 @@ impl CommandBuilder {
     }
 }
 
-/// The command behind which all nodes retire their memtables.
+/// Returns a *cut*: the command after which all nodes rotate their memtables.
 pub fn cut() -> Bytes {
     CommandBuilder::new(0).finish()
 }
 
-/// The command that raises the level of formats.
+/// Returns the command that upgrades the cluster to format version `level`.
 pub fn raise(level: u16) -> Bytes {
     let mut write = vec![KIND_LEVEL];
     put_varint_u64(&mut write, u64::from(level));
@@ -328,24 +329,24 @@ pub fn raise(level: u16) -> Bytes {
     builder.finish()
 }
 
-/// The level to which an entry raises the cluster, without taking longer ones apart.
+/// Returns the target format version if `command` is an upgrade. Skips decoding commands that are too long to be one.
 pub(crate) fn raises_to(command: &[u8]) -> Option<u16> {
-    // Version, time, the number of writes, and one with its length, kind and level.
+    // Command version, time, write count, and one write: length, kind and format version.
     const LONGEST: usize = 1 + 8 + 1 + 1 + 1 + 3;
     let short = (command.len() <= LONGEST).then_some(command)?;
     Command::decode(short).ok()?.level()
 }
 
-/// What an entry carries, taken apart.
+/// A decoded command.
 #[derive(Debug)]
 pub struct Command<'a> {
-    /// The cluster's time when the leader made it, in Unix milliseconds.
+    /// Cluster time when the leader built the command, in Unix milliseconds.
     pub time_ms: u64,
     writes: Vec<&'a [u8]>,
 }
 
 impl<'a> Command<'a> {
-    /// Takes the bytes apart. The writes themselves are looked at by [`Command::with_changes`].
+    /// Decodes the header and splits the writes. [`Command::with_changes`] parses the writes themselves.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         if bytes
             .first()
@@ -372,17 +373,17 @@ impl<'a> Command<'a> {
         self.writes.len()
     }
 
-    /// Whether there is no write.
+    /// Whether the command has no writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
 
-    /// Whether it is a cut, see [`cut`].
+    /// Whether the command is a [`cut`].
     pub fn is_cut(&self) -> bool {
         self.time_ms == 0 && self.is_empty()
     }
 
-    /// The level of formats to which it raises the cluster, see [`raise`]. It does nothing else then.
+    /// Returns the target format version if the command is an upgrade (see [`raise`]). An upgrade has no other writes.
     pub fn level(&self) -> Option<u16> {
         let [[KIND_LEVEL, level @ ..]] = self.writes[..] else {
             return None;
@@ -392,7 +393,7 @@ impl<'a> Command<'a> {
         u16::try_from(level).ok()
     }
 
-    /// Hands the writes to `f` in the form that the engine takes.
+    /// Parses the writes and passes them to `f` as engine changes.
     pub fn with_changes<T>(&self, f: impl FnOnce(&[Change<'_>]) -> T) -> Result<T, DecodeError> {
         let parsed: Result<Vec<_>, _> = self.writes.iter().map(|w| Parsed::read(w)).collect();
         let parsed = parsed?;
@@ -490,7 +491,7 @@ pub(crate) mod tests {
         assert_eq!(raises_to(&raise(u16::MAX)), Some(u16::MAX));
         assert_eq!((raises_to(&cut()), raises_to(b"")), (None, None));
         assert_eq!(Command::decode(&cut()).unwrap().level(), None);
-        // Nobody passes one on: only who leads knows whether it may be.
+        // An upgrade cannot be forwarded as a write, because only the leader knows whether it is safe.
         let write = Bytes::copy_from_slice(&bytes[11..]);
         assert!(Write::from_bytes(write.clone(), Vec::new()).is_err());
         let mut builder = CommandBuilder::new(1);
@@ -581,7 +582,7 @@ pub(crate) mod tests {
         assert_eq!(command.finish(), want.concat());
     }
 
-    /// The expiries in the batch of a command of one write.
+    /// Returns the expiry times in a command that holds one batch.
     fn moments(command: &[u8]) -> Vec<u64> {
         let read = |changes: &[Change<'_>]| {
             let [Change::Write { batch, .. }] = changes else {
@@ -617,7 +618,7 @@ pub(crate) mod tests {
         let older = write.with_moments(400);
         assert!(older.lifetimes().is_empty());
         assert_eq!(moments(&command(&older)), [450, 7_000, u64::MAX]);
-        // Nobody gets other bytes changed.
+        // A TTL must point at an expiry field, so it cannot overwrite other bytes.
         let lifetimes = write.lifetimes().to_vec();
         for wrong in [
             vec![Lifetime {

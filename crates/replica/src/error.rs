@@ -1,4 +1,4 @@
-//! What callers are told when something fails, and what they must do about it.
+//! Errors of replicated operations, and how callers should react to them.
 
 use std::fmt;
 
@@ -8,35 +8,33 @@ use crate::types::NodeId;
 /// The result of an operation on a replica.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A failed operation. The variants are few, because each asks something else of the caller.
+/// A failed operation. Each variant calls for a different reaction from the caller.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// The call itself is wrong, or it would cost the cluster its quorum. Do not repeat it.
+    /// The request is invalid, or would cost the cluster its quorum. Do not retry.
     InvalidArgument(String),
-    /// This node does not lead and could not reach the one that does; nothing was written. Ask the
-    /// leader, or again later.
+    /// This node is not the leader and could not reach the leader. Nothing was written. Retry on the leader or later.
     NotLeader {
-        /// Who leads, as far as is known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// No majority answered in time; nothing was written. Ask again later.
+    /// No quorum responded in time. Nothing was written. Retry later.
     NoQuorum,
-    /// A write is in the leader's log, but whether it will be in force is not known: it may or may
-    /// not be found later.
+    /// The outcome is unknown: the write may have reached the leader's log, and may or may not commit later.
     Unknown(String),
-    /// There is too much to do already; nothing was written. Ask again later.
+    /// Too many requests are pending. Nothing was written. Retry later.
     Overloaded,
-    /// The disks of too many nodes are full; nothing was written. Deletes are taken, and make room.
+    /// Too many nodes have full disks. Nothing was written. Deletes are still accepted and free space.
     DiskFull,
-    /// Another node answered what makes no sense.
+    /// Another node sent an invalid response.
     Protocol(String),
-    /// A file could not be read or written, or is damaged. At opening nothing was changed; later on
-    /// the node has failed.
+    /// An I/O error or a corrupt file. If it occurs while opening, nothing was changed. If it occurs later, the node
+    /// has failed.
     Io(firn_io::Error),
     /// The engine failed.
     Engine(firn_engine::Error),
-    /// The node has failed and takes part in nothing any more; why.
+    /// The node has failed, for the given reason, and no longer takes part in the cluster.
     Failed(String),
     /// The node was closed.
     Closed,
@@ -64,7 +62,7 @@ impl fmt::Display for Error {
 }
 
 impl Error {
-    /// Whether the disk of this node is full.
+    /// Whether the error was caused by this node's disk being full.
     pub fn is_out_of_space(&self) -> bool {
         match self {
             Self::Io(error) => error.is_out_of_space(),

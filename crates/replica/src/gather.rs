@@ -1,55 +1,56 @@
-//! When to hold the next entry up for a moment, so that more writes share it.
+//! Adaptive batching: decides when to delay the next entry briefly so that more writes share it.
 //!
-//! An entry costs the nodes of a cluster many times what a write in it costs: messages to and fro, a sync on
-//! each node, and the wake-ups around them. Clients that wait for an answer before they write again come back
-//! together, soon after the entry with their last writes is done. Whoever then proposes at once what comes
-//! first splits them for good: some are always in the entry that is on its way while the others queue.
+//! An entry costs far more than a write within it: a message round trip, a sync on each node, and the related wakeups.
+//! Closed-loop clients, which wait for a response before writing again, return together shortly after their entry
+//! completes. Proposing the first arrival immediately splits them permanently into one group that is in flight and one
+//! that is queued.
 //!
-//! * The *crowd* is what the last entry had, and what queued up while it was on its way.
-//! * While it gathers, one entry is on its way at a time, and a crowd of [`SMALLEST`] or more is waited for
-//!   before the next one, for [`MOST`] and what the timer adds. Below that what comes goes, beside another
-//!   entry if need be.
-//! * It pays where those who write are waiting for their answers: then hardly anybody else comes while an entry
-//!   with all of them is on its way. If that is not so, or if less than three quarters of the crowd come back in
-//!   time, clients write at times of their own: the next 1, 3, 7, … 1023 entries go as they come before there is
-//!   another attempt.
-//! * After a crowd did not come back as a whole no more are waited for than came then, so that one who writes now
-//!   and then does not hold the others up. [`STREAK`] attempts in a row that go well, and more each time that this
-//!   happens again, raise that by an eighth and take one failure back.
-//! * All that is forgotten, but for the failures, when nothing was done for [`FORGOTTEN`].
+//! * The *crowd* is the expected batch size: the writes in the last entry plus those that queued while it was in
+//!   flight.
+//! * While batching is active, one entry is in flight at a time. If the crowd is at least [`SMALLEST`], the leader
+//!   waits for it for up to [`MOST`] plus the timer's granularity. With fewer writes it proposes immediately, even if
+//!   another entry is in flight.
+//! * Batching pays off for closed-loop clients, where few writes arrive while an entry with all clients is in flight.
+//!   If many do arrive, or less than three quarters of the crowd returns in time, the load is open-loop. The attempt
+//!   fails, and the next 1, 3, 7, … 1023 entries are proposed without delay (exponential backoff).
+//! * After a wait times out, the crowd is capped at the number of writes that did arrive, so that an occasional writer
+//!   does not delay the others. A run of successful attempts raises the cap by an eighth and cancels one failure. The
+//!   run starts at [`STREAK`] attempts and gets longer with each timeout.
+//! * After [`FORGOTTEN`] without a completed entry, the crowd, the cap and the run length are reset. The backoff is
+//!   kept.
 //!
-//! Group commit in databases and Nagle's algorithm in TCP hold things up for the same reason; here the wait
-//! ends with the last one who is expected, not with a timer. No clock and no task: whoever proposes asks.
+//! The goal is that of group commit or Nagle's algorithm, but the wait normally ends when the last expected write
+//! arrives and not on a timer. This module has no clock or task of its own; the proposer calls it.
 
 use std::time::Duration;
 
-/// Fewer are not waited for: there is little to gain.
+/// Minimum batch size worth waiting for.
 pub(crate) const SMALLEST: usize = 4;
-/// The longest wait, but for the timer's grain, which is another millisecond.
+/// Maximum wait for a batch. The timer's granularity can add another millisecond.
 pub(crate) const MOST: Duration = Duration::from_millis(1);
-/// Whoever has not come back by then is somebody else.
+/// Idle time after which the expected batch size is reset.
 const FORGOTTEN: Duration = Duration::from_millis(10);
-/// After so many failures the pause between attempts grows no more.
+/// Cap on the failure count, and thus on the backoff.
 const MOST_FAILURES: u32 = 10;
-/// Attempts that must go well for one that failed.
+/// Initial number of consecutive successful attempts that cancels one failure.
 const STREAK: u32 = 8;
-/// The most that it comes to.
+/// Upper limit on the number of successes required to cancel a failure.
 const LONGEST_STREAK: u32 = 1024;
 
-/// What is known of those who write. See the module's page.
+/// State of the adaptive batching policy.
 #[derive(Debug)]
 pub(crate) struct Gather {
-    /// Writes in the entries that are on their way.
+    /// Number of writes in in-flight entries.
     on_the_way: usize,
     crowd: usize,
-    /// No larger one is waited for.
+    /// Cap on the number of writes to wait for.
     most: usize,
     failures: u32,
-    /// Attempts since the last failure, or since one was taken back.
+    /// Successful attempts since a failure last occurred or was cancelled.
     streak: u32,
-    /// How many it takes.
+    /// Value of `streak` that cancels a failure.
     needed: u32,
-    /// Entries that go as they come before the next attempt.
+    /// Entries to propose without delay before the next attempt.
     pause: u32,
 }
 
@@ -68,13 +69,13 @@ impl Default for Gather {
 }
 
 impl Gather {
-    /// Whether an entry may be proposed while another one is on its way, with so many writes queued.
+    /// Whether an entry may be proposed while another is in flight, given `queued` waiting writes.
     pub(crate) fn goes_beside_another(&self, queued: usize) -> bool {
         self.pause > 0 || self.on_the_way + queued < SMALLEST
     }
 
-    /// How many writes to wait for, and how long at most, `idle` after an entry was last done. `None`: propose
-    /// those that are there.
+    /// Returns how many writes to wait for and the maximum wait, or `None` to propose immediately. `idle` is the time
+    /// since the last entry completed.
     pub(crate) fn wanted(&mut self, queued: usize, idle: Duration) -> Option<(usize, Duration)> {
         if idle > FORGOTTEN {
             (self.crowd, self.most, self.needed) = (0, usize::MAX, STREAK);
@@ -84,7 +85,7 @@ impl Gather {
         is_wanted.then_some((crowd, MOST))
     }
 
-    /// Those that were wanted did not come in time. So many did, and are to be proposed.
+    /// Records that the wait timed out with only `queued` writes, which the caller proposes now.
     pub(crate) fn missed(&mut self, queued: usize) {
         let crowd = self.crowd.min(self.most);
         self.most = queued;
@@ -92,12 +93,12 @@ impl Gather {
         self.needed = (self.needed * 4).min(LONGEST_STREAK);
         if queued * 4 < crowd * 3 {
             self.fail();
-            // The entry that was held up is not one of those.
+            // The delayed entry itself does not count toward the backoff.
             self.pause += 1;
         }
     }
 
-    /// An entry of so many writes is on its way. Returns what is to be told when it is done.
+    /// Records that an entry with `writes` writes is in flight. Pass the result to [`Self::done`].
     pub(crate) fn proposed(&mut self, writes: usize) -> Sent {
         let is_attempt = self.pause == 0 && self.on_the_way == 0 && writes >= SMALLEST;
         self.on_the_way += writes;
@@ -105,7 +106,8 @@ impl Gather {
         Sent { writes, is_attempt }
     }
 
-    /// An entry is done, and so many writes are queued; its own clients have no answers yet.
+    /// Records that an entry completed while `queued` writes were waiting. Call this before responding to the entry's
+    /// clients.
     pub(crate) fn done(&mut self, sent: Sent, queued: usize) {
         let Sent { writes, is_attempt } = sent;
         self.on_the_way -= writes;
@@ -132,12 +134,12 @@ impl Gather {
     }
 }
 
-/// An entry that is on its way.
+/// Token for an in-flight entry.
 #[derive(Debug)]
 #[must_use = "it is told when it is done"]
 pub(crate) struct Sent {
     writes: usize,
-    /// It shall tell whether gathering pays.
+    /// Whether this entry's result counts as a batching success or failure.
     is_attempt: bool,
 }
 
@@ -155,11 +157,11 @@ mod tests {
     const ENTRY: Time = 500;
     const IN_FLIGHT: usize = 2;
 
-    /// What became of the writes of a run.
+    /// Results of a simulated run.
     struct Run {
         entries: usize,
         held: usize,
-        /// From arrival to answer, of all writes.
+        /// Latency of each write, from arrival to response.
         latencies: Vec<Time>,
     }
 
@@ -173,9 +175,8 @@ mod tests {
         }
     }
 
-    /// A leader whose entries take 0.5 ms each and of whom two are on their way at most, a step each
-    /// 10 microseconds. `arrivals` are those that come whatever happens; `back` is when a client whose write
-    /// is done writes again.
+    /// Simulates a leader in steps of 10 microseconds. Each entry takes 0.5 ms and at most two are in flight.
+    /// `arrivals` are fixed arrival times. `back` returns when a client writes again after its response.
     fn run(
         gather: &mut Gather,
         may_gather: bool,
@@ -219,7 +220,7 @@ mod tests {
                     let wanted = gather.wanted(queued, idle).filter(|_| may_gather);
                     if let Some((crowd, most)) = wanted {
                         run.held += 1;
-                        // As long as a timer with a grain of a millisecond takes.
+                        // Worst case for a timer with millisecond granularity.
                         holding = Some((crowd, now + 2 * most.as_micros() as Time));
                         continue;
                     }
@@ -236,7 +237,7 @@ mod tests {
         run
     }
 
-    /// Arrivals at times of their own, so many a millisecond on average.
+    /// Poisson arrivals with a mean of `a_millisecond` per millisecond.
     fn poisson(a_millisecond: f64, end: Time) -> VecDeque<Time> {
         let mut rng = Rng::new(7);
         let mut at = 0.0;
@@ -253,7 +254,7 @@ mod tests {
         for clients in [8, 16, 64, 256] {
             let crowd = |may_gather| {
                 let mut rng = Rng::new(clients);
-                // They come at different times, and take 0.1 to 0.3 ms to write again.
+                // Clients start at different times and take 0.1 to 0.3 ms to write again.
                 let arrivals = (0..clients).map(|i| i * 5).collect();
                 let back = |now| Some(now + 100 + rng.below(200));
                 run(
@@ -272,7 +273,7 @@ mod tests {
                 with.writes_an_entry(),
                 without.writes_an_entry()
             );
-            // Twice as long in the worst case would be a loss for whoever has processors to spare.
+            // Batching must not come close to doubling latency, which would hurt machines with spare CPU.
             assert!(
                 with.mean() < 1.4 * without.mean(),
                 "{clients}: {} and {}",
@@ -307,7 +308,7 @@ mod tests {
         }
     }
 
-    /// Some that come back, and others beside them that nobody should wait for.
+    /// Mixes closed-loop clients with open-loop arrivals, which the leader should not wait for.
     #[test]
     fn those_who_come_now_and_then_do_not_hold_up_the_others() {
         for (clients, a_millisecond) in [(8, 0.5), (16, 0.5), (16, 4.0), (64, 4.0), (8, 16.0)] {
@@ -315,7 +316,7 @@ mod tests {
                 let (mut rng, mut last) = (Rng::new(clients), 0);
                 let mut arrivals = poisson(a_millisecond, 2_000_000);
                 (0..clients).for_each(|_| arrivals.push_front(0));
-                // Only so many come back: of an entry's writes as many as there are clients, at most.
+                // At most `clients` writes of each entry are followed by another write.
                 let mut left = clients;
                 let back = |now| {
                     if now != last {
@@ -371,7 +372,7 @@ mod tests {
         };
         let failing: Vec<u32> = (0..12).map(|_| attempt(3)).collect();
         assert_eq!(failing, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1023]);
-        // The attempt that the last pause led to is the first of eight that go well.
+        // The attempt after the last backoff is the first of eight successes.
         assert_eq!(attempt(2), 1023);
         for _ in 0..8 {
             assert_eq!(attempt(2), 0);
@@ -394,7 +395,7 @@ mod tests {
         send(&mut gather, 16);
         assert_eq!(gather.wanted(5, now), Some((16, MOST)));
         assert_eq!(gather.wanted(16, now), None);
-        // Nothing to write, which an entry may be for.
+        // An entry without writes is never delayed.
         assert_eq!(gather.wanted(0, now), None);
         gather.missed(11);
         assert!(gather.goes_beside_another(5));
@@ -407,7 +408,7 @@ mod tests {
             assert!(!gather.goes_beside_another(5));
         }
         assert_eq!(gather.wanted(1, now), Some((13, MOST)));
-        // Three quarters: no failure.
+        // Three quarters of the crowd is not a failure.
         gather.missed(10);
         assert!(!gather.goes_beside_another(5));
         assert_eq!(gather.wanted(1, now), Some((10, MOST)));

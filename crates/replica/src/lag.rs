@@ -1,16 +1,15 @@
-//! By how much the cluster's time was behind this node's wall clock when the two were compared last, on the disk.
+//! Persists how far cluster time is behind this node's wall clock.
 //!
-//! When all nodes were stopped, nobody knows the time, and it begins with what their wall clocks say. If it was behind
-//! them before, which happens when it began with a clock that was behind, it must not leap to them now: what was
-//! written to live for a minute would not. So a node says the earlier of two: what its wall clock shows, and what it
-//! would show if it had been as far ahead as it was.
+//! After all nodes were stopped, cluster time restarts from their wall clocks. If it was behind those clocks before,
+//! for example because it started from a slow clock, jumping forward would expire keys early. A restarted node
+//! therefore reports its wall clock minus the saved offset.
 //!
 //! ```text
-//! LAG   magic 8 bytes "FIRN-LAG" | version u32 (1) | lag u64, milliseconds | crc u32 (masked CRC-32C of all before)
+//! LAG   magic 8 bytes "FIRN-LAG" | version u32 (1) | lag u64, milliseconds | crc u32 (masked CRC-32C of the rest)
 //! ```
 //!
-//! The file is only there where the two differ. One that is missing or damaged, or of a newer build, means that nothing
-//! is known: then the wall clock counts, as in builds without this file.
+//! The file is created only once the two clocks differ. If it is missing, corrupt or from a newer build, the offset is
+//! zero and the wall clock is used, as in builds that predate the file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,22 +23,23 @@ use parking_lot::Mutex;
 const FILE: &str = "LAG";
 const MAGIC: &[u8; 8] = b"FIRN-LAG";
 const VERSION: u32 = 1;
-/// A lag that has grown by less, or has shrunk by less than this and a part of itself, is not written.
+/// The file is rewritten when the offset grows by more than `STEP_MS`, or shrinks by more than both `STEP_MS` and
+/// 1/`PART` of its value.
 const STEP_MS: u64 = 100;
 const PART: u64 = 64;
 
-/// See the module's page.
+/// The saved offset between the wall clock and cluster time.
 #[derive(Debug)]
 pub(crate) struct Lag {
     fs: Arc<dyn Fs>,
     path: PathBuf,
     kept_ms: AtomicU64,
-    /// Held while the file is written.
+    /// Serializes writes of the file.
     writing: Mutex<()>,
 }
 
 impl Lag {
-    /// That of the node whose directory this is.
+    /// Loads the offset from the node directory `root`.
     pub(crate) fn open(fs: Arc<dyn Fs>, root: &Path) -> Self {
         let path = root.join(FILE);
         let kept_ms = AtomicU64::new(read(&*fs, &path).unwrap_or(0));
@@ -51,19 +51,19 @@ impl Lag {
         }
     }
 
-    /// What time it is at the earliest when the wall clock shows this.
+    /// Estimates cluster time from a wall clock reading, in Unix milliseconds.
     pub(crate) fn guess(&self, wall_ms: u64) -> u64 {
         wall_ms.saturating_sub(self.kept_ms.load(Ordering::Relaxed))
     }
 
-    /// Whether it has changed so much that it is to be written.
+    /// Whether the current offset differs enough from the saved one to rewrite the file.
     pub(crate) fn has_changed(&self, wall_ms: u64, time_ms: u64) -> bool {
         let lag = wall_ms.saturating_sub(time_ms);
         let kept = self.kept_ms.load(Ordering::Relaxed);
         lag > kept + STEP_MS || lag + STEP_MS.max(kept / PART) < kept
     }
 
-    /// Writes it; durable on return. Where it cannot be written the old one stays.
+    /// Saves the current offset durably. On error the previous offset stays in effect.
     pub(crate) fn keep(&self, wall_ms: u64, time_ms: u64) -> firn_io::Result<()> {
         let lag = wall_ms.saturating_sub(time_ms);
         let _writing = self.writing.lock();

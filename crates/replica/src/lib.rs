@@ -1,57 +1,56 @@
-//! FirnDB replicated: three or five nodes that are one linearizable store, lose nothing that they
-//! acknowledged, and find a new leader by themselves.
+//! Raft replication for FirnDB. Three or five nodes form one linearizable store that keeps every acknowledged write and
+//! fails over automatically.
 //!
-//! # The parts
+//! # Components
 //!
 //! ```text
 //!  propose, read_barrier, change_members, transfer, status        replicator
 //!                     │
 //!                   node ── queues, batches, retries, upkeep ──── transport ──► other nodes
 //!                     │
-//!              raft (consensus: a library, named nowhere else)
+//!              raft (adapters for the openraft library)
 //!            ┌────────┴─────────┐
-//!        log_store           machine ── home (which directory is in force)
+//!        log_store           machine ── home (selects the current state directory)
 //!            │                  │
 //!     firn_io::wal        firn_engine::external
 //! ```
 //!
-//! [`types`], [`command`] and [`message`] are what is stored and sent, each with a version of its own;
-//! nothing of the consensus library is in a file, in a message or in a public item.
+//! [`types`], [`command`] and [`message`] define the stored and wire formats, each with its own version. No openraft
+//! type appears in a file, a message or the public API.
 //!
-//! # A write
+//! # Write path
 //!
-//! 1. [`node`] puts it into an entry with all others that came while the entries before were on their
-//!    way; on a follower, the leader does.
-//! 2. [`log_store`] appends the entry to the one log that there is, and syncs in the background;
-//!    meanwhile followers get it and do the same.
-//! 3. When a majority has it on disk it is committed. A node that leads counts itself only when its own
-//!    disk has it.
-//! 4. [`machine`] applies it to the engine's memory, on every node in the same way; the writer is
-//!    answered. The engine writes no log.
-//! 5. Some time later the engine flushes everything up to one entry, when the log is durable up to it,
-//!    and its manifest says which entry that was.
-//! 6. When the log has grown, a snapshot (hard links) is made, and entries that it has are purged.
+//! 1. [`node`] batches the write into one entry with the other writes that arrived while earlier entries were in
+//!    flight. A follower forwards the write and the leader batches it.
+//! 2. [`log_store`] appends the entry to the Raft log, the node's only log, and syncs it in the background. Followers
+//!    receive, append and sync the entry concurrently.
+//! 3. The entry commits when it is durable on a quorum. The leader counts itself only after its own sync.
+//! 4. [`machine`] applies the entry to the memtables, deterministically on every node, and the writer gets its
+//!    response. The engine's own WAL is off.
+//! 5. Later the engine flushes everything up to some entry, once the log is durable up to that entry, and records the
+//!    entry's position in the manifest.
+//! 6. When the log has grown, the node takes a snapshot and purges the entries that the snapshot covers.
 //!
-//! # A crash
+//! # Crash recovery
 //!
-//! | between | what is found | what happens |
+//! | Crash between steps | On disk | Recovery |
 //! |---|---|---|
-//! | 1 and 2 | nothing | the writer had no answer |
-//! | 2 and its sync | the entry, or not | if a majority has it, it is committed; if not, the next leader decides |
-//! | 3 and 4, 4 and 5 | the entry in the log | applied again from the manifest's position on, with the same result |
-//! | within 5 | files that no manifest names | removed; as before |
-//! | within 6 | half a snapshot, or a mark without segments removed | removed; as before |
+//! | 1 and 2 | nothing | the write was never acknowledged |
+//! | 2 and its sync | possibly the entry | committed if a quorum has it; otherwise the next leader decides |
+//! | 3 and 4, 4 and 5 | the entry in the log | replayed from the manifest's position, with the same result |
+//! | during 5 | files that are not in the manifest | the files are removed and the log is replayed |
+//! | during 6 | a partial snapshot, or a purge mark with old segments left | the leftovers are removed |
 //!
-//! A failed sync, or damage anywhere but in the torn tail of the log, ends the node: it does not vote
-//! from a log that it cannot trust, and comes back under a new number.
+//! A failed sync, or log corruption other than a torn tail, stops the node. It must not vote with a log that it cannot
+//! trust, so it has to rejoin with a new node ID.
 //!
 //! # Determinism
 //!
-//! Disk, clock, entropy and background work come from [`firn_io::Env`], messages go through
-//! [`transport`], and consensus runs on one thread with random numbers from a seed. The crate
-//! `firn-sim` runs whole clusters so, with power cuts and partitions; a seed decides everything.
+//! Disk, clock, entropy and background threads come from [`firn_io::Env`], messages go through [`transport`], and Raft
+//! runs on one thread with seeded random numbers. This lets `firn-sim` simulate whole clusters, including power
+//! failures and partitions, reproducibly from a seed.
 //!
-//! Module order, bottom first (a module names only modules above it in this list): `planted`, `pace`, `gather`, `time`,
+//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `pace`, `gather`, `time`,
 //! `lag`, `codec`, `types`, `budget`, `command`, `message`, `error`, `log_store`, `home`, `check`, `machine`, `adopt`,
 //! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::log`,
 //! `raft::machine`, `raft::net`, `replicator`, `node`.

@@ -1,51 +1,49 @@
-//! The replicated log on disk. It is the only log that a node writes: the engine's own is off.
+//! The Raft log on disk. It is a node's only log, because the engine's own WAL is off.
 //!
-//! It lies on [`firn_io::wal`], which frames, checksums, preallocates, recycles and group-commits;
-//! what is a torn tail and what is damage is decided there. Records are:
+//! It is built on [`firn_io::wal`], which provides framing, checksums, preallocation, segment recycling and group
+//! commit, and which distinguishes a torn tail from corruption. The records are:
 //!
 //! ```text
-//! kind 16  entry     as `types` has it
+//! kind 16  entry     encoded as in `types`
 //! kind 17  state     version u8 (1) | group u32 | node varint
 //!                    | vote, committed, purged: each optional
-//! kind 18  truncate  version u8 (1) | group u32 | optional varint: the last index that stays
+//! kind 18  truncate  version u8 (1) | group u32 | optional varint: the last index to keep
 //! ```
 //!
-//! *State* says everything that is not an entry; the last one counts. *Committed* is a mark that
-//! rides in front of the next entries and is never synced for its own sake. *Purged* is the last
-//! entry that is no longer needed. Nothing is ever overwritten: a follower whose tail is not its
-//! leader's appends a truncate record, and then the leader's entries.
+//! A *state* record holds all log metadata, and the last one wins. *Committed* is the commit mark. It is written ahead
+//! of the next entries and never triggers a sync of its own. *Purged* is the last entry that is no longer needed. The
+//! log is append-only: a follower whose tail conflicts with the leader's appends a truncate record and then the
+//! leader's entries.
 //!
-//! # What is durable when
+//! # Durability
 //!
-//! Votes and entries go into one log in one order, so what is durable is always a prefix of what
-//! was done: no entry is ever durable before the vote that allowed it. [`LogStore::append`] and
-//! [`LogStore::save_vote`] return at once, with entries readable but not durable; their
-//! callbacks run when a sync has covered them. One sync runs at a time, in the background, and each
-//! takes all that came while the one before it ran: one write and at most one sync a group. What is
-//! long, or finds no room, is written in the background too (see `behind`).
+//! Votes and entries share one log, so the durable records are always a prefix of those appended. In particular, an
+//! entry never becomes durable before the vote that allowed it. [`LogStore::append`] and [`LogStore::save_vote`] return
+//! immediately, with the entries readable but not yet durable, and run their callbacks after a sync. One sync runs at a
+//! time, in the background, and covers everything appended during the previous one. Each group thus costs one write and
+//! at most one sync. Large appends, and appends that find no space, are also written in the background (see `behind`).
 //!
 //! # Purge
 //!
-//! 1. The state record with the new mark is appended, and what is purged forgotten.
-//! 2. It is synced.
-//! 3. Segments that lie wholly before the oldest entry that is left are given up.
+//! 1. Append a state record with the new purge mark, and drop the purged entries from the index.
+//! 2. Sync the record.
+//! 3. Release the segments that lie entirely before the oldest remaining entry.
 //!
-//! A crash between 1 and 2 leaves the old mark and all segments, between 2 and 3 the new mark and
-//! segments that go with the next purge. The vote and the marks are in the record of 1, so giving
-//! up the segments that had them before loses nothing.
+//! A crash between 1 and 2 leaves the old mark and all segments. A crash between 2 and 3 leaves the new mark and
+//! segments that the next purge releases. The record from step 1 repeats the vote and the marks, so releasing older
+//! segments loses nothing.
 //!
 //! # Recovery
 //!
-//! [`LogStore::open`] reads all segments that are left. It refuses a log that is damaged anywhere but
-//! in its torn tail, has a gap, belongs to another node or to another group, or ends before what the
-//! state machine has in its files: such a node must not vote. It comes back under a new number. A
-//! record that turns out to be damaged while the log is in use is made known to that recovery by a
-//! marker behind it: without one, damage to the last record would look like a torn tail.
+//! [`LogStore::open`] reads all remaining segments. It rejects a log that is corrupt anywhere but in a torn tail, has a
+//! gap, belongs to another node or group, or ends before the state machine's flushed position. Such a node must not
+//! vote, and has to rejoin with a new ID. If a corrupt record is found at run time, a marker is appended, so that
+//! recovery does not mistake a corrupt last record for a torn tail.
 //!
 //! # Memory
 //!
-//! 24 bytes for each entry that is not purged, and the newest entries whole, up to
-//! [`LogStoreOptions::cache_bytes`]; older ones are read from the disk.
+//! The index uses 24 bytes per unpurged entry. The newest entries are cached, up to [`LogStoreOptions::cache_bytes`].
+//! Older ones are read from disk.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -70,36 +68,36 @@ use crate::types::{Entry, GROUP, LogId, NodeId, Vote};
 mod behind;
 mod index;
 
-/// Segments that are given up together are reused one after the other: so many are kept for that.
+/// Number of released segments to keep for reuse. A purge releases several at once.
 const SPARE_SEGMENTS: usize = 4;
 
-/// Kinds of records. **Stored on disk: never change these values.**
+/// Record kinds. **Stored on disk: never change these values.**
 pub(crate) const RECORD_ENTRY: u8 = 16;
 const RECORD_STATE: u8 = 17;
 const RECORD_TRUNCATE: u8 = 18;
 
 const RECORD_VERSION: u8 = 1;
 
-/// Of the room that the log has on a full disk so much is for votes and marks, or one part in so many of a segment.
+/// On a full disk, the log reserves `KEPT_BYTES` or 1/`KEPT_PART` of a segment, whichever is less, for votes and marks.
 const KEPT_BYTES: u64 = 64 << 10;
 const KEPT_PART: u64 = 8;
 
-/// Entries up to this many bytes go into the log at once.
+/// Approximate maximum bytes of entries in one WAL append.
 const APPEND_BYTES: u64 = 64 << 20;
 
-/// Runs when what it was given with is durable, or will never be.
+/// Callback that runs when the associated records are durable or have failed.
 pub type Flushed = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 
-/// How a log is opened.
+/// Options for opening the log.
 #[derive(Clone, Debug)]
 pub struct LogStoreOptions {
-    /// Bytes of a segment; the first ones are smaller.
+    /// Segment size in bytes. The first segments are smaller.
     pub segment_bytes: u64,
-    /// Whether segments are written through a mapping.
+    /// Whether segments are written through a memory mapping.
     pub mapped: bool,
-    /// Bytes of the newest entries that stay in memory.
+    /// Size of the cache of the newest entries, in bytes.
     pub cache_bytes: usize,
-    /// What is appended at once and has more bytes is written in the background, as is what needs a new segment.
+    /// Appends larger than this many bytes are written in the background, as are those that need a new segment.
     pub inline_bytes: usize,
 }
 
@@ -116,11 +114,11 @@ impl Default for LogStoreOptions {
 
 struct Inner {
     index: Index,
-    /// The committed mark in memory is newer than the one in the log.
+    /// Whether the commit mark in memory is newer than the one in the log.
     is_mark_due: bool,
-    /// What waits for a sync, in order.
+    /// Callbacks that wait for a sync, in log order.
     waiting: VecDeque<(Lsn, Flushed)>,
-    /// What waits to be written.
+    /// Records that wait to be written.
     behind: Behind,
 }
 
@@ -130,19 +128,19 @@ struct Shared {
     node: NodeId,
     log: Log,
     segment_bytes: u64,
-    /// A piece of more bytes is written in the background.
+    /// Appends larger than this are written in the background.
     inline_bytes: u64,
-    /// Who writes what waits.
+    /// Held while draining the write queue.
     writing: Mutex<()>,
     inner: Mutex<Inner>,
-    /// Reads what is not in memory.
+    /// Reads entries that are not cached.
     lookup: Mutex<Lookup>,
     committed: Committed,
-    /// As they were when nobody wrote in the background.
+    /// Cached WAL statistics, returned while a background write is in progress.
     stats: Mutex<wal::LogStats>,
 }
 
-/// The last entry that is known to be committed, for those who must not wait while the log is written.
+/// The last committed entry, readable without taking the log's lock.
 #[derive(Debug, Default)]
 struct Committed {
     term: AtomicU64,
@@ -150,17 +148,17 @@ struct Committed {
 }
 
 impl Committed {
-    /// Only one thread notes at a time; neither number ever goes back.
+    /// Advances the mark. Only one thread calls this at a time, and neither field ever decreases.
     fn note(&self, committed: Option<LogId>) {
         if let Some(id) = committed {
-            // The index first: whoever sees the term sees what was committed in it.
+            // Store the index first, so that a reader that sees the term also sees an index committed in that term.
             self.index.fetch_max(id.index, Ordering::AcqRel);
             self.term.fetch_max(id.term, Ordering::AcqRel);
         }
     }
 }
 
-/// See the module's page. Cheap to clone; all clones are one log.
+/// The Raft log. Clones are cheap and share the log.
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
@@ -174,7 +172,7 @@ impl fmt::Debug for LogStore {
     }
 }
 
-/// What recovery makes of the records.
+/// Rebuilds the index from the records during recovery.
 struct Replay<'a> {
     dir: &'a Path,
     node: NodeId,
@@ -194,7 +192,7 @@ impl Replay<'_> {
                 let bytes = Bytes::copy_from_slice(record.payload);
                 let entry = Entry::decode(&bytes).map_err(|e| self.damaged(record, e))?;
                 let index = entry.id.index;
-                // A log that was purged begins with entries that are purged, or not at all.
+                // The first entry may have any index, because a purged log can start with already purged entries.
                 let wanted = self.index.next();
                 if !self.index.slots.is_empty() && wanted != Some(index) {
                     let detail = format!("entry {index} where entry {wanted:?} should be");
@@ -244,7 +242,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Checks what only the whole can show.
+    /// Runs the checks that need the whole log.
     fn finish(mut self, applied: Option<LogId>) -> Result<(Index, bool)> {
         let damaged = |detail: String| Error::from(firn_io::Error::corruption(self.dir, 0, detail));
         if let (Some(purged), false) = (self.index.purged, self.index.slots.is_empty())
@@ -275,17 +273,18 @@ impl Replay<'_> {
     }
 }
 
-/// The version and the group of a record; `None` if they are not known.
+/// Reads a record's version and group. Returns `None` if either is unknown.
 fn header(r: &mut Reader<'_>) -> Option<()> {
     (r.u8()? == RECORD_VERSION && r.u32()? == GROUP).then_some(())
 }
 
 impl LogStore {
-    /// Opens the log of node `node` in `dir`, made if missing. `applied` is what the state machine
-    /// has in its files. The environment's executor runs the syncs: give the log one of its own, so
-    /// that no other work is in their way.
+    /// Opens or creates the log of `node` in `dir`. `applied` is the state machine's flushed position. The executor of
+    /// `env` runs the syncs, so give the log its own to keep other work from delaying them.
     ///
-    /// Errors: see the module's page; nothing was changed then.
+    /// # Errors
+    /// The log is unreadable, corrupt, has a gap, belongs to another node or group, or ends before `applied`. Nothing
+    /// is changed then.
     pub fn open(
         env: Env,
         dir: &Path,
@@ -299,7 +298,7 @@ impl LogStore {
             index: Index::new(options.cache_bytes),
             has_state: false,
         };
-        // Before anything is made physical: whether this log may be used at all.
+        // Validate with a read-only scan before modifying anything on disk.
         if env.fs.exists(dir)? {
             wal::reader::scan(&*env.fs, dir, None, |record| replay.take(&record))?;
         }
@@ -313,7 +312,7 @@ impl LogStore {
         env.fs.create_dir_durable(dir)?;
         let (log, _) = Log::open::<Error>(env.clone(), dir, log_options, |_| Ok(()))?;
         if !has_state {
-            // Whose log it is, before there is anything in it.
+            // Record the node ID before any entry.
             let state = index.encode_state(node);
             let end = log.append_many(&[wal_entry(RECORD_STATE, &[&state])], true)?;
             log.sync_to(end)?;
@@ -350,23 +349,23 @@ impl LogStore {
         Ok(store)
     }
 
-    /// Whom the node follows.
+    /// The last saved vote.
     pub fn vote(&self) -> Option<Vote> {
         self.shared.inner.lock().index.vote
     }
 
-    /// The last mark of what a majority has.
+    /// The last entry known to be committed.
     pub fn committed(&self) -> Option<LogId> {
         self.shared.inner.lock().index.committed
     }
 
-    /// The last entry that was purged, and the last one of the log.
+    /// The last purged entry and the last entry of the log.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let inner = self.shared.inner.lock();
         (inner.index.purged, inner.index.last())
     }
 
-    /// Figures about the log below. Waits for nobody: while much is written they are those of before.
+    /// Statistics of the underlying WAL. Does not block: returns the previous values during a background write.
     pub fn stats(&self) -> wal::LogStats {
         let is_writing = self.shared.inner.lock().behind.is_writing();
         let mut known = self.shared.stats.lock();
@@ -376,30 +375,30 @@ impl LogStore {
         *known
     }
 
-    /// Whether something that was appended is not in the log yet, because there is no room for it.
+    /// Whether appended records are waiting for disk space.
     pub fn is_short(&self) -> bool {
         self.shared.inner.lock().behind.is_short()
     }
 
-    /// Whether so many bytes can be appended on a full disk, in the room that the log has already, and some of that is
-    /// left for votes and marks. Waits for nobody: `None` while much is written.
+    /// Whether `bytes` fit in the space that the log has already allocated, leaving a reserve for votes and marks. Does
+    /// not block: returns `None` during a background write.
     pub fn fits(&self, bytes: u64) -> Option<bool> {
         let kept = (self.shared.segment_bytes / KEPT_PART).min(KEPT_BYTES);
         let is_writing = self.shared.inner.lock().behind.is_writing();
         (!is_writing).then(|| self.shared.log.fits(std::iter::once(bytes), kept))
     }
 
-    /// The disk is full, or is not any more, see [`Log::set_scarce`].
+    /// Tells the log whether the disk is full. See [`Log::set_scarce`].
     pub fn set_scarce(&self, is_scarce: bool) -> firn_io::Result<()> {
         self.shared.log.set_scarce(is_scarce)
     }
 
-    /// How often the log has found no room for another segment.
+    /// How many times the log has found no space for a new segment.
     pub fn shortages(&self) -> u64 {
         self.shared.log.shortages()
     }
 
-    /// Nothing that waits for room is waited for any more: the node is closing.
+    /// Fails the log and its pending callbacks if records are waiting for disk space. Called at shutdown.
     pub fn give_up_waiting(&self) {
         let shared = &self.shared;
         let source = std::io::Error::other("the node was closed while the disk was full");
@@ -412,7 +411,7 @@ impl LogStore {
         }
     }
 
-    /// Appends the vote; `flushed` runs when it is durable.
+    /// Appends the vote. `flushed` runs when it is durable.
     pub fn save_vote(&self, vote: Vote, flushed: Flushed) -> Result<()> {
         let mut inner = self.shared.inner.lock();
         inner.index.vote = Some(vote);
@@ -429,16 +428,15 @@ impl LogStore {
         self.shared.write(inner, piece)
     }
 
-    /// The index of the last entry that is known to be committed, if one of this term is. Waits for
-    /// nothing. Whoever was told of an entry by anybody finds it covered where it was committed: the mark
-    /// is noted before others are told.
+    /// Returns the commit index if an entry of `term` has been committed. Lock-free. On the leader, the index covers
+    /// every write that any node has acknowledged, because the mark is updated before the commit is announced.
     pub fn committed_in(&self, term: u64) -> Option<u64> {
         let committed = &self.shared.committed;
         let is_of_it = committed.term.load(Ordering::Acquire) == term;
         is_of_it.then(|| committed.index.load(Ordering::Acquire))
     }
 
-    /// Notes what a majority has. The mark goes to the disk with what is appended next.
+    /// Updates the commit mark. It is written to disk with the next append.
     pub fn set_committed(&self, committed: Option<LogId>) {
         self.shared.committed.note(committed);
         let mut inner = self.shared.inner.lock();
@@ -448,8 +446,8 @@ impl LogStore {
         }
     }
 
-    /// Appends entries, which must follow what is there; they can be read at once. `flushed` runs
-    /// when all are durable. On error none or some were appended, and the log is of no further use.
+    /// Appends entries, which must directly follow the last one. They are readable immediately, and `flushed` runs when
+    /// all are durable. After an error some may have been appended, and the log is unusable.
     pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) -> Result<()> {
         let mut entries = entries.into_iter().peekable();
         let mut flushed = Some(early(flushed));
@@ -468,7 +466,7 @@ impl LogStore {
         }
     }
 
-    /// Cuts off all entries behind `keep` (all if `None`).
+    /// Removes all entries after the index `keep`, or all entries if it is `None`.
     pub fn truncate_after(&self, keep: Option<u64>) -> Result<()> {
         let keep = match keep {
             Some(keep) if planted::is(Bug::WrongTruncate) => Some(keep + 1),
@@ -493,14 +491,14 @@ impl LogStore {
         self.shared.write(inner, piece)
     }
 
-    /// The index of the last entry before the newest ones that take at most `bytes` of the log together;
-    /// `None` if all after the index `after` do. Takes time by the number of these.
+    /// Returns the index of the newest entry that does not fit when `bytes` of the newest entries are kept. Returns
+    /// `None` if all entries after the index `after` fit. Linear in the number of entries that fit.
     pub fn last_beyond(&self, bytes: u64, after: u64) -> Option<u64> {
         self.shared.inner.lock().index.last_beyond(bytes, after)
     }
 
-    /// Entries up to `upto` are no longer needed. `upto` may be behind the end of the log: then all
-    /// of it goes, and the next entry follows `upto`.
+    /// Purges the entries up to and including `upto`. If `upto` is beyond the end of the log, the log becomes empty and
+    /// the next entry follows `upto`.
     pub fn purge(&self, upto: LogId) -> Result<()> {
         let mut inner = self.shared.inner.lock();
         let upto = match inner.index.last() {
@@ -511,7 +509,7 @@ impl LogStore {
             return Ok(());
         }
         inner.index.purge(upto);
-        // Looked up now: a later purge forgets more, and may not be on the disk yet when this one is.
+        // Look this up now: a later purge drops more entries and may not be durable when this one is.
         let oldest = inner.index.slots.front().map(|slot| slot.lsn);
         let piece = Piece {
             records: vec![self.shared.state(&mut inner)],
@@ -524,8 +522,8 @@ impl LogStore {
         self.shared.write(inner, piece)
     }
 
-    /// Entries from `start` (inclusive) to `end` (exclusive), in order: those of them that there
-    /// are, the first ones up to about `most_bytes` together, but at least one.
+    /// Returns the existing entries in `start..end`, in order. Stops at about `most_bytes`, but returns at least one
+    /// entry if there is one.
     pub fn entries(&self, start: u64, end: u64, most_bytes: usize) -> Result<Vec<Entry>> {
         let found = self.shared.inner.lock().find(start, end, most_bytes);
         let mut entries = Vec::with_capacity(found.len());
@@ -534,12 +532,12 @@ impl LogStore {
                 Found::Cached(entry) => entries.push(entry),
                 Found::At(id, slot) => match self.shared.read(id, slot) {
                     Ok(entry) => entries.push(entry),
-                    // It was purged meanwhile, and the file perhaps used again.
+                    // The entry was purged or truncated concurrently, and its segment may have been reused.
                     Err(_) if !self.shared.has(id, slot) => break,
                     Err(error) => {
                         let is_damage = matches!(&error, Error::Io(error) if error.is_corruption());
                         if is_damage {
-                            // The damage is the error to tell, whether or not the marker arrives.
+                            // Report the corruption even if writing the marker fails.
                             let _ = self.shared.log.leave_marker();
                         }
                         return Err(error);
@@ -550,7 +548,7 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// Bytes of these entries, as [`Self::entries`] would give them, that would have to be read from the disk.
+    /// The number of bytes that [`Self::entries`] would read from disk for these arguments.
     pub fn bytes_to_read(&self, start: u64, end: u64, most_bytes: usize) -> u64 {
         let index = &self.shared.inner.lock().index;
         let (mut bytes, mut to_read) = (0, 0);
@@ -567,7 +565,7 @@ impl LogStore {
         to_read
     }
 
-    /// Whether this entry is there, or was purged.
+    /// Whether the log contains this entry or has purged its index.
     pub(crate) fn has_entry(&self, id: LogId) -> bool {
         let inner = self.shared.inner.lock();
         let is_purged = inner
@@ -578,7 +576,7 @@ impl LogStore {
         is_purged || slot.is_some_and(|slot| slot.term == id.term)
     }
 
-    /// The id of the entry at `index`, if it is there or was the last one to be purged.
+    /// The ID of the entry at `index`, if it is in the log or is the last purged entry.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         let inner = self.shared.inner.lock();
         let slot = inner.index.slot(index).map(|slot| LogId {
@@ -588,8 +586,8 @@ impl LogStore {
         slot.or(inner.index.purged.filter(|id| id.index == index))
     }
 
-    /// Returns when everything up to this entry is durable. What was appended after it may wait for room that a flush
-    /// makes, which waits here.
+    /// Blocks until the log is durable up to `index`. Does not wait for later queued records if the entry is already
+    /// written: they may be waiting for disk space that only the calling flush can free.
     pub fn sync_to(&self, index: u64) -> firn_io::Result<()> {
         let waits = {
             let inner = self.shared.inner.lock();
@@ -602,13 +600,13 @@ impl LogStore {
         }
     }
 
-    /// Returns when everything that was appended is durable.
+    /// Blocks until everything appended is durable.
     pub fn sync(&self) -> firn_io::Result<()> {
         self.shared.catch_up()?;
         self.shared.log.sync_to(self.shared.log.appended())
     }
 
-    /// Makes everything durable and ends background work. What waits is told.
+    /// Syncs the log, stops background work, and fails any callbacks that are still pending.
     pub fn close(&self) -> Result<()> {
         let shared = &self.shared;
         let caught_up = shared.catch_up();
@@ -635,13 +633,13 @@ impl LogStore {
     }
 }
 
-/// Where an entry is found.
+/// An entry from the cache, or its location on disk.
 enum Found {
     Cached(Entry),
     At(LogId, Slot),
 }
 
-/// Who is told when something is durable. For a planted bug: now, and nobody later.
+/// Returns `flushed` unchanged, unless [`Bug::EarlyAck`] is enabled, which runs it immediately.
 fn early(flushed: Flushed) -> Flushed {
     if planted::is(Bug::EarlyAck) {
         flushed(Ok(()));
@@ -661,7 +659,7 @@ impl Inner {
         self.waiting.drain(..count).collect()
     }
 
-    /// See [`LogStore::entries`].
+    /// Locates the entries for [`LogStore::entries`].
     fn find(&self, start: u64, end: u64, most_bytes: usize) -> Vec<Found> {
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -684,14 +682,14 @@ impl Inner {
 }
 
 impl Shared {
-    /// The record that says everything that is no entry. The mark in it is then no longer due.
+    /// Builds a state record. It includes the commit mark, which is then no longer pending.
     fn state(&self, inner: &mut Inner) -> Record {
         inner.is_mark_due = false;
         Record::new(RECORD_STATE, inner.index.encode_state(self.node))
     }
 
-    /// Takes as many entries as go into the log at once, and the mark before them if it is due. They can be read
-    /// from now on.
+    /// Takes the entries for one WAL append, preceded by a state record if the commit mark is pending. Adds them to the
+    /// index, which makes them readable.
     fn take_some(
         &self,
         inner: &mut Inner,
@@ -734,20 +732,20 @@ impl Shared {
         Ok(entry)
     }
 
-    /// Whether an entry is still where it was.
+    /// Whether the index still has this entry at this location.
     fn has(&self, id: LogId, slot: Slot) -> bool {
         let inner = self.inner.lock();
         let now = inner.index.slot(id.index);
         now.is_some_and(|now| (now.term, now.lsn) == (slot.term, slot.lsn))
     }
 
-    /// Has segments that lie wholly before `needed` given up, when it is run.
+    /// Returns a callback that releases the segments that lie entirely before `needed`.
     fn give_up_before(self: &Arc<Self>, needed: Lsn) -> Flushed {
         let weak = Arc::downgrade(self);
         let exec = Arc::clone(&self.env.exec);
         let give_up = move || {
             if let Some(shared) = weak.upgrade() {
-                // What is left over goes with the next purge.
+                // The next purge releases any segments that are left over.
                 let _ = shared.log.remove_before(needed);
             }
         };

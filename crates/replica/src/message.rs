@@ -1,27 +1,26 @@
-//! What nodes say to each other.
+//! Requests and responses between nodes.
 //!
 //! ```text
 //! request   version u8 (1) | kind u8 | group u32 | body
 //! answer    version u8 (1) | kind u8 | group u32 | body
 //! ```
 //!
-//! The bodies are in the code, field by field, in the order in which they are written. An entry in a
-//! message has the bytes that it has in the log, so whoever receives it can store them as they are.
-//! How messages find their way (frames, checksums, who is who) is the transport's matter; see
-//! [`crate::transport`]. **Sent between versions: kinds are never changed or used again.**
+//! The `encode` methods define the bodies. An entry has the same encoding in a message as in the log. Framing,
+//! checksums and authentication belong to the transport; see [`crate::transport`]. **Different releases exchange these
+//! messages: never change or reuse a kind.**
 //!
-//! A snapshot goes over in four steps, each of which can be repeated: an *offer* says which files
-//! make it up; the answer says how much of each is there already; *chunks* bring the rest, each
-//! with its own checksum; *install* puts the whole into place, after which the answer comes.
+//! A snapshot transfer has four steps, each of which can be repeated. The *offer* lists the files, and its response
+//! says how much of each the receiver already has. Checksummed *chunks* carry the rest. *Install* activates the
+//! snapshot and is answered afterwards.
 //!
-//! A node whose files are damaged in some place asks others for a *view* of the keys there. A leader asks all voters
-//! now and then for how large a write their disks have *room*, and says for how large a one the cluster has. (Builds
-//! that know neither refuse them as malformed, and are taken to have room.)
+//! A node with a corrupt SSTable requests a *view* of the affected key range from its peers. The leader periodically
+//! sends each voter a *room* request, which announces the largest write that the cluster has disk space for and asks
+//! for the voter's own limit. Older builds refuse both requests as malformed, and are assumed to have space.
 //!
-//! A node says *where it is* to all others when it was started, and again until the membership has it.
+//! A node announces its addresses to all peers at startup (*here*), and repeats this until the membership has them.
 //!
-//! Writes with lifetimes have a kind of their own, which nodes take that speak version 2 of the protocol; others are
-//! sent moments. So have questions about the time.
+//! Time requests and forwarded writes with TTLs have their own kinds, which need protocol version 2. Older nodes are
+//! sent absolute expiry times instead of TTLs.
 
 use bytes::Bytes;
 use firn_engine::batch::Lifetime;
@@ -34,60 +33,60 @@ use crate::codec::{DecodeError, decode_all, get_bool, get_option, put_bool, put_
 use crate::command::{Write, get_outcome, put_outcome};
 use crate::types::{Entry, GROUP, LogId, Member, Membership, NodeId, Vote};
 
-/// The version of messages that this build sends and takes.
+/// The message format version that this build sends and accepts.
 pub const MESSAGE_VERSION: u8 = 1;
-/// Most files of a snapshot.
+/// Maximum number of files in a snapshot.
 pub const MAX_SNAPSHOT_FILES: usize = 1 << 20;
-/// Longest name of a file in a snapshot, in bytes.
+/// Maximum length of a snapshot file's name, in bytes.
 pub const MAX_FILE_NAME_BYTES: usize = 64;
-/// Largest chunk of a file, in bytes.
+/// Maximum size of a snapshot chunk, in bytes.
 pub const MAX_CHUNK_BYTES: usize = 4 << 20;
 /// The kind of [`Request::Here`] and of its answer.
 const HERE: u8 = 11;
 /// The kind of [`Request::Call`] and of its answer.
 const CALL: u8 = 15;
 
-/// The leader's entries, or its heartbeat.
+/// Raft's `AppendEntries` request. Without entries it is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendRequest {
-    /// The leader's.
+    /// The leader's vote.
     pub vote: Vote,
-    /// What must be just before the entries.
+    /// The entry that must immediately precede `entries` in the follower's log.
     pub previous: Option<LogId>,
-    /// Up to here a majority has the entries.
+    /// The last entry that the leader knows to be committed.
     pub committed: Option<LogId>,
-    /// In order, without gaps.
+    /// Consecutive entries to append.
     pub entries: Vec<Entry>,
 }
 
-/// A candidate asks for a vote, or whether it would get one.
+/// Raft's `RequestVote`, also used for pre-votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteRequest {
-    /// The candidate's.
+    /// The candidate's vote.
     pub vote: Vote,
-    /// The end of its log.
+    /// The last entry in the candidate's log.
     pub last: Option<LogId>,
-    /// The leader asked it to: nobody waits for the leader's lease to end.
+    /// Whether the election is part of a leadership transfer. Voters then ignore the current leader's lease.
     pub transfer: bool,
 }
 
-/// The leader wants somebody else to lead.
+/// Asks for a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferRequest {
-    /// The leader's.
+    /// The current leader's vote.
     pub from: Vote,
-    /// Who shall lead.
+    /// The node that should become leader.
     pub to: NodeId,
-    /// What it must have in its log before.
+    /// The entry that the target must have before it starts an election.
     pub last: Option<LogId>,
 }
 
-/// What a snapshot is of.
+/// Snapshot metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last entry in it.
+    /// The last entry that the snapshot covers.
     pub last: Option<LogId>,
-    /// The entry that its membership came with.
+    /// The entry that introduced `membership`.
     pub membership_id: Option<LogId>,
     /// The membership as of `last`.
     pub membership: Membership,
@@ -96,185 +95,189 @@ pub struct SnapshotMeta {
 /// A file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// As in the engine's directory.
+    /// The file name in the engine's directory.
     pub name: String,
-    /// Its length.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// XXH3 of its bytes.
+    /// XXH3 hash of the contents.
     pub checksum: u64,
 }
 
-/// A part of a file of a snapshot.
+/// A chunk of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotChunk {
-    /// Which snapshot.
+    /// Identifies the snapshot by its last entry.
     pub last: Option<LogId>,
-    /// Which file, by its place in the offer.
+    /// Index of the file in the offer.
     pub file: u32,
-    /// Where in it.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// CRC-32C of the bytes.
+    /// CRC-32C of `bytes`.
     pub crc: u32,
-    /// The bytes.
+    /// The chunk's data.
     pub bytes: Bytes,
 }
 
-/// A node asks for what is visible in a range of keys.
+/// Requests the live entries in a key range, to repair a corrupt SSTable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ViewRequest {
-    /// In which namespace.
+    /// The namespace to read.
     pub namespace: NamespaceId,
-    /// Which keys.
+    /// The key range to read.
     pub range: KeyRange,
-    /// It must see this operation.
+    /// The minimum sequence number that the responder must have applied.
     pub at_least: SeqNo,
 }
 
-/// What one node asks of another.
+/// A request from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Take these entries.
+    /// Replicates entries, or serves as a heartbeat.
     Append(AppendRequest),
-    /// Vote for me.
+    /// Requests a vote.
     Vote(VoteRequest),
-    /// Would you vote for me?
+    /// Asks whether the receiver would grant a vote, without changing its term.
     PreVote(VoteRequest),
-    /// Lead.
+    /// Transfers leadership.
     Transfer(TransferRequest),
-    /// Up to which entry must I have applied what I read?
+    /// Asks the leader which index must be applied before a linearizable read.
     ReadIndex,
-    /// Write this for my clients.
+    /// Forwards client writes to the leader.
     Propose(Vec<Write>),
-    /// A snapshot is at hand.
+    /// Starts or resumes a snapshot transfer.
     SnapshotOffer {
-        /// The leader's.
+        /// The leader's vote.
         vote: Vote,
-        /// What it is of.
+        /// The snapshot's metadata.
         meta: SnapshotMeta,
-        /// What it is made of.
+        /// The snapshot's files.
         files: Vec<SnapshotFile>,
     },
-    /// A part of it.
+    /// Carries a chunk of the offered snapshot.
     SnapshotChunk(SnapshotChunk),
-    /// All parts are there: put it into place.
+    /// Installs the snapshot after all chunks have arrived.
     SnapshotInstall {
-        /// The leader's.
+        /// The leader's vote.
         vote: Vote,
-        /// Which.
+        /// Identifies the snapshot by its last entry.
         last: Option<LogId>,
     },
-    /// What do you have there?
+    /// Reads a key range for a repair.
     View(ViewRequest),
-    /// I am there. Of the node itself: the transport sees to that (see [`Request::speaker`]).
+    /// Announces the sender's addresses. The transport checks that the node ID is the sender's own (see
+    /// [`Request::speaker`]).
     Here(NodeId, Member),
-    /// What is the time? (The asking node leads, and says what it is if it knows.)
+    /// Sent by the leader to sample the receiver's clocks. Carries cluster time in Unix milliseconds, if the leader
+    /// knows it.
     Time(Option<u64>),
-    /// The cluster has room for writes of up to so many bytes. For how large ones do you have?
+    /// Announces the largest write, in bytes, that the cluster has disk space for, and asks for the receiver's own
+    /// limit.
     Room(u64),
-    /// Do this for a client of mine. (To a leader, in the service's own words.)
+    /// A request of the service layer, usually forwarded to the leader. The bytes are opaque to this crate.
     Call(Bytes),
 }
 
-/// How entries were taken.
+/// The response to an [`AppendRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendAnswer {
-    /// All are on the disk.
+    /// All entries are durable.
     Taken,
-    /// Those up to here are.
+    /// The entries up to and including this one are durable.
     TakenUpTo(Option<LogId>),
-    /// What should have been before them is not there.
+    /// The follower's log does not contain the `previous` entry.
     Conflict,
-    /// There is another leader.
+    /// The follower has a higher vote, so the sender is no longer the leader.
     HigherVote(Vote),
 }
 
-/// A vote, or none.
+/// The response to a [`VoteRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteAnswer {
-    /// Whom the node follows.
+    /// The responder's current vote.
     pub vote: Vote,
-    /// Whether the candidate got it.
+    /// Whether the vote was granted.
     pub granted: bool,
-    /// The end of the node's log.
+    /// The last entry in the responder's log.
     pub last: Option<LogId>,
 }
 
-/// What became of a transfer of the lead.
+/// The response to a [`TransferRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferAnswer {
-    /// The node stands for election.
+    /// The transfer was accepted, and the target starts an election.
     Begun,
-    /// It follows somebody else.
+    /// The responder's vote no longer matches the sender's.
     VoteChanged(Vote),
-    /// Its log is not as long on its disk.
+    /// The target's durable log ends at this entry, before the required one.
     LogTooShort(Option<LogId>),
 }
 
-/// What a node does with where another one is.
+/// The response to an address announcement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HereAnswer {
-    /// The membership has it so.
+    /// The membership has these addresses.
     Known,
-    /// It calls it there. The leader must be told for the membership.
+    /// The responder will try the new address, but it is not the leader and cannot update the membership.
     Noted,
-    /// It leads, and the membership stays as it is, for this reason.
+    /// The responder is the leader and did not update the membership, for the given reason.
     Refused(String),
-    /// It knows no such member.
+    /// The sender is not in the responder's membership.
     Stranger,
 }
 
-/// Why a node does not do what it is asked.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It does not lead; this one may.
+    /// The responder is not the leader. Carries the leader's ID if known.
     NotLeader(Option<NodeId>),
-    /// It leads, but cannot be sure: a majority did not answer in time. Nothing was written.
+    /// The leader could not reach a quorum in time. Nothing was written.
     NoQuorum,
-    /// It was written to the log, but whether it will be in force is not known.
+    /// The outcome is unknown: the write may be in the log and may still commit.
     Unknown(String),
-    /// There is too much to do already; nothing was written.
+    /// Too many requests are pending, or the disks are full. Nothing was written.
     Overloaded,
-    /// What was asked is malformed or not known to this build.
+    /// The request is malformed or unknown to this build.
     Malformed(String),
-    /// The node has failed and leaves the cluster.
+    /// The responder has failed, or could not process the request.
     Failed(String),
 }
 
-/// What it answers.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// To [`Request::Append`].
+    /// Response to [`Request::Append`].
     Append(AppendAnswer),
-    /// To [`Request::Vote`] and [`Request::PreVote`].
+    /// Response to [`Request::Vote`] and [`Request::PreVote`].
     Vote(VoteAnswer),
-    /// To [`Request::Transfer`].
+    /// Response to [`Request::Transfer`].
     Transfer(TransferAnswer),
-    /// To [`Request::ReadIndex`]: up to this index.
+    /// Response to [`Request::ReadIndex`]: the index to wait for.
     ReadIndex(u64),
-    /// To [`Request::Propose`]: where they are in the log, and what became of each.
+    /// Response to [`Request::Propose`]: the entry that holds the writes, and the outcome of each.
     Propose(LogId, Vec<Outcome>),
-    /// To [`Request::SnapshotOffer`]: how many bytes of each file are there.
+    /// Response to [`Request::SnapshotOffer`]: how many bytes of each file the receiver already has.
     SnapshotHave(Vec<u64>),
-    /// To [`Request::SnapshotChunk`]: it is on the disk.
+    /// Response to [`Request::SnapshotChunk`]: the chunk was written. A file is synced after its last chunk.
     ChunkTaken,
-    /// To [`Request::SnapshotInstall`]: it is in place, if the vote is still the leader's.
+    /// Response to [`Request::SnapshotInstall`]: the receiver's vote. The snapshot was installed if this is still the
+    /// leader's vote.
     Installed(Vote),
-    /// To any: no.
+    /// An error response to any request.
     Refused(Refusal),
-    /// To [`Request::View`]: this, or the beginning of it; `None`: not now, or never.
+    /// Response to [`Request::View`]: the range or its first part. `None` if the responder cannot serve it.
     View(Option<RangeView>),
-    /// To [`Request::Here`].
+    /// Response to [`Request::Here`].
     Here(HereAnswer),
-    /// To [`Request::Time`], in Unix milliseconds.
+    /// Response to [`Request::Time`], in Unix milliseconds.
     Time {
-        /// By the node's wall clock; from one that was told nothing, what time it is at the earliest.
+        /// The responder's wall clock. If it does not know cluster time, the wall clock minus its saved offset.
         wall_ms: u64,
-        /// The cluster's time, if a leader told the node.
+        /// Cluster time, if the responder knows it.
         time_ms: Option<u64>,
     },
-    /// To [`Request::Room`]: for writes of up to so many bytes.
+    /// Response to [`Request::Room`]: the largest write, in bytes, that the responder has disk space for.
     Room(u64),
-    /// To [`Request::Call`], in the service's own words.
+    /// Response to [`Request::Call`]. The bytes are opaque to this crate.
     Call(Bytes),
 }
 
@@ -306,7 +309,7 @@ fn get_time(r: &mut Reader<'_>) -> Option<Option<u64>> {
     get_option(r, |r| r.varint_u64())
 }
 
-/// Writes that have lifetimes, or none, each followed by them.
+/// Encodes writes, each followed by its possibly empty list of TTLs.
 fn put_living(out: &mut Vec<u8>, writes: &[Write]) {
     put_varint_u64(out, writes.len() as u64);
     for write in writes {
@@ -344,7 +347,7 @@ fn put_view(out: &mut Vec<u8>, view: &RangeView) {
     for entry in &view.entries {
         put_bytes(out, &entry.key);
         put_varint_u64(out, entry.version.0);
-        // Typed values are of a level at which every node knows the second bit.
+        // Typed values exist only at format versions where every node understands the second flag bit.
         let flags = u8::from(entry.expires_at_ms.is_some()) | u8::from(entry.is_typed) << 1;
         put_u8(out, flags);
         if let Some(at) = entry.expires_at_ms {
@@ -397,7 +400,7 @@ fn get_text(r: &mut Reader<'_>, most: usize) -> Option<String> {
     Some(str::from_utf8(bytes).ok()?.to_owned())
 }
 
-/// The part of `whole` that `bytes`, which lie in it, are.
+/// Returns `bytes`, which must lie within `whole`, as a shared slice of `whole`.
 fn slice_of(whole: &Bytes, bytes: &[u8]) -> Bytes {
     whole.slice_ref(bytes)
 }
@@ -419,14 +422,14 @@ impl VoteRequest {
 }
 
 impl SnapshotMeta {
-    /// Appends the bytes.
+    /// Appends the encoded metadata to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         put_id(out, &self.last);
         put_id(out, &self.membership_id);
         self.membership.put(out);
     }
 
-    /// Reads the bytes.
+    /// Decodes the metadata. Returns `None` if it is malformed.
     pub fn get(r: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
             last: get_id(r)?,
@@ -444,7 +447,7 @@ fn begin(kind: u8) -> Vec<u8> {
     out
 }
 
-/// The kind and the body.
+/// Validates the message header and returns the kind and the body.
 fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<(u8, &'a [u8]), DecodeError> {
     let error = |detail| DecodeError { what, detail };
     let mut r = Reader::new(bytes);
@@ -463,7 +466,7 @@ fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<(u8, &'a [u8]), Deco
 }
 
 impl Request {
-    /// The bytes.
+    /// Encodes the request.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Append(append) => {
@@ -569,7 +572,8 @@ impl Request {
         }
     }
 
-    /// For whom a request speaks, if it is one that only the node itself may send.
+    /// Returns the node ID in a request that a node may send only about itself. The transport must compare it with the
+    /// sender's ID.
     pub fn speaker(bytes: &Bytes) -> Option<NodeId> {
         let (HERE, body) = split("request", bytes).ok()? else {
             return None;
@@ -577,8 +581,8 @@ impl Request {
         Reader::new(body).varint_u64()
     }
 
-    /// Reads a request. Entries, writes and chunks stay parts of `bytes`. Writes are checked, the
-    /// commands of entries are not: their leader did.
+    /// Decodes a request. Entries, writes and chunks share `bytes`. Forwarded writes are validated. The commands in
+    /// entries are not, because the leader has validated them.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         const WHAT: &str = "request";
         let (kind, body) = split(WHAT, bytes)?;
@@ -693,7 +697,7 @@ fn decode_append(bytes: &Bytes, body: &[u8]) -> Result<AppendRequest, DecodeErro
 }
 
 impl Answer {
-    /// The bytes.
+    /// Encodes the response.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Append(answer) => {
@@ -825,7 +829,7 @@ impl Answer {
         }
     }
 
-    /// Reads an answer.
+    /// Decodes a response.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "answer";
         const MAX_TEXT_BYTES: usize = 1 << 16;
@@ -1154,8 +1158,7 @@ mod tests {
         assert_eq!(Answer::Room(300).encode(), want);
     }
 
-    /// The seeds of the fuzz targets, which were made after `docs/file-format.md` and not with the
-    /// encoders.
+    /// Decodes the fuzz seeds, which were written from `docs/file-format.md` without using the encoders.
     #[test]
     fn what_others_write_after_the_page_is_taken() {
         macro_rules! seed {

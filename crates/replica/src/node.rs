@@ -1,43 +1,41 @@
-//! A node: the log, the state machine and consensus, put together and kept running.
+//! A cluster node: combines the log, the state machine and Raft, and runs the background tasks.
 //!
-//! A node lives on one thread, in a current-thread runtime: consensus, the application of entries and
-//! the loops below are tasks that never run at the same time, and none of them waits for a disk. The
-//! log syncs on an executor of its own; flushes, compactions and snapshots run on the engine's. A
-//! [`Node`] is a handle that any thread may use: [`Node::start_thread`] makes the thread, and a
-//! simulator calls [`Node::start`] in a runtime of its own, with many nodes.
+//! A node runs on one thread with a current-thread runtime. Raft, the apply loop and the tasks below never run in
+//! parallel, and none of them blocks on the disk. The log syncs on its own executor. Flushes, compactions and snapshots
+//! run on the engine's. [`Node`] is a handle that any thread may use. [`Node::start_thread`] creates the thread; a
+//! simulator instead calls [`Node::start`] for many nodes in one runtime.
 //!
-//! * *Proposals.* Writes queue up. While [`ENTRIES_IN_FLIGHT`] entries are on their way to a majority,
-//!   what comes meanwhile is put together into the next one: many clients share an entry, a write of
-//!   the log, a sync, a message to each follower. Those who are likely to come in a moment are waited for,
-//!   and then one entry at a time is on its way (see `gather`). On a node that does not lead, the queue goes to the
-//!   leader as one request. It is passed on once only: two nodes that take each other for the leader
-//!   do not play ball.
-//! * *Reads.* Whoever wants to read queues up too; one question to a majority serves all that came
-//!   before it was asked. Then the node waits until it has applied what it was told.
-//! * *Upkeep.* When the log has grown beyond its budget a snapshot is made, after which consensus lets
-//!   go of old entries. A change of members that was left half-way is ended by whoever leads.
-//! * *Time* is what leaders wrote into entries (see `time`). While values may expire the leader lets it pass by an
-//!   empty entry: one a second if somebody reads, and one that is waited for if nobody did for longer.
-//! * *Bytes.* What takes time by the number of bytes (putting writes together, encoding, the log, applying) is done
-//!   in the background from 256 KiB on: heartbeats and votes go over this thread, and wait for none of it.
+//! * *Proposals.* Writes are queued. While [`ENTRIES_IN_FLIGHT`] entries await a quorum, new writes are batched into
+//!   the next entry, so many clients share one log write, one sync and one message per follower. If more writes are
+//!   expected shortly, the leader waits for them and keeps only one entry in flight (see `gather`). A follower forwards
+//!   its queue to the leader as one request. A write is forwarded only once, so it cannot loop between two nodes that
+//!   each believe the other is the leader.
+//! * *Reads.* Reads are queued too. One quorum round serves all reads that arrived before it started. Each read then
+//!   waits until the node has applied the read index.
+//! * *Maintenance.* When the log exceeds its budget, the node takes a snapshot and purges old entries. The leader
+//!   completes any membership change that was left in a joint configuration.
+//! * *Time.* Expiry uses the timestamps in entries (see `time`). While values can expire, the leader advances that time
+//!   with empty entries, one per second while there are reads. After a longer gap, a read waits for such an entry.
+//! * *Large writes.* Above 256 KiB, batching, encoding, logging and applying run in the background, so they do not
+//!   delay heartbeats and votes on the node's thread.
 //!
 //! # Failure
 //!
-//! An error of the log or of the state machine ends consensus on this node for good: it answers
-//! nothing but that it has failed, and [`Status::failure`] says why. Nothing is repaired in place. A full disk is no
-//! such error: see `room`.
+//! An error in the log or the state machine stops Raft on this node permanently. The node then only reports that it has
+//! failed, and [`Status::failure`] gives the reason. Nothing is repaired in place. A full disk is not such an error:
+//! see `room`.
 //!
-//! # Starting
+//! # Startup
 //!
-//! 1. HOME: whose directory is it, which state is in force.
-//! 2. The engine, at the entry that its manifest has.
-//! 3. The log, which must reach at least that far. Only a state that a snapshot just brought may be
-//!    ahead of it: then what the log has is replaced by the mark that the snapshot's entries are gone.
-//! 4. Consensus, which applies what the log knows to be committed.
+//! 1. Read `HOME`, which names the directory's node and its current state.
+//! 2. Open the engine at the position in its manifest.
+//! 3. Open the log, which must reach at least that position. The exception is a state just installed from a snapshot,
+//!    in which case the log is emptied and marked as purged up to the snapshot.
+//! 4. Start Raft, which applies the entries that the log marks as committed.
 //!
-//! A node that ended as somebody's follower may have granted a lease just before, and knows no more when
-//! that was. For as long as a lease can last it votes for nobody and stands for no election, unless the
-//! lead is handed over on purpose: then the lease was given up.
+//! A node that was a follower when it stopped may have just granted a lease, and does not know when. For one lease
+//! duration after startup it neither votes nor campaigns. Votes for a leadership transfer are exempt, because that
+//! leader has given up its lease.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -107,63 +105,65 @@ mod room;
 mod time;
 mod writes;
 
-/// Entries with writes that may be on their way to a majority at once. With one, a write that comes
-/// just too late waits for two rounds; with many, entries are small.
+/// Maximum number of write entries that await a quorum at once. With one, a write that just misses an entry waits for
+/// two round trips. With many, batches are small.
 pub const ENTRIES_IN_FLIGHT: usize = 2;
-/// An entry takes no further writes when it has this many bytes.
+/// No further writes are added to an entry once it has this many bytes.
 pub const ENTRY_BYTES: usize = 1 << 20;
-/// An entry takes at most this many writes.
+/// No further writes are added to an entry once it has this many.
 pub const ENTRY_WRITES: usize = 4096;
-/// How far time may be behind while somebody reads and values may expire.
+/// While values can expire, a read makes the leader propose an empty entry if the state machine's time lags by this
+/// much.
 pub const TIME_STEP: Duration = Duration::from_secs(1);
-/// How far a learner may be behind to get a vote, in entries.
+/// Maximum number of entries by which a learner may lag to be promoted.
 pub const PROMOTION_LAG: u64 = 1000;
-/// A leader speaks, and then keeps still, for so many halves of the longest election timeout, while no
-/// majority answers: long enough for the lease of those who hear it, and for their election.
+/// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
+/// the maximum election timeout. The silence is long enough for the followers that it still reaches to let its lease
+/// expire and hold an election.
 const STILL_ROUNDS: u32 = 6;
-/// After so many of them it does not call itself leader any more.
+/// Rounds without a quorum after which a leader stops reporting itself as the leader.
 const ALONE_ROUNDS: u32 = 2;
-/// How often the length of the log, and whether the node is closed or leads no more, is looked at.
+/// Interval of log maintenance, and of checks for shutdown and loss of leadership.
 const UPKEEP: Duration = Duration::from_secs(1);
-/// A leader looks at every so-manieth of them whether something that nobody needs takes space.
+/// The leader checks for reclaimable space once in this many [`UPKEEP`] intervals.
 const SPACE_ROUNDS: u32 = 5;
-/// A snapshot that nobody is sent is kept for so many of them: a transfer that broke off goes on with it.
+/// An unused snapshot is kept for this many [`UPKEEP`] intervals, so that an interrupted transfer can resume.
 const SNAPSHOT_ROUNDS: u32 = 60;
-/// First and longest pause before a write or read is tried again that found no leader, if none is
-/// elected meanwhile.
+/// Initial and maximum backoff before retrying a write or read that found no leader. A new leader ends the backoff
+/// early.
 const RETRY_FIRST: Duration = Duration::from_millis(10);
 const RETRY_MOST: Duration = Duration::from_millis(200);
 
-/// How a node is started.
+/// Options for starting a node.
 #[derive(Clone)]
 pub struct NodeOptions {
-    /// Its number, never used by another node of the cluster.
+    /// The node's ID. No other node of the cluster may ever have used it.
     pub id: NodeId,
-    /// Its directory.
+    /// The node's data directory.
     pub root: PathBuf,
-    /// Of the engine. At least two background threads are needed.
+    /// Engine options. The engine needs at least two background threads.
     pub engine: Options,
-    /// Of the log.
+    /// Raft log options.
     pub log: LogStoreOptions,
-    /// Of elections.
+    /// Heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Bytes of log beyond which a snapshot is made and old entries go. Default: 256 MiB.
+    /// Log size in bytes above which the node takes a snapshot and purges old entries. Default: 256 MiB.
     pub log_bytes: u64,
-    /// Entries that stay in the log although a snapshot has them; fewer where the log is longer than
-    /// `log_bytes` for them. Default (`None`): 10,000.
+    /// Number of entries retained behind the snapshot. Fewer are retained if the log exceeds `log_bytes`. Default
+    /// (`None`): 10,000.
     pub kept_entries: Option<u64>,
-    /// How long a write or a read may take, retries included. Default: 10 s.
+    /// Timeout for a write or read, including retries. Default: 10 s.
     pub request_timeout: Duration,
-    /// Bytes of writes that may wait for their turn; beyond that they are refused. Default: 64 MiB.
+    /// Maximum bytes of queued writes. Further writes are rejected. Default: 64 MiB.
     pub queue_bytes: usize,
-    /// How snapshots are sent.
+    /// Snapshot transfer options.
     pub transfer: TransferOptions,
-    /// Is told of every entry that is applied.
+    /// Called for every applied entry.
     pub listener: Option<ApplyListener>,
 }
 
 impl NodeOptions {
-    /// With every default.
+    /// Creates options with default values.
     pub fn new(id: NodeId, root: impl Into<PathBuf>) -> Self {
         Self {
             id,
@@ -190,14 +190,14 @@ impl fmt::Debug for NodeOptions {
     }
 }
 
-/// The world outside of a node.
+/// A node's external dependencies.
 #[derive(Clone, Debug)]
 pub struct World {
-    /// Of the engine.
+    /// The engine's environment.
     pub env: Env,
-    /// Of the log: the same disk, but an executor of its own, so that a sync waits for nothing.
+    /// The log's environment. Uses the same disk but its own executor, so that syncs never queue behind other work.
     pub log_env: Env,
-    /// The other nodes.
+    /// The transport to the other nodes.
     pub transport: Arc<dyn Transport>,
 }
 
@@ -226,7 +226,7 @@ impl<T> Queue<T> {
         self.came.notify_one();
     }
 
-    /// All that wait, when there are any.
+    /// Waits until the queue is not empty. Returns `None` if the node is closed.
     async fn some(&self, is_closed: &AtomicBool) -> Option<()> {
         loop {
             if is_closed.load(Ordering::Acquire) {
@@ -240,20 +240,20 @@ impl<T> Queue<T> {
     }
 }
 
-/// What a node has done since it was started, and what waits.
+/// A node's queue sizes, and its counters since startup.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Proposals that wait for their turn.
+    /// Queued proposals.
     pub queued_writes: u64,
-    /// Their bytes.
+    /// Bytes of queued proposals.
     pub queued_bytes: u64,
-    /// Entries with writes that it proposed.
+    /// Write entries that this node proposed.
     pub entries: u64,
-    /// Writes in them.
+    /// Writes in the entries that this node proposed.
     pub writes: u64,
-    /// Writes that it passed on to the leader.
+    /// Writes forwarded to the leader.
     pub forwarded: u64,
-    /// Of the log.
+    /// Raft log statistics.
     pub log: firn_io::wal::LogStats,
 }
 
@@ -276,32 +276,32 @@ struct Inner {
     options: NodeOptions,
     writes: Writes,
     reads: Queue<PendingRead>,
-    /// The last term in which this node gave leadership away, or tried to: it has no lease any more.
+    /// The last term in which this node started a leadership transfer. It has no lease in that term.
     handed_over: Arc<AtomicU64>,
     time: ClusterTime,
     lag: Arc<Lag>,
     serve_call: Mutex<Option<ServeCall>>,
-    /// What waits to be told to each of the others.
+    /// Per-peer queues of [`Node::tell_all`] broadcasts.
     told: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
-    /// Who could not be reached with a call, and until when it is sent none.
+    /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.
     no_calls: Mutex<Option<(NodeId, Duration)>>,
-    /// The last term in which this node led and knew the time.
+    /// The last term in which this node, as leader, established cluster time.
     time_term: AtomicU64,
-    /// It proposed values with a lifetime: from then on time must not leap.
+    /// Whether this node has proposed a value with a TTL. Cluster time must not jump after that.
     has_lifetimes: AtomicBool,
-    /// Until then, by the monotonic clock, reads do not wait for an entry: it could not be written.
+    /// Monotonic time until which reads do not wait for a time entry, because the last one could not be written.
     time_stuck: Mutex<Duration>,
-    /// Until then somebody may lead by a lease that this node granted before it was started.
+    /// Until this instant, a leader may hold a lease that this node granted before it restarted.
     promised_until: Option<LocalInstant>,
     is_closed: AtomicBool,
-    /// It leads, and no majority has answered for long.
+    /// Whether this node is the leader but has lost contact with its quorum.
     is_alone: AtomicBool,
     attention: Attention,
     room: Room,
     tallies: Tallies,
 }
 
-/// A running node. Cheap to clone; all clones are one node, which runs until [`Node::shutdown`].
+/// Handle to a running node. Clones are cheap and share the node, which runs until [`Node::shutdown`].
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,
@@ -315,35 +315,35 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Who leads, seen from a node.
+/// The current leader, from this node's point of view.
 enum Leader {
     Me,
-    /// This node, if anybody: no majority has answered it for long.
+    /// This node is the leader but has lost contact with its quorum.
     Alone,
     Other(Peer),
     Nobody,
 }
 
 impl Node {
-    /// Starts a node in the runtime of the caller, which must be a current-thread one.
+    /// Starts a node in the caller's runtime, which must be a current-thread runtime.
     ///
-    /// Errors: the directory is another node's, or damaged, or cannot be read; the log ends before the
-    /// state. Nothing was changed then, and the node must not be started under this number until the
-    /// reason is known.
+    /// # Errors
+    /// The directory belongs to another node, is corrupt or unreadable, or the log ends before the state machine's
+    /// position. Nothing is changed then. Do not start the node with this ID again until the cause is known.
     pub async fn start(options: NodeOptions, world: World) -> Result<Self> {
         Self::start_at(options, world, None).await
     }
 
-    /// As [`Node::start`], in a simulation: the node's tasks run at this pace.
+    /// Like [`Node::start`], but runs the node's tasks under `pace`. For simulations.
     pub async fn start_paced(options: NodeOptions, world: World, pace: Arc<Pace>) -> Result<Self> {
         let starting = Self::start_at(options, world, Some(Arc::clone(&pace)));
         let started = pace.spawn(starting).await;
-        // It was ended before it had started.
+        // A join error means that the pace was ended during startup.
         started.unwrap_or(Err(Error::Closed))
     }
 
-    /// Begins the random numbers of this thread anew: those by which consensus draws its timeouts.
-    /// Then a simulation that is run twice runs the same way.
+    /// Reseeds this thread's random number generator, from which Raft draws election timeouts. Makes a repeated
+    /// simulation deterministic.
     pub fn reset_randomness(seed: u64) {
         rt::reset(seed);
     }
@@ -373,8 +373,8 @@ impl Node {
             options.listener.clone(),
         )?;
         world.transport.require(machine.level());
-        // Nobody else has the directory now, so this is after all that the node answered before. The lease
-        // is as long as that of a follower that runs, so clocks may differ by as much.
+        // This process holds the directory now, so `begun` is later than any response of the previous one. The wait
+        // equals a running follower's lease, so it tolerates the same clock drift.
         let begun = LocalInstant::of(pace.as_ref());
         let log = machine.open_log(world.log_env.clone(), options.id, &options.log)?;
         let followed = log
@@ -454,9 +454,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts a node on a thread of its own, which drives `runtime`: a current-thread runtime with
-    /// timers. What else is spawned there shares the thread, and reaches the node without waking
-    /// another one.
+    /// Starts a node on a new thread that drives `runtime`, which must be a current-thread runtime with timers. Other
+    /// tasks on that runtime share the thread and reach the node without a cross-thread wakeup.
     pub fn start_thread(
         options: NodeOptions,
         world: World,
@@ -468,14 +467,14 @@ impl Node {
             runtime.block_on(async {
                 let started = Self::start(options, world).await;
                 let is_running = started.is_ok();
-                // As above.
+                // The caller blocks on the receiver, so the send cannot fail.
                 let _ = tell.send(started);
                 if is_running {
-                    // Ends when the handle says so or is gone.
+                    // Completes when the `NodeThread` is dropped.
                     let _ = stopped.await;
                 }
             });
-            // Not waiting for the system's look at a name, for example.
+            // Do not wait for blocking tasks such as DNS lookups.
             runtime.shutdown_background();
         };
         let thread = ThreadPool::new(1);
@@ -489,8 +488,8 @@ impl Node {
         })
     }
 
-    /// Makes a cluster of these nodes, all with a vote. Called once, on one of them, when all are
-    /// empty. Durable when it returns.
+    /// Bootstraps a cluster in which all `members` are voters. Call this once, on one member, while all of them are
+    /// empty. The membership is durable on return.
     pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<()> {
         let inner = Arc::clone(&self.inner);
         self.on_runtime(async move {
@@ -504,43 +503,41 @@ impl Node {
                 }
                 RaftError::Fatal(error) => Error::Failed(error.to_string()),
             })?;
-            // The library answers when it has the entry, which may be before the disk has.
+            // openraft may return before the membership entry is synced.
             let synced = inner.machine_job(|inner| Ok(inner.log.sync()?));
             synced.await
         })
         .await
     }
 
-    /// Does what another node asks and answers. May be called from any thread.
+    /// Handles an encoded request from another node and returns the encoded response. Callable from any thread.
     pub async fn handle(&self, request: Bytes) -> Bytes {
         let inner = Arc::clone(&self.inner);
         let answer = self.on_runtime(async move { Ok(inner.answer(&request).await) });
-        // The thread ended under it: what it had begun by then may be in force.
+        // The node's thread ended during the request, which may still have taken effect.
         let ended = |_| Answer::Refused(Refusal::Unknown("the node was closed".into()));
         let answer = answer.await.unwrap_or_else(ended);
         answer.encode().into()
     }
 
-    /// Installs a snapshot that a leader sent by other ways than [`Node::handle`]. Answers whom this
-    /// node follows then.
+    /// Installs a snapshot that did not arrive through [`Node::handle`]. Returns this node's resulting vote.
     pub async fn install_snapshot(&self, from: Vote, snapshot: Snapshot) -> Result<Vote> {
         let inner = Arc::clone(&self.inner);
         self.on_runtime(async move { inner.install(from, snapshot).await })
             .await
     }
 
-    /// The database, to read without any promise of how recent it is.
+    /// The local database. Reads from it may be stale.
     pub fn db(&self) -> Db {
         self.inner.machine.db()
     }
 
-    /// Whether the entry at this index is applied here.
+    /// Whether this node has applied the entry at `index`.
     pub fn is_applied(&self, index: u64) -> bool {
         self.inner.machine.watch().is_applied(index)
     }
 
-    /// Returns when the entry at this index is applied here: what was written through this node can
-    /// then be read from it without asking anybody.
+    /// Waits until this node has applied the entry at `index`. After that, a local read sees the entry's writes.
     pub async fn wait_applied(&self, index: u64) -> Result<()> {
         match self.inner.machine.watch().wait(index) {
             Some(applied) => {
@@ -554,17 +551,17 @@ impl Node {
         }
     }
 
-    /// The time by which values expire, in Unix milliseconds, as well as this node knows it.
+    /// This node's estimate of cluster time, which governs expiry, in Unix milliseconds.
     pub fn time_ms(&self) -> u64 {
         self.inner.time_ms()
     }
 
-    /// Returns when everything that is in this node's log is on its disk. Waits for the disk.
+    /// Blocks until this node's whole log is durable.
     pub fn sync_log(&self) -> Result<()> {
         Ok(self.inner.log.sync()?)
     }
 
-    /// Counts, for metrics.
+    /// Returns counters for metrics.
     pub fn counts(&self) -> Counts {
         let inner = &self.inner;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -579,25 +576,25 @@ impl Node {
         }
     }
 
-    /// A number that two nodes have in common that applied the same entries, if their states are the
-    /// same. Reads everything.
+    /// Hashes the database's contents. Nodes that applied the same entries must have the same hash. Reads the whole
+    /// database.
     pub fn content_hash(&self) -> Result<u64> {
         self.inner.machine.content_hash()
     }
 
-    /// Has a snapshot made now, after which entries may be purged.
+    /// Triggers a snapshot, after which entries can be purged.
     pub async fn snapshot(&self) -> Result<()> {
         let inner = Arc::clone(&self.inner);
         self.on_runtime(async move { inner.trigger_snapshot().await })
             .await
     }
 
-    /// Stops taking part, flushes, and closes everything.
+    /// Stops Raft, flushes the memtables, and closes the engine and the log.
     pub async fn shutdown(&self) -> Result<()> {
         self.shutdown_within(Duration::MAX).await
     }
 
-    /// The same, but flushes for so long at most: the log has the rest.
+    /// Like [`Node::shutdown`], but flushes for at most `most`. Unflushed data is recovered from the log.
     pub async fn shutdown_within(&self, most: Duration) -> Result<()> {
         self.stop().await;
         let inner = Arc::clone(&self.inner);
@@ -609,17 +606,17 @@ impl Node {
             .await
     }
 
-    /// Stops taking part and leaves everything as it is.
+    /// Stops Raft and fails pending requests, without flushing or closing files.
     async fn stop(&self) {
         let inner = Arc::clone(&self.inner);
         inner.is_closed.store(true, Ordering::Release);
         inner.log.give_up_waiting();
         inner.writes.wake();
         inner.reads.came.notify_one();
-        // Errors: the runtime is gone, and the node with it.
+        // An error means that the runtime, and with it the node, is already gone.
         let _ = self
             .on_runtime(async move {
-                // It answers no error.
+                // A shutdown error leaves nothing more to do.
                 let _ = inner.raft.shutdown().await;
                 inner.fail_all(&|| Error::Closed);
                 Ok(())
@@ -627,7 +624,7 @@ impl Node {
             .await;
     }
 
-    /// Runs on the node's thread whatever the caller's is.
+    /// Runs `work` on the node's thread and waits for the result.
     async fn on_runtime<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
@@ -638,14 +635,14 @@ impl Node {
         }
     }
 
-    /// Puts writes into the queue and waits for what becomes of them.
+    /// Queues writes and waits for their outcomes.
     async fn submit(&self, writes: Vec<Write>, is_forwarded: bool) -> Proposed {
         self.inner.submit(writes, is_forwarded).await
     }
 
-    /// Up to which entry a linearizable read needs, by one try.
+    /// Makes one attempt to get the read index. Also returns the term if the index came from the lease.
     async fn read_index(&self, level: ReadLevel) -> Result<(u64, Option<u64>)> {
-        // Who does not lead has no lease, and asks who does.
+        // Without a valid lease, for example on a follower, fall back to a quorum read.
         if level == ReadLevel::Lease
             && self.inner.is_in_time()
             && let Ok((index, term)) = self.inner.lease_index()
@@ -661,14 +658,14 @@ impl Node {
         Ok((index, None))
     }
 
-    /// Tries until it succeeds, fails for good, or time is up. What may have been written is not tried
-    /// again.
+    /// Retries `attempt` until it succeeds, fails permanently or times out. Never retries after an error that leaves
+    /// the outcome of a write unknown. Returns `late` if the timeout interrupts an attempt.
     async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
         mut attempt: impl FnMut() -> F,
         late: Error,
     ) -> Result<T> {
-        // What the last attempt said, while the next one has not begun.
+        // The last attempt's error. Set only during the backoff.
         let refused = Mutex::new(None);
         let tries = async {
             let mut pause = RETRY_FIRST;
@@ -680,11 +677,11 @@ impl Node {
                         if !self.inner.is_closed.load(Ordering::Acquire) =>
                     {
                         if self.inner.is_alone.load(Ordering::Relaxed) {
-                            // Nobody will come here to lead; elsewhere somebody may already.
+                            // This node is partitioned, and the other side may already have a leader. Fail fast.
                             return Err(error);
                         }
                         *refused.lock() = Some(error);
-                        // At once when there is a leader again.
+                        // A new leader ends the backoff early.
                         let _ = timeout(pause, self.inner.new_leader(before)).await;
                         pause = (pause * 2).min(RETRY_MOST);
                     }
@@ -697,17 +694,17 @@ impl Node {
     }
 }
 
-/// A node on a thread of its own, which ends with it.
+/// A node on its own thread. Dropping this stops the thread.
 #[derive(Debug)]
 pub struct NodeThread {
     node: Node,
     stop: Option<oneshot::Sender<()>>,
-    /// Dropped last: it waits for the thread.
+    /// Declared last because dropping it joins the thread.
     _thread: ThreadPool,
 }
 
 impl NodeThread {
-    /// The node.
+    /// The node's handle.
     pub fn node(&self) -> &Node {
         &self.node
     }
@@ -716,7 +713,7 @@ impl NodeThread {
 impl Drop for NodeThread {
     fn drop(&mut self) {
         if let Some(stop) = self.stop.take() {
-            // The thread may have ended.
+            // The thread may already have ended.
             let _ = stop.send(());
         }
     }
@@ -748,7 +745,7 @@ impl Inner {
         }
     }
 
-    /// What is told to who needs a leader, when there is none.
+    /// The error for a request that needs a leader when none is available.
     fn nobody(&self) -> Error {
         match self.leader() {
             Leader::Alone => Error::NoQuorum,
@@ -762,7 +759,7 @@ impl Inner {
         (metrics.current_term, metrics.current_leader)
     }
 
-    /// Returns when there is a leader other than `before`.
+    /// Waits until there is a leader and the term or the leader differs from `before`.
     async fn new_leader(&self, before: (u64, Option<NodeId>)) {
         let mut metrics = self.raft.metrics();
         loop {
@@ -774,13 +771,13 @@ impl Inner {
                 }
             }
             if metrics.changed().await.is_err() {
-                // Consensus has ended; whoever asks next is told.
+                // Raft has stopped. The next attempt reports that.
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Does something that reads or writes files without holding up the thread.
+    /// Runs blocking file I/O on the engine's executor and waits for the result.
     async fn machine_job<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
@@ -788,10 +785,10 @@ impl Inner {
         let (tell, told) = oneshot::channel();
         let inner = Arc::clone(self);
         let job = move || {
-            // Whoever asked may be gone.
+            // The caller may have dropped the receiver.
             let _ = tell.send(work(&inner));
         };
-        // Closing the engine waits for its compactions, which need the threads for what is not urgent.
+        // High priority, because closing the engine waits for compactions, which need the low-priority threads.
         self.world.env.exec.submit(Priority::High, Box::new(job));
         told.await.unwrap_or(Err(Error::Closed))
     }
@@ -803,7 +800,7 @@ impl Inner {
                 break;
             }
             for pending in taken {
-                // Whoever asked may have given up.
+                // The caller may have dropped the receiver.
                 let _ = pending.answer.send(Err(error()));
             }
         }
@@ -812,7 +809,7 @@ impl Inner {
         }
     }
 
-    /// Asks a majority whether this node still leads; the index up to which a read needs the state.
+    /// Confirms leadership with a quorum and returns the read index.
     async fn quorum_index(&self) -> Result<u64> {
         if planted::is(Bug::LocalRead) {
             return Ok(self.machine.applied().map_or(0, |id| id.index));
@@ -821,11 +818,11 @@ impl Inner {
         read.map(|(id, _)| id.index()).map_err(read_error)
     }
 
-    /// The same by the lease alone, and the term of the lease. Asks nobody, not even consensus, and
-    /// waits for nothing.
+    /// Returns the read index and the term, based on the leader lease alone. Sends no messages and does not wait for
+    /// the Raft task.
     ///
-    /// While the lease lasts nobody else leads; and once an entry of this term is committed, this node
-    /// knows of all that is committed before anybody else does.
+    /// While the lease holds there is no other leader. Once an entry of this term is committed, this node learns of
+    /// every commit before any other node does.
     fn lease_index(&self) -> Result<(u64, u64)> {
         let (term, spoke) = {
             let metrics = self.raft.metrics();
@@ -841,12 +838,12 @@ impl Inner {
         if planted::is(Bug::StaleLease) {
             return Ok((committed, term));
         }
-        // Who is to lead next does not wait for the lease.
+        // The target of a leadership transfer does not wait for the lease to expire.
         if self.handed_over.load(Ordering::Acquire) >= term {
             return Err(Error::NoQuorum);
         }
-        // Followers wait for the whole of it by their own clocks, from when they heard of the leader,
-        // which is after it spoke: what is left out here is how much the clocks may differ.
+        // Followers wait for a full `election_max`, counted from when they received the leader's message, which is
+        // after it was sent. The remaining fifth is the margin for clock drift.
         let lease = self.options.timing.election_max * 4 / 5;
         let now = LocalInstant::of(self.pace.as_ref());
         match spoke {
@@ -943,15 +940,14 @@ impl Inner {
         }
     }
 
-    /// Until when somebody may lead by a lease that this node granted before it was started, if that is
-    /// not over.
+    /// The end of a lease that this node may have granted before it restarted. `None` once that has passed.
     fn promise(&self) -> Option<LocalInstant> {
         let now = LocalInstant::of(self.pace.as_ref());
         self.promised_until.filter(|until| now < *until)
     }
 
-    /// What a candidate is told while there is a promise, or what a leader said may not have been read yet: the same
-    /// that consensus answers while it hears of a leader.
+    /// Returns a vote rejection if a lease from before the restart may still hold, or if heartbeats may be unread after
+    /// a stall. Raft sends the same rejection while it has a live leader.
     fn refused_vote(&self) -> Option<Answer> {
         if self.promise().is_none() && self.listens() {
             return None;
@@ -963,20 +959,22 @@ impl Inner {
         }))
     }
 
-    /// Whether silence of the leader counts. A machine that is never in time must not wait for ever.
+    /// Whether missing heartbeats can be taken as leader failure. After a long silence this is true despite stalls, so
+    /// that a permanently overloaded node does not wait forever.
     fn listens(&self) -> bool {
         let silence = || self.attention.silence(LocalInstant::of(self.pace.as_ref()));
         self.attention.listens() || silence() > self.options.timing.election_max * 4
     }
 
-    /// Whom this node follows, if that is somebody newer.
+    /// Returns this node's vote if it is higher than `offered`.
     fn follows_other(&self, offered: Vote) -> Option<Vote> {
         let current = self.raft.metrics().borrow_watched().vote;
         (current > raft_vote(offered)).then(|| vote(&current))
     }
 
-    /// A leader that has asked another node to lead is silent from then on. If nobody comes to lead, because the other
-    /// one went away or lacks an entry, this one has to stand for election again: first it follows.
+    /// Steps down after a failed leadership transfer. A leader stops sending heartbeats once it starts a transfer. If
+    /// the target is down or lacks an entry, no node takes over, and this one must become a follower before it can
+    /// campaign again.
     async fn give_up_lead(&self) {
         let status = self.status();
         let has_handed_over = self.handed_over.load(Ordering::Acquire) >= status.term;
@@ -985,7 +983,7 @@ impl Inner {
             return;
         };
         let request = VoteRequest {
-            // Whom it would vote for if that one asked.
+            // Simulate a vote request from another voter in the next term.
             vote: Vote {
                 term: status.term + 1,
                 node: other,
@@ -994,11 +992,11 @@ impl Inner {
             last: self.log.bounds().1,
             transfer: true,
         };
-        // If consensus has ended, everybody is told.
+        // If Raft has stopped, other requests report that.
         let _ = self.raft.vote(raft_vote_request(&request)).await;
     }
 
-    /// Installs a snapshot, if it is whole.
+    /// Verifies a snapshot and installs it. Returns this node's resulting vote.
     async fn install(&self, from: Vote, snapshot: Snapshot) -> Result<Vote> {
         self.machine.check_snapshot(snapshot.clone()).await?;
         let failed = |error: std::io::Error| Error::Failed(error.to_string());
@@ -1012,14 +1010,14 @@ impl Inner {
 
     async fn append(&self, request: AppendRequest) -> Result<AppendAnswer> {
         let is_heartbeat = request.entries.is_empty();
-        // A leader that has just begun sends what is here already: on a full disk that is found out.
+        // A new leader resends entries that are already in the log. When disk space is tight, do not count those.
         let is_tight = self.is_tight();
         let is_new = |entry: &&Entry| !is_tight || !self.log.has_entry(entry.id);
         let new = request.entries.iter().filter(is_new);
         let bytes = new.map(Entry::log_bytes).sum();
         let is_full = || self.machine.is_short_of_room() && self.machine.is_overfull();
         if !is_heartbeat && (self.has_room_in_log(bytes) != Some(true) || is_full()) {
-            // It goes on following, and votes. The leader comes again.
+            // The node keeps following and voting. The leader will retry.
             return Err(Error::Overloaded);
         }
         let _entering = self.entering(bytes);
@@ -1099,7 +1097,7 @@ impl Inner {
     }
 }
 
-/// Answers up to which entry those need the state who want to read: one question for all who wait.
+/// Task that serves read-index requests. One quorum round, or one request to the leader, serves all queued reads.
 async fn answer_reads(inner: Arc<Inner>) {
     while inner.reads.some(&inner.is_closed).await.is_some() {
         let waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
@@ -1119,23 +1117,23 @@ async fn answer_reads(inner: Arc<Inner>) {
         };
         for read in waiting {
             let told = match &result {
-                // Asked for by a node that took this one for the leader: it shall ask the leader.
+                // The sender mistook this node for the leader. It must ask the leader itself.
                 _ if passed_on && read.is_forwarded => Err(Error::NotLeader { leader: None }),
                 Ok(index) => Ok(*index),
                 Err(Error::NotLeader { leader }) => Err(Error::NotLeader { leader: *leader }),
                 Err(Error::Failed(detail)) => Err(Error::Failed(detail.clone())),
                 Err(_) => Err(Error::NoQuorum),
             };
-            // Whoever asked may have given up.
+            // The caller may have dropped the receiver.
             let _ = read.answer.send(told);
         }
     }
 }
 
-/// Sends entries to those who came back without waiting for the end of a pause.
+/// Task that resets the replication backoff of followers that are reachable again.
 async fn welcome_back(inner: Arc<Inner>, returned: Arc<Returned>) {
     while !inner.is_closed.load(Ordering::Acquire) {
-        // Looking up now and then, for when the node is closed.
+        // Wake up periodically to notice shutdown.
         let Ok(nodes) = timeout(UPKEEP, returned.some()).await else {
             continue;
         };
@@ -1145,9 +1143,8 @@ async fn welcome_back(inner: Arc<Inner>, returned: Arc<Returned>) {
     }
 }
 
-/// Lets a leader whom no majority has answered for long keep still for a while, again and again: those
-/// who still hear it elect another one only when they do not. The library does so with heartbeats;
-/// entries that it goes on sending would hold an election off just as well.
+/// Task that periodically silences a leader that has lost its quorum. Followers that still hear the leader would
+/// otherwise never elect a new one. openraft pauses only heartbeats, but replicated entries suppress elections too.
 async fn keep_still(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
     let mut unheard = 0_u32;
     while !inner.is_closed.load(Ordering::Acquire) {
@@ -1156,10 +1153,10 @@ async fn keep_still(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
             true => unheard.saturating_add(1),
             false => 0,
         };
-        // Who has just begun to lead may not have heard of anybody yet.
+        // Allow a few rounds, since a new leader may not have any responses yet.
         let is_alone = unheard >= ALONE_ROUNDS;
         if inner.is_alone.swap(is_alone, Ordering::Relaxed) != is_alone {
-            // What waits is told.
+            // Wake queued writes and reads so that they see the change.
             inner.writes.wake();
             inner.reads.came.notify_one();
         }
@@ -1171,7 +1168,7 @@ async fn keep_still(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
     }
 }
 
-/// Keeps the log within its budget, and ends changes of members whose leader was lost half-way.
+/// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
 async fn keep_up(inner: Arc<Inner>, sending: Arc<Sending>) {
     let (mut half_way, mut unsent) = (None, 0_u32);
     let mut rounds = 0_u32;
@@ -1180,11 +1177,12 @@ async fn keep_up(inner: Arc<Inner>, sending: Arc<Sending>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(UPKEEP).await;
         if inner.machine.failure().is_some() {
-            // With a state that is of no use it takes part in nothing. It answers no error.
+            // A node whose state machine has failed must not take part in Raft. Shutdown errors are irrelevant.
             let _ = inner.raft.shutdown().await;
         }
         half_way = inner.end_change(half_way).await;
-        // An entry that is not applied yet may raise the level; one that was cut off the log does not.
+        // An unapplied entry may be an upgrade, so lower the minimum protocol version only if the whole log is applied.
+        // An upgrade entry that was truncated then no longer counts.
         let (applied, transport) = (inner.machine.applied(), &inner.world.transport);
         match applied == inner.log.bounds().1 {
             true => transport.allow(inner.machine.level()),
@@ -1201,7 +1199,7 @@ async fn keep_up(inner: Arc<Inner>, sending: Arc<Sending>) {
         let has_grown = applied.saturating_sub(snapshot) > 1;
         let log = inner.log.stats();
         let is_full = inner.machine.is_short_of_room();
-        // It holds files that were deleted.
+        // Release an unused snapshot eventually, because it pins deleted files.
         unsent = if sending.all().is_empty() {
             unsent + 1
         } else {
@@ -1210,7 +1208,7 @@ async fn keep_up(inner: Arc<Inner>, sending: Arc<Sending>) {
         if unsent > SNAPSHOT_ROUNDS || is_full && unsent > 0 {
             inner.machine.forget_snapshot();
         }
-        // Failures of these are the node's, which everybody is told.
+        // These triggers fail only if Raft has stopped, which is reported elsewhere.
         if has_grown && (budget.is_exceeded(&log) || is_full) {
             let _ = inner.trigger_snapshot().await;
         }

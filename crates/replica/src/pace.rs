@@ -1,18 +1,15 @@
-//! How time passes for the tasks of a node: as it does, in production; slower, faster or not at all in
-//! a simulation.
+//! Per-node control of task scheduling and time, for the simulator.
 //!
-//! A simulator runs many nodes in one runtime, so it cannot stop one by stopping its thread, nor give
-//! it a clock of its own. Instead it starts a node with a [`Pace`]
-//! ([`Node::start_paced`](crate::node::Node::start_paced)): every task of that node, and every task
-//! that such a task starts, is polled through it.
+//! The simulator runs many nodes in one runtime, so it cannot pause a node by stopping a thread or give it a separate
+//! system clock. Instead it starts each node with a [`Pace`] ([`Node::start_paced`](crate::node::Node::start_paced)).
+//! All of the node's tasks, including those that they spawn, are polled through it.
 //!
-//! * While it is *paused* no task of the node is polled, and time goes on: the process stands still.
-//! * Once it has *ended* none is polled any more, and all are dropped: the process is dead.
-//! * Consensus measures time as the *rate* says: 1,050,000 parts per million is a clock that is 5 %
-//!   fast. Its timers run by the same clock.
+//! * While it is *paused*, no task of the node is polled but time advances, as for a stopped process.
+//! * Once it has *ended*, all tasks are dropped, as for a killed process.
+//! * Its *rate* scales Raft's clock and timers. 1,050,000 parts per million is a clock that runs 5% fast.
 //!
-//! Without a pace a task is spawned as it is. Its clock counts the time in which the machine was suspended: a leader
-//! whose lease ended meanwhile shall know.
+//! Without a pace, tasks are spawned directly. Their clock includes the time for which the machine was suspended, so
+//! that a leader notices if its lease expired during a suspend.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -39,11 +36,11 @@ struct State {
     has_ended: bool,
     waiting: Vec<Waker>,
     tasks: Vec<AbortHandle>,
-    /// The number of tasks at which the next look for finished ones is worth its while.
+    /// Length of `tasks` at which finished tasks are next pruned.
     look_at: usize,
 }
 
-/// See the module's page.
+/// Pauses or kills a simulated node's tasks, and sets its clock rate.
 pub struct Pace {
     origin: Instant,
     rate_ppm: u64,
@@ -58,7 +55,7 @@ impl fmt::Debug for Pace {
     }
 }
 
-/// Restores the pace of the thread, after a panic of the task too.
+/// Restores the thread's previous pace on drop, even if the task panics.
 struct Restore(Option<Arc<Pace>>);
 
 impl Drop for Restore {
@@ -68,7 +65,7 @@ impl Drop for Restore {
 }
 
 impl Pace {
-    /// A pace whose clock runs at this rate, from now on.
+    /// Creates a pace whose clock runs at `rate_ppm` parts per million of real time, starting now.
     pub fn new(rate_ppm: u64) -> Arc<Self> {
         Arc::new(Self {
             origin: Instant::now(),
@@ -77,12 +74,12 @@ impl Pace {
         })
     }
 
-    /// Stops the node's tasks, until [`Pace::resume`].
+    /// Pauses the node's tasks until [`Pace::resume`].
     pub fn pause(&self) {
         self.state.lock().is_paused = true;
     }
 
-    /// Lets the tasks go on.
+    /// Resumes the node's tasks.
     pub fn resume(&self) {
         let waiting = {
             let mut state = self.state.lock();
@@ -92,12 +89,12 @@ impl Pace {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// Whether the tasks stand still.
+    /// Whether the node's tasks are paused.
     pub fn is_paused(&self) -> bool {
         self.state.lock().is_paused
     }
 
-    /// Ends all tasks, wherever they are.
+    /// Aborts all of the node's tasks.
     pub fn end(&self) {
         let tasks = {
             let mut state = self.state.lock();
@@ -167,14 +164,14 @@ impl Pace {
         if self.rate_ppm == MILLION || duration.is_zero() {
             return duration;
         }
-        // Rounded up: whoever sleeps until a moment must find that it has come, or sleeps for ever
-        // while no time passes.
+        // Round up. A task that sleeps until a deadline must wake at or after it, or it would sleep again forever
+        // without time advancing.
         let ns = 2 + duration.as_nanos() * u128::from(MILLION) / u128::from(self.rate_ppm);
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
     }
 }
 
-/// Polls a future at a pace, if there is one.
+/// Polls `future` through `pace`, or directly if there is none.
 pub(crate) async fn paced<F: Future>(pace: Option<Arc<Pace>>, future: F) -> F::Output {
     let mut future = pin!(future);
     poll_fn(move |context| match &pace {
@@ -184,7 +181,7 @@ pub(crate) async fn paced<F: Future>(pace: Option<Arc<Pace>>, future: F) -> F::O
     .await
 }
 
-/// Spawns a task at a pace, if there is one.
+/// Spawns a task under `pace`, or directly if there is none.
 pub(crate) fn spawn<T: Send + 'static>(
     handle: &Handle,
     pace: Option<&Arc<Pace>>,
@@ -196,17 +193,17 @@ pub(crate) fn spawn<T: Send + 'static>(
     }
 }
 
-/// The pace of the task that runs.
+/// The current task's pace.
 pub(crate) fn current() -> Option<Arc<Pace>> {
     CURRENT.with_borrow(Clone::clone)
 }
 
-/// The time, by the clock of the task that runs.
+/// The current time on the current task's clock.
 pub(crate) fn now() -> Instant {
     CURRENT.with_borrow(|pace| now_of(pace.as_ref()))
 }
 
-/// The time, by the clock of the node of this pace.
+/// The current time on the clock of `pace`.
 pub(crate) fn now_of(pace: Option<&Arc<Pace>>) -> Instant {
     let now = Instant::now();
     match pace {
@@ -215,7 +212,7 @@ pub(crate) fn now_of(pace: Option<&Arc<Pace>>) -> Instant {
     }
 }
 
-/// How long a time by the clock of the task that runs is outside.
+/// Converts a duration on the current task's clock to a duration on the runtime's clock.
 pub(crate) fn outside(duration: Duration) -> Duration {
     CURRENT.with_borrow(|pace| {
         pace.as_ref()
@@ -248,7 +245,7 @@ mod tests {
             pace.spawn(async move {
                 loop {
                     sleep(Duration::from_millis(10)).await;
-                    // A task of a task is the node's too.
+                    // A child task inherits the node's pace.
                     let count = Arc::clone(&count);
                     let handle = Handle::current();
                     spawn(&handle, current().as_ref(), async move {

@@ -1,54 +1,54 @@
-//! Bugs that are there on purpose, so that the tests can be tested: each must be found by the
-//! simulator. They are in builds with the feature `planted-bugs` only, and there only in the thread
-//! that asked for one; in all others the compiler sees that the question is always answered no.
+//! Deliberate bugs that test the simulator, which must detect each of them. They exist only with the `planted-bugs`
+//! feature, and only in a thread that enables one. Without the feature [`is`] is constantly false and the compiler
+//! removes them.
 
-/// A bug. Names say what goes wrong.
+/// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Entries are reported durable when they are in the log and not yet on the disk.
+    /// Entries are reported as durable before they are synced.
     EarlyAck,
-    /// A vote is answered and not written.
+    /// A vote is granted without being persisted.
     LostVote,
-    /// Files of the engine are written without waiting for the log.
+    /// The engine flushes without waiting for the log to be durable.
     FlushAhead,
-    /// A leader takes its lease for valid however old it is.
+    /// The leader treats its lease as valid regardless of age.
     StaleLease,
-    /// A read asks nobody whether this node still leads.
+    /// A linearizable read skips the quorum check of leadership.
     LocalRead,
-    /// Of a tail that a new leader does not have one entry stays.
+    /// Truncating a conflicting log tail keeps one entry too many.
     WrongTruncate,
-    /// The first entry after a start is applied twice.
+    /// The first entry after startup is applied twice.
     DoubleApply,
-    /// What the state machine keeps of a change of members is the one before.
+    /// The state machine keeps the previous membership after a membership change.
     SkippedMembership,
-    /// A restarted leader leads on without an election.
+    /// A restarted leader resumes leadership without an election.
     LeaderRestore,
-    /// A snapshot is put into force before its files are all there.
+    /// The node switches to a snapshot before all its files are in place.
     HalfInstall,
-    /// A write is passed on to the leader twice.
+    /// A write is forwarded to the leader twice.
     TwiceForwarded,
-    /// Entries are purged that no snapshot has.
+    /// Entries that no snapshot covers are purged.
     EagerPurge,
-    /// A cut of the log is not written down.
+    /// A log truncation is not persisted.
     UnloggedTruncate,
-    /// The node that takes a write makes the moment at which it expires, by its wall clock.
+    /// The node that receives a write computes its expiry time from the local wall clock.
     WallMoments,
-    /// A follower that lost the end of its log is taken to have it.
+    /// The leader assumes that a follower still has a log tail that it has lost.
     ForgottenLoss,
-    /// A node that was short of room once goes on refusing puts.
+    /// A node whose disk was full once rejects puts forever.
     FullForGood,
-    /// The level is raised without a look at what the others run.
+    /// The cluster is upgraded without checking which builds the other nodes run.
     BlindUpgrade,
-    /// A command that is decided again depends on nothing that it read.
+    /// A retried optimistic transaction commits without validating its read set.
     DroppedCondition,
-    /// Of what a transaction wrote only the first key is written.
+    /// Only the first key of a transaction's write set is written.
     HalfTransaction,
-    /// A call of another node is done as if everybody might do everything.
+    /// A forwarded request runs without the original caller's permission checks.
     ForgottenCaller,
 }
 
 impl Bug {
-    /// All of them.
+    /// Every variant.
     pub const ALL: [Self; 20] = [
         Self::EarlyAck,
         Self::LostVote,
@@ -83,12 +83,12 @@ mod switch {
         static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
     }
 
-    /// Whether this bug is there, in this thread.
+    /// Whether `bug` is enabled in this thread.
     pub fn is(bug: Bug) -> bool {
         PLANTED.get() == Some(bug)
     }
 
-    /// From now on this bug is there in this thread, or none.
+    /// Enables `bug` in this thread, replacing any other. `None` disables all bugs.
     pub fn plant(bug: Option<Bug>) {
         PLANTED.set(bug);
     }
@@ -97,7 +97,7 @@ mod switch {
 #[cfg(feature = "planted-bugs")]
 pub use switch::{is, plant};
 
-/// Whether this bug is there: never.
+/// Always false, because the `planted-bugs` feature is off.
 #[cfg(not(feature = "planted-bugs"))]
 pub const fn is(_: Bug) -> bool {
     false

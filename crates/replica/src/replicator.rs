@@ -1,4 +1,4 @@
-//! What the rest of the product asks of replication, without knowing how it is done.
+//! The replication interface that the rest of FirnDB uses. It hides the consensus implementation.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -11,130 +11,129 @@ use crate::error::Result;
 use crate::transport::BoxFuture;
 use crate::types::{LogId, Member, Membership, NodeId};
 
-/// What a read may miss.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadLevel {
-    /// Nothing that anybody was told of before the read began, wherever: a majority is asked. The
-    /// default.
+    /// Sees every write that any node acknowledged before the read began. The leader confirms its leadership with a
+    /// quorum. The default.
     #[default]
     Linearizable,
-    /// The same as long as no clock runs more than a tenth faster than another: the leader trusts its
-    /// lease and asks nobody. The lease must be [confirmed](Replicator::confirm_lease) after the read.
+    /// Linearizable provided that no clock runs more than 10% faster than another. The leader relies on its lease and
+    /// skips the quorum round trip. The caller must [confirm](Replicator::confirm_lease) the lease after the read.
     Lease,
-    /// Whatever this node has not heard of yet.
+    /// Reads local state, which may lack recent writes.
     Stale,
 }
 
-/// A node may be read: from the database, which has everything up to the entry.
+/// The result of a read barrier: a database that is recent enough for the requested level.
 #[derive(Clone, Debug)]
 pub struct ReadPoint {
     /// The database to read.
     pub db: Db,
-    /// Up to here it has everything; `None` where nothing was asked for.
+    /// The log index up to which `db` is known to be applied. `None` for a stale read.
     pub index: Option<u64>,
-    /// The term in which the lease held; see [`ReadLevel::Lease`].
+    /// The term of the lease, if the read relies on one. See [`ReadLevel::Lease`].
     pub lease_term: Option<u64>,
 }
 
-/// A write that is in force.
+/// A committed and applied write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Its place in the log. Several writes may share it.
+    /// The log entry that holds the write. Several writes may share an entry.
     pub id: LogId,
-    /// What became of it.
+    /// The result of applying the write.
     pub outcome: Outcome,
 }
 
-/// A change of who belongs to the cluster.
+/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A node gets everything and has no vote.
+    /// Adds a learner, which receives the log but does not vote.
     AddLearner(NodeId, Member),
-    /// Learners that have caught up get a vote.
+    /// Promotes learners to voters. They must have caught up.
     Promote(BTreeSet<NodeId>),
-    /// Voters become learners.
+    /// Demotes voters to learners.
     Demote(BTreeSet<NodeId>),
-    /// Nodes leave, voters or learners.
+    /// Removes voters or learners.
     Remove(BTreeSet<NodeId>),
-    /// A node is somewhere else now. Its vote, if it has one, stays.
+    /// Updates a node's addresses without changing its role.
     Move(NodeId, Member),
-    /// They leave although no majority of those who stay can be reached: the cluster may then be of no
-    /// use until some of them come back.
+    /// Removes nodes even if no quorum of the remaining voters is reachable. The cluster may then be unavailable until
+    /// enough of them return.
     ForceRemove(BTreeSet<NodeId>),
 }
 
-/// What a node does.
+/// A node's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It gets everything and has no vote.
+    /// Receives the log but does not vote.
     Learner,
-    /// It follows, and votes.
+    /// A voter that follows a leader.
     Follower,
-    /// It stands for election; or it led, and no majority has answered it for long.
+    /// Campaigning for election. Also reported by a leader that has lost contact with its quorum.
     Candidate,
-    /// It leads.
+    /// The leader.
     Leader,
-    /// It has failed or was closed.
+    /// The node has failed or was shut down.
     Stopped,
 }
 
-/// What can be known of a node at a moment.
+/// A point-in-time view of a node's Raft state.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// Its number.
+    /// This node's ID.
     pub node: NodeId,
-    /// What it does.
+    /// This node's role.
     pub role: Role,
-    /// Why it stopped, if it did.
+    /// The fatal error that stopped the node, if any.
     pub failure: Option<String>,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// The last entry in its log.
+    /// Index of the last entry in the local log.
     pub last_index: Option<u64>,
-    /// Up to here it knows that a majority has the entries.
+    /// The last entry that this node knows to be committed.
     pub committed: Option<LogId>,
-    /// The last entry in its state.
+    /// The last entry applied to the state machine.
     pub applied: Option<LogId>,
-    /// The last entry that is no longer in its log.
+    /// The last entry purged from the log.
     pub purged: Option<LogId>,
-    /// Who belongs to the cluster.
+    /// The current membership.
     pub membership: Membership,
-    /// As a leader: what each other node is known to have.
+    /// Leader only: the last log index known to be replicated on each node.
     pub progress: BTreeMap<NodeId, Option<u64>>,
-    /// As a leader: how long ago each other node was last heard of.
+    /// Leader only: the time since each node last responded.
     pub heard: BTreeMap<NodeId, Option<Duration>>,
 }
 
-/// The membership of a status, for those who have only that.
 impl Status {
-    /// Who has a vote.
+    /// The IDs of all voters, from both sets during a joint configuration.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let membership: &Membership = &self.membership;
         membership.voters.iter().flatten().copied().collect()
     }
 }
 
-/// A replicated database, seen from one of its nodes.
+/// A replicated database, accessed through one of its nodes.
 pub trait Replicator: Send + Sync {
-    /// Writes, here or through the leader, and answers when the write is in force: on the disks of a
-    /// majority, and applied. Errors tell whether it may be in force all the same.
+    /// Proposes a write, forwarding it to the leader if necessary. Completes when the write is durable on a quorum and
+    /// the leader has applied it. The error tells whether the write may still take effect.
     fn propose(&self, write: Write) -> BoxFuture<'_, Result<Written>>;
 
-    /// Answers when this node may be read at that level.
+    /// Waits until this node can serve a read at `level`.
     fn read_barrier(&self, level: ReadLevel) -> BoxFuture<'_, Result<ReadPoint>>;
 
-    /// Whether the lease under which a read was made still holds now that the read is done: a
-    /// process may have stood still in between. If not, the read must be made again.
+    /// Checks after a read that the lease it relied on is still valid, since the process may have been paused in
+    /// between. On error the caller must repeat the read.
     fn confirm_lease(&self, point: &ReadPoint) -> BoxFuture<'_, Result<()>>;
 
-    /// Changes the membership; on the leader only. Answers when the change is in force.
+    /// Changes the membership and waits for the change to commit. Leader only.
     fn change_members(&self, change: MemberChange) -> BoxFuture<'_, Result<()>>;
 
-    /// Makes another voter lead; on the leader only. Answers when it does.
+    /// Transfers leadership to the voter `to` and waits until it is the leader. Leader only.
     fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<()>>;
 
-    /// What can be known now.
+    /// Returns the node's current status.
     fn status(&self) -> Status;
 }

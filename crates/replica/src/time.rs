@@ -1,16 +1,17 @@
-//! The cluster's time, which decides when values expire: leaders write it into their entries, and every node has that
-//! of the last entry that it applied.
+//! Cluster time, which determines when values expire. The leader stamps each entry with it, and every node's state
+//! machine uses the time of the last applied entry.
 //!
-//! It is nobody's wall clock, which may be wrong, and may be corrected. It goes on as time passes, whoever leads:
+//! Wall clocks can be wrong or be reset, so cluster time does not use any of them directly. It advances with elapsed
+//! time, across leader changes:
 //!
-//! * A leader reads it from a clock that neither jumps nor stops while the machine is suspended, and tells the others
-//!   now and then. Whoever leads next goes on from what it was told.
-//! * It *nears* what the wall clocks of a majority say by going faster or slower, by one part in [`NEARING`] at most.
-//!   So nothing that shall live for a while lives longer or shorter by more than that, whatever is done to the clocks.
-//!   Before the first value that expires it goes on to what they say at once, if that is more than a day.
-//! * Where nobody was told (all nodes were stopped), it *begins* with the wall clocks of a majority, less what it was
-//!   behind them before (see [`crate::lag`]), and never before the last entry. Who was an hour ahead once has left such
-//!   entries; time goes on from them all the same.
+//! * The leader advances it with a monotonic clock that includes suspend time, and sends it to the other nodes
+//!   periodically. A new leader continues from the last value that it received.
+//! * It *slews* toward the median wall clock of a quorum, running faster or slower by at most one part in [`NEARING`].
+//!   No change to the wall clocks can stretch or shorten a TTL by more than that fraction. While no value has an
+//!   expiry, it steps forward at once if the wall clocks are at least a day ahead.
+//! * If no node knows the time, because all were stopped, it restarts from the median wall clock of a quorum minus the
+//!   saved offset (see [`crate::lag`]), but never before the last entry's time. If a clock that was ahead left entries
+//!   with future times, cluster time continues from those.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +19,13 @@ use std::time::Duration;
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
 
-/// The time is this many times faster than it nears the wall clocks.
+/// Cluster time slews by at most 1/`NEARING` of the elapsed time.
 pub(crate) const NEARING: i64 = 32;
 
-/// Microseconds since the Unix epoch, or between two moments.
+/// A Unix timestamp or a duration, in microseconds.
 type Micros = i64;
 
-/// The clocks were not set at all when the time began: a day.
+/// One day. A gap this large means that the wall clocks were not yet set when cluster time started.
 const UNSET: Micros = 24 * 3_600_000_000;
 
 fn micros(duration: Duration) -> Micros {
@@ -35,24 +36,24 @@ fn from_ms(ms: u64) -> Micros {
     Micros::try_from(ms).map_or(Micros::MAX, |ms| ms.saturating_mul(1000))
 }
 
-/// What a node answered to the question what time it is.
+/// One node's response to a time request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Opinion {
-    /// What its wall clock is ahead of our [`Clock::since_boot`].
+    /// The node's wall clock minus the local [`Clock::since_boot`].
     wall: Micros,
-    /// The cluster's time when it answered, and when that was, by the same clock.
+    /// The cluster time that the node reported, and the local [`Clock::since_boot`] when the response arrived.
     told: Option<(Micros, Micros)>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The time at one moment; `None`: nobody told it.
+    /// Cluster time at the instant `at`. `None` if unknown.
     time: Option<Micros>,
-    /// That moment, by [`Clock::since_boot`].
+    /// The reference instant, by [`Clock::since_boot`].
     at: Micros,
-    /// What the wall clocks were ahead then.
+    /// How far the wall clocks were ahead of cluster time at `at`: the amount left to slew.
     gap: Micros,
-    /// The last that a leader told.
+    /// The latest time received from a leader.
     last_told_ms: u64,
 }
 
@@ -69,7 +70,7 @@ impl State {
     }
 }
 
-/// See the module's page.
+/// This node's estimate of cluster time.
 #[derive(Debug)]
 pub(crate) struct ClusterTime {
     clock: Arc<dyn Clock>,
@@ -77,7 +78,7 @@ pub(crate) struct ClusterTime {
 }
 
 impl ClusterTime {
-    /// Not known yet.
+    /// Creates a clock whose time is not known yet.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             clock,
@@ -89,18 +90,18 @@ impl ClusterTime {
         micros(self.clock.since_boot())
     }
 
-    /// The time in Unix milliseconds, if it is known.
+    /// Cluster time in Unix milliseconds, if known.
     pub(crate) fn now_ms(&self) -> Option<u64> {
         let now = self.state.lock().now(self.at())?;
         u64::try_from(now / 1000).ok()
     }
 
-    /// This node's wall clock.
+    /// This node's wall clock, in Unix milliseconds.
     pub(crate) fn wall_ms(&self) -> u64 {
         self.clock.unix_ms()
     }
 
-    /// A leader says what time it is. What it said before may come again, much later.
+    /// Adopts the time that a leader sent. Ignores older values, since the network may redeliver a message much later.
     pub(crate) fn told(&self, time_ms: u64) {
         let at = self.at();
         let mut state = self.state.lock();
@@ -110,7 +111,7 @@ impl ClusterTime {
         }
     }
 
-    /// What a node answered just now.
+    /// Builds a sample from a response that has just arrived.
     pub(crate) fn opinion(&self, wall_ms: u64, time_ms: Option<u64>) -> Opinion {
         let at = self.at();
         Opinion {
@@ -119,14 +120,14 @@ impl ClusterTime {
         }
     }
 
-    /// The time begins, after what the nodes of a majority answered: it is what one of them was told, or else what
-    /// their wall clocks say.
+    /// Initializes cluster time from the samples of a quorum: the latest cluster time that any node reports, or else
+    /// the median wall clock.
     pub(crate) fn begin(&self, opinions: &[Opinion]) {
         let at = self.at();
         let told = opinions.iter().filter_map(|opinion| opinion.told);
         let told = told.map(|(time, then)| time.saturating_add(at.saturating_sub(then)));
         let begin = told.max().or_else(|| {
-            // Of two that differ the earlier one, which takes nothing away.
+            // Of two middle values take the earlier, which expires nothing early.
             middle(opinions, Micros::MIN).map(|wall| wall.saturating_add(at))
         });
         if let Some(begin) = begin {
@@ -134,7 +135,7 @@ impl ClusterTime {
         }
     }
 
-    /// It is not before this, in Unix milliseconds.
+    /// Advances cluster time to `time_ms` (Unix milliseconds) if it is known and behind.
     pub(crate) fn not_before(&self, time_ms: u64) {
         let at = self.at();
         let mut state = self.state.lock();
@@ -144,9 +145,9 @@ impl ClusterTime {
         }
     }
 
-    /// From now on it nears what the wall clocks of those nodes say, which must be a majority. While nothing
-    /// expires it goes on to that at once if it is far ahead: machines without a clock of their own learn late what
-    /// time it is.
+    /// Starts slewing toward the median wall clock of `opinions`, which must come from a quorum. If nothing can expire
+    /// and the wall clocks are at least a day ahead, steps there at once: machines without a real-time clock learn the
+    /// time only some while after boot.
     pub(crate) fn near(&self, opinions: &[Opinion], may_expire: bool) {
         let at = self.at();
         let mut state = self.state.lock();
@@ -164,7 +165,7 @@ impl ClusterTime {
     }
 }
 
-/// The wall clock in the middle. Where two are, what is nearest to `wanted` of that which is between them.
+/// The median wall clock. With an even number of samples, `wanted` clamped between the two middle values.
 fn middle(opinions: &[Opinion], wanted: Micros) -> Option<Micros> {
     let mut walls: Vec<Micros> = opinions.iter().map(|opinion| opinion.wall).collect();
     walls.sort_unstable();
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
 
     const HOUR_MS: u64 = 3_600_000;
-    /// What all clocks that are right show at first.
+    /// The correct time at the start of each test.
     const BEGIN_MS: u64 = 1_700_000_000_000;
 
     fn new() -> (Arc<ManualClock>, ClusterTime) {
@@ -193,7 +194,7 @@ mod tests {
         clock.advance(Duration::from_millis(ms));
     }
 
-    /// What nodes answer whose wall clocks are so far ahead.
+    /// Samples from nodes whose wall clocks are ahead by `ahead_ms`.
     fn walls(time: &ClusterTime, clock: &ManualClock, ahead_ms: &[i64]) -> Vec<Opinion> {
         let right = BEGIN_MS + clock.monotonic().as_millis() as u64;
         let ahead = ahead_ms.iter();
@@ -238,7 +239,7 @@ mod tests {
     fn no_clock_moves_it_by_more_than_its_part() {
         let (clock, time) = new();
         time.begin(&walls(&time, &clock, &[0]));
-        // Our own clock is not asked.
+        // The local wall clock has no effect.
         clock.set_unix_ms(7);
         time.near(&walls(&time, &clock, &[HOUR_MS as i64; 3]), true);
         pass(&clock, 32_000);
@@ -252,7 +253,7 @@ mod tests {
             Some(BEGIN_MS + 48_000 + HOUR_MS),
             "it is right again"
         );
-        // Between two there is nothing to mend.
+        // Cluster time lies between the two samples, so it needs no correction.
         time.near(&walls(&time, &clock, &[-50, 50]), true);
         pass(&clock, HOUR_MS);
         assert_eq!(time.now_ms(), Some(BEGIN_MS + 48_000 + 2 * HOUR_MS));
@@ -266,7 +267,7 @@ mod tests {
         assert_eq!(time.now_ms(), Some(5_000));
         time.near(&walls(&time, &clock, &[0]), false);
         assert_eq!(time.now_ms(), Some(BEGIN_MS));
-        // It never runs back.
+        // Cluster time never steps backward.
         time.near(&walls(&time, &clock, &[late]), false);
         assert!(time.now_ms() >= Some(BEGIN_MS));
     }
@@ -277,11 +278,11 @@ mod tests {
         time.told(5_000);
         pass(&clock, 300);
         assert_eq!(time.now_ms(), Some(5_300));
-        // The leader's time went more slowly.
+        // The leader's time ran slower.
         time.told(5_200);
         assert_eq!(time.now_ms(), Some(5_200));
         pass(&clock, 5_000);
-        // Repeated by the network.
+        // The network redelivers old messages.
         time.told(5_200);
         time.told(5_000);
         assert_eq!(time.now_ms(), Some(10_200));

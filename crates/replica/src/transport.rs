@@ -1,30 +1,28 @@
-//! How nodes reach each other: the seam between consensus and the network.
+//! The interface between Raft and the network.
 //!
-//! Consensus encodes a request, hands it to a [`Transport`], and waits for the answer's bytes; the
-//! node at the other end decodes, does and encodes ([`Node::handle`](crate::node::Node::handle)).
-//! Everything in between is the transport's: connections, frames, checksums, encryption, who may
-//! speak, back-pressure. In a simulation it is a few lines that delay, lose and repeat.
+//! The sender encodes a request, passes it to a [`Transport`] and waits for the encoded response. The receiver
+//! processes it in [`Node::handle`](crate::node::Node::handle). The transport is responsible for connections, framing,
+//! checksums, encryption, authentication and backpressure. The simulator's transport only delays, drops and duplicates
+//! messages.
 //!
-//! # What a transport owes
+//! # Requirements for implementations
 //!
-//! * A request may be lost or late; an answer too. It is delivered at most once: a write that is passed
-//!   on and arrives twice is written twice. So nothing is sent again on another connection. It is
-//!   never altered, never delivered to another node than the one it was for, nor to another cluster.
-//! * Requests of one [`Class`] to one node are delivered in the order of the calls, as far as they
-//!   are delivered. Classes do not wait for each other.
-//! * After `timeout` the call ends, with an error if there is no answer yet.
-//! * What waits to be sent is limited; beyond that a call fails at once.
+//! * Requests and responses may be lost or delayed. A request is delivered at most once, because a forwarded write that
+//!   arrives twice is applied twice. A transport therefore never resends on a new connection. A request is never
+//!   altered or delivered to the wrong node or cluster.
+//! * Requests of one [`Class`] to one node are delivered in call order, if at all. Classes do not block each other.
+//! * A call that has no response after `timeout` fails.
+//! * The send queue is bounded. When it is full, calls fail immediately.
 //!
-//! # Builds that differ
+//! # Mixed versions
 //!
-//! Nodes of several builds work together. [`Transport::speaks`] says which version of the protocol another one was
-//! last heard to have in common with this node; what a version added is in [`crate::message`]. Whoever sends
-//! something of a newer version asks first, and sends the old form where it has one. The other node may have been
-//! started with an older build since: then it answers that it does not know the request, nothing was done, and
-//! `speaks` has changed.
+//! Nodes of different builds interoperate. [`Transport::speaks`] returns the protocol version last negotiated with a
+//! peer, and [`crate::message`] lists what each version added. Before using a newer request, the sender checks that
+//! version and falls back to the older form if there is one. If the peer has restarted with an older build in the
+//! meantime, it refuses the request as unknown without executing it, and `speaks` reports the older version.
 //!
-//! A version of the protocol is the level of formats (see [`firn_engine::formats`]) that a build knows. A cluster
-//! that was raised has no use for older ones: [`Transport::require`].
+//! Protocol versions equal format versions (see [`firn_engine::formats`]). An upgraded cluster refuses older versions
+//! through [`Transport::require`].
 
 use std::fmt;
 use std::future::Future;
@@ -35,30 +33,30 @@ use bytes::Bytes;
 
 use crate::types::NodeId;
 
-/// A future in a box, as traits that are used as objects need it.
+/// A boxed future, for methods of trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What must not wait for what.
+/// A request class. Requests of different classes do not block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// Votes, heartbeats, read indexes: small, and a cluster without them is down.
+    /// Votes, heartbeats and read indexes. These are small, and availability depends on them.
     Urgent,
-    /// Entries, and writes that are passed on to the leader.
+    /// Log replication, and writes forwarded to the leader.
     Log,
     /// Snapshots (see [`crate::transfer`]).
     Bulk,
-    /// Calls of the service, which may take as long as a client waits.
+    /// Requests of the service layer, which may run for as long as a client waits.
     Call,
 }
 
-/// Why there is no answer.
+/// A call that produced no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransportError {
-    /// The request was not delivered, and the node cannot be reached now.
+    /// The node is currently unreachable. The request was not delivered.
     Unreachable(String),
-    /// There was no answer in time; the request may have been delivered.
+    /// The call timed out. The request may have been delivered.
     Timeout,
-    /// The way to the node was lost before the answer came; the request may have been delivered.
+    /// The connection was lost before the response arrived. The request may have been delivered.
     Lost(String),
 }
 
@@ -77,16 +75,16 @@ impl std::error::Error for TransportError {}
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its number.
+    /// The node's ID.
     pub id: NodeId,
-    /// Where it listens, as the membership has it.
+    /// The node's peer address, according to the membership.
     pub address: String,
 }
 
-/// See the module's page.
+/// Sends requests to other nodes. The [module documentation](self) lists the delivery requirements.
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// Sends a request and waits for the answer. It takes its place in the order of its class before
-    /// this returns.
+    /// Sends a request and returns a future for the response. The request's order within its class is fixed when this
+    /// method returns, not when the future is polled.
     fn call(
         &self,
         to: &Peer,
@@ -95,24 +93,25 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// The newest version of the protocol that both this node and that one speak, as of the last time that they met;
-    /// `None` if they have not since this node was started, or nobody can tell.
+    /// The protocol version negotiated in the latest handshake with the node. `None` if there has been none since this
+    /// node started, or if the transport does not negotiate versions.
     fn speaks(&self, _node: NodeId) -> Option<u16> {
         None
     }
 
-    /// Another address at which a node may be: it is called there too. What answers there must be that node.
+    /// Adds a candidate address for a node. The transport must verify the identity of the node that it reaches there.
     fn learn(&self, _node: NodeId, _address: &str) {}
 
-    /// Whether a node answers at an address.
+    /// Checks that the node is reachable at the given address.
     fn find(&self, _at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// From now on whoever does not speak this version, or a later one, is not talked to, and told why. What was
-    /// required before stays.
+    /// Raises the minimum protocol version; never lowers it. Peers that support only older versions are refused with an
+    /// explanation.
     fn require(&self, _version: u16) {}
 
-    /// From now on this version will do, although a later one was required: the entry that wanted it is gone.
+    /// Sets the minimum protocol version, even to a lower value. Used when the upgrade entry that required a newer
+    /// version did not take effect.
     fn allow(&self, _version: u16) {}
 }

@@ -1,4 +1,4 @@
-//! Votes, log ids, memberships and log entries: ours, in memory, on disk and between nodes.
+//! Votes, log IDs, memberships and log entries, and their encoding on disk and on the wire.
 //!
 //! ```text
 //! log id      term varint | index varint
@@ -7,15 +7,14 @@
 //! member      address bytes | http bytes | resp bytes
 //! set         n varint, n times: node varint, ascending
 //! entry       version u8 (1) | kind u8 | group u32 | term u64 | index u64 | body (the rest)
-//!             kind 0: nothing; 1: a command (see `command`); 2: a membership
+//!             kind 0: blank; 1: a command (see `command`); 2: a membership
 //! ```
 //!
-//! An entry has these bytes in the log and in messages alike: it is encoded once, by the leader.
-//! **Stored on disk and sent: kinds are never changed or used again.**
+//! An entry has the same encoding in the log and in messages. **Stored on disk and sent between nodes: never change or
+//! reuse a kind.**
 //!
-//! A membership has one set of voters, or two while it changes from one to the other: then a
-//! majority of each is needed. Nodes that are in no set are learners. An empty membership, without
-//! sets, is that of a node that was not started yet.
+//! A membership has one voter set, or two during a change (joint consensus), when a quorum needs a majority of each.
+//! Nodes in no set are learners. A node that has not joined a cluster yet has an empty membership without sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,30 +24,29 @@ use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_u64, put_varint_u64
 
 use crate::codec::{DecodeError, decode_all, get_bool, put_bool};
 
-/// The number of a node. It is given once: a node that lost its disk comes back under a new one.
+/// A node ID. IDs are never reused: a node that lost its disk rejoins with a new one.
 pub type NodeId = u64;
 
-/// The replicated log that entries belong to. There is one so far, number 0; files and messages name
-/// it from the start.
+/// The Raft group ID. There is only group 0 so far, but files and messages already carry the field.
 pub const GROUP: u32 = 0;
 
-/// Longest address of a node, each, in bytes.
+/// Maximum length of each of a node's addresses, in bytes.
 pub const MAX_ADDRESS_BYTES: usize = 255;
-/// Most nodes of a cluster, voters and learners.
+/// Maximum number of nodes in a cluster, counting voters and learners.
 pub const MAX_NODES: usize = 64;
-/// The version of entries that this build writes and reads.
+/// The entry format version that this build reads and writes.
 pub const ENTRY_VERSION: u8 = 1;
-/// Bytes of an entry before its body.
+/// Length of an entry's header.
 pub const ENTRY_HEADER_BYTES: usize = 22;
-/// An entry takes so much of the log besides its body.
+/// Upper bound on an entry's overhead in the log: its header plus WAL framing.
 const LOG_RECORD_BYTES: usize = ENTRY_HEADER_BYTES + 32;
 
-/// The place of an entry: under which leader it was made, and where it is.
+/// Identifies a log entry by term and index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
-    /// Of its leader. There is at most one in a term.
+    /// The term of the leader that created the entry. A term has at most one leader.
     pub term: u64,
-    /// Counts from 0, without gaps.
+    /// The position in the log. Indexes start at 0 and have no gaps.
     pub index: u64,
 }
 
@@ -66,19 +64,19 @@ impl LogId {
 
     pub(crate) fn get(r: &mut Reader<'_>) -> Option<Self> {
         let (term, index) = (r.varint_u64()?, r.varint_u64()?);
-        // So that the next index is a number too.
+        // Reject `u64::MAX` so that `index + 1` cannot overflow.
         (index < u64::MAX).then_some(Self { term, index })
     }
 }
 
-/// Whom a node follows: it voted for `node` in `term`, or knows that a majority did.
+/// A node's vote: it voted for `node` in `term`, or knows that a quorum did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Vote {
     /// The term.
     pub term: u64,
     /// The candidate or leader.
     pub node: NodeId,
-    /// It is the leader: a majority voted for it.
+    /// Whether a quorum granted the vote, which makes `node` the leader.
     pub committed: bool,
 }
 
@@ -109,14 +107,14 @@ impl Vote {
     }
 }
 
-/// What the members know of one.
+/// A member's addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Where it listens for the others.
+    /// Address for connections from other nodes.
     pub address: String,
-    /// Where clients reach it by HTTP; empty: not known.
+    /// Client address for HTTP. Empty if unknown.
     pub http: String,
-    /// Where clients reach it by RESP; empty: nowhere.
+    /// Client address for RESP. Empty if the node has no RESP listener.
     pub resp: String,
 }
 
@@ -140,22 +138,22 @@ impl Member {
     }
 }
 
-/// Who belongs to the cluster; see the module's page.
+/// The cluster's voters and learners.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// The sets of voters.
+    /// The voter sets: normally one, and two during a membership change.
     pub voters: Vec<BTreeSet<NodeId>>,
     /// All nodes, voters and learners.
     pub nodes: BTreeMap<NodeId, Member>,
 }
 
 impl Membership {
-    /// Whether a node has a vote.
+    /// Whether `node` is in any voter set.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.voters.iter().any(|set| set.contains(&node))
     }
 
-    /// The nodes without a vote.
+    /// The nodes that are in no voter set.
     pub fn learners(&self) -> impl Iterator<Item = NodeId> {
         let ids = self.nodes.keys().copied();
         ids.filter(|&id| !self.is_voter(id))
@@ -211,23 +209,23 @@ impl Membership {
     }
 }
 
-/// What an entry says.
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Nothing: a new leader begins its term with it.
+    /// A no-op, which a new leader appends at the start of its term.
     Blank,
-    /// Writes of clients: an encoded [`Command`](crate::command::Command).
+    /// Client writes, as an encoded [`Command`](crate::command::Command).
     Command(Bytes),
-    /// From here on this is the membership.
+    /// A new membership, effective from this entry on.
     Membership(Membership),
 }
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place.
+    /// The entry's term and index.
     pub id: LogId,
-    /// What it says.
+    /// The entry's content.
     pub payload: Payload,
 }
 
@@ -236,7 +234,7 @@ const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
 impl Entry {
-    /// The bytes: the header, and the body. A command's body is shared, not copied.
+    /// Encodes the entry as a header and a body. A command's body is shared, not copied.
     pub fn encode(&self) -> ([u8; ENTRY_HEADER_BYTES], Bytes) {
         let (kind, body) = match &self.payload {
             Payload::Blank => (KIND_BLANK, Bytes::new()),
@@ -258,7 +256,7 @@ impl Entry {
         (fixed, body)
     }
 
-    /// Bytes that it takes of the log, at most, but for a membership.
+    /// Upper bound on the bytes that the entry occupies in the log. The body of a membership entry is not counted.
     pub(crate) fn log_bytes(&self) -> u64 {
         let body = match &self.payload {
             Payload::Command(bytes) => bytes.len(),
@@ -267,14 +265,13 @@ impl Entry {
         (LOG_RECORD_BYTES + body) as u64
     }
 
-    /// The bytes in one piece.
+    /// Encodes the entry into one buffer.
     pub fn to_bytes(&self) -> Vec<u8> {
         let (header, body) = self.encode();
         [&header[..], &body].concat()
     }
 
-    /// Reads an entry; it takes all of `bytes`, of which a command's body stays a part. The body of
-    /// a command is not looked at.
+    /// Decodes an entry that spans all of `bytes`. A command's body shares `bytes` and is not validated.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let error = |detail| DecodeError {
             what: "entry",
@@ -412,7 +409,7 @@ pub(crate) mod tests {
         }
         let with_body = [&good[..], &[0]].concat();
         assert!(Entry::decode(&with_body.into()).is_err());
-        // A voter that is no node; sets in disorder; three sets.
+        // Invalid: a voter that is not a member, a set that is not strictly ascending, and three sets.
         for bytes in [&[1, 1, 7, 0][..], &[1, 2, 7, 7, 1, 7, 0], &[3, 0, 0]] {
             assert!(decode_all("membership", bytes, Membership::get).is_err());
         }
@@ -441,7 +438,7 @@ pub(crate) mod tests {
                 bytes[..6].copy_from_slice(&[1, kind, 0, 0, 0, 0]);
             }
             if let Ok(entry) = Entry::decode(&bytes.clone().into()) {
-                // What is taken has one form only, but for varints that are longer than they must be.
+                // Compare values and not bytes, because overlong varints are accepted.
                 prop_assert_eq!(Entry::decode(&entry.to_bytes().into()), Ok(entry));
             }
         }

@@ -1,4 +1,4 @@
-//! A node on a thread and a disk of its own. Clusters are tested by `crates/sim`.
+//! Tests a single node on its own thread with a real disk. `crates/sim` tests clusters.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 use std::path::Path;

@@ -1,14 +1,14 @@
-//! When records are written.
+//! The log's write queue.
 //!
-//! They come in pieces, which are written in the order in which they came. A short piece for which there is room is
-//! written at once, by who brings it. One that is long, or that a new segment has to be made for, is written in the
-//! background, and what comes after it goes behind it. So nobody waits for a disk who has heartbeats to send or votes
-//! to count. Entries can be read as soon as they were brought: until they are written they stay in memory.
+//! Records are submitted in batches ([`Piece`]) and written in submission order. The caller writes a small batch inline
+//! if it fits in the current segment. A batch that is large or needs a new segment is written in the background, and
+//! later batches queue behind it. The thread that handles heartbeats and votes therefore never blocks on the disk.
+//! Entries are readable as soon as they are submitted, and stay in memory until they are written.
 //!
-//! A full disk keeps pieces waiting, in memory and in order, and so does a want of file descriptors; they are tried
-//! again until there is room. Nothing has been promised of them yet. Any other failure is final. A vote waits behind
-//! the entries before it, and consensus for the vote: so nothing is taken on a full disk that does not fit into the
-//! room that the log has already (see [`LogStore::fits`](super::LogStore::fits)).
+//! If the disk is full or file descriptors run out, batches stay queued in order and are retried. None of them has been
+//! acknowledged yet. Any other error is permanent. A vote queues behind earlier entries, and Raft blocks on the vote.
+//! On a full disk the node therefore accepts only entries that fit in the log's allocated space (see
+//! [`LogStore::fits`](super::LogStore::fits)).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use crate::error::Result;
 use crate::log_store::{Flushed, Inner, RECORD_ENTRY, Shared};
 use crate::types::{ENTRY_HEADER_BYTES, Entry, LogId};
 
-/// How soon a disk that was full is tried again.
+/// Retry interval after running out of disk space or file descriptors.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A record.
+/// An encoded log record.
 pub(super) struct Record {
     kind: u8,
     header: Option<[u8; ENTRY_HEADER_BYTES]>,
@@ -61,47 +61,47 @@ impl Record {
     }
 }
 
-/// What is to be done when a piece is written.
+/// The action to take after a batch is written.
 pub(super) enum Then {
-    /// Nothing, nor need it be synced for its own sake.
+    /// No action. The batch does not trigger a sync.
     Nothing,
-    /// Somebody is told when it is durable, or will never be.
+    /// Run the callback when the batch is durable or has failed.
     Tell(Flushed),
-    /// Segments before the oldest entry that is left after `upto` are given up when it is durable.
+    /// When the batch is durable, release the segments before the oldest entry that remains after `upto`.
     GiveUp {
         upto: LogId,
-        /// Where that entry lies, if it is written.
+        /// The position of that oldest entry, if it has been written.
         oldest: Option<Lsn>,
     },
 }
 
-/// Records that are written together.
+/// A batch of records that are written in one append.
 pub(super) struct Piece {
     pub(super) records: Vec<Record>,
-    /// The entries that the last of them are, as long as these are in the log.
+    /// IDs of the entries in the last `entries.len()` records. `None` for an entry that has since been truncated.
     pub(super) entries: Vec<Option<LogId>>,
     pub(super) then: Then,
 }
 
-/// What waits to be written.
+/// The queue of unwritten batches.
 #[derive(Default)]
 pub(super) struct Behind {
     pieces: VecDeque<Piece>,
-    /// Somebody has taken the first one out and writes it.
+    /// Whether a thread has dequeued a batch and is writing it.
     is_writing: bool,
-    /// Entries from here on were cut off meanwhile.
+    /// The first index that was truncated during the current write.
     cut_from: Option<u64>,
-    /// A job will look after them.
+    /// Whether a background job is scheduled to drain the queue.
     is_submitted: bool,
-    /// The disk was full when it was tried last.
+    /// Whether the last write failed for lack of disk space.
     is_short: bool,
-    /// So much is known to be durable to those who are told.
+    /// The position of the last sync that was reported to callbacks.
     pub(super) durable: Lsn,
     failure: Option<firn_io::Error>,
 }
 
 impl Behind {
-    /// Nothing waits, and so much is durable.
+    /// Creates an empty queue for a log that is durable up to `durable`.
     pub(super) fn new(durable: Lsn) -> Self {
         Self {
             durable,
@@ -109,12 +109,13 @@ impl Behind {
         }
     }
 
-    /// Whether something is not written yet because there is no room.
+    /// Whether batches are waiting for disk space.
     pub(super) fn is_short(&self) -> bool {
         self.is_short && !self.pieces.is_empty()
     }
 
-    /// Entries from this one on are cut off: where they are written is of no interest. Others may get their numbers.
+    /// Marks queued entries from index `first` on as truncated. Their positions must not be recorded, because new
+    /// entries may reuse the indexes.
     pub(super) fn forget_from(&mut self, first: u64) {
         let entries = self.pieces.iter_mut().flat_map(|piece| &mut piece.entries);
         for entry in entries {
@@ -123,14 +124,15 @@ impl Behind {
         self.cut_from = Some(self.cut_from.map_or(first, |before| before.min(first)));
     }
 
-    /// Whether somebody writes, and may be at it for long.
+    /// Whether a queued batch is being written, which may take a long time.
     pub(super) fn is_writing(&self) -> bool {
         self.is_writing
     }
 }
 
 impl Inner {
-    /// A piece was written up to `end`: its entries are found there from now on. Returns who is to be told at once.
+    /// Records the entry positions of a batch that was written up to `end`. Returns its callback if the batch is
+    /// already durable, for the caller to run.
     fn note_written(&mut self, shared: &Arc<Shared>, piece: Piece, end: Lsn) -> Option<Flushed> {
         let first = piece.records.len() - piece.entries.len();
         let lens = piece.records[first..].iter().map(Record::len);
@@ -146,11 +148,11 @@ impl Inner {
                 ..
             } => shared.give_up_before(oldest),
             Then::GiveUp { upto, .. } if self.index.purged == Some(upto) => {
-                // What is not written yet will be behind this.
+                // Entries that are not written yet will lie after `end`.
                 let first = self.index.slots.front().map(|slot| slot.lsn);
                 shared.give_up_before(first.filter(|lsn| *lsn != Lsn::ZERO).unwrap_or(end))
             }
-            // A later purge does it.
+            // A later purge will release the segments.
             Then::GiveUp { .. } => return None,
         };
         if end <= self.behind.durable {
@@ -160,7 +162,7 @@ impl Inner {
         None
     }
 
-    /// Nothing will be durable any more. Returns all who wait for it.
+    /// Marks the log as permanently failed and returns all pending callbacks.
     pub(super) fn fail(&mut self, error: &firn_io::Error) -> Vec<Flushed> {
         self.behind.failure.get_or_insert_with(|| error.duplicate());
         let waiting = std::mem::take(&mut self.waiting).into_iter();
@@ -173,7 +175,7 @@ impl Inner {
     }
 }
 
-/// Tells all of them that it failed.
+/// Runs each callback with `error`.
 pub(super) fn tell_failed(waiting: Vec<Flushed>, error: &firn_io::Error) {
     for flushed in waiting {
         flushed(Err(std::io::Error::other(error.to_string())));
@@ -181,7 +183,7 @@ pub(super) fn tell_failed(waiting: Vec<Flushed>, error: &firn_io::Error) {
 }
 
 impl Shared {
-    /// Has a piece written: now, if that is short work, or later. On error the log is of no further use.
+    /// Writes a batch inline if that is quick, and queues it otherwise. After an error the log is unusable.
     pub(super) fn write(
         self: &Arc<Self>,
         mut inner: MutexGuard<'_, Inner>,
@@ -222,7 +224,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Whether an append that failed with this left the log as good as it was.
+    /// Whether `error` is transient and the failed append left the log intact.
     fn is_passing(&self, error: &firn_io::Error) -> bool {
         let passes = error.is_out_of_space() || error.is_out_of_files();
         passes && self.log.poison().is_none()
@@ -240,14 +242,14 @@ impl Shared {
                 parts,
             })
             .collect();
-        // The reserve too: proposals are refused on a full disk, what was proposed is not.
+        // Allow use of the reserve: a full disk rejects new proposals, but accepted ones must be written.
         self.log.append_many(&records, true)
     }
 
-    /// Writes all that waits. May take long.
+    /// Writes all queued batches. May block for a long time.
     ///
     /// # Errors
-    /// The disk is full: what is left waits on. Or the log has failed.
+    /// Disk space or file descriptors ran out, in which case the remaining batches stay queued, or the log has failed.
     pub(super) fn catch_up(self: &Arc<Self>) -> firn_io::Result<()> {
         let _one_at_a_time = self.writing.lock();
         loop {
@@ -299,7 +301,7 @@ impl Shared {
         }
     }
 
-    /// Has a job do that. The caller has noted that there is one.
+    /// Schedules a background job to drain the queue. The caller must have set `is_submitted`.
     fn catch_up_soon(self: &Arc<Self>, delay: Duration) {
         let weak = Arc::downgrade(self);
         let job = Box::new(move || {

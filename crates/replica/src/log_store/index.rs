@@ -1,4 +1,4 @@
-//! What is known of the log without reading it.
+//! In-memory index of the Raft log, with a cache of the newest entries.
 
 use std::collections::VecDeque;
 
@@ -10,29 +10,30 @@ use crate::codec::put_option;
 use crate::log_store::RECORD_VERSION;
 use crate::types::{Entry, GROUP, LogId, NodeId, Payload, Vote};
 
-/// Commands up to this size are kept as copies: larger ones fill most of what they were received in.
+/// Commands smaller than this are copied into the cache. Larger ones occupy most of their receive buffer, so sharing it
+/// wastes little.
 const COPIED_BYTES: usize = 32 << 10;
 
-/// Where an entry is.
+/// An entry's location in the WAL.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     pub(super) term: u64,
-    /// [`Lsn::ZERO`], where no record can be, until it is written.
+    /// Start of the record. [`Lsn::ZERO`], which is never a valid position, until the entry is written.
     pub(super) lsn: Lsn,
-    /// Bytes of its record.
+    /// Record length in bytes.
     pub(super) len: u32,
 }
 
-/// See the module's page.
+/// The log's metadata, entry locations and entry cache.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
-    /// Of the first slot, if there is one.
+    /// Log index of the first slot, if there is one.
     pub(super) first: u64,
     pub(super) slots: VecDeque<Slot>,
-    /// The last ones of the log: all that are not written yet are among them.
+    /// The newest entries. Always includes all entries that are not written yet.
     cache: VecDeque<Entry>,
     cached_bytes: usize,
     cache_bytes: usize,
@@ -47,7 +48,7 @@ fn memory_of(entry: &Entry) -> usize {
 }
 
 impl Index {
-    /// Of an empty log, of whose newest entries so many bytes stay in memory.
+    /// Creates an empty index that caches up to `cache_bytes` of entries.
     pub(super) fn new(cache_bytes: usize) -> Self {
         Self {
             cache_bytes,
@@ -55,7 +56,8 @@ impl Index {
         }
     }
 
-    /// The index of the next entry; `None` if any will do, because there was none ever.
+    /// The index that the next entry must have. `None` if the log is empty and was never purged, when any index is
+    /// valid.
     pub(super) fn next(&self) -> Option<u64> {
         match self.slots.len() {
             0 => self.purged.map(|id| id.index + 1),
@@ -82,7 +84,7 @@ impl Index {
         if let Payload::Command(bytes) = &mut entry.payload
             && bytes.len() < COPIED_BYTES
         {
-            // It may be a small part of what was received at once, all of which it would keep.
+            // A small slice would keep its whole receive buffer alive.
             *bytes = Bytes::copy_from_slice(bytes);
         }
         if self.slots.is_empty() {
@@ -99,7 +101,7 @@ impl Index {
         self.forget_some();
     }
 
-    /// Takes the oldest entries out of memory, as many as are too many. Not those that are nowhere else.
+    /// Evicts the oldest entries until the cache is within its limit. Never evicts entries that are not written yet.
     fn forget_some(&mut self) {
         while self.cached_bytes > self.cache_bytes {
             let first = self.slots.len() - self.cache.len();
@@ -116,7 +118,7 @@ impl Index {
         }
     }
 
-    /// Entries were written: where. Those that are not in the log any more, or were replaced, are left out.
+    /// Records the positions of written entries. Skips entries that have since been removed or replaced.
     pub(super) fn written(&mut self, entries: impl Iterator<Item = (LogId, Lsn)>) {
         for (id, lsn) in entries {
             let at = id.index.checked_sub(self.first);
@@ -133,7 +135,7 @@ impl Index {
         self.cached_bytes = 0;
     }
 
-    /// Entries behind `keep` (all if `None`) go.
+    /// Removes the entries after `keep`, or all entries if it is `None`.
     pub(super) fn truncate(&mut self, keep: Option<u64>) {
         let left = keep.map_or(0, |keep| (keep + 1).saturating_sub(self.first));
         let left = usize::try_from(left).unwrap_or(usize::MAX);
@@ -148,8 +150,8 @@ impl Index {
         self.slots.truncate(left);
     }
 
-    /// The last entry before the newest ones that take at most `bytes` together, if there is one after
-    /// `after`.
+    /// Returns the index of the newest entry after `after` that does not fit when `bytes` of the newest entries are
+    /// kept.
     pub(super) fn last_beyond(&self, bytes: u64, after: u64) -> Option<u64> {
         let mut room = bytes;
         for (i, slot) in self.slots.iter().enumerate().rev() {
@@ -164,7 +166,7 @@ impl Index {
         None
     }
 
-    /// Entries up to `upto` go.
+    /// Removes the entries up to and including `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
         self.purged = self.purged.max(Some(upto));
         let gone = (upto.index + 1).saturating_sub(self.first);
@@ -180,7 +182,7 @@ impl Index {
         }
     }
 
-    /// The entry, if it is in memory.
+    /// Returns the entry at `index` if it is cached.
     pub(super) fn cached(&self, index: u64) -> Option<&Entry> {
         let first = self.first + (self.slots.len() - self.cache.len()) as u64;
         let at = usize::try_from(index.checked_sub(first)?).ok()?;

@@ -77,7 +77,7 @@ fn all(store: &LogStore) -> Vec<Entry> {
     store.entries(0, u64::MAX, usize::MAX).unwrap()
 }
 
-/// What a log should be.
+/// The expected contents of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     vote: Option<Vote>,
@@ -100,8 +100,8 @@ impl Model {
     }
 }
 
-/// Random histories with crashes: what is found is one of the states that the log went through, none
-/// older than the last one of which it was said that it is durable.
+/// Runs random histories with crashes. The recovered log must equal a state that it went through, no older than the
+/// last one reported as durable.
 #[test]
 fn what_a_crash_leaves_is_a_state_that_was() {
     for seed in 0..60 {
@@ -113,7 +113,7 @@ fn what_a_crash_leaves_is_a_state_that_was() {
             let (store, exec) = open(Arc::new(disk.clone()), rng.next_u64());
             let store = store.unwrap();
             assert_eq!(Model::of(&store), model, "seed {seed}");
-            // All states since the opening, and the newest one that is durable.
+            // All states since opening, and the index of the newest durable one.
             let mut states = vec![model.clone()];
             let durable = Arc::new(AtomicUsize::new(0));
             for _ in 0..rng.between(5, 40) {
@@ -123,7 +123,7 @@ fn what_a_crash_leaves_is_a_state_that_was() {
                     .collect();
                 let what = rng.below(10);
                 if what > 4 {
-                    // A crash can cut between the entries of one append.
+                    // A crash can keep only a prefix of one append's entries.
                     for some in 1..new.len() {
                         let mut between = model.clone();
                         between.entries.extend(new[..some].iter().cloned());
@@ -257,7 +257,7 @@ fn segments_are_given_up_after_a_purge_and_the_vote_stays() {
     assert_eq!(one, [entry(3, 392, 200)], "at least one, however small");
 }
 
-/// A full disk keeps the second purge waiting when the first one is durable: wherever the room ends.
+/// The first purge becomes durable while a full disk blocks the second. The loop varies where the space runs out.
 #[test]
 fn a_purge_gives_up_only_what_it_says() {
     let id = |index| LogId { term: 1, index };
@@ -272,7 +272,7 @@ fn a_purge_gives_up_only_what_it_says() {
             exec.run_all();
         }
         disk.set_capacity(disk.used_bytes());
-        // Entries of a kind that is as long as it says.
+        // Use commands, because `entry` ignores the length for other payloads.
         let mut next = 11;
         let mut append = || {
             let large = Entry {
@@ -291,7 +291,7 @@ fn a_purge_gives_up_only_what_it_says() {
             waited += 1;
             assert!(store.shortages() > 0);
             assert_eq!(store.fits(3000), Some(false));
-            // What is in the log already can be flushed, which makes room.
+            // Entries that are already written can be synced, so a flush can proceed and free space.
             store.sync_to(10).unwrap();
             assert!(store.sync_to(next - 1).is_err());
         }
@@ -320,7 +320,7 @@ fn a_gap_is_never_appended() {
     assert_eq!(store.id_at(19), None);
 }
 
-/// Opens a log of which one thing is wrong.
+/// Applies `change` to a valid log and returns the error from opening it. Checks that no file was modified.
 fn refused(change: impl FnOnce(&MemFs), node: NodeId, applied: Option<LogId>) -> String {
     let disk = MemFs::new();
     let (store, exec) = open(Arc::new(disk.clone()), 1);
@@ -375,7 +375,7 @@ fn damage_to_the_last_entry_that_was_read_is_no_torn_tail() {
     store.append(vec![entry(1, 0, 9)], ignore()).unwrap();
     let last_two = vec![entry(1, 1, 200), entry(1, 2, 200)];
     store.append(last_two, ignore()).unwrap();
-    // No time passes: once idle, it would leave a marker anyway.
+    // Do not advance the clock, because an idle log writes a marker on its own.
     exec.run_all();
     let first = "/raft/0000000000000001.wal";
     let bytes = disk.read_file(first).unwrap();
@@ -413,7 +413,7 @@ fn a_failed_sync_is_told_to_all_and_is_final() {
     assert!(store.append(vec![entry(1, 4, 9)], ignore()).is_err());
     assert!(store.save_vote(vote(9), ignore()).is_err());
     assert!(store.sync().is_err());
-    // The file system is used, so that the trait's import is too.
+    // Uses the `Fs` import.
     assert!(fault.open(Path::new("/none"), OpenMode::Read).is_err());
 }
 
@@ -443,7 +443,7 @@ fn the_newest_entries_that_fit_are_told() {
     assert_eq!(index.last_beyond(300, 0), Some(11));
     assert_eq!(index.last_beyond(299, 0), Some(12));
     assert_eq!(index.last_beyond(0, 0), Some(14));
-    // It need not be known exactly if it is not after that.
+    // Entries at or before `after` are not examined.
     assert_eq!(index.last_beyond(300, 10), Some(11));
     assert_eq!(index.last_beyond(300, 11), None);
     index.purge(LogId { term: 1, index: 8 });

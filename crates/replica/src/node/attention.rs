@@ -1,9 +1,8 @@
-//! Whether this node has listened.
+//! Detects stalls of the node's thread, so that a stall does not start an election.
 //!
-//! A node's thread may stand still for a while: other processes have the processor, a machine is overloaded, or there
-//! was much to do at once. What the leader said meanwhile then waits to be read, while the clock says that nothing was
-//! heard for long. So silence counts only while somebody listened: this node stands for no election, and votes in
-//! none, before it has had time to read what arrived.
+//! The thread can stall when the machine is overloaded or the node has a burst of work. Heartbeats then sit unread
+//! while the clock suggests that the leader has gone silent. After a stall, the node therefore neither campaigns nor
+//! votes until it has had time to read pending messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,14 +14,14 @@ use parking_lot::Mutex;
 use crate::node::Inner;
 use crate::raft::rt::{self, LocalInstant};
 
-/// Looks in a row that came in time before a node counts as listening: in between all that had arrived was read.
+/// Consecutive on-time ticks that end a stall. Pending messages are read between them.
 const LOOKS: u32 = 2;
 
-/// What is known of it.
+/// State of the stall detector.
 pub(super) struct Attention {
-    /// When entries or a heartbeat of a leader came last.
+    /// When the last entries or heartbeat arrived from a leader.
     heard: Mutex<Option<LocalInstant>>,
-    /// Looks in time since one was late.
+    /// On-time ticks since the last late one.
     looks: AtomicU32,
 }
 
@@ -36,12 +35,12 @@ impl Default for Attention {
 }
 
 impl Attention {
-    /// A leader spoke.
+    /// Records a message from a leader.
     pub(super) fn note_leader(&self, now: LocalInstant) {
         *self.heard.lock() = Some(now);
     }
 
-    /// Whether this node has read all that arrived while it stood still, if it did.
+    /// Whether the node has caught up on its messages since the last stall.
     pub(super) fn listens(&self) -> bool {
         self.looks.load(Ordering::Relaxed) >= LOOKS
     }
@@ -56,14 +55,14 @@ impl Attention {
         }
     }
 
-    /// For how long no leader spoke.
+    /// Time since the last message from a leader.
     pub(super) fn silence(&self, now: LocalInstant) -> Duration {
         self.heard.lock().map_or(Duration::MAX, |heard| now - heard)
     }
 }
 
-/// Lets the node stand for election while no leader was heard of for long, by somebody who listened, and nobody can
-/// lead by its promise any more.
+/// Task that detects stalls. Enables elections only while the leader is silent, the node is not recovering from a
+/// stall, and no lease from before a restart can still hold.
 pub(super) async fn listen(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;

@@ -1,6 +1,6 @@
-//! Calls of the service: what a node that does not lead has done by the one that does.
+//! Service-layer calls between nodes: requests forwarded to the leader, and broadcasts.
 //!
-//! What they say is the service's matter. A call that arrived may have been done, whatever becomes of the answer.
+//! The payload is opaque to this crate. A call that was delivered may have been executed even if its response is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,37 +13,37 @@ use crate::message::{Answer, Refusal, Request};
 use crate::node::{Inner, Leader, Node};
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 
-/// Does a call of another node; `None`: nobody knows whether it was done.
+/// Handler for calls from other nodes. Returns `None` if the outcome is unknown.
 pub type ServeCall = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
-/// The version of the protocol from which on nodes take calls.
+/// The first protocol version that supports calls.
 const VERSION: u16 = 2;
-/// For how long a node is sent no calls that could not be reached with one.
+/// How long calls to a leader are suspended after one failed to reach it.
 const PAUSE: Duration = Duration::from_secs(10);
-/// What may wait for a node that is told something, and how long each may take.
+/// Maximum number of queued broadcasts per peer, and the timeout for each.
 const MOST_TOLD: usize = 1 << 10;
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub fn leads(&self) -> bool {
         matches!(self.inner.leader(), Leader::Me)
     }
 
-    /// How long a request may wait for the cluster.
+    /// The timeout for a request to the cluster.
     pub fn patience(&self) -> Duration {
         self.inner.options.request_timeout
     }
 
-    /// Whether another node leads that takes calls.
+    /// Whether the leader is another node that accepts calls.
     pub fn may_call_leader(&self) -> bool {
         self.inner.callee().is_some()
     }
 
-    /// Sends a call to the node that leads. `None`: it did not get there, or was refused; it was not done.
+    /// Forwards a call to the leader. Returns `None` if it was not executed because it was undeliverable or refused.
     ///
     /// # Errors
-    /// It is not known whether it was done.
+    /// The outcome of the call is unknown.
     pub async fn call_leader(&self, call: Bytes) -> Result<Option<Bytes>> {
         let Some(leader) = self.inner.callee() else {
             return Ok(None);
@@ -56,7 +56,7 @@ impl Node {
         let answer = match transport.call(&leader, Class::Call, request, most).await {
             Ok(answer) => answer,
             Err(TransportError::Unreachable(_)) => {
-                // Its build may speak the same version and know no calls, as one before the release did.
+                // Pre-release builds negotiate the same protocol version but do not support calls.
                 let now = self.inner.world.env.clock.monotonic();
                 *self.inner.no_calls.lock() = Some((leader.id, now + PAUSE));
                 return Ok(None);
@@ -65,14 +65,13 @@ impl Node {
         };
         match Answer::decode(&answer) {
             Ok(Answer::Call(answer)) => Ok(Some(answer)),
-            // Also by an older build that was started there since: it does not know the request.
+            // `Malformed` comes from a leader that has since restarted with an older build.
             Ok(Answer::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
             other => Err(Error::Unknown(format!("the leader answered {other:?}"))),
         }
     }
 
-    /// Tells all other nodes something, in the order of these calls. Who cannot be reached, or does not keep up, misses
-    /// it.
+    /// Broadcasts a call to all other members, in call order. Best effort: unreachable or slow nodes miss it.
     pub fn tell_all(&self, call: &Bytes) {
         let inner = &self.inner;
         let membership = inner.status().membership;
@@ -92,7 +91,7 @@ impl Node {
         }
     }
 
-    /// From now on it does the calls of other nodes with this.
+    /// Installs the handler for calls from other nodes.
     pub fn take_calls(&self, serve: ServeCall) {
         *self.inner.serve_call.lock() = Some(serve);
     }
@@ -110,7 +109,7 @@ impl Inner {
         }
     }
 
-    /// Who leads, if it is another node that takes calls.
+    /// The leader, if it is another node and accepts calls.
     fn callee(&self) -> Option<Peer> {
         match self.leader() {
             Leader::Other(peer) => {
@@ -125,7 +124,7 @@ impl Inner {
         }
     }
 
-    /// Does a call of another node.
+    /// Handles a call from another node.
     pub(super) async fn answer_call(&self, call: Bytes) -> Answer {
         let serve = self.serve_call.lock().clone();
         let Some(serve) = serve else {

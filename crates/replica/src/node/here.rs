@@ -1,8 +1,8 @@
-//! A node that was moved tells the others where it is.
+//! Address updates: a node that has moved announces its new addresses.
 //!
-//! Whoever hears it calls it there from then on, whatever the membership says, so that nodes that were all moved
-//! find each other before there is a leader. The leader looks whether the node answers at its new address, and
-//! changes the membership.
+//! A receiver tries the new address immediately, regardless of the membership. This lets nodes that have all moved find
+//! each other before there is a leader. The leader checks that the node is reachable at the new address and then
+//! updates the membership.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,15 @@ use crate::replicator::MemberChange;
 use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 
-/// How long an answer may take: a leader looks first, and then a majority must know.
+/// Timeout for an announcement. Allows for the leader's reachability check and for committing the change.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Tells another member where this node is. `None`: the build there does not know the question.
+    /// Announces this node's addresses to the member `to`. Returns `None` if that member's build does not support the
+    /// request.
     ///
     /// # Errors
-    /// It cannot be reached, or does not answer in time.
+    /// The node is not a member, is unreachable, or does not respond in time.
     pub async fn tell_where(&self, to: NodeId, here: Member) -> Result<Option<HereAnswer>> {
         let status = self.inner.status();
         let Some(member) = status.membership.nodes.get(&to) else {
@@ -46,7 +47,7 @@ impl Node {
 }
 
 impl Inner {
-    /// Another node says where it is.
+    /// Handles another node's address announcement.
     pub(super) async fn take_here(self: &Arc<Self>, node: NodeId, here: Member) -> HereAnswer {
         let status = self.status();
         let Some(known) = status.membership.nodes.get(&node) else {

@@ -1,8 +1,9 @@
-//! The level of formats: who knows the next one, and the entry that raises the cluster to it.
+//! Cluster upgrades to a newer format version.
 //!
-//! Until then nothing is stored or sent that the release before levels does not know, and any member may run that or
-//! this build. The entry may be proposed only when every member was heard to know it, as others would stop at it.
-//! Meanwhile nobody else is let in, and from the moment it is applied nobody will be.
+//! Until the upgrade, nodes store and send only formats that the previous release understands, so each member may run
+//! either release. The leader proposes the upgrade entry only after every member has shown that it supports the new
+//! version, because an older build would halt at that entry. Older builds are refused from the proposal on, and
+//! permanently once the entry is applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +21,18 @@ use crate::raft::errors::client_error;
 use crate::types::NodeId;
 
 impl Node {
-    /// The level of formats that the cluster has, as far as this node has heard.
+    /// The cluster's format version, as applied on this node.
     pub fn level(&self) -> u16 {
         self.inner.machine.level()
     }
 
-    /// The latest level that the build of a node knows, as far as this one does; `None` if the two have not met.
+    /// The newest format version that both this node and node `id` support. `None` if they have not connected yet.
     pub fn knows(&self, id: NodeId) -> Option<u16> {
         self.inner.knows(id)
     }
 
-    /// Raises the cluster to the latest level that this build knows; on the leader only. Answers the level when it is
-    /// in force here. There is no way back.
+    /// Upgrades the cluster to the newest format version that this build supports. Returns that version once this node
+    /// has applied the upgrade. Leader only, and irreversible.
     pub async fn upgrade(&self) -> Result<u16> {
         let inner = Arc::clone(&self.inner);
         self.on_runtime(async move { inner.upgrade().await }).await
@@ -61,10 +62,10 @@ impl Inner {
         }
         if !planted::is(Bug::BlindUpgrade) {
             self.check_builds(formats::NEWEST).await?;
-            // Who is put back to an older build from now on finds no way in.
+            // From here on, refuse any node that restarts with an older build.
             self.world.transport.require(formats::NEWEST);
         }
-        // All levels at once: who is told that nothing was written may go back to any build.
+        // Upgrade in one entry, so that a caller who is told that nothing was written can still downgrade to any build.
         let raised = self.propose_level(formats::NEWEST).await;
         if matches!(raised, Err(Error::NotLeader { .. })) {
             self.world.transport.allow(self.machine.level());
@@ -72,8 +73,8 @@ impl Inner {
         raised.map(|()| self.machine.level())
     }
 
-    /// Refuses unless every member can be reached and knows the level. A leader that has just begun is given time to
-    /// hear of the others.
+    /// Fails unless every member is reachable and supports `level`. Waits a while for their responses, because the
+    /// leader may be new.
     async fn check_builds(&self, level: u16) -> Result<()> {
         let (begun, most) = (Instant::now(), self.options.timing.election_max * 2);
         loop {
@@ -93,7 +94,7 @@ impl Inner {
         }
     }
 
-    /// The members that do not know a level, or were not heard of within a time, and what is in the way.
+    /// Describes each member that does not support `level` or has not responded `within` this duration.
     fn lacking(&self, level: u16, within: Duration) -> Vec<String> {
         let status = self.status();
         let others = status.membership.nodes.iter();
@@ -114,11 +115,11 @@ impl Inner {
             .collect()
     }
 
-    /// Returns when the entry is applied here.
+    /// Proposes the upgrade entry and waits until this node has applied it.
     async fn propose_level(&self, level: u16) -> Result<()> {
         let (tell, told) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
-            // Whoever asked may have given up.
+            // The caller may have dropped the receiver.
             let _ = tell.send(result);
         }));
         let data = Data(command::raise(level));

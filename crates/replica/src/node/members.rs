@@ -1,5 +1,4 @@
-//! Who belongs to the cluster: changes, what is refused because a majority would be lost by it, and the
-//! end of a change that its leader did not live to end.
+//! Membership changes: quorum safety checks, and completing a change whose leader failed midway.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,8 +14,8 @@ use crate::replicator::{MemberChange, Role};
 use crate::types::{LogId, NodeId};
 
 impl Inner {
-    /// Refuses a change that would leave fewer voters within reach than a majority. A leader that
-    /// has just begun, or a busy machine, is given time to hear of the others.
+    /// Fails unless a majority of `voters` is reachable. Waits a while for their responses, because the leader may be
+    /// new or the machine busy.
     pub(super) async fn check_quorum_after(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
         let mut tries = 4 * (self.options.timing.election_max.as_millis() / 10).max(1);
         let begun = tokio::time::Instant::now();
@@ -30,7 +29,8 @@ impl Inner {
         }
     }
 
-    /// Within this long: who died a moment ago must not count.
+    /// Fails unless a majority of `voters` has responded `within` this duration. A short duration excludes nodes that
+    /// have just died.
     pub(super) fn check_heard(&self, voters: &BTreeSet<NodeId>, within: Duration) -> Result<()> {
         let status = self.status();
         let is_heard = |id: &NodeId| {
@@ -50,7 +50,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether this node leads, and has not heard of a majority lately.
+    /// Whether this node is the leader but has not heard from a quorum recently.
     pub(super) fn leads_nobody(&self) -> bool {
         let (status, fresh) = (self.status(), self.options.timing.election_max * 2);
         status.role == Role::Leader
@@ -89,7 +89,7 @@ impl Inner {
                 if unknown(&id) {
                     return Err(Error::InvalidArgument(format!("node {id} is no member")));
                 }
-                // Safe because the transport talks to nobody else than the node there.
+                // Safe because the transport verifies the node's identity at the new address.
                 (ChangeMembers::SetNodes([(id, member)].into()), true)
             }
             MemberChange::Promote(ids) => {
@@ -147,9 +147,9 @@ impl Inner {
         changed.map(drop).map_err(write_error)
     }
 
-    /// Leaves a membership of two sets that has been there since the last time that somebody looked:
-    /// who asked for the change was told that it failed, or died with the leader, and until it is
-    /// ended, majorities of both sets are needed. Answers what there is now.
+    /// Completes a joint configuration that is unchanged since the previous check (`before`). Its change has failed or
+    /// its leader has died, and until it is completed every quorum needs majorities of both sets. Returns the ID of the
+    /// current joint configuration, if this node is the leader and there is one.
     pub(super) async fn end_change(&self, before: Option<LogId>) -> Option<LogId> {
         let joint = {
             let metrics = self.raft.metrics();
@@ -162,7 +162,7 @@ impl Inner {
         };
         if before == Some(joint) {
             let nobody = ChangeMembers::AddVoterIds(BTreeSet::new());
-            // If it fails, the next round tries again.
+            // On failure the next round retries.
             let _ = self.raft.change_membership(nobody, true).await;
         }
         Some(joint)

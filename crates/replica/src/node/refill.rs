@@ -1,14 +1,17 @@
-//! Damaged SSTables of this node are made whole by what other nodes have.
+//! Repairs corrupt SSTables with data from other nodes.
 //!
-//! Reads, compactions and verification note what is damaged; every second somebody looks whether there is any. What
-//! cannot be read of a table is asked for by ranges of keys, of one node after the other until one knows: it may be
-//! behind, or damaged in the same place. When the files here are as new as the answers, the table is written anew (see
-//! [`firn_engine::refill`]). What comes to nothing is tried again, less and less often, and its reason told. So
-//! different damage on every node heals, as long as no two of them lack the same.
+//! Reads, compactions and verification record corruption, and a task checks for it every second. The task requests the
+//! unreadable key ranges from one peer after another, since a peer may lag or be corrupt in the same range. Once the
+//! local files are as recent as the responses, the table is rewritten (see [`firn_engine::refill`]). A failed repair is
+//! reported and retried with backoff. Every node can therefore be repaired as long as some peer can still read each of
+//! its corrupt ranges.
 //!
-//! Left as they are: tables of whose damage so little is known that more than [`MOST_BYTES`] would have to be asked
-//! for (which is found out by asking: again after [`LONG_REST`]), blob files, and tables that lack what another damaged
-//! one of the same node lacks, too.
+//! Not repaired:
+//!
+//! * tables whose corruption is so poorly localized that more than [`MOST_BYTES`] would have to be fetched. This shows
+//!   only while fetching, and is retried after [`LONG_REST`] attempts;
+//! * blob files;
+//! * tables whose missing data is also missing from another corrupt table on the same node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,24 +30,24 @@ use crate::message::{Answer, Request, ViewRequest};
 use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 
-/// How often one looks for damage, and tries to mend it at first.
+/// Interval between checks for corruption, and the initial retry backoff.
 const LOOK: Duration = Duration::from_secs(1);
-/// The longest pause after it came to nothing.
+/// Maximum retry backoff.
 const REST: Duration = Duration::from_secs(600);
-/// So many tries are left out after one that asked for too much in vain: a day, at the longest pause. Less may be there
-/// by then.
+/// Attempts to skip after a repair exceeded [`MOST_BYTES`]: about a day at the maximum backoff. The range may hold less
+/// data by then.
 ///
-/// A prime, so that another node is asked first each time.
+/// A prime, so that each retry starts with a different peer.
 const LONG_REST: usize = 149;
-/// How often one looks whether files have become new enough, and how many times.
+/// Poll interval and maximum number of polls while waiting for the local files to become recent enough.
 const WAIT: Duration = Duration::from_millis(100);
 const WAITS: usize = 100;
-/// Most that is asked for to mend one table.
+/// Maximum bytes fetched to repair one table.
 const MOST_BYTES: usize = 128 << 20;
-/// About as much is in one answer.
+/// Approximate size of one response.
 pub(super) const ANSWER_BYTES: usize = 1 << 20;
 
-/// Mends what is found damaged, as long as the node runs.
+/// Task that repairs corrupt tables while the node runs.
 pub(super) async fn refill(inner: Arc<Inner>) {
     let mut pace = Pace::default();
     let mut tries = 0;
@@ -56,13 +59,13 @@ pub(super) async fn refill(inner: Arc<Inner>) {
             continue;
         }
         tries += 1;
-        // Whatever went wrong, the damage has been told, and is there to be tried again.
+        // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
         let all = inner.refill_all(db, tries, &mut too_much).await;
         pace.came_to(all.unwrap_or(false));
     }
 }
 
-/// When what came to nothing is tried again: after longer and longer pauses, until there is something new.
+/// Exponential backoff for failed repairs. Newly found corruption resets it.
 #[derive(Debug, Default)]
 struct Pace {
     tried: BTreeSet<FileId>,
@@ -71,7 +74,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// Whether to try now. REQUIRES: asked every [`LOOK`].
+    /// Whether to attempt a repair now. REQUIRES: called once per [`LOOK`].
     fn is_due(&mut self, damaged: BTreeSet<FileId>) -> bool {
         self.tried.retain(|file| damaged.contains(file));
         if !damaged.is_subset(&self.tried) {
@@ -94,12 +97,12 @@ impl Pace {
     }
 }
 
-/// Damage for which too much was asked, and at which try that is done again.
+/// Corruptions whose repair exceeded [`MOST_BYTES`], each with the attempt number at which to retry it.
 #[derive(Debug, Default)]
 struct TooMuch(Vec<(Damage, usize)>);
 
 impl TooMuch {
-    /// Forgets what is not there any more, or due again.
+    /// Removes the corruptions that are gone or due for a retry.
     fn keep(&mut self, damages: &[Damage], tries: usize) {
         self.0
             .retain(|(damage, due)| *due > tries && damages.contains(damage));
@@ -114,12 +117,12 @@ impl TooMuch {
     }
 }
 
-/// Why a table is not mended.
+/// Why a repair failed.
 enum Not {
-    /// To nobody who can be asked.
+    /// No peer could supply the data.
     Known,
     TooMuch,
-    /// What was waited for in vain.
+    /// The wait for the engine timed out in this state.
     Waited(Refill),
     Failed(Error),
 }
@@ -131,7 +134,7 @@ impl From<Error> for Not {
 }
 
 impl Not {
-    /// For people; `None` if the node is closed.
+    /// A message for the operator. `None` if the node is closed.
     fn reason(&self) -> Option<String> {
         Some(match self {
             Self::Known => {
@@ -151,7 +154,7 @@ impl Not {
 }
 
 impl Inner {
-    /// Tries to mend every damaged table; whether all are.
+    /// Tries to repair every corrupt table. Returns whether all repairs succeeded.
     async fn refill_all(
         self: &Arc<Self>,
         db: Db,
@@ -176,7 +179,7 @@ impl Inner {
             }
             match not {
                 Not::TooMuch => too_much.add(damage, tries),
-                // The disk takes or gives nothing at all, perhaps: the others need not send all that it lacks.
+                // The whole disk may be failing or full. Do not fetch data for the other tables.
                 Not::Failed(Error::Engine(
                     firn_engine::Error::Io(_) | firn_engine::Error::DiskFull(_),
                 )) => return Ok(false),
@@ -203,7 +206,7 @@ impl Inner {
             last = refilled.await?;
             match last {
                 Refill::Done(_) | Refill::Gone => return Ok(()),
-                // Once, when this node has applied what the other one had.
+                // Flush once, as soon as this node has applied everything in the peers' views.
                 Refill::NotYet if !is_flushed && Some(db.snapshot().seqno()) >= newest => {
                     is_flushed = true;
                     self.machine_job(|inner| inner.machine.flush_soon()).await?;
@@ -215,7 +218,7 @@ impl Inner {
         Err(Not::Waited(last))
     }
 
-    /// What others have where a table lacks something.
+    /// Fetches the table's unreadable key ranges from peers.
     async fn views(
         &self,
         damage: &Damage,
@@ -232,10 +235,10 @@ impl Inner {
                 let view = self.view(damage, rest.clone(), &mut others).await;
                 let view = view.ok_or(Not::Known)?;
                 let entries = view.entries.iter();
-                // And what keeps them.
+                // Include the memory overhead of each entry.
                 let size = |e: &ViewEntry| e.key.len() + e.value.len() + 2 * size_of::<ViewEntry>();
                 bytes += entries.map(size).sum::<usize>();
-                // There may be many without entries. Each has its keys three times.
+                // Count the view itself too, since there may be many empty ones. Each holds three keys.
                 let next = view.next.as_ref().map_or(0, Vec::len);
                 bytes += 3 * next + 2 * size_of::<RangeView>();
                 if bytes > MOST_BYTES {
@@ -252,7 +255,7 @@ impl Inner {
         Ok(views)
     }
 
-    /// What one of the others has in a range of keys, or in the beginning of it; `None`: nobody knows.
+    /// Fetches a key range, or its first part, from the first peer that can serve it. Returns `None` if no peer can.
     async fn view(
         &self,
         damage: &Damage,
@@ -279,7 +282,7 @@ impl Inner {
                     }
                 }
             }
-            // The next page is asked of who answered.
+            // Rotate only on failure, so that the next page is requested from the peer that responded.
             others.rotate_left(1);
         }
         None
@@ -295,14 +298,14 @@ impl Inner {
         others.map(peer).collect()
     }
 
-    /// The answer to another node.
+    /// Handles a view request from another node.
     pub(super) async fn answer_view(self: &Arc<Self>, asked: ViewRequest) -> Answer {
         let db = self.machine.db();
         let view = self.machine_job(move |_| {
             let view = db.view(asked.namespace, asked.range, ANSWER_BYTES)?;
             Ok((view.seqno >= asked.at_least).then_some(view))
         });
-        // Behind, closed or damaged itself: somebody else may know.
+        // If this node lags, is closed or is corrupt too, the requester tries another peer.
         Answer::View(view.await.unwrap_or(None))
     }
 }
@@ -317,7 +320,7 @@ mod tests {
     fn pauses_become_longer_until_there_is_new_damage() {
         let files = |ids: &[u64]| -> BTreeSet<FileId> { ids.iter().copied().map(FileId).collect() };
         let mut pace = Pace::default();
-        // How many looks until one tries, which comes to nothing.
+        // Counts the checks until the next attempt, and fails that attempt.
         let mut wait = |ids: &[u64]| {
             let looks = (1..1000).find(|_| pace.is_due(files(ids)));
             pace.came_to(false);

@@ -1,19 +1,19 @@
-//! What a cluster does about full disks.
+//! Handling of full disks in a cluster.
 //!
-//! Each node looks how much room its disk has, and leaves enough for what it has promised already: its log, and the
-//! memtables that are to be flushed. When there is less, the engine is told that the disk is full, as if a flush had
-//! found it so: it gives its ballast back, merges old files for the room that this makes, and looks for more.
-//! Snapshots are made and the log is purged as soon as they can be, as both hold files that were deleted.
+//! Each node polls its free space and reserves enough for its log and for the memtables that it has to flush. Below
+//! that, it tells the engine that the disk is full, just as a failed flush would. The engine then releases its ballast
+//! file, compacts old files with the freed space, and looks for more to reclaim. The node also takes snapshots and
+//! purges the log as early as possible, because old snapshots and log segments hold on to space.
 //!
-//! The leader asks all voters how large a write they have room for, and tells them the answer of the cluster: that
-//! of the best majority. Larger writes are refused before anything is done for them, but deletes never are. So there
-//! is room for these on every disk, and a cluster whose disks are all full is emptied by deleting and goes on by
-//! itself. A leader whose own disk is full while a majority has room hands over to one of these.
+//! The leader asks all voters for the largest write that they have space for, and announces the cluster's limit: the
+//! largest that a majority can accept. Larger writes are rejected before they are proposed. Deletes are exempt, and the
+//! reserve leaves space for them, so a cluster whose disks are all full recovers on its own once data is deleted. If
+//! the leader's disk is full and a majority has space, the leader transfers leadership to one of those nodes.
 //!
-//! Between two looks only a part of the room is given away, and then the next look is waited for. A disk may fill up
-//! faster than that, by others. So on a full disk the log takes only what fits into the files that it has, with some of
-//! that left for votes; a follower that has no more says so and is sent the entries again. What was flushed leaves the
-//! log all the same, for which no room is needed, and then there is more.
+//! Between two polls the leader admits writes for only a fraction of the free space, and then waits for the next poll.
+//! Other processes can still fill the disk faster. On a full disk the log therefore accepts only what fits in its
+//! existing segments, less a reserve for votes. A follower that has no space rejects the entries, and the leader
+//! resends them. Purging flushed entries needs no space, so it eventually frees some.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,42 +34,44 @@ use crate::replicator::{Role, Status};
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
 
-/// How often a node looks at its disk, and a leader at what it was told.
+/// Interval at which each node polls its free space and the leader recomputes the write limit.
 const LOOK: Duration = Duration::from_millis(200);
-/// How often it is looked whether the log is still being written.
+/// Poll interval while waiting for a background log write to finish.
 const SHORT: Duration = Duration::from_millis(2);
-/// A leader asks the others at every so-manieth look, and at each while there is less room than this.
+/// The leader queries the other voters on every `ASK`th poll, and on every poll while the write limit is below `NEAR`
+/// bytes.
 const ASK: u32 = 3;
 const NEAR: u64 = 1 << 30;
-/// A write takes room in the log, and again in a file; and what the others say may be from two looks before.
+/// A node's write limit is 1/`PARTS` of its free space. A write is stored twice (log and SSTable), and a peer's report
+/// may be two polls old.
 const PARTS: u64 = 2 * 3;
-/// The version of the protocol that has the question.
+/// The first protocol version that supports disk space requests.
 const PROTOCOL: u16 = 2;
-/// How long somebody else may take to lead until the next one is asked.
+/// Minimum interval between attempts to transfer leadership.
 const HANDOVER: Duration = Duration::from_secs(1);
 
-/// What is known of room.
+/// Disk space limits of this node and of the cluster.
 #[derive(Default)]
 pub(super) struct Room {
-    /// Writes of more bytes are refused by this disk.
+    /// The largest write, in bytes, that this node has space for.
     own: Limit,
-    /// The same of the others, as they said last.
+    /// The limit that each other voter last reported.
     others: Mutex<BTreeMap<NodeId, u64>>,
-    /// The same of the cluster, as this node decided as its leader, or was told.
+    /// The cluster's write limit, which this node computed as leader or received from the leader.
     cluster: Limit,
-    /// So much may still be proposed before the next look.
+    /// Bytes that may still be proposed before the next poll.
     left: Limit,
-    /// There was a look.
+    /// Signalled when the leader has recomputed the limit.
     looked: Notify,
-    /// Bytes of entries that consensus was given and that may not be in the log yet.
+    /// Bytes of entries that were handed to Raft but may not be in the log yet.
     entering: Arc<AtomicU64>,
-    /// How often the log had found no room by the last look.
+    /// The log's count of out-of-space errors at the last poll.
     shortages: AtomicU64,
-    /// For a planted bug.
+    /// Used only by [`Bug::FullForGood`].
     was_full: AtomicBool,
 }
 
-/// A number of bytes; all at first.
+/// A limit in bytes. Initially unlimited.
 struct Limit(AtomicU64);
 
 impl Default for Limit {
@@ -89,23 +91,23 @@ impl Limit {
 }
 
 impl Room {
-    /// Whether the cluster has room for nothing.
+    /// Whether the cluster has no space for any write.
     pub(super) fn is_full(&self) -> bool {
         self.cluster.get() == 0
     }
 
-    /// Whether some writes may soon be refused.
+    /// Whether space is low enough that writes may soon be rejected.
     pub(super) fn is_scarce(&self) -> bool {
         self.cluster.get() < NEAR
     }
 
-    /// Whether there is no room for a write of so many bytes, by what is known here.
+    /// Whether a write of `bytes` exceeds the cluster's last known limit.
     pub(super) fn is_too_large(&self, bytes: usize) -> bool {
         bytes as u64 > self.cluster.get()
     }
 }
 
-/// Entries that may not be in the log yet, for as long as it lives.
+/// Guard that counts bytes in `Room::entering` until it is dropped.
 pub(super) struct Entering {
     all: Arc<AtomicU64>,
     bytes: u64,
@@ -117,8 +119,8 @@ impl Drop for Entering {
     }
 }
 
-/// How large a write a majority of these voters has room for. Who cannot be reached has none, unless a majority cannot
-/// be reached: that is another matter.
+/// The largest write that a majority of `voters` has space for. Unreachable voters count as full. If no majority is
+/// reachable the result is unlimited, so that writes fail for lack of a quorum and not for a full disk.
 fn majority_has(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>) -> u64 {
     let mut each: Vec<u64> = voters.iter().filter_map(room).collect();
     each.sort_unstable_by(|a, b| b.cmp(a));
@@ -126,7 +128,7 @@ fn majority_has(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>
 }
 
 impl Inner {
-    /// Looks at this node's disk. Returns whether it is full.
+    /// Polls this node's free space and updates its limit. Returns whether the disk is full.
     async fn look_at_disk(self: &Arc<Self>) -> bool {
         let looked = self.machine_job(|inner| {
             let segment = inner.options.log.segment_bytes;
@@ -142,23 +144,23 @@ impl Inner {
                 false => left / PARTS,
             };
             inner.room.own.set(own);
-            // If that fails, the next look tries again.
+            // On failure the next poll retries.
             let _ = inner.log.set_scarce(is_full);
             Ok(is_full)
         });
-        // If the disk says nothing, nothing is known of it.
+        // If free space cannot be determined, assume that the disk is not full.
         looked.await.unwrap_or(false)
     }
 
-    /// Asks the other voters what they have room for.
+    /// Announces the cluster's write limit to the other voters and collects their own limits.
     async fn ask_for_room(&self, status: &Status) {
         let request: Bytes = Request::Room(self.room.cluster.get()).encode().into();
         let timeout = self.options.timing.election_max;
-        // Builds that do not know the question count as having room.
+        // Builds that do not support the request are assumed to have space.
         let knows = |id: &NodeId| self.world.transport.speaks(*id) >= Some(PROTOCOL);
         let others = status.voters().into_iter();
         let others: Vec<NodeId> = others.filter(|id| *id != self.id && knows(id)).collect();
-        // What somebody said counts as long as it is asked.
+        // Forget the reports of nodes that are no longer queried.
         self.room.others.lock().retain(|id, _| others.contains(id));
         let calls: Vec<_> = others
             .into_iter()
@@ -176,38 +178,38 @@ impl Inner {
             let Ok(answer) = call.await else { continue };
             let room = match Answer::decode(&answer) {
                 Ok(Answer::Room(bytes)) => bytes,
-                // Another build runs there by now.
+                // The node has restarted with an older build.
                 _ => u64::MAX,
             };
             self.room.others.lock().insert(id, room);
         }
     }
 
-    /// What the leader says the cluster has room for; the answer is what this node has room for.
+    /// Records the cluster's write limit from the leader and responds with this node's own limit.
     pub(super) fn answer_room(&self, cluster: u64) -> Answer {
-        // Who leads knows better than who did.
+        // The current leader ignores a stale leader's limit.
         if !matches!(self.leader(), Leader::Me) {
             self.room.cluster.set(cluster);
         }
         Answer::Room(self.room.own.get())
     }
 
-    /// Counts entries that consensus is given until they are in the log.
+    /// Counts `bytes` as headed for the log until the returned guard is dropped.
     pub(super) fn entering(&self, bytes: u64) -> Entering {
         let all = Arc::clone(&self.room.entering);
         all.fetch_add(bytes, Ordering::Relaxed);
         Entering { all, bytes }
     }
 
-    /// Whether there may be no room for another file of the log.
+    /// Whether there may be no space for another log segment.
     pub(super) fn is_tight(&self) -> bool {
         let shortages = self.room.shortages.load(Ordering::Relaxed);
         self.log.shortages() > shortages || self.machine.is_disk_full()
     }
 
-    /// Whether entries of so many bytes can be taken into the log. On a full disk only what fits into the files that
-    /// the log has: consensus would wait for what waits for room, and so would every vote.
-    /// `None`: that is not known while much is written.
+    /// Whether the log can accept `bytes` more of entries. On a full disk they must fit in the existing segments,
+    /// because an append that waits for space would block Raft, including votes. Returns `None` if a background write
+    /// makes the answer unknown.
     pub(super) fn has_room_in_log(&self, bytes: u64) -> Option<bool> {
         let entering = self.room.entering.load(Ordering::Relaxed);
         if self.log.is_short() {
@@ -219,7 +221,7 @@ impl Inner {
         }
     }
 
-    /// Decides, as the leader, how large writes may be. Returns who should lead instead, if anybody.
+    /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
     fn decide_on_room(&self, status: &Status, is_full: bool) -> Option<NodeId> {
         let fresh = self.options.timing.election_max * 2;
         let others = self.room.others.lock();
@@ -234,7 +236,7 @@ impl Inner {
         let sets = status.membership.voters.iter();
         let majority = sets.map(|voters| majority_has(voters, has)).min();
         let majority = majority.unwrap_or(u64::MAX);
-        // What is proposed now would wait here, even if the others took it.
+        // New entries would block in the leader's own log, even if the followers accepted them.
         let is_stuck = is_full && self.log.is_short();
         let most = if is_stuck { 0 } else { majority };
         self.room.cluster.set(most);
@@ -243,7 +245,8 @@ impl Inner {
         if !is_full {
             return None;
         }
-        // Only who said so has room, or the lead would go round among full nodes; older builds say nothing.
+        // Choose only nodes that have reported space, or leadership would rotate among full nodes. Older builds never
+        // report, so they qualify too.
         let says_so = |id: &NodeId| {
             let says = self.world.transport.speaks(*id) >= Some(PROTOCOL);
             others.contains_key(id) || !says
@@ -251,25 +254,25 @@ impl Inner {
         let voters = status.voters().into_iter();
         let able = voters.filter(|id| *id != self.id && says_so(id));
         let able = able.filter(|id| has(id).is_some_and(|room| room > 0));
-        // Who has room needs others that have, too.
+        // A transfer helps only if a majority has space.
         let able = able.filter(|_| majority > 0);
         able.max_by_key(|id| status.progress.get(id).copied().flatten())
     }
 
-    /// Waits for the next look if all has been given away that could be since the last one, and on a full disk until
-    /// it is known how much room the log has.
+    /// Waits for the next poll if this interval's allowance is used up. On a full disk, first waits until the log's
+    /// remaining space is known.
     pub(super) async fn wait_for_look(&self) {
         let begun = Instant::now();
         while self.has_room_in_log(0).is_none() && begun.elapsed() < LOOK * 2 {
             sleep(SHORT).await;
         }
         if self.room.left.get() == 0 && self.room.cluster.get() > 0 {
-            // If there is none, the disk does not answer: that is another matter.
+            // A timeout means that the disk is unresponsive, which is not handled here.
             let _ = timeout(LOOK * 2, self.room.looked.notified()).await;
         }
     }
 
-    /// Takes those writes out for which there is no room, and tells who waits for them.
+    /// Rejects the writes for which there is no space, and returns the rest.
     pub(super) fn refuse_without_room(&self, pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
         let mut bytes = 0;
         let (taken, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
@@ -283,11 +286,11 @@ impl Inner {
         });
         for pending in refused {
             let told = match pending.only_deletes() {
-                // What was flushed leaves the log, and then there is room for them.
+                // Retryable: purging flushed entries will make space in the log for the deletes.
                 true => Error::Overloaded,
                 false => Error::DiskFull,
             };
-            // Whoever asked may have given up.
+            // The caller may have dropped the receiver.
             let _ = pending.answer.send(Err(told));
         }
         let left = self.room.left.get();
@@ -296,7 +299,7 @@ impl Inner {
     }
 }
 
-/// Looks after room as long as the node runs.
+/// Task that monitors disk space while the node runs.
 pub(super) async fn look_after_room(inner: Arc<Inner>) {
     let mut looks = 0_u32;
     let (mut handed_over, mut asked_in): (Option<Instant>, _) = (None, 0);
@@ -308,7 +311,7 @@ pub(super) async fn look_after_room(inner: Arc<Inner>) {
             continue;
         }
         looks = looks.wrapping_add(1);
-        // Who has just come to lead knows nothing yet.
+        // A new leader has no current reports, so it queries immediately.
         let is_new = std::mem::replace(&mut asked_in, status.term) != status.term;
         if is_new || looks.is_multiple_of(ASK) || is_full || inner.room.is_scarce() {
             inner.ask_for_room(&status).await;
@@ -318,7 +321,7 @@ pub(super) async fn look_after_room(inner: Arc<Inner>) {
         };
         if handed_over.is_none_or(|at| at.elapsed() >= HANDOVER) {
             handed_over = Some(Instant::now());
-            // If nothing comes of it, somebody is asked again.
+            // If the transfer fails, a later poll retries.
             let _ = inner.raft.trigger().transfer_leader(to).await;
         }
     }

@@ -1,4 +1,4 @@
-//! How a node learns the cluster's time, tells it, and lets it pass. What it is: [`crate::time`].
+//! Synchronizes cluster time (see [`crate::time`]) between nodes and advances it in the state machine.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use crate::time::Opinion;
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
 
-/// How often a leader says what time it is, and asks what the others' clocks say.
+/// Interval at which the leader sends cluster time and samples the other voters' clocks.
 const TELL: Duration = Duration::from_secs(2);
-/// Whoever reads waits for an entry when the time of the last one is so far behind.
+/// A read waits for a time entry if the state machine's time lags by this much.
 const LATE: Duration = TIME_STEP.saturating_mul(2);
-/// How far time may be behind while nobody reads but those who take what there is.
+/// Maximum lag of the state machine's time when there are no reads, or only stale ones.
 const IDLE: Duration = Duration::from_secs(30);
-/// For how long nobody who reads waits for an entry after one did in vain.
+/// After a time entry fails to commit, reads do not wait for another one for this long.
 const STUCK: Duration = Duration::from_secs(10);
-/// The version of the protocol from which on nodes know of the time.
+/// The first protocol version that supports time requests and TTLs.
 const VERSION: u16 = 2;
 
 impl Inner {
-    /// The time by which values expire, in Unix milliseconds, as well as this node knows it.
+    /// This node's estimate of cluster time, which governs expiry, in Unix milliseconds.
     pub(super) fn time_ms(&self) -> u64 {
         self.time.now_ms().unwrap_or(0).max(self.machine.time_ms())
     }
 
-    /// Answers another node, which may have said what time it is.
+    /// Handles a time request. `told` is the sender's cluster time, if it knows it.
     pub(super) async fn answer_time(&self, told: Option<u64>) -> Answer {
-        // Who leads knows better than who did.
+        // The current leader ignores a stale leader's time.
         if let Some(time_ms) = told
             && !matches!(self.leader(), Leader::Me)
         {
@@ -49,8 +49,8 @@ impl Inner {
         Answer::Time { wall_ms, time_ms }
     }
 
-    /// What this node's wall clock shows, and what it was told. Who was told nothing since its start says what time it
-    /// is at the earliest in place of the first.
+    /// Returns this node's wall clock and cluster time. If cluster time is unknown, the saved offset is subtracted from
+    /// the wall clock.
     fn say_time(&self) -> (u64, Option<u64>) {
         let (wall_ms, time_ms) = (self.time.wall_ms(), self.time.now_ms());
         match time_ms {
@@ -59,8 +59,8 @@ impl Inner {
         }
     }
 
-    /// Writes down how far the time is behind this node's wall clock, if that has changed. A disk that does not take it
-    /// keeps nobody from going on: it is needed after all nodes were stopped, and where clocks differ.
+    /// Saves the offset between the wall clock and cluster time if it has changed. Write errors are ignored, because
+    /// the offset matters only after a full cluster restart with skewed clocks.
     async fn keep_lag(&self) {
         let (wall_ms, Some(time_ms)) = self.say_time() else {
             return;
@@ -79,8 +79,9 @@ impl Inner {
         let _ = told.await;
     }
 
-    /// Asks all voters what time it is, and tells them if this node knows. `None`: no majority answered. Builds that
-    /// know nothing of it have no opinion. Who is late is waited for a little, or not.
+    /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a
+    /// quorum. Older builds count toward the quorum but give no sample. If `waits` is set, waits briefly for more
+    /// responses after reaching a quorum.
     async fn ask_time(&self, waits: bool) -> Option<Vec<Opinion>> {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
@@ -118,14 +119,14 @@ impl Inner {
         has_majority(answers).then_some(opinions)
     }
 
-    /// Returns when this node, which has come to lead, knows the time: then all that was before its own entries is
-    /// applied. `false`: it leads no more.
+    /// On a new leader, waits until all entries of earlier terms are applied and cluster time is established. Returns
+    /// false if this node is no longer the leader.
     pub(super) async fn take_over_time(&self) -> bool {
         let (term, _) = self.term_and_leader();
         if self.time_term.load(Ordering::Relaxed) == term {
             return self.still_leads();
         }
-        // Whoever proposes something then is told.
+        // If Raft has stopped, return true so that the following proposal reports the error.
         let has_ended = || {
             let metrics = self.raft.metrics();
             metrics.borrow_watched().running_state.is_err()
@@ -138,12 +139,13 @@ impl Inner {
             if !self.still_leads() || self.term_and_leader().0 != term {
                 return false;
             }
-            // Looking up now and then, for when the node is closed.
+            // Wake up periodically to notice shutdown.
             if let Ok(Err(_)) = timeout(UPKEEP, metrics.changed()).await {
                 return true;
             }
         }
-        // Nothing is written by a time that a majority could not go on from after a stop of all.
+        // Send the time to a quorum before using it in an entry, so that the cluster can continue from it after a full
+        // restart.
         let mut is_told = false;
         while !is_told {
             if has_ended() {
@@ -160,7 +162,7 @@ impl Inner {
             match self.ask_time(!is_known).await {
                 Some(_) if is_known => is_told = true,
                 Some(opinions) => self.time.begin(&opinions),
-                // Those who cannot be reached say so at once.
+                // Calls to unreachable nodes fail immediately, so back off.
                 None => sleep(self.options.timing.heartbeat).await,
             }
         }
@@ -168,7 +170,7 @@ impl Inner {
         self.still_leads()
     }
 
-    /// How far the time of the last entry is behind, if values may expire.
+    /// How far the state machine's time lags behind cluster time. Zero if no value can expire.
     fn lateness(&self) -> Duration {
         if !self.machine.may_expire() {
             return Duration::ZERO;
@@ -177,14 +179,15 @@ impl Inner {
         self.time.now_ms().map_or(Duration::MAX, behind)
     }
 
-    /// Lets time pass if it is behind by so much, and this node leads.
+    /// On an idle leader, proposes an empty entry if the state machine's time lags by at least `step`.
     fn pass_time(&self, step: Duration) {
         if self.writes.is_quiet() && self.lateness() >= step && self.still_leads() {
             self.writes.push_nothing();
         }
     }
 
-    /// Whether this node, if it leads, may be read without an entry for the time; one is on its way if it soon may not.
+    /// Whether the state machine's time is recent enough for a read on the leader. Proposes a time entry early if it
+    /// soon will not be.
     pub(super) fn is_in_time(&self) -> bool {
         let lateness = self.lateness();
         if lateness >= TIME_STEP && lateness < LATE {
@@ -193,7 +196,8 @@ impl Inner {
         lateness < LATE
     }
 
-    /// Up to which entry the state is needed for a read that needs it up to `index`: what has expired is gone.
+    /// Returns a read index of at least `index` at which expired values are no longer visible. Commits a time entry
+    /// first if necessary.
     pub(super) async fn in_time(&self, index: u64) -> u64 {
         let now = || self.world.env.clock.monotonic();
         if self.is_in_time() || now() < *self.time_stuck.lock() {
@@ -202,7 +206,7 @@ impl Inner {
         let most = self.options.timing.election_max;
         match timeout(most, self.submit(Vec::new(), true)).await {
             Ok(Ok((id, _))) => index.max(id.index),
-            // A leader that cannot write can still be read, and not every reader waits to find out.
+            // A leader that cannot write still serves reads. Spare later reads the same wait.
             _ => {
                 *self.time_stuck.lock() = now() + STUCK;
                 index
@@ -210,13 +214,13 @@ impl Inner {
         }
     }
 
-    /// Whether a node's build knows of no lifetimes.
+    /// Whether the node's build supports only absolute expiry times and not TTLs.
     pub(super) fn knows_moments_only(&self, node: NodeId) -> bool {
         let speaks = self.world.transport.speaks(node);
         speaks.is_some_and(|version| version < VERSION)
     }
 
-    /// What time a leader makes it that knows of no lifetimes: that of an entry without a write.
+    /// Gets the time of a leader that does not support TTLs, by proposing an empty entry and reading its timestamp.
     pub(super) async fn time_of_older(&self, leader: &Peer) -> Result<u64> {
         let request = Request::Propose(Vec::new()).encode().into();
         let most = self.options.timing.election_max * 2;
@@ -235,13 +239,14 @@ impl Inner {
                 }
                 Ok(self.machine.time_ms())
             }
-            // Nothing was to be written.
+            // The proposal had no writes, so any failure is safe to retry.
             _ => Err(Error::NoQuorum),
         }
     }
 }
 
-/// Tells the others the time while this node leads, follows their clocks, and lets time pass though nobody reads.
+/// Leader task: distributes cluster time, slews it toward the wall clocks, and advances the state machine's time when
+/// there are no reads.
 pub(super) async fn keep_time(inner: Arc<Inner>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(TELL).await;
@@ -253,7 +258,7 @@ pub(super) async fn keep_time(inner: Arc<Inner>) {
             && let Some(opinions) = inner.ask_time(true).await
             && inner.still_leads()
         {
-            // What was written before this node came to lead may not be applied yet.
+            // Entries of earlier terms, which may hold expiring values, may not be applied yet.
             let is_known = inner.time_term.load(Ordering::Relaxed) == inner.term_and_leader().0;
             let may_expire = !is_known
                 || inner.machine.may_expire()

@@ -1,5 +1,5 @@
-//! The way of writes from the queue into entries: many share one, see [`gather`](crate::gather); on a node that
-//! does not lead, they go to the leader.
+//! The write queue. The leader batches queued writes into entries (see [`gather`](crate::gather)), and a follower
+//! forwards them to the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -26,17 +26,17 @@ use crate::raft::rt::LocalInstant;
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 use crate::types::LogId;
 
-/// More bytes are put together in the background.
+/// Batches larger than this are encoded in the background.
 const INLINE_BYTES: usize = 256 << 10;
 
 pub(super) type Proposed = Result<(LogId, Vec<Outcome>)>;
 type Called = BoxFuture<'static, std::result::Result<Bytes, TransportError>>;
 
-/// Writes that stay together.
+/// A group of writes that must go into the same entry.
 pub(super) struct PendingWrite {
     writes: Vec<Write>,
     bytes: usize,
-    /// Another node passed them on.
+    /// Whether another node forwarded the writes. They are not forwarded again.
     is_forwarded: bool,
     pub(super) answer: oneshot::Sender<Proposed>,
 }
@@ -51,38 +51,38 @@ impl PendingWrite {
     }
 }
 
-/// What waits to be proposed, and what is on its way.
+/// Queued and in-flight writes.
 #[derive(Default)]
 pub(super) struct Writes {
     queue: Queue<PendingWrite>,
-    /// Of those that are queued.
+    /// Bytes of queued writes.
     bytes: AtomicUsize,
-    /// Writes in the queue.
+    /// Number of queued writes.
     count: AtomicUsize,
     gather: Mutex<Gather>,
-    /// When an entry was done last.
+    /// When the last entry completed.
     done: Mutex<Option<LocalInstant>>,
-    /// For which [`Machine::cut_due`](crate::machine::Machine::cut_due) a cut was proposed last.
+    /// The [`Machine::cut_due`](crate::machine::Machine::cut_due) value for which a cut was last proposed.
     cut_proposed: AtomicU64,
-    /// Entries on their way to a majority.
+    /// Number of entries that await a quorum.
     in_flight: AtomicUsize,
-    /// One of them is done.
+    /// Signalled when an in-flight entry completes.
     room: Notify,
 }
 
 impl Writes {
-    /// Groups of writes that wait for their turn, and their bytes.
+    /// The number of queued write groups and their total bytes.
     pub(super) fn queued(&self) -> (usize, usize) {
         let groups = self.queue.items.lock().len();
         (groups, self.bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether no entry is on its way.
+    /// Whether no entry is in flight.
     pub(super) fn is_quiet(&self) -> bool {
         self.in_flight.load(Ordering::Acquire) == 0
     }
 
-    /// Has an entry proposed even if nothing is to be written: time passes with it.
+    /// Queues an empty proposal, which advances the state machine's time.
     pub(super) fn push_nothing(&self) {
         let (answer, _) = oneshot::channel();
         self.queue.push(PendingWrite {
@@ -93,7 +93,7 @@ impl Writes {
         });
     }
 
-    /// Wakes whoever waits here, to see that the node is closed.
+    /// Wakes the proposer task so that it notices shutdown or loss of quorum.
     pub(super) fn wake(&self) {
         self.queue.came.notify_one();
         self.room.notify_one();
@@ -105,7 +105,7 @@ impl Writes {
 }
 
 impl Inner {
-    /// Puts writes into the queue and waits for what becomes of them.
+    /// Queues writes and waits for their outcomes.
     pub(super) async fn submit(&self, mut writes: Vec<Write>, is_forwarded: bool) -> Proposed {
         if planted::is(Bug::WallMoments) {
             let wall_ms = self.time.wall_ms();
@@ -115,7 +115,7 @@ impl Inner {
             return Err(Error::Closed);
         }
         let bytes = writes.iter().map(|write| write.as_bytes().len() + 64).sum();
-        // One write is taken however large it is, if nothing else waits.
+        // An empty queue accepts a write of any size.
         let before = self.writes.bytes.fetch_add(bytes, Ordering::AcqRel);
         if before > 0 && before + bytes > self.options.queue_bytes {
             self.writes.bytes.fetch_sub(bytes, Ordering::AcqRel);
@@ -130,15 +130,15 @@ impl Inner {
             answer,
         });
         if self.is_closed.load(Ordering::Acquire) {
-            // It may have been closed, and the queue emptied, in between.
+            // The node may have closed and drained the queue just before the push.
             self.fail_all(&|| Error::Closed);
         }
         let lost = || Err(Error::Unknown("the node was closed".into()));
         answered.await.unwrap_or_else(|_| lost())
     }
 
-    /// Takes the next entry's worth of writes out of the queue. Whoever stopped waiting for an answer was told
-    /// that it is not known: what nobody waits for is left out, or it might be written much later.
+    /// Dequeues the writes for the next entry. Drops writes whose callers have stopped waiting: they were told that the
+    /// outcome is unknown, and the writes should not take effect much later.
     pub(super) fn take_writes(&self) -> Vec<PendingWrite> {
         let mut queue = self.writes.queue.items.lock();
         let mut taken = Vec::new();
@@ -164,7 +164,7 @@ impl Inner {
         matches!(self.leader(), Leader::Me) && !self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Waits for the turn of the next entry.
+    /// Waits until another entry may be in flight, or this node is no longer the leader.
     async fn wait_for_turn(&self) {
         let is_next = || {
             let gather = self.writes.gather.lock();
@@ -175,12 +175,12 @@ impl Inner {
             self.writes.in_flight.load(Ordering::Acquire) < most
         };
         while !is_next() && self.still_leads() {
-            // Looking up now and then: entries of a leader that was cut off stay on their way.
+            // Wake up periodically, because the entries of a partitioned leader never complete.
             let _ = timeout(UPKEEP, self.writes.room.notified()).await;
         }
     }
 
-    /// Waits for those whose writes are likely to come in a moment (see [`Gather`]).
+    /// Waits briefly for expected writes, to form a larger batch (see [`Gather`]).
     async fn gather_writes(&self) {
         let writes = &self.writes;
         let idle = writes
@@ -199,14 +199,14 @@ impl Inner {
             }
         };
         let _ = timeout(most, all).await;
-        // Late or not, what counts is who is there.
+        // Check the queue and not the timeout result: the batch may have filled as the timer fired.
         if !is_there() {
             writes.gather.lock().missed(writes.count());
         }
     }
 
-    /// Proposes that all nodes retire their memtables, once for each time that this one's are nearly full. If it comes
-    /// to nothing, or too late, each does so by itself.
+    /// Proposes a memtable cut, once each time the leader's memtables are nearly full. If the cut fails or comes too
+    /// late, each node rotates its memtables on its own.
     async fn propose_cut(&self) {
         let Some(due) = self.machine.cut_due() else {
             return;
@@ -216,24 +216,24 @@ impl Inner {
         }
     }
 
-    /// Proposes that all nodes retire their memtables if that frees space: nobody may write for long, and what was
-    /// deleted or has expired would stay.
+    /// Proposes a memtable cut if that would free space. Without further writes, deleted and expired data would
+    /// otherwise stay on disk indefinitely.
     pub(super) async fn give_space_back(&self) {
         if matches!(self.leader(), Leader::Me) && self.machine.wants_cut() {
-            // If it comes to nothing, the next look asks again.
+            // If this fails, the next check proposes the cut again.
             let _ = self.raft.client_write_ff(Data(command::cut()), None).await;
         }
     }
 
-    /// Puts writes together, in the background if that takes long. `None`: the node is closing.
+    /// Builds a command from the writes, in the background if they are large. Returns `None` if the node is closing.
     async fn put_together(self: &Arc<Self>, pending: &[PendingWrite]) -> Option<CommandBuilder> {
         let writes = pending.iter().flat_map(|pending| &pending.writes);
         if writes.clone().any(|write| !write.lifetimes().is_empty()) {
-            // Before they get their moments.
+            // Set this before the TTLs are converted to expiry times.
             self.has_lifetimes.store(true, Ordering::Relaxed);
         }
         let bytes: usize = pending.iter().map(|pending| pending.bytes).sum();
-        // The time is known since this node came to lead.
+        // `take_over_time` has established cluster time for this term.
         let mut builder = CommandBuilder::new(self.time_ms());
         if bytes <= INLINE_BYTES {
             writes.for_each(|write| builder.add(write));
@@ -257,7 +257,7 @@ impl Inner {
         self.tallies.entries.fetch_add(1, Ordering::Relaxed);
         let Some(builder) = builder else {
             for pending in pending {
-                // Whoever asked may have given up.
+                // The caller may have dropped the receiver.
                 let _ = pending.answer.send(Err(Error::Closed));
             }
             return;
@@ -266,7 +266,7 @@ impl Inner {
         let entering = self.entering(data.0.len() as u64);
         let (tell, told) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
-            // The task below waits for it, unless the node is gone.
+            // The task below holds the receiver unless the node has stopped.
             let _ = tell.send(result);
         }));
         if let Err(error) = self.raft.client_write_ff(data, Some(reply)).await {
@@ -292,12 +292,12 @@ impl Inner {
                     let mut outcomes = response.data.into_iter();
                     for pending in pending {
                         let own = outcomes.by_ref().take(pending.writes.len()).collect();
-                        // Whoever asked may have given up.
+                        // The caller may have dropped the receiver.
                         let _ = pending.answer.send(Ok((id, own)));
                     }
                 }
                 Ok(Err(error)) => {
-                    // The only one that says that nothing was written.
+                    // Only `ForwardToLeader` guarantees that nothing was written.
                     let leader = match &error {
                         ClientWriteError::ForwardToLeader(forward) => Some(forward.leader_id),
                         _ => None,
@@ -307,14 +307,12 @@ impl Inner {
                             Some(leader) => Error::NotLeader { leader },
                             None => Error::Unknown(error.to_string()),
                         };
-                        // As above.
                         let _ = pending.answer.send(Err(told));
                     }
                 }
                 Err(_) => {
                     for pending in pending {
                         let lost = Error::Unknown("the node stopped".into());
-                        // As above.
                         let _ = pending.answer.send(Err(lost));
                     }
                 }
@@ -334,7 +332,7 @@ impl Inner {
         transport.call(leader, Class::Log, request, timeout)
     }
 
-    /// The same for many bytes, which are put together in the background.
+    /// Like `call_leader`, but encodes the request in the background. For large writes.
     fn call_with_many_bytes(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
@@ -347,7 +345,8 @@ impl Inner {
         })
     }
 
-    /// The same for a leader that knows of no lifetimes: it is asked what time it makes it.
+    /// Like `call_leader`, for a leader whose build does not support TTLs. Gets the leader's time first and sends
+    /// absolute expiry times.
     fn call_older(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
@@ -358,7 +357,7 @@ impl Inner {
         })
     }
 
-    /// Passes writes on to the leader, as one request.
+    /// Forwards writes to the leader as one request. Rejects writes that were already forwarded once.
     fn forward_writes(self: &Arc<Self>, leader: &Peer, pending: Vec<PendingWrite>) {
         let (own, forwarded): (Vec<_>, Vec<_>) = pending
             .into_iter()
@@ -367,7 +366,7 @@ impl Inner {
             let told = Error::NotLeader {
                 leader: Some(leader.id),
             };
-            // Whoever asked may have given up.
+            // The caller may have dropped the receiver.
             let _ = pending.answer.send(Err(told));
         }
         if own.is_empty() {
@@ -383,7 +382,7 @@ impl Inner {
         let call = if are_living && self.knows_moments_only(leader.id) {
             self.call_older(leader, writes)
         } else if bytes <= INLINE_BYTES {
-            // It has its place in the order at once.
+            // Call the transport synchronously, which fixes the request's order.
             self.call_leader(leader, writes)
         } else {
             self.call_with_many_bytes(leader, writes)
@@ -395,12 +394,12 @@ impl Inner {
                     Ok(Answer::Propose(id, outcomes)) if outcomes.len() == count => {
                         Ok((id, outcomes))
                     }
-                    // An older build since the last time: it did nothing.
+                    // The leader has restarted with an older build. It wrote nothing.
                     Ok(Answer::Refused(Refusal::Malformed(_))) if are_living => {
                         Err(Refusal::NotLeader(None))
                     }
                     Ok(Answer::Refused(refusal)) => Err(refusal),
-                    // It may well have written.
+                    // The leader may still have written the entry.
                     other => Err(Refusal::Unknown(format!("the leader answered {other:?}"))),
                 },
                 Err(TransportError::Unreachable(_)) => Err(Refusal::NotLeader(None)),
@@ -411,20 +410,19 @@ impl Inner {
                     let mut outcomes = outcomes.into_iter();
                     for pending in own {
                         let its = outcomes.by_ref().take(pending.writes.len()).collect();
-                        // Whoever asked may have given up.
+                        // The caller may have dropped the receiver.
                         let _ = pending.answer.send(Ok((id, its)));
                     }
                 }
                 Err(refusal) => {
                     for pending in own {
-                        // Who leads says so, as builds that do not know full disks understand it.
+                        // The leader reports full disks as `Overloaded`, which older builds understand.
                         let has_no_room = refusal == Refusal::Overloaded
                             && inner.room.is_too_large(pending.bytes);
                         let told = match has_no_room {
                             true => Error::DiskFull,
                             false => refused(refusal.clone()),
                         };
-                        // As above.
                         let _ = pending.answer.send(Err(told));
                     }
                 }
@@ -433,12 +431,12 @@ impl Inner {
     }
 }
 
-/// Whether an entry with so much takes no more.
+/// Whether an entry of this size is full.
 fn is_whole_entry(bytes: usize, writes: usize) -> bool {
     bytes >= ENTRY_BYTES || writes >= ENTRY_WRITES
 }
 
-/// Proposes what is queued, or passes it on.
+/// The proposer task: proposes queued writes, or forwards them to the leader.
 pub(super) async fn propose(inner: Arc<Inner>) {
     while inner.writes.queue.some(&inner.is_closed).await.is_some() {
         match inner.leader() {
@@ -446,7 +444,7 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 inner.wait_for_turn().await;
                 if inner.still_leads() {
                     inner.gather_writes().await;
-                    // One that was small enough to go beside another may not be any more.
+                    // The batch may have grown too large to be sent alongside another entry.
                     inner.wait_for_turn().await;
                 }
                 if !inner.take_over_time().await {
@@ -461,7 +459,8 @@ pub(super) async fn propose(inner: Arc<Inner>) {
             }
             Leader::Other(peer) => {
                 let pending = inner.take_writes();
-                // A request is taken or refused as a whole, and deletes are never refused for want of room.
+                // The leader accepts or rejects a request as a whole. When space is low, send deletes separately,
+                // because they must not be rejected for a full disk.
                 let (alone, others) = pending
                     .into_iter()
                     .partition(|pending| inner.room.is_scarce() && pending.only_deletes());
@@ -470,7 +469,7 @@ pub(super) async fn propose(inner: Arc<Inner>) {
             }
             Leader::Nobody | Leader::Alone => {
                 for pending in inner.take_writes() {
-                    // Whoever asked may have given up.
+                    // The caller may have dropped the receiver.
                     let _ = pending.answer.send(Err(inner.nobody()));
                 }
             }

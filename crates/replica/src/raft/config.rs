@@ -1,22 +1,22 @@
-//! The library's types, made of ours, and its settings.
+//! openraft's type configuration and settings, and conversions between its types and ours.
 //!
-//! # Settings, and why
+//! # Settings
 //!
-//! * `enable_leader_restore` is **off, whatever its default**. With it a leader that restarts goes on
-//!   leading its old term without an election. The library sends entries to followers before they are
-//!   on the leader's own disk; so if the leader lost its unsynced tail with the power, it hands out the
-//!   same log ids a second time, for other entries, and followers take equal ids for equal entries:
-//!   committed data diverges in silence. A test shows both.
-//! * Pre-vote is on: a node that cannot win does not disturb a leader that works.
-//! * `quorum_loss_probe_interval` is twice the largest election timeout: a leader without a majority
-//!   stops its heartbeats for as long, so that those who still hear it can elect another one.
-//! * A follower may have lost the end of its log: the one kind of damage that looks like a tail that was never
-//!   synced. The leader finds out by its next heartbeat, which names what the follower should have, forgets what it
-//!   knew of this follower and looks for where the logs agree. What a majority had once stays committed; the
-//!   follower counts for nothing new before it has that again. Without this (`allow_log_reversion`) the leader would
-//!   go on believing that the follower has everything, and never send it again.
-//! * No snapshot by itself: the node asks for one when its log has grown, after a flush.
-//! * One leader a term, as in the paper: a vote is for one node, and a log id is a term and an index.
+//! * `enable_leader_restore` **must be off, whatever its default**. It lets a restarted leader resume its old term
+//!   without an election. openraft replicates entries before they are durable on the leader, so a leader that lost its
+//!   unsynced tail in a power failure would reuse log IDs for different entries. Followers treat equal IDs as equal
+//!   entries, and committed data would silently diverge. A test covers both settings.
+//! * Pre-vote is on, so a node that cannot win an election does not disrupt a working leader.
+//! * `quorum_loss_probe_interval` is twice the maximum election timeout. A leader without a quorum pauses its
+//!   heartbeats for that long, so that the followers it still reaches can elect a new one.
+//! * `allow_log_reversion` is on, because a follower can lose the end of its log through corruption that looks like an
+//!   unsynced tail. The leader detects this with its next heartbeat, which names the entry that the follower should
+//!   have. It then resets the follower's progress and searches for the last matching entry. Committed entries stay
+//!   committed, and the follower counts toward new commits only after it has caught up. Without this setting the leader
+//!   would never resend the lost entries.
+//! * Automatic snapshots are off. The node triggers one, with a flush, when its log has grown.
+//! * Each term has at most one leader, as in the Raft paper. A vote names one node, and a log ID is a term and an
+//!   index.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,7 +32,7 @@ use crate::error::{Error, Result};
 use crate::raft::rt::Runtime;
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 
-/// What an entry carries: an encoded command.
+/// The application data of an entry: an encoded command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Data(pub(crate) Bytes);
 
@@ -42,7 +42,7 @@ impl fmt::Display for Data {
     }
 }
 
-/// Runs with what became of a proposal. Dropped if that will never be known.
+/// Callback for the result of a proposal. Dropped without being called if the result will never be known.
 pub(crate) struct Reply<T>(pub(crate) Box<dyn FnOnce(T) + Send>);
 
 impl<T: Send + 'static> Responder<Types, T> for Reply<T> {
@@ -51,7 +51,7 @@ impl<T: Send + 'static> Responder<Types, T> for Reply<T> {
     }
 }
 
-/// The library's types.
+/// openraft's type configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Types;
 
@@ -88,14 +88,14 @@ impl RaftTypeConfig for Types {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// How long a node waits before it does something about silence.
+/// Raft's heartbeat interval and election timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How often a leader lets followers know that it is there.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// A follower that hears nothing for a random time from this...
+    /// Lower bound of the randomized election timeout.
     pub election_min: Duration,
-    /// ...to this calls an election. It is also how long a leader's lease lasts.
+    /// Upper bound of the randomized election timeout. Also the duration of the leader lease.
     pub election_max: Duration,
 }
 
@@ -109,12 +109,11 @@ impl Default for Timing {
     }
 }
 
-/// How long a leader waits before it sends entries again to a node that cannot be reached. Each time they
-/// are read from the log first, so this grows; a node that answers heartbeats again does not wait for it
-/// (see `Returned`).
+/// Backoff for replication to an unreachable node. It grows because each attempt reads entries from the log. It is
+/// reset when the node answers heartbeats again (see `Returned`).
 const RETRY: &str = "50ms 100ms ...500ms";
 
-/// The settings; see the module's page.
+/// Builds openraft's settings. The [module documentation](self) explains them.
 pub(crate) fn config(timing: &Timing) -> Result<Config> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
@@ -127,13 +126,13 @@ pub(crate) fn config(timing: &Timing) -> Result<Config> {
         quorum_loss_probe_interval: Some(2 * ms(timing.election_max)),
         allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
-        // What may go is told to it, see `budget`.
+        // The node triggers purges itself (see `budget`).
         max_in_snapshot_log_to_keep: u64::MAX,
-        // A snapshot helps a follower only where the log does not reach: while it does, the log is
-        // sent, however far behind the follower is.
+        // Replicate from the log whenever it still has the entries, however far the follower lags. Send a snapshot only
+        // if they were purged.
         replication_lag_threshold: u64::MAX / 4,
-        // Sending and installing a snapshot takes as long as it takes; the transport notices a
-        // connection that died.
+        // Effectively no timeout: a snapshot transfer can take arbitrarily long, and the transport detects dead
+        // connections.
         install_snapshot_timeout: 24 * 60 * 60 * 1000,
         removed_leader_step_down: StepDownPolicy::After(ms(timing.election_min)),
         max_payload_entries: 1024,

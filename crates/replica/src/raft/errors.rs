@@ -1,4 +1,4 @@
-//! What the library's errors and answers mean to callers and to other nodes.
+//! Conversions between openraft's errors and responses, this crate's errors, and wire messages.
 
 use openraft::errors::{
     ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
@@ -9,14 +9,14 @@ use crate::error::Error;
 use crate::message::{Answer, Refusal, VoteAnswer, VoteRequest};
 use crate::raft::config::{Types, log_id, raft_log_id, raft_vote, vote};
 
-/// Who leads instead.
+/// Converts a redirect to the leader.
 pub(crate) fn not_leader(forward: &ForwardToLeader<Types>) -> Error {
     Error::NotLeader {
         leader: forward.leader_id,
     }
 }
 
-/// Why a proposal failed.
+/// Converts the error of a proposal, including fatal Raft errors.
 pub(crate) fn write_error(error: RaftError<Types, ClientWriteError<Types>>) -> Error {
     match error {
         RaftError::Fatal(error) => Error::Failed(error.to_string()),
@@ -24,12 +24,12 @@ pub(crate) fn write_error(error: RaftError<Types, ClientWriteError<Types>>) -> E
     }
 }
 
-/// The same, said by the one that leads.
+/// Converts the non-fatal error of a proposal.
 pub(crate) fn client_error(error: ClientWriteError<Types>) -> Error {
     match error {
         ClientWriteError::ForwardToLeader(forward) => not_leader(&forward),
         ClientWriteError::LogEntryDiscarded(_) => Error::Unknown("the leader changed".into()),
-        // Another change is on its way.
+        // Another membership change is in progress.
         ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
             Error::Overloaded
         }
@@ -38,7 +38,7 @@ pub(crate) fn client_error(error: ClientWriteError<Types>) -> Error {
     }
 }
 
-/// What a refusal by another node means here.
+/// Converts another node's refusal to a local error.
 pub(crate) fn refused(refusal: Refusal) -> Error {
     match refusal {
         Refusal::NotLeader(leader) => Error::NotLeader { leader },
@@ -46,25 +46,25 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::Unknown(detail) => Error::Unknown(detail),
         Refusal::Overloaded => Error::Overloaded,
         Refusal::Malformed(detail) => Error::Protocol(detail),
-        // It did nothing, and somebody else will lead.
+        // The failed node wrote nothing, and another node will become leader.
         Refusal::Failed(_) => Error::NotLeader { leader: None },
     }
 }
 
-/// What an error here means to the node that asked.
+/// Converts a local error to a refusal for the requesting node.
 pub(crate) fn refusal(error: Error) -> Refusal {
     match error {
         Error::NotLeader { leader } => Refusal::NotLeader(leader),
         Error::NoQuorum => Refusal::NoQuorum,
         Error::Unknown(detail) => Refusal::Unknown(detail),
-        // That the disks are full, the leader says apart: builds that do not know it are told to come again.
+        // Older builds know no disk-full refusal, so ask them to retry. The leader announces full disks separately.
         Error::Overloaded | Error::DiskFull => Refusal::Overloaded,
         Error::InvalidArgument(detail) => Refusal::Malformed(detail),
         error => Refusal::Failed(error.to_string()),
     }
 }
 
-/// Why a node may not be read.
+/// Converts the error of a linearizable read.
 pub(crate) fn read_error(error: RaftError<Types, LinearizableReadError<Types>>) -> Error {
     match error {
         RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
@@ -75,7 +75,7 @@ pub(crate) fn read_error(error: RaftError<Types, LinearizableReadError<Types>>) 
     }
 }
 
-/// A request for a vote.
+/// Converts a vote request to openraft's type.
 pub(crate) fn raft_vote_request(request: &VoteRequest) -> RaftVoteRequest<Types> {
     let last = request.last.map(raft_log_id);
     let mut rpc = RaftVoteRequest::new(raft_vote(request.vote), last);
@@ -83,7 +83,7 @@ pub(crate) fn raft_vote_request(request: &VoteRequest) -> RaftVoteRequest<Types>
     rpc
 }
 
-/// The answer to one.
+/// Converts openraft's vote response to a wire message.
 pub(crate) fn vote_answer(answer: &openraft::raft::VoteResponse<Types>) -> Answer {
     Answer::Vote(VoteAnswer {
         vote: vote(&answer.vote),

@@ -1,4 +1,4 @@
-//! The library's log storage, on [`LogStore`].
+//! openraft's log storage traits, implemented on [`LogStore`].
 
 use std::fmt::Debug;
 use std::io;
@@ -17,12 +17,12 @@ use crate::raft::config::{
     RaftEntry, RaftLogId, RaftVote, Types, entry, log_id, raft_entry, raft_log_id, raft_vote, vote,
 };
 
-/// Entries are sent to a follower in pieces of about this size.
+/// Approximate size of one batch of entries that is read for replication or applying.
 const READ_BYTES: usize = 2 << 20;
-/// More than this is read in the background.
+/// Disk reads larger than this run in the background.
 const INLINE_BYTES: u64 = 256 << 10;
 
-/// What the library is told; the details are ours.
+/// Converts an error to the `io::Error` that openraft expects, keeping only the message.
 pub(crate) fn io_error(error: Error) -> io::Error {
     io::Error::other(error.to_string())
 }
@@ -30,7 +30,7 @@ pub(crate) fn io_error(error: Error) -> io::Error {
 #[derive(Clone, Debug)]
 pub(crate) struct RaftLog {
     log: LogStore,
-    /// Reads what is long.
+    /// Runs large reads.
     exec: Arc<dyn Executor>,
 }
 
@@ -46,7 +46,7 @@ impl RaftLog {
             let (tell, told) = oneshot::channel();
             let log = self.log.clone();
             let job = move || {
-                // Whoever asked may be gone.
+                // The caller may have dropped the receiver.
                 let _ = tell.send(log.entries(start, end, most_bytes));
             };
             self.exec.submit(Priority::High, Box::new(job));
@@ -57,7 +57,7 @@ impl RaftLog {
     }
 }
 
-/// The first index of a range, and the one behind it.
+/// Converts a range to an inclusive start and an exclusive end.
 fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(&start) => start,
@@ -81,7 +81,7 @@ impl RaftLogReader<Types> for RaftLog {
         self.read(start, end, usize::MAX).await
     }
 
-    /// For those who apply them: in pieces, so that not all of them are in memory.
+    /// Streams the entries to apply in batches, to bound memory use.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -136,7 +136,7 @@ impl RaftLogStorage<Types> for RaftLog {
     async fn save_vote(&mut self, new: &RaftVote) -> Result<(), io::Error> {
         let (tell, durable) = oneshot::channel();
         let flushed = Box::new(move |result| {
-            // Whoever asked may be gone with the node.
+            // The receiver is gone if the node has stopped.
             let _ = tell.send(result);
         });
         self.log.save_vote(vote(new), flushed).map_err(io_error)?;

@@ -1,4 +1,4 @@
-//! The library's state machine, on [`Machine`].
+//! openraft's state machine traits, implemented on [`Machine`].
 
 use std::io;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use crate::types::{Member, NodeId};
 pub(crate) type RaftSnapshot =
     openraft::Snapshot<CommittedLeaderId, NodeId, Member, Option<Snapshot>>;
 
-/// How long applying waits before it looks again whether the engine has room.
+/// Poll interval while a write stall in the engine blocks applying.
 const ROOM_PAUSE: Duration = Duration::from_millis(1);
-/// So many of these pauses after a flush has failed, other than for a full disk, if it still does, and the node
-/// stops. A leader that cannot apply answers no writer, while its heart goes on beating, and a follower's consensus
-/// comes to a stand when too much waits to be applied. Others can lead, and a start finds the log as it was.
+/// The node stops if a flush still fails this many polls after it first failed, unless the cause is a full disk. A
+/// leader that cannot apply would keep sending heartbeats without answering writes, and a follower's Raft task blocks
+/// once too many entries are unapplied. Stopping lets another node lead, and leaves the log intact for a restart.
 const STUCK_PAUSES: u32 = 5000;
-/// After so many entries other tasks have their turn.
+/// Entries to apply between two yields to other tasks.
 const ENTRIES_AT_ONCE: usize = 64;
 
 #[derive(Clone, Debug)]
@@ -38,8 +38,8 @@ fn stored_membership(meta: &SnapshotMeta) -> io::Result<RaftStoredMembership> {
     Ok(RaftStoredMembership::new(id, members))
 }
 
-/// What the library takes for a snapshot: up to where the log is not needed, and the files if somebody sent them. This
-/// node's own are made when they are to be sent.
+/// Builds openraft's snapshot value: the metadata, plus the files if they were received from another node. A local
+/// snapshot's files are created only when it is sent.
 pub(crate) fn raft_snapshot(
     meta: &SnapshotMeta,
     snapshot: Option<Snapshot>,
@@ -86,10 +86,10 @@ impl RaftStateMachine<Types> for RaftMachine {
         while let Some(item) = entries.next().await {
             let (raft_entry, responder) = item?;
             let mut stuck = 0;
-            // On a full disk entries that delete make room, and they come after these.
+            // Do not stall on a full disk: the deletes that would free space come after these entries.
             while self.0.must_wait() && !self.0.is_short_of_room() {
                 let error = self.0.flush_error();
-                // An error is forgotten while the flush is tried again.
+                // Keep counting without an error, because it is cleared while the flush is retried.
                 stuck += u32::from(stuck > 0 || error.is_some());
                 if stuck > STUCK_PAUSES
                     && let Some(error) = error

@@ -1,10 +1,10 @@
-//! The consensus library, and everything that knows its name. Nothing of it leaves this module: the
-//! rest of the crate, files and messages have types of their own.
+//! Adapters for the openraft library. Only this module and `node` use its types. Files, messages and the public API
+//! have their own.
 //!
-//! * [`watch`], [`rt`]: the asynchronous runtime that the library runs on.
-//! * [`config`]: its types, and its settings with the reason of each.
-//! * [`log`], [`machine`]: its storage, on [`crate::log_store`] and [`crate::machine`].
-//! * [`net`]: its network, on [`crate::transport`].
+//! * [`watch`], [`rt`]: the async runtime that openraft runs on.
+//! * [`config`]: its type configuration, and its settings with their rationale.
+//! * [`log`], [`machine`]: its storage traits, implemented on [`crate::log_store`] and [`crate::machine`].
+//! * [`net`]: its network traits, implemented on [`crate::transport`].
 
 pub(crate) mod config;
 pub(crate) mod errors;

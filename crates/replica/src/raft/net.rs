@@ -1,4 +1,4 @@
-//! The library's network, on [`Transport`].
+//! openraft's network traits, implemented on [`Transport`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -42,38 +42,39 @@ use crate::transfer::{Sender, TransferOptions};
 use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use crate::types::{Member, NodeId};
 
-/// Requests with entries that may be on their way to one follower.
+/// Maximum number of in-flight append requests per follower.
 const PIPELINE: usize = 32;
-/// Requests with more bytes of entries are encoded in the background.
+/// Append requests with more entry bytes than this are encoded in the background.
 const INLINE_BYTES: usize = 256 << 10;
-/// How long a follower that has all entries may wait to hear that they are committed: it hears it with
-/// the next ones, if they come by then, and nobody has to send, read and answer a message for it.
+/// How long a commit notification for an up-to-date follower is delayed. If new entries arrive in that time they carry
+/// the commit index, which saves a round trip.
 const LINGER: Duration = Duration::from_millis(1);
 
-/// Makes the ways to other nodes.
+/// Creates a [`RaftPeer`] for each target node.
 #[derive(Debug)]
 pub(crate) struct RaftNet {
     pub(crate) id: NodeId,
     pub(crate) transport: Arc<dyn Transport>,
-    /// How long entries may be without an answer: a disk may be slow.
+    /// Base timeout for an append request, which allows for a slow disk.
     pub(crate) log_timeout: Duration,
-    /// As a leader, it says nothing: others shall elect one that a majority answers.
+    /// While set, this leader sends no appends or heartbeats, so that the other nodes can elect a leader that has a
+    /// quorum.
     pub(crate) is_still: Arc<AtomicBool>,
-    /// The last term in which this node asked another one to lead, set before it does. Consensus does so
-    /// by itself, too, when the leader is no member any more.
+    /// The last term in which this node started a leadership transfer. Set before the request is sent. openraft also
+    /// starts transfers on its own when the leader is removed from the membership.
     pub(crate) handed_over: Arc<AtomicU64>,
-    /// Who could not be reached and now can.
+    /// Nodes that have become reachable again.
     pub(crate) returned: Arc<Returned>,
-    /// Who is sent a snapshot.
+    /// Snapshot transfers in progress.
     pub(crate) sending: Arc<Sending>,
-    /// Fails when it turns out to be damaged.
+    /// Supplies snapshots, and is marked as failed if one turns out to be corrupt.
     pub(crate) machine: Machine,
-    /// For snapshots: the files' world.
+    /// Environment for reading snapshot files and for background encoding.
     pub(crate) env: Env,
     pub(crate) transfer: TransferOptions,
 }
 
-/// The way to one node.
+/// RPC client for one node and request class.
 #[derive(Debug)]
 pub(crate) struct RaftPeer {
     from: NodeId,
@@ -85,15 +86,14 @@ pub(crate) struct RaftPeer {
     handed_over: Arc<AtomicU64>,
     returned: Arc<Returned>,
     sending: Arc<Sending>,
-    /// The last request with entries, or the last heartbeat, had no answer.
+    /// Whether the last append or heartbeat failed.
     is_away: Arc<AtomicBool>,
     machine: Machine,
     env: Env,
     transfer: TransferOptions,
 }
 
-/// Nodes that answer heartbeats again after they could not be reached: entries need not wait for the
-/// end of a pause that was made while they were away.
+/// Nodes that answer heartbeats again after being unreachable. Their replication backoff can be reset.
 #[derive(Debug, Default)]
 pub(crate) struct Returned {
     nodes: Mutex<BTreeSet<NodeId>>,
@@ -106,7 +106,7 @@ impl Returned {
         self.came.notify_one();
     }
 
-    /// Those that came since this was called last; waits until there is one.
+    /// Waits until the set is not empty, then takes all its nodes.
     pub(crate) async fn some(&self) -> BTreeSet<NodeId> {
         loop {
             let nodes = std::mem::take(&mut *self.nodes.lock());
@@ -118,24 +118,24 @@ impl Returned {
     }
 }
 
-/// Snapshots that are being sent: to whom, and their last entry.
+/// Snapshot transfers in progress: the last index of the snapshot, by target node.
 #[derive(Debug, Default)]
 pub(crate) struct Sending(Mutex<BTreeMap<NodeId, u64>>);
 
 impl Sending {
-    /// All of them.
+    /// Returns all transfers in progress.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
         self.0.lock().clone()
     }
 
-    /// Notes one for as long as what it returns lives.
+    /// Registers a transfer until the returned guard is dropped.
     fn begin(&self, to: NodeId, last: u64) -> impl Drop + '_ {
         self.0.lock().insert(to, last);
         Sent { of: self, to, last }
     }
 }
 
-/// Ends one of [`Sending`].
+/// Guard that removes a transfer from [`Sending`].
 struct Sent<'s> {
     of: &'s Sending,
     to: NodeId,
@@ -144,7 +144,7 @@ struct Sent<'s> {
 
 impl Drop for Sent<'_> {
     fn drop(&mut self) {
-        // The next one may have begun, where leadership was lost and won again meanwhile.
+        // A newer transfer may have replaced this one, if leadership was lost and regained.
         let mut sending = self.of.0.lock();
         if sending.get(&self.to) == Some(&self.last) {
             sending.remove(&self.to);
@@ -193,7 +193,7 @@ impl RaftNetworkFactory<Types> for RaftNet {
 
 fn nonsense(answer: &Answer) -> RPCError<Types> {
     match answer {
-        // It will not be better for being asked again at once.
+        // `Unreachable` makes openraft back off. An immediate retry would be refused too.
         Answer::Refused(refusal) => Unreachable::from_string(format!("{refusal:?}")).into(),
         answer => NetworkError::from_string(format!("it answered {answer:?}")).into(),
     }
@@ -206,7 +206,7 @@ fn payload_bytes(entry: &RaftEntry) -> usize {
     }
 }
 
-/// The level of formats to which an entry raises the cluster.
+/// Returns the target format version if `entry` is an upgrade.
 fn raises_to(entry: &RaftEntry) -> Option<u16> {
     match &entry.payload {
         RaftPayload::Normal(data) => command::raises_to(&data.0),
@@ -214,14 +214,13 @@ fn raises_to(entry: &RaftEntry) -> Option<u16> {
     }
 }
 
-/// How much longer so many bytes may take: the slowest network and disk that a cluster makes sense on
-/// have 16 MiB a second left for it.
+/// Extra timeout for a request of `bytes`, assuming at least 16 MB/s of network and disk throughput.
 fn time_on_the_way(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 / 16)
 }
 
 impl RaftPeer {
-    /// Sends a request; it has its place in the order of its class when this returns.
+    /// Sends a request. Its order within the class is fixed when this method returns.
     fn call(
         &self,
         class: Class,
@@ -257,9 +256,10 @@ impl RaftPeer {
         answer.map(decode).boxed()
     }
 
-    /// Encodes a request, in the background if that takes long.
+    /// Encodes an append request, in the background if it is large.
     async fn prepare(&self, rpc: AppendEntriesRequest<Types>) -> Prepared {
-        // It may not be applied here yet, and whoever was added meanwhile may run a build that would stop at it.
+        // Raise the minimum protocol version before sending an upgrade entry. The entry may not be applied here yet,
+        // and a recently added node may run a build that would halt on it.
         let raised = rpc.entries.iter().filter_map(raises_to).max();
         if let Some(level) = raised.filter(|_| !planted::is(Bug::BlindUpgrade)) {
             self.transport.require(level);
@@ -281,7 +281,7 @@ impl RaftPeer {
             false => {
                 let (tell, told) = oneshot::channel();
                 let job = move || {
-                    // Whoever asked may be gone with the node.
+                    // The receiver is gone if the node has stopped.
                     let _ = tell.send(encode());
                 };
                 self.env.exec.submit(Priority::High, Box::new(job));
@@ -330,7 +330,7 @@ impl RaftPeer {
             Answer::Append(AppendAnswer::TakenUpTo(id)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(id.map(raft_log_id)))
             }
-            // What follows nothing conflicts with nothing.
+            // A request without a previous entry cannot conflict.
             Answer::Append(AppendAnswer::Conflict) if had_previous => {
                 Ok(AppendEntriesResponse::Conflict)
             }
@@ -367,15 +367,17 @@ fn vote_request(rpc: &RaftVoteRequest<Types>) -> VoteRequest {
     }
 }
 
-/// Requests to a follower, in order, without those that only say what is committed and are followed by
-/// others soon. The library takes an answer for all requests before it that end where it ends, and
-/// counts the time from when it made the last of them: so none is held while there is one without an
-/// answer, which would else be taken for a later sign of the follower than it is.
+/// A follower's stream of append requests, in which a commit-only request is delayed and then dropped if another
+/// request follows soon.
+///
+/// No request is delayed while another is unanswered. openraft credits a response to all earlier requests that end at
+/// the same entry, and dates it from the creation of the last of them. The response would then count as a more recent
+/// sign of life than it is.
 struct Lingering<S> {
     requests: S,
-    /// Requests without an answer.
+    /// Number of unanswered requests.
     unanswered: Arc<AtomicUsize>,
-    /// What was sent last ends here.
+    /// The last entry covered by the previous request.
     sent: Option<RaftLogId>,
     held: Option<(AppendEntriesRequest<Types>, Pin<Box<Sleep>>)>,
 }
@@ -431,17 +433,17 @@ impl<S: FusedStream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Ling
     }
 }
 
-/// A request that can be sent.
+/// An encoded append request.
 struct Prepared {
     previous: Option<RaftLogId>,
     last: Option<RaftLogId>,
-    /// Of its entries.
+    /// Payload bytes of the entries.
     bytes: usize,
-    /// `None`: the node is closing.
+    /// `None` if the node is closing.
     request: Option<Bytes>,
 }
 
-/// A request that was answered.
+/// A completed append request.
 struct Appended {
     previous: Option<RaftLogId>,
     last: Option<RaftLogId>,
@@ -449,8 +451,8 @@ struct Appended {
 }
 
 impl Appended {
-    /// What the library shall be told, and whether the stream goes on. `taken` is what the follower
-    /// said so far that it has.
+    /// Returns the result for openraft and whether the stream continues. `taken` is the last entry that the follower
+    /// has acknowledged on this stream.
     fn judge(
         self,
         taken: &mut Option<RaftLogId>,
@@ -462,8 +464,8 @@ impl Appended {
         let is_whole = match &answer {
             AppendEntriesResponse::Success => true,
             AppendEntriesResponse::PartialSuccess(upto) => *upto == self.last,
-            // It was answered before the one that the follower took before it, which came late. To the
-            // library it would mean that the follower lost what it had.
+            // A conflict at an acknowledged entry means that the requests arrived out of order. openraft would conclude
+            // that the follower has lost entries.
             AppendEntriesResponse::Conflict if self.previous <= *taken => {
                 let late = NetworkError::from_string("requests arrived in another order");
                 return (Err(late.into()), false);
@@ -490,7 +492,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         self.append(prepared, &option).await
     }
 
-    /// Many requests are on their way at once; answers come in their order.
+    /// Pipelines append requests. Responses are yielded in request order.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -522,7 +524,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
             })
         };
         let requests = Lingering::new(input.fuse(), Arc::clone(&unanswered));
-        // One after the other, so that they keep their order.
+        // Encode sequentially to preserve the order.
         let prepared = requests.then(move |rpc| peer.prepare(rpc)).boxed();
         let answers = prepared.map(send).buffered(PIPELINE);
         let take = |state: Option<_>| async move {
@@ -567,7 +569,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         };
         let wanted = snapshot.meta.last_log_id.as_ref().map(log_id);
         let last = wanted.map_or(0, |id| id.index);
-        // The log after it stays, though what is sent may have more.
+        // Retain the log after `last`, although the snapshot that is sent may be newer.
         let _sending = self.sending.begin(self.peer.id, last);
         let sent = async {
             let failed = |error: Error| TransportError::Unreachable(format!("a snapshot: {error}"));
@@ -635,7 +637,7 @@ mod tests {
     use crate::raft::config::raft_entry;
     use crate::types::{Entry, LogId, Payload, Vote};
 
-    /// A request with the entries behind `previous` up to `last`, and a mark.
+    /// Builds a request with the entries after `previous` up to `last`, and the commit index `committed`.
     fn request(previous: u64, last: u64, committed: u64) -> AppendEntriesRequest<Types> {
         let id = |index| LogId { term: 1, index };
         let entries = (previous + 1..=last).map(|index| {
@@ -705,29 +707,29 @@ mod tests {
         };
         let begin = tokio::time::Instant::now();
         let mut next = async || lingering.next().await.map(shape);
-        // What looks for where the logs agree is not held up.
+        // A probe for the matching entry is not delayed.
         send.send(request(4, 4, 3)).unwrap();
         assert_eq!(next().await, Some((0, 3)));
         answered();
         send.send(request(4, 6, 4)).unwrap();
         assert_eq!(next().await, Some((2, 4)));
-        // Nor are marks before the answer.
+        // A commit-only request is not delayed while another request is unanswered.
         send.send(request(6, 6, 4)).unwrap();
         assert_eq!(next().await, Some((0, 4)));
         answered();
-        // Two marks, and entries with a newer one.
+        // Two commit-only requests are superseded by a request with entries.
         send.send(request(6, 6, 5)).unwrap();
         send.send(request(6, 6, 6)).unwrap();
         send.send(request(6, 7, 6)).unwrap();
         assert_eq!(next().await, Some((1, 6)));
         assert_eq!(begin.elapsed(), Duration::ZERO);
         answered();
-        // A mark, and nothing behind it.
+        // A commit-only request with no successor is sent after the delay.
         send.send(request(7, 7, 7)).unwrap();
         assert_eq!(next().await, Some((0, 7)));
         assert!(begin.elapsed() >= LINGER);
         answered();
-        // A mark at the end.
+        // A commit-only request at the end of the stream is still sent.
         send.send(request(7, 7, 7)).unwrap();
         drop(send);
         assert_eq!(next().await, Some((0, 7)));

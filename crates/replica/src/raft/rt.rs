@@ -1,9 +1,9 @@
-//! The asynchronous runtime of a node: tokio's tasks and timers, a watch channel that wakes in order,
-//! and random numbers from a seed.
+//! openraft's async runtime: tokio's tasks and timers, a watch channel with a deterministic wake order, and seeded
+//! random numbers.
 //!
-//! A node runs on one thread, with a current-thread runtime. In a simulation all nodes share one such
-//! thread with a clock that is paused: then tasks, timers and channels run in an order that depends
-//! on nothing but the seeds, and each node's time passes at its own [`pace`].
+//! A node runs on one thread with a current-thread runtime. In a simulation all nodes share one such thread with a
+//! paused clock. The order of tasks, timers and channel events then depends only on the seeds, and each node's clock
+//! runs at its own [`pace`].
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -26,18 +26,17 @@ thread_local! {
     static RNG: RefCell<Rng> = RefCell::new(Rng::new(0));
 }
 
-/// Stirs `seed` into the random numbers of this thread: elections are called after random times, so
-/// no two nodes may draw the same ones.
+/// Mixes `seed` into this thread's generator, so that nodes draw different election timeouts.
 pub(crate) fn seed(seed: u64) {
     RNG.with_borrow_mut(|rng| *rng = Rng::new(rng.next_u64() ^ seed));
 }
 
-/// Begins this thread's random numbers anew, for a simulation that is run more than once.
+/// Resets this thread's generator, to make a repeated simulation deterministic.
 pub(crate) fn reset(seed: u64) {
     RNG.set(Rng::new(seed));
 }
 
-/// This thread's random numbers.
+/// Handle to this thread's random number generator.
 #[derive(Debug)]
 pub(crate) struct ThreadRng;
 
@@ -58,12 +57,12 @@ impl TryRng for ThreadRng {
     }
 }
 
-/// A moment, by the clock of the node that asked.
+/// An instant on one node's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LocalInstant(tokio::time::Instant);
 
 impl LocalInstant {
-    /// Now, by the clock of the node of this pace, whoever asks.
+    /// The current time on the clock of `pace`. Works from any task.
     pub(crate) fn of(pace: Option<&Arc<Pace>>) -> Self {
         Self(pace::now_of(pace))
     }
@@ -111,8 +110,8 @@ impl openraft_rt::Instant for LocalInstant {
     }
 }
 
-/// The runtime. A value of it is made by the library's own tests only: nodes run on the runtime that
-/// they are started in.
+/// The runtime adapter. Only openraft's test suite creates a value of this type; a node uses the runtime in which it is
+/// started.
 pub(crate) struct Runtime(tokio::runtime::Runtime);
 
 impl fmt::Debug for Runtime {

@@ -1,4 +1,4 @@
-//! The library's own tests of a log storage and a state machine, run on ours.
+//! Runs openraft's storage test suite on our log and state machine.
 
 use std::io;
 use std::path::Path;
@@ -24,7 +24,8 @@ use crate::raft::machine::{RaftMachine, RaftSnapshot, raft_snapshot};
 
 struct Builder;
 
-/// Has the files in its snapshots, which it would make when they are to be sent: the suite installs what it is given.
+/// Wraps the state machine so that its snapshots include their files. Normally those are created only for a transfer,
+/// but the suite installs snapshots directly.
 #[derive(Clone)]
 struct WithFiles(RaftMachine);
 

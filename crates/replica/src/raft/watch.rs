@@ -1,8 +1,7 @@
-//! A value that tasks watch: the newest one counts, those between may be missed.
+//! A deterministic watch channel. Receivers see the latest value and may miss intermediate ones.
 //!
-//! Tokio has such a channel, but it wakes those who wait in an order that it draws by lot, from a
-//! generator that nobody outside can seed. Everything above must run the same way twice in a
-//! simulation, so this one wakes them in the order in which they began to watch.
+//! tokio's watch channel wakes receivers in a random order, using a generator that cannot be seeded. Simulations must
+//! be reproducible, so this channel wakes receivers in the order of their creation.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -39,15 +38,15 @@ impl<T> Shared<T> {
     }
 }
 
-/// The kind of channel, for the runtime.
+/// Marker type that selects this channel in the runtime adapter.
 #[derive(Debug)]
 pub(crate) struct Watch;
 
-/// Sets the value.
+/// The sending half.
 #[derive(Debug)]
 pub(crate) struct Sender<T>(Arc<Shared<T>>);
 
-/// Sees the value.
+/// The receiving half.
 #[derive(Debug)]
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
@@ -174,7 +173,8 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchReceiver<Watch, T> for Re
     }
 
     fn borrow_and_update(&mut self) -> RwLockReadGuard<'_, T> {
-        // The version first: a value that comes in between is seen now and told again.
+        // Read the version first. A value sent in between is then returned now and reported again, instead of being
+        // missed.
         self.seen = self.shared.control.lock().version;
         self.shared.value.read()
     }

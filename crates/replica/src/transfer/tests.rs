@@ -55,7 +55,7 @@ fn write_all(disk: &MemFs, dir: &str, files: &Files) {
     disk.sync_dir(Path::new(dir)).unwrap();
 }
 
-/// Some files of an engine: an empty one, two with the same contents, long ones.
+/// Sample engine files, including an empty one, two with identical contents, and several that span multiple chunks.
 fn files() -> Files {
     let mut rng = Rng::new(7);
     let mut random = |len: usize| {
@@ -77,29 +77,29 @@ fn files() -> Files {
     .into()
 }
 
-/// What to do with the n-th request.
+/// The fault to inject into the request with the given number.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Weather {
     Calm,
-    /// It and all after it cannot be delivered.
+    /// This and all later requests are undeliverable.
     CutAt(u64),
-    /// It is lost.
+    /// The request is lost.
     LoseAt(u64),
-    /// It is delivered, its answer is lost.
+    /// The request is delivered but its response is lost.
     LoseAnswerAt(u64),
-    /// A bit of it is flipped where no checksum of a transport sees it.
+    /// A bit is flipped in a way that the chunk's checksum does not detect.
     DamageAt(u64),
-    /// It is delivered twice.
+    /// The request is delivered twice.
     RepeatAt(u64),
 }
 
-/// The way to one receiver.
+/// A transport to one receiver, with fault injection.
 struct Way {
     inbox: Arc<Inbox>,
     weather: SyncMutex<Weather>,
     count: AtomicU64,
     chunk_bytes: AtomicU64,
-    /// What was put into force.
+    /// The files of each installed snapshot.
     installed: Arc<SyncMutex<Vec<Files>>>,
 }
 
@@ -151,7 +151,7 @@ impl Transport for Way {
             }
         }
         let (inbox, installed) = (Arc::clone(&self.inbox), Arc::clone(&self.installed));
-        // Begun in the order of the calls.
+        // Requests start in call order.
         let delivered = async move {
             if weather == Weather::RepeatAt(number) {
                 answer(&inbox, request.clone(), &installed).await;
@@ -178,7 +178,7 @@ impl Transport for Way {
     }
 }
 
-/// A sender with its files, and a receiver.
+/// A sender with a snapshot, and a receiver.
 struct Pair {
     sender: Env,
     way: Arc<Way>,
@@ -247,7 +247,7 @@ impl Pair {
     }
 }
 
-/// Of the twins one is sent.
+/// Total bytes to send. The two identical files count once.
 const ALL_BYTES: u64 = 10_000 + 2_500 + 4_000 + 16 + 700;
 
 #[tokio::test]
@@ -258,7 +258,7 @@ async fn all_files_arrive_and_nothing_is_left_over() {
     pair.check_installed();
     assert!(pair.sent() <= ALL_BYTES + 3_000, "{}", pair.sent());
     assert!(!disk.exists(Path::new(INCOMING)).unwrap());
-    // An answer that was lost may be asked for again; nothing is installed twice.
+    // The sender may retry after a lost response. The snapshot is not installed twice.
     assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
     pair.check_installed();
 }
@@ -268,9 +268,9 @@ async fn what_the_receiver_has_is_not_sent() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
     let mut own = files();
-    // Of the same name and length, but another file; and one that changes while it is used.
+    // A different file with the same name and length. Mutable files such as the manifest are never reused.
     own.insert("000014.sst".into(), vec![9; 4_000]);
-    // The same file by another name, and one between them that is only as long.
+    // The same file under another name, and a decoy with only the same length.
     let renamed = own.insert("000012.sst".into(), vec![9; 10_000]).unwrap();
     own.insert("000090.sst".into(), renamed);
     write_all(&disk, OWN, &own);
@@ -315,7 +315,7 @@ async fn a_transfer_survives_a_break_at_every_step() {
                     Err(error) => {
                         assert!(error.to_string().contains("cut"), "{error}");
                         assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
-                        // What had arrived did not come again; what was under way may have.
+                        // Chunks that had arrived were not resent. Chunks in flight may have been.
                         assert!(pair.sent() <= ALL_BYTES.max(sent) + 8_000, "{weather:?}");
                     }
                 }
@@ -403,7 +403,7 @@ async fn what_cannot_be_is_refused() {
     let never = |_| async { panic!("it is not complete") };
     let early = inbox.install(VOTE, None, never).await;
     assert!(matches!(early, Err(Refusal::Malformed(_))));
-    // Another contents than offered: begun anew.
+    // The contents do not match the offered hash, so the file starts over.
     let wrong = inbox.chunk(chunk(0, 0, b"0123456789")).await;
     assert!(matches!(wrong, Err(Refusal::Malformed(_))));
     assert_eq!(
