@@ -1,28 +1,28 @@
-//! Batches: many writes, all or nothing.
+//! Atomic write batches.
 
 use firn_api::http::{BatchBody, BatchOp, Ttl};
 use firn_api::text;
 
 use crate::client::{Condition, PutOptions};
 
-/// Writes that happen together or not at all. Conditions look at the state before the batch.
+/// A group of writes applied atomically. Conditions are evaluated against the state before the batch.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     ops: Vec<BatchOp>,
 }
 
 impl Batch {
-    /// No operations yet.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How many operations it has.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -33,7 +33,7 @@ impl Batch {
         self.put_with(key, value, &PutOptions::default())
     }
 
-    /// Writes a key with a time to live or under a condition. The durability is the batch's.
+    /// Writes a key with a TTL or a condition. `options.durability` is ignored: the batch has one durability.
     #[must_use]
     pub fn put_with(
         self,
@@ -94,13 +94,13 @@ impl Batch {
         })
     }
 
-    /// Only checks.
+    /// Adds a condition on a key without writing the key.
     #[must_use]
     pub fn check(self, key: impl AsRef<[u8]>, condition: Condition) -> Self {
         self.with(conditional(keyed("check", key), Some(condition)))
     }
 
-    /// The last operation works on another namespace than the client's.
+    /// Moves the most recently added operation from the client's namespace to the namespace `name`.
     #[must_use]
     pub fn in_namespace(mut self, name: &str) -> Self {
         if let Some(op) = self.ops.last_mut() {
@@ -145,7 +145,7 @@ fn conditional(mut op: BatchOp, condition: Option<Condition>) -> BatchOp {
     op
 }
 
-/// Text where it is text, else base64.
+/// Returns `(text, None)` for valid UTF-8 and `(None, base64)` otherwise.
 fn split(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),

@@ -1,4 +1,4 @@
-//! The same calls for threads that may wait. Not for use inside an asynchronous runtime.
+//! Blocking wrapper around the asynchronous client. Do not use it inside an async runtime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::scan::{self, ScanEntry, ScanOptions};
 use crate::watch::{self, WatchEvent, WatchOptions};
 
-/// A client whose calls wait. Cheap to clone; clones share connections.
+/// A blocking client. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: client::Client,
@@ -33,7 +33,7 @@ macro_rules! waiting {
             $(#[$doc])*
             ///
             /// # Errors
-            /// As the asynchronous call of the same name.
+            /// Fails like the asynchronous method of the same name.
             pub fn $name(&self, $($argument: $type),*) -> Result<$result> {
                 self.runtime.block_on(self.inner.$name($($argument),*))
             }
@@ -42,21 +42,20 @@ macro_rules! waiting {
 }
 
 impl Client {
-    /// As [`client::Client::connect`].
+    /// Blocking version of [`client::Client::connect`].
     ///
     /// # Errors
-    /// If the address is none.
+    /// The address is invalid, or the runtime cannot be started.
     pub fn connect(address: &str) -> Result<Self> {
         Self::build(client::Client::builder(address))
     }
 
-    /// The client of a builder.
+    /// Creates a blocking client from a builder.
     ///
     /// # Errors
-    /// If the address is none.
+    /// The address or the TLS settings are invalid, or the runtime cannot be started.
     pub fn build(builder: Builder) -> Result<Self> {
-        // One worker, so that connections are looked after between calls, and calls of many
-        // threads do not wait for each other.
+        // One worker thread drives the connections between calls and lets calls from several threads run concurrently.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("firn-client")
@@ -69,7 +68,7 @@ impl Client {
         })
     }
 
-    /// The same connections, another namespace.
+    /// Returns a client for another namespace that shares this client's connections.
     #[must_use]
     pub fn namespace(&self, name: &str) -> Self {
         Self {
@@ -78,7 +77,7 @@ impl Client {
         }
     }
 
-    /// As [`client::Client::deadline`].
+    /// Returns a client with another timeout for each call, like [`client::Client::deadline`].
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
         Self {
@@ -87,10 +86,10 @@ impl Client {
         }
     }
 
-    /// As [`client::Client::command`].
+    /// Blocking version of [`client::Client::command`].
     ///
     /// # Errors
-    /// As the asynchronous call.
+    /// Fails like the asynchronous method.
     pub fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
         self.runtime.block_on(self.inner.command(words))
     }
@@ -98,7 +97,7 @@ impl Client {
     waiting! {
         /// Reads a key.
         get(key: impl AsRef<[u8]>) -> Option<Entry>;
-        /// Reads many keys at one instant.
+        /// Reads several keys from one snapshot.
         multi_get(keys: &[impl AsRef<[u8]>]) -> Vec<Option<Entry>>;
         /// Writes a key.
         put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Written;
@@ -114,59 +113,59 @@ impl Client {
         delete_prefix(prefix: impl AsRef<[u8]>) -> Written;
         /// Writes a batch.
         batch(batch: Batch) -> BatchReply;
-        /// Writes a batch with another durability.
+        /// Writes a batch with the given durability.
         batch_with(batch: Batch, durability: Option<Durability>) -> BatchReply;
         /// Lists namespaces.
         namespaces() -> Vec<NamespaceBody>;
-        /// Creates a namespace; `false` if it was there.
+        /// Creates a namespace. Returns `false` if it already existed.
         create_namespace(name: &str) -> bool;
         /// Drops a namespace.
         drop_namespace(name: &str) -> ();
-        /// Succeeds if the server may be sent requests.
+        /// Succeeds if the server is ready to serve requests.
         ready() -> ();
-        /// The users, without their secrets.
+        /// Lists the users, without their secrets.
         users() -> Vec<UserReply>;
-        /// Makes or changes a user.
+        /// Creates or updates a user. Returns the new token if `change` requests one.
         set_user(name: &str, change: &UserBody) -> Option<String>;
         /// Deletes a user.
         delete_user(name: &str) -> ();
-        /// The permissions of each role.
+        /// Lists the permissions of each role.
         roles() -> BTreeMap<String, Vec<String>>;
-        /// Makes or replaces a role.
+        /// Creates or replaces a role.
         set_role(name: &str, grants: &[String]) -> ();
         /// Deletes a role.
         delete_role(name: &str) -> ();
-        /// The engine's gauges and counters.
+        /// Returns the engine's gauges and counters.
         stats() -> StatsReply;
-        /// Writes memtables to SSTables.
+        /// Flushes memtables to SSTables.
         flush() -> ();
         /// Compacts a range.
         compact(start: Option<&[u8]>, end: Option<&[u8]>) -> ();
-        /// Makes a checkpoint.
+        /// Creates a checkpoint on the server and returns its path.
         checkpoint(name: Option<&str>) -> String;
-        /// Makes a copy of the server's files.
+        /// Creates a temporary checkpoint on the server for download.
         copy() -> CopyReply;
-        /// A part of a file of a copy.
+        /// Reads a byte range of one file of a temporary checkpoint.
         copied(copy: &str, file: &str, offset: u64, bytes: u64) -> Bytes;
-        /// Removes a copy.
+        /// Deletes a temporary checkpoint.
         forget_copy(copy: &str) -> ();
-        /// Checks every checksum.
+        /// Verifies every checksum.
         verify() -> VerifyReply;
-        /// The cluster, as the server sees it.
+        /// Returns the cluster status as seen by the server.
         cluster() -> ClusterReply;
-        /// Gives a node a vote.
+        /// Promotes a learner to a voter.
         promote(node: u64) -> ();
-        /// Takes the vote of a node.
+        /// Demotes a voter to a learner.
         demote(node: u64) -> ();
         /// Removes a node.
         remove(node: u64, force: bool) -> ();
-        /// Makes another node lead.
+        /// Transfers leadership and returns the id of the new leader.
         transfer(node: Option<u64>) -> u64;
-        /// Raises the level of formats.
+        /// Raises the cluster's format version and returns the new version.
         upgrade() -> u16;
     }
 
-    /// Walks a range.
+    /// Scans a range.
     pub fn scan(&self, options: ScanOptions) -> Scan {
         Scan {
             inner: self.inner.scan(options),
@@ -174,7 +173,7 @@ impl Client {
         }
     }
 
-    /// Watches.
+    /// Subscribes to the changefeed.
     pub fn watch(&self, options: WatchOptions) -> Watch {
         Watch {
             inner: self.inner.watch(options),
@@ -183,7 +182,7 @@ impl Client {
     }
 }
 
-/// A watch: an iterator that waits for each change, and never ends but by an error.
+/// A blocking iterator over changes. It never returns `None`; failures are yielded as errors.
 #[derive(Debug)]
 pub struct Watch {
     inner: watch::Watch,
@@ -191,15 +190,15 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// As [`watch::Watch::next_version`].
+    /// Returns the version from which to resume, like [`watch::Watch::next_version`].
     pub fn next_version(&self) -> Option<u64> {
         self.inner.next_version()
     }
 
-    /// As [`watch::Watch::begin`].
+    /// Blocking version of [`watch::Watch::begin`].
     ///
     /// # Errors
-    /// As there.
+    /// Fails like the asynchronous method.
     pub fn begin(&mut self) -> Result<u64> {
         self.runtime.block_on(self.inner.begin())
     }
@@ -213,7 +212,7 @@ impl Iterator for Watch {
     }
 }
 
-/// A range being walked: an iterator that waits for each page, or each entry.
+/// A blocking iterator over the entries of a range.
 #[derive(Debug)]
 pub struct Scan {
     inner: scan::Scan,
@@ -221,7 +220,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// As [`scan::Scan::one_instant`].
+    /// Reads the whole range from one snapshot, like [`scan::Scan::one_instant`].
     #[must_use]
     pub fn one_instant(self) -> Self {
         Self {
@@ -230,7 +229,7 @@ impl Scan {
         }
     }
 
-    /// As [`scan::Scan::kind`].
+    /// Returns the data type of the last entry, like [`scan::Scan::kind`].
     pub fn kind(&self) -> Option<&str> {
         self.inner.kind()
     }

@@ -1,4 +1,4 @@
-//! The client and its calls.
+//! The asynchronous client and its requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,16 +31,16 @@ pub struct Entry {
     pub value: Bytes,
     /// The sequence number of the write.
     pub version: u64,
-    /// When it expires, in Unix milliseconds.
+    /// Expiry time in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
 }
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// When it survives power loss.
+    /// Once the write survives power loss.
     Sync,
-    /// When it survives the death of the server's process.
+    /// Once the write survives a crash of the server process.
     Buffered,
 }
 
@@ -53,49 +53,49 @@ impl Durability {
     }
 }
 
-/// What must hold for a write to happen.
+/// A precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The key does not exist.
     Absent,
-    /// It does.
+    /// The key exists.
     Exists,
-    /// It has this version.
+    /// The key has this version.
     Version(u64),
 }
 
-/// How a key is written.
+/// Options of [`Client::put_with`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutOptions {
-    /// How long it lives from now on.
+    /// Time to live, counted from the write.
     pub ttl: Option<Duration>,
-    /// When it expires, in Unix milliseconds. Excludes `ttl`.
+    /// Expiry time in Unix milliseconds. Mutually exclusive with `ttl`.
     pub expires_at_ms: Option<u64>,
-    /// What must hold.
+    /// Precondition of the write.
     pub condition: Option<Condition>,
-    /// When it is acknowledged; `None`: as the server is set.
+    /// Durability of the write. `None` uses the server's default.
     pub durability: Option<Durability>,
 }
 
-/// How a key is deleted.
+/// Options of [`Client::delete_with`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// What must hold; `Absent` makes no sense here.
+    /// Precondition of the delete. `Absent` is not meaningful here.
     pub condition: Option<Condition>,
-    /// When it is acknowledged; `None`: as the server is set.
+    /// Durability of the delete. `None` uses the server's default.
     pub durability: Option<Durability>,
 }
 
 /// An acknowledged write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// The version of the key from now on.
+    /// The new version of the key.
     pub version: u64,
-    /// What was promised.
+    /// The durability that the server guaranteed.
     pub durability: Durability,
 }
 
-/// Makes a [`Client`].
+/// Configures and builds a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Builder {
     address: String,
@@ -107,21 +107,20 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// How long a call may take, with its repetitions. Default: 30 s.
+    /// Sets the timeout of each call, including retries. Default: 30 s.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
 
-    /// How often a call is repeated where that is safe. Default: 4.
+    /// Sets the maximum number of retries of a call that is safe to retry. Default: 4.
     #[must_use]
     pub fn retries(self, retries: u32) -> Self {
         Self { retries, ..self }
     }
 
-    /// Whether writes without conditions are repeated too when a connection broke and nobody knows
-    /// whether they happened. Then they may happen twice, the second time over what somebody else
-    /// wrote in between. Default: no.
+    /// Sets whether unconditional writes are also retried when their outcome is unknown, for example after a broken
+    /// connection. A write may then be applied twice and overwrite another client's write in between. Default: `false`.
     #[must_use]
     pub fn repeat_writes(self, repeat_writes: bool) -> Self {
         Self {
@@ -130,39 +129,38 @@ impl Builder {
         }
     }
 
-    /// Trusts servers at `https://` whose certificates these authorities signed (PEM), and no others. Default: the
-    /// authorities that the system trusts.
+    /// Trusts only these CA certificates (PEM) for `https://` servers. Default: the system's trust store.
     #[must_use]
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.pem.authorities = Some(pem.into());
         self
     }
 
-    /// Shows this certificate to servers that ask for one, with its private key (both PEM). Only for `https://`.
+    /// Sets the client certificate and its private key (both PEM) for mutual TLS. Requires `https://`.
     #[must_use]
     pub fn certificate(mut self, pem: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.pem.own = Some((pem.into(), key.into()));
         self
     }
 
-    /// Says who asks, to servers that want to know: the name and the password of a user.
+    /// Authenticates with a user name and password.
     #[must_use]
     pub fn user(mut self, name: &str, password: &str) -> Self {
         self.credentials = Some(Credentials::user(name, password));
         self
     }
 
-    /// Says who asks, to servers that want to know: a token of a user.
+    /// Authenticates with a bearer token.
     #[must_use]
     pub fn token(mut self, token: &str) -> Self {
         self.credentials = Some(Credentials::token(token));
         self
     }
 
-    /// The client. Nothing is sent yet.
+    /// Builds the client without connecting.
     ///
     /// # Errors
-    /// If the address is none, or what was given for TLS is no certificate or key.
+    /// The address, the token, or a TLS certificate or key is invalid.
     pub fn build(self) -> Result<Client> {
         let transport = Transport::new(
             &self.address,
@@ -187,16 +185,16 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the default namespace at `host:port`, `http://host:port` or `https://host:port`. Nothing is sent
-    /// yet.
+    /// Creates a client for the default namespace at `host:port`, `http://host:port` or `https://host:port`. The first
+    /// request opens the connection.
     ///
     /// # Errors
-    /// If the address is none.
+    /// The address is invalid.
     pub fn connect(address: &str) -> Result<Self> {
         Self::builder(address).build()
     }
 
-    /// A client that is not as [`Client::connect`] makes it.
+    /// Returns a builder for setting timeouts, retries, TLS and credentials.
     pub fn builder(address: &str) -> Builder {
         Builder {
             address: address.into(),
@@ -208,7 +206,7 @@ impl Client {
         }
     }
 
-    /// The same connections, another namespace.
+    /// Returns a client for another namespace that shares this client's connections.
     #[must_use]
     pub fn namespace(&self, name: &str) -> Self {
         Self {
@@ -217,7 +215,7 @@ impl Client {
         }
     }
 
-    /// The same connections, another deadline for every call.
+    /// Returns a client with another timeout for each call that shares this client's connections.
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
         Self {
@@ -226,10 +224,10 @@ impl Client {
         }
     }
 
-    /// Reads a key.
+    /// Reads a key. Returns `None` if the key does not exist.
     ///
     /// # Errors
-    /// The server's, or that it could not be asked. A missing key is `None`.
+    /// The server returned an error or could not be reached.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key.as_ref();
         let Some((target, query)) = self.key_target(key) else {
@@ -243,10 +241,10 @@ impl Client {
         }
     }
 
-    /// Reads many keys at one instant, in their order.
+    /// Reads several keys from one snapshot. Results are in the order of `keys`.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn multi_get<K: AsRef<[u8]>>(&self, keys: &[K]) -> Result<Vec<Option<Entry>>> {
         let keys = keys
             .iter()
@@ -275,11 +273,11 @@ impl Client {
             .collect()
     }
 
-    /// Runs a command of Redis on data: what reads and writes hashes, lists and other types. The reply is that of
-    /// `POST /v1/command`: text, numbers, lists, objects; bytes that are no text as `{"b64":..}`.
+    /// Runs a Redis data command, for example on a hash or a list. Returns the JSON reply of `POST /v1/command`:
+    /// strings, numbers, arrays or objects, with non-UTF-8 bytes as `{"b64":..}`.
     ///
     /// # Errors
-    /// No such command, a key of another type, and as [`Client::put`].
+    /// The command is unknown or the key has the wrong type. Otherwise fails like [`Client::put`].
     pub async fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
         let words = words.iter().map(|word| Word::from_bytes(word.as_ref()));
         let mut call = Call::new(Method::POST, self.target("command"));
@@ -291,15 +289,16 @@ impl Client {
     /// Writes a key.
     ///
     /// # Errors
-    /// The server's, or that it could not be asked; see [`ErrorKind`] for what is known then.
+    /// The server returned an error or could not be reached. [`ErrorKind`] tells whether the write may have been
+    /// applied.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<Written> {
         self.put_with(key, value, &PutOptions::default()).await
     }
 
-    /// Writes a key: with a time to live, under a condition, with another durability.
+    /// Writes a key with a TTL, a condition or a non-default durability.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -327,18 +326,18 @@ impl Client {
         written(&self.transport.call(call).await?.headers)
     }
 
-    /// Deletes a key, which need not exist.
+    /// Deletes a key. Succeeds if the key does not exist.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written> {
         self.delete_with(key, &DeleteOptions::default()).await
     }
 
-    /// Deletes a key: under a condition, with another durability.
+    /// Deletes a key with a condition or a non-default durability.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn delete_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -359,10 +358,10 @@ impl Client {
         written(&self.transport.call(call).await?.headers)
     }
 
-    /// Deletes every key from `start` (inclusive) to `end` (exclusive), at once.
+    /// Atomically deletes every key from `start` (inclusive) to `end` (exclusive).
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn delete_range(
         &self,
         start: impl AsRef<[u8]>,
@@ -372,27 +371,27 @@ impl Client {
             .await
     }
 
-    /// Deletes every key with a prefix, at once. An empty prefix means every key.
+    /// Atomically deletes every key with a prefix. An empty prefix matches every key.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Written> {
         self.batch_of_one(Batch::new().delete_prefix(prefix), None)
             .await
     }
 
-    /// Writes a batch, all or nothing.
+    /// Writes a batch atomically.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn batch(&self, batch: Batch) -> Result<firn_api::http::BatchReply> {
         self.batch_with(batch, None).await
     }
 
-    /// The same with another durability.
+    /// Writes a batch atomically with the given durability. `None` uses the server's default.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn batch_with(
         &self,
         batch: Batch,
@@ -422,13 +421,13 @@ impl Client {
         }
     }
 
-    /// Walks a range. Nothing is sent until the first [`Scan::next`].
+    /// Scans a range. Nothing is sent until the first [`Scan::next`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
         Scan::new(self.clone(), options)
     }
 
-    /// Watches: every durable change from a version on, in order. Nothing is sent until the first
-    /// [`Watch::next`].
+    /// Subscribes to every durable change from a given version on, in order. Nothing is sent until the first
+    /// [`Watch::next`] or [`Watch::begin`].
     pub fn watch(&self, options: WatchOptions) -> Watch {
         Watch::new(self.clone(), options)
     }
@@ -437,19 +436,19 @@ impl Client {
         &self.transport
     }
 
-    /// Every namespace, by name.
+    /// Lists all namespaces, sorted by name.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn namespaces(&self) -> Result<Vec<NamespaceBody>> {
         let reply: NamespacesReply = self.json(Call::new(Method::GET, "/v1/ns".into())).await?;
         Ok(reply.namespaces)
     }
 
-    /// Creates a namespace; `false` if it was there.
+    /// Creates a namespace. Returns `false` if it already existed.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn create_namespace(&self, name: &str) -> Result<bool> {
         let mut call = Call::new(Method::PUT, namespace_target(name));
         call.repeatable = true;
@@ -459,7 +458,7 @@ impl Client {
     /// Drops a namespace with everything in it.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn drop_namespace(&self, name: &str) -> Result<()> {
         self.transport
             .call(Call::new(Method::DELETE, namespace_target(name)))
@@ -467,10 +466,10 @@ impl Client {
             .map(drop)
     }
 
-    /// Succeeds if the server may be sent requests. Needs no credentials.
+    /// Succeeds if the server is ready to serve requests. Needs no credentials.
     ///
     /// # Errors
-    /// It is not ready, and why, or could not be asked.
+    /// The server is not ready (the error gives the reason) or could not be reached.
     pub async fn ready(&self) -> Result<()> {
         self.transport
             .call(Call::new(Method::GET, "/readyz".into()))
@@ -478,10 +477,10 @@ impl Client {
             .map(drop)
     }
 
-    /// The users, without their secrets.
+    /// Lists the users, without their secrets.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn users(&self) -> Result<Vec<UserReply>> {
         let reply: UsersReply = self
             .json(Call::new(Method::GET, "/v1/users".into()))
@@ -489,10 +488,11 @@ impl Client {
         Ok(reply.users)
     }
 
-    /// Makes or changes a user; what `change` leaves out stays. The token that it asks for, if so.
+    /// Creates or updates a user. Fields omitted from `change` keep their values. Returns the new token if `change`
+    /// requests one.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn set_user(&self, name: &str, change: &UserBody) -> Result<Option<String>> {
         let mut call = Call::new(Method::PUT, access_target("users", name));
         call.body = encode(change)?;
@@ -505,20 +505,20 @@ impl Client {
         Ok(Some(reply.token))
     }
 
-    /// Deletes a user, who need not exist.
+    /// Deletes a user. Succeeds if the user does not exist.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn delete_user(&self, name: &str) -> Result<()> {
         let mut call = Call::new(Method::DELETE, access_target("users", name));
         call.repeatable = true;
         self.transport.call(call).await.map(drop)
     }
 
-    /// The permissions of each role.
+    /// Lists the permissions of each role.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn roles(&self) -> Result<BTreeMap<String, Vec<String>>> {
         let reply: RolesReply = self
             .json(Call::new(Method::GET, "/v1/roles".into()))
@@ -526,10 +526,10 @@ impl Client {
         Ok(reply.roles)
     }
 
-    /// Makes or replaces a role.
+    /// Creates or replaces a role.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn set_role(&self, name: &str, grants: &[String]) -> Result<()> {
         let mut call = Call::new(Method::PUT, access_target("roles", name));
         call.repeatable = true;
@@ -538,29 +538,29 @@ impl Client {
         self.transport.call(call).await.map(drop)
     }
 
-    /// Deletes a role, which need not exist.
+    /// Deletes a role. Succeeds if the role does not exist.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn delete_role(&self, name: &str) -> Result<()> {
         let mut call = Call::new(Method::DELETE, access_target("roles", name));
         call.repeatable = true;
         self.transport.call(call).await.map(drop)
     }
 
-    /// The engine's gauges and counters.
+    /// Returns the engine's gauges and counters.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn stats(&self) -> Result<StatsReply> {
         self.json(Call::new(Method::GET, "/v1/admin/stats".into()))
             .await
     }
 
-    /// Writes memtables to SSTables.
+    /// Flushes memtables to SSTables.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn flush(&self) -> Result<()> {
         self.transport
             .call(Call::new(Method::POST, "/v1/admin/flush".into()))
@@ -568,10 +568,10 @@ impl Client {
             .map(drop)
     }
 
-    /// Compacts a range of this client's namespace; `None`: to its end.
+    /// Compacts a range of this client's namespace. A bound of `None` leaves that side unbounded.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn compact(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Result<()> {
         let mut query = Query::default();
         query.add("ns", Some(self.namespace.clone()));
@@ -581,10 +581,10 @@ impl Client {
         self.transport.call(call).await.map(drop)
     }
 
-    /// Makes a checkpoint on the server's disk and returns its path there.
+    /// Creates a checkpoint on the server's disk and returns its path on the server.
     ///
     /// # Errors
-    /// As [`Client::get`]; the name is taken.
+    /// A checkpoint with this name exists. Otherwise fails like [`Client::get`].
     pub async fn checkpoint(&self, name: Option<&str>) -> Result<String> {
         let mut call = Call::new(Method::POST, "/v1/admin/checkpoint".into());
         call.body = encode(&CheckpointBody {
@@ -594,48 +594,48 @@ impl Client {
         Ok(reply.path)
     }
 
-    /// Makes a copy of the server's files, for [`Client::copied`].
+    /// Creates a temporary checkpoint on the server, whose files [`Client::copied`] downloads.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn copy(&self) -> Result<CopyReply> {
         self.json(Call::new(Method::POST, "/v1/admin/copies".into()))
             .await
     }
 
-    /// A part of a file of a copy: at most 16 MiB.
+    /// Reads a byte range of at most 16 MiB from one file of a temporary checkpoint.
     ///
     /// # Errors
-    /// As [`Client::get`]; the copy is gone.
+    /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn copied(&self, copy: &str, file: &str, offset: u64, bytes: u64) -> Result<Bytes> {
         let path = format!("/v1/admin/copies/{copy}/{file}?offset={offset}&bytes={bytes}");
         let reply = self.transport.call(Call::new(Method::GET, path)).await?;
         Ok(reply.body)
     }
 
-    /// Removes a copy. The server does so by itself when nobody asks for it in ten minutes.
+    /// Deletes a temporary checkpoint. The server also deletes it after ten minutes without a request.
     ///
     /// # Errors
-    /// As [`Client::get`]; the copy is gone.
+    /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn forget_copy(&self, copy: &str) -> Result<()> {
         let path = format!("/v1/admin/copies/{copy}");
         let call = Call::new(Method::DELETE, path);
         self.transport.call(call).await.map(drop)
     }
 
-    /// Has the server check every checksum and invariant.
+    /// Makes the server verify every checksum and invariant.
     ///
     /// # Errors
-    /// As [`Client::get`]. Damage is in the reply.
+    /// Fails like [`Client::get`]. Corruption is reported in the reply, not as an error.
     pub async fn verify(&self) -> Result<VerifyReply> {
         self.json(Call::new(Method::POST, "/v1/admin/verify".into()))
             .await
     }
 
-    /// The cluster, as the server sees it.
+    /// Returns the cluster status as seen by the server.
     ///
     /// # Errors
-    /// As [`Client::get`]; the server is no node of one.
+    /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn cluster(&self) -> Result<ClusterReply> {
         self.json(Call::new(Method::GET, "/v1/cluster".into()))
             .await
@@ -647,10 +647,10 @@ impl Client {
         self.transport.call(call).await
     }
 
-    /// Gives a node that has caught up a vote.
+    /// Promotes a learner that has caught up to a voter.
     ///
     /// # Errors
-    /// As [`Client::get`]; the server does not lead, and says who does.
+    /// The server is not the leader (the error names the leader). Otherwise fails like [`Client::get`].
     pub async fn promote(&self, node: u64) -> Result<()> {
         let body = NodeBody {
             node: Some(node),
@@ -659,10 +659,10 @@ impl Client {
         self.change_cluster("promote", body).await.map(drop)
     }
 
-    /// Takes the vote of a node.
+    /// Demotes a voter to a learner.
     ///
     /// # Errors
-    /// As [`Client::promote`].
+    /// Fails like [`Client::promote`].
     pub async fn demote(&self, node: u64) -> Result<()> {
         let body = NodeBody {
             node: Some(node),
@@ -671,10 +671,10 @@ impl Client {
         self.change_cluster("demote", body).await.map(drop)
     }
 
-    /// Removes a node; with `force` also if the rest is then no majority that can be reached.
+    /// Removes a node. With `force`, does so even if the remaining reachable voters are not a quorum.
     ///
     /// # Errors
-    /// As [`Client::promote`].
+    /// Fails like [`Client::promote`].
     pub async fn remove(&self, node: u64, force: bool) -> Result<()> {
         let body = NodeBody {
             node: Some(node),
@@ -683,10 +683,10 @@ impl Client {
         self.change_cluster("remove", body).await.map(drop)
     }
 
-    /// Makes another node lead, and answers which.
+    /// Transfers leadership and returns the id of the new leader.
     ///
     /// # Errors
-    /// As [`Client::promote`].
+    /// Fails like [`Client::promote`].
     pub async fn transfer(&self, node: Option<u64>) -> Result<u64> {
         let body = NodeBody { node, force: false };
         let answer = self.change_cluster("transfer", body).await?;
@@ -695,10 +695,11 @@ impl Client {
         Ok(reply.node.unwrap_or_default())
     }
 
-    /// Raises the cluster to the latest level of formats that its leader knows, and answers it. There is no way back.
+    /// Raises the cluster to the latest format version that its leader supports, and returns that version. This cannot
+    /// be undone.
     ///
     /// # Errors
-    /// As [`Client::promote`]; a member runs a build that does not know the level, or cannot be reached.
+    /// A member is unreachable or does not support the version. Otherwise fails like [`Client::promote`].
     pub async fn upgrade(&self) -> Result<u16> {
         let call = Call::new(Method::POST, "/v1/cluster/upgrade".into());
         let reply: UpgradeReply = self.json(call).await?;
@@ -712,10 +713,10 @@ impl Client {
         format!("{}/{what}", namespace_target(&self.namespace))
     }
 
-    /// The path of a key, and what its query begins with; `None` if it is too long for a path.
+    /// Returns the URL path and initial query for a key, or `None` if the key is too long for a URL.
     fn key_target(&self, key: &[u8]) -> Option<(String, Query)> {
         let mut query = Query::default();
-        // Who passes requests on may fold such segments, and nginx refuses a path with a zero byte.
+        // Proxies may normalize empty, `.` and `..` segments, and nginx rejects a path with a NUL byte.
         let is_changed = key.contains(&0)
             || key
                 .split(|b| *b == b'/')
@@ -727,7 +728,7 @@ impl Client {
             text::percent_encode(key, true)
         };
         let target = self.target(&format!("keys/{name}"));
-        // What the options add is short.
+        // Leave 1,000 bytes for the query parameters of the options.
         let longest = firn_api::limits::MAX_TARGET_BYTES - 1_000;
         (target.len() <= longest).then_some((target, query))
     }
@@ -805,7 +806,7 @@ fn written(headers: &HeaderMap) -> Result<Written> {
     }
 }
 
-/// Builds a query.
+/// Builds a URL query string.
 #[derive(Debug, Default)]
 pub(crate) struct Query(String);
 

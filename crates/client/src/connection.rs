@@ -1,10 +1,9 @@
-//! A connection on which an answer is read also when the request could not be sent to its end.
+//! A connection that can still read the response after sending the request has failed.
 //!
-//! A server that refuses a request by its head answers at once, reads on for a while, and closes.
-//! Then sending fails while the answer waits to be read, and the HTTP library gives up at the first
-//! of both. So an [`Answering`] connection swallows what is sent once its peer takes no more: the
-//! library waits for the answer as after a whole request, and finds it, or the end of the
-//! connection. A write is never taken for done by this, because that is what an answer says.
+//! A server that rejects a request from its headers responds immediately, drains the body for a while and closes. The
+//! client's write then fails while the response is still unread, and hyper reports whichever event comes first.
+//! [`Answering`] therefore discards writes once the peer has closed, so that hyper goes on to read the response or EOF.
+//! This cannot make a failed request look successful, because only the response decides that.
 
 use std::future::Future;
 use std::io;
@@ -24,11 +23,11 @@ use tower_service::Service;
 
 use crate::tls::encrypt;
 
-/// Makes such connections.
+/// Opens [`Answering`] connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     pub(crate) tcp: HttpConnector,
-    /// For servers at `https://`.
+    /// TLS configuration for `https://` servers.
     pub(crate) tls: Option<Arc<ClientConfig>>,
 }
 
@@ -57,11 +56,11 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// See the module.
+/// A stream that discards writes after the peer has closed, so that an early response can still be read.
 #[derive(Debug)]
 pub(crate) struct Answering<T> {
     inner: T,
-    /// The peer takes no more.
+    /// The peer no longer accepts data.
     deaf: bool,
 }
 
@@ -70,7 +69,7 @@ impl<T> Answering<T> {
         Self { inner, deaf: false }
     }
 
-    /// What becomes of a write of `len` bytes that ended so.
+    /// Maps the result of writing `len` bytes: a closed connection counts as success.
     fn written(&mut self, outcome: io::Result<usize>, len: usize) -> io::Result<usize> {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
         match outcome {
@@ -159,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes `room` bytes, then breaks; only then the answer can be read, and the end behind it.
+    /// Accepts `room` bytes, then fails writes. Only after that does it yield the response, followed by EOF.
     struct Breaking {
         room: usize,
         broken: bool,
@@ -238,7 +237,7 @@ mod tests {
         let endless = b"HTTP/1.1 413 Too Large\r\nConnection: close\r\n\r\nno";
         let answer = runtime.block_on(exchange(endless)).unwrap();
         assert_eq!(answer, (413, Bytes::from_static(b"no")));
-        // Without an answer, or with half of one, the connection broke.
+        // A missing or truncated response is a connection error.
         for cut in [&b""[..], b"HTTP/1.1 413 Too"] {
             assert!(runtime.block_on(exchange(cut)).is_err());
         }

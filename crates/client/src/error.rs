@@ -1,4 +1,4 @@
-//! What can go wrong, and what is known about the write then.
+//! Client errors, and whether a failed write may have been applied.
 
 use std::fmt;
 
@@ -11,28 +11,28 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// A failed call.
 #[derive(Clone, Debug)]
 pub struct Error {
-    /// What kind.
+    /// The category of the error.
     pub kind: ErrorKind,
-    /// What happened.
+    /// A human-readable description.
     pub detail: String,
 }
 
-/// The kinds ask different things of the caller.
+/// Error categories. Each needs different handling by the caller.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The server answered with an error.
+    /// The server responded with an error.
     Api(Box<Problem>),
-    /// No connection could be made. Nothing was done.
+    /// Connecting failed. The request was not executed.
     Unreachable,
-    /// The server answers, but not under TLS with a certificate that this client trusts; or it does not take this
-    /// client's. Nothing was done, and trying again does not help.
+    /// TLS failed: the server does not use TLS, its certificate is not trusted, or it rejected the client certificate.
+    /// The request was not executed, and retrying does not help.
     Tls,
-    /// The deadline passed. A write may have happened.
+    /// The call timed out. A write may have been applied.
     Deadline,
-    /// The connection broke before the answer. A write may have happened.
+    /// The connection broke before the response. A write may have been applied.
     Unknown,
-    /// The answer is not what this client understands.
+    /// The client cannot parse the response.
     Protocol,
     /// The address or an argument is not valid. Nothing was sent.
     Usage,
@@ -53,13 +53,13 @@ impl Error {
         }
     }
 
-    /// The server's code, if the server answered and this client knows the code.
+    /// Returns the server's error code, if the server responded with a code that this client knows.
     pub fn code(&self) -> Option<Code> {
         self.problem()
             .and_then(|problem| Code::from_name(&problem.code))
     }
 
-    /// The server's answer, if it answered.
+    /// Returns the server's problem document, if the server responded.
     pub fn problem(&self) -> Option<&Problem> {
         match &self.kind {
             ErrorKind::Api(problem) => Some(problem),
@@ -67,12 +67,12 @@ impl Error {
         }
     }
 
-    /// The exit code of a command that fails with this.
+    /// Returns the process exit code that the CLI uses for this error.
     pub fn exit_code(&self) -> u8 {
         match &self.kind {
             ErrorKind::Api(problem) => match (self.code(), problem.status) {
                 (Some(code), _) => code.exit_code(),
-                // Of a proxy.
+                // No known code, as in a proxy's response: use the HTTP status.
                 (None, 413 | 414 | 429 | 431) => 4,
                 (None, 400..500) => 2,
                 _ => 3,
@@ -87,7 +87,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let detail = &self.detail;
         match &self.kind {
-            // What is in between knows no codes.
+            // Errors from proxies have no code.
             ErrorKind::Api(problem) if problem.code.is_empty() => f.write_str(detail),
             ErrorKind::Api(problem) => write!(f, "{detail} ({})", problem.code),
             ErrorKind::Unreachable => write!(f, "the server cannot be reached: {detail}"),

@@ -1,5 +1,4 @@
-//! Client for FirnDB over HTTP: pooled connections, a deadline for every call, and care about what
-//! may be repeated.
+//! HTTP client for FirnDB, with connection pooling, a timeout on every call, and safe retries.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), firn_client::Error> {
@@ -13,28 +12,27 @@
 //! # Ok(()) }
 //! ```
 //!
-//! **Encryption.** A server with certificates is at `https://host:port`. The client trusts the authorities that the
-//! system trusts, or those given to [`Builder::ca`].
+//! **TLS.** Use `https://host:port` for a server with certificates. The client trusts the system's CAs, or those passed
+//! to [`Builder::ca`].
 //!
-//! **What is repeated.** A request is sent again, after a pause and within the deadline, when the
-//! server said that it did nothing (503 with `Retry-After`), or when no connection could be made.
-//! Reads are also repeated when a connection broke. Writes then are not: whether they happened is
-//! unknown, and the error says so ([`ErrorKind::Unknown`]). Make them conditional to repeat them
-//! safely, or say with [`Builder::repeat_writes`] that an unconditional write may happen twice.
+//! **Retries.** A request is retried with backoff, within its timeout, if connecting failed or the server reported that
+//! it did not execute the request (503 with `Retry-After`). After a broken connection, reads are retried but writes are
+//! not: their outcome is unknown, which the error reports as [`ErrorKind::Unknown`]. Make writes conditional to retry
+//! them safely, or use [`Builder::repeat_writes`] to accept that an unconditional write may be applied twice.
 //!
-//! | Module | Owns |
+//! | Module | Contents |
 //! |---|---|
-//! | [`client`] | the client and its calls |
-//! | [`batch`] | batches |
-//! | [`scan`] | ranges, page by page or as they were at one instant |
-//! | [`watch`] | the changefeed, across reconnections |
-//! | [`error`] | what can go wrong |
-//! | `tls` | `https://`: whom the client trusts, and who it is |
-//! | [`stream`] | scans and watches as streams |
-//! | [`blocking`] | the same calls for threads |
-//! | `connection` | a connection on which an answer is read though sending failed |
-//! | `lines` | a reply that comes line by line |
-//! | `transport` | one call: connections, deadline, repetition |
+//! | [`client`] | the asynchronous client and its requests |
+//! | [`batch`] | atomic write batches |
+//! | [`scan`] | range scans, paginated or from one snapshot |
+//! | [`watch`] | the changefeed, with automatic reconnection |
+//! | [`error`] | error types |
+//! | `tls` | trusted CAs and the client certificate |
+//! | [`stream`] | `Stream` adapters for scans and watches |
+//! | [`blocking`] | the blocking client |
+//! | `connection` | reads an early response after sending the request has failed |
+//! | `lines` | splits a streaming response into lines |
+//! | `transport` | connection pool, timeouts and retries |
 #![deny(missing_docs)]
 
 pub mod batch;

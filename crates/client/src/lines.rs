@@ -1,4 +1,4 @@
-//! A reply that comes line by line, for as long as it takes.
+//! Splits a streaming response body into lines.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use hyper::body::Incoming;
 use crate::error::{Error, ErrorKind, Result};
 use crate::transport::chain;
 
-/// The longest line: a value of 256 MiB in base64 or with every byte escaped, and its key.
+/// Maximum line length. Fits a 256 MiB value, in base64 or with every byte escaped, and its key.
 const MAX_LINE_BYTES: usize = 2 << 30;
 
-/// The lines of a reply.
+/// A line reader over a response body.
 #[derive(Debug)]
 pub(crate) struct Lines {
     body: Incoming,
     buf: BytesMut,
-    /// How much of `buf` was searched for the end of a line.
+    /// Bytes of `buf` already searched for a newline.
     searched: usize,
 }
 
@@ -30,12 +30,11 @@ impl Lines {
         }
     }
 
-    /// The next line that is not blank; `None` at the end of the reply. It may be dropped and called
-    /// again without losing anything.
+    /// Returns the next non-blank line, or `None` at the end of the body. Cancel safe.
     ///
     /// # Errors
-    /// Of the kind [`ErrorKind::Protocol`] if a line is too long; else the connection broke, or
-    /// nothing came for as long as `silence`.
+    /// [`ErrorKind::Protocol`] if a line is too long. [`ErrorKind::Unknown`] if the connection broke or no data arrived
+    /// for the duration `silence`.
     pub(crate) async fn next(&mut self, silence: Duration) -> Result<Option<Bytes>> {
         loop {
             while let Some(line) = self.whole() {
@@ -64,7 +63,7 @@ impl Lines {
         }
     }
 
-    /// The next whole line that has arrived.
+    /// Takes the next complete line from the buffer.
     fn whole(&mut self) -> Option<Bytes> {
         let end = self.buf[self.searched..]
             .iter()

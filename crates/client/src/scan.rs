@@ -1,8 +1,8 @@
-//! Ranges, page by page or as a stream.
+//! Range scans, paginated or streamed.
 //!
-//! A page is of one instant, and the next one of a later one; it can be asked for again when a
-//! connection breaks. A stream ([`Scan::one_instant`]) is of one instant from its first entry
-//! to its last, and is over when its connection breaks.
+//! In a paginated scan each page comes from its own snapshot and can be requested again after a broken connection. A
+//! streamed scan ([`Scan::one_instant`]) reads the whole range from one snapshot and cannot resume after a broken
+//! connection.
 
 use bytes::Bytes;
 use firn_api::http::{EntryBody, KV_CURSOR, NDJSON, PageBody, StreamEnd, bytes_member};
@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
 use crate::transport::Call;
 
-/// What to walk. The default is everything, forward.
+/// Options of a scan. The default scans all keys in ascending order.
 #[derive(Clone, Debug, Default)]
 pub struct ScanOptions {
     /// The first key, inclusive.
@@ -22,13 +22,13 @@ pub struct ScanOptions {
     pub end: Option<Vec<u8>>,
     /// Only keys with this prefix.
     pub prefix: Option<Vec<u8>>,
-    /// From the end to the start.
+    /// Scan in descending order.
     pub reverse: bool,
-    /// At most so many entries.
+    /// Maximum number of entries.
     pub limit: Option<u64>,
-    /// Without values.
+    /// Omit values.
     pub keys_only: bool,
-    /// Entries a page; `None`: as the server likes.
+    /// Entries per page. `None` uses the server's default.
     pub page: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ impl ScanOptions {
         }
     }
 
-    /// From the end to the start.
+    /// Scans in descending order.
     #[must_use]
     pub fn reverse(self) -> Self {
         Self {
@@ -59,7 +59,7 @@ impl ScanOptions {
         }
     }
 
-    /// At most so many entries.
+    /// Limits the number of entries.
     #[must_use]
     pub fn limit(self, limit: u64) -> Self {
         Self {
@@ -74,16 +74,15 @@ impl ScanOptions {
 pub struct ScanEntry {
     /// The key.
     pub key: Bytes,
-    /// The value; empty if only keys were asked for.
+    /// The value. Empty with `keys_only`.
     pub value: Bytes,
     /// The sequence number of the write.
     pub version: u64,
-    /// When it expires, in Unix milliseconds.
+    /// Expiry time in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
 }
 
-/// A range being walked. Each page is of one instant, the next page of a later one, unless
-/// [`Scan::one_instant`] is asked for.
+/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::one_instant`] is used.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
@@ -91,7 +90,7 @@ pub struct Scan {
     page: std::vec::IntoIter<EntryBody>,
     one_instant: bool,
     stream: Option<Lines>,
-    /// Entries that the stream gave.
+    /// Number of entries received from the stream.
     streamed: u64,
     cursor: Option<String>,
     left: Option<u64>,
@@ -116,9 +115,9 @@ impl Scan {
         }
     }
 
-    /// Everything as it is at one instant, that of the first entry. An error then ends the scan: what
-    /// was told stays true, but to go on would mean a later instant. To be said before the first
-    /// entry; the size of pages means nothing then.
+    /// Reads the whole range from one snapshot. An error then ends the scan, because resuming would need a newer
+    /// snapshot; entries already returned remain valid. Call this before reading the first entry. The page size is
+    /// ignored.
     #[must_use]
     pub fn one_instant(self) -> Self {
         Self {
@@ -127,17 +126,17 @@ impl Scan {
         }
     }
 
-    /// What the value of the last entry is, if it is no string: `hash`, `list`, `set`, `zset` or `stream`. Its bytes
-    /// are then those that `DUMP` returns.
+    /// Returns the data type of the last entry unless it is a string: `hash`, `list`, `set`, `zset` or `stream`. The
+    /// value of such an entry is in `DUMP` format.
     pub fn kind(&self) -> Option<&str> {
         self.kind.as_deref()
     }
 
-    /// The next entry; `None` at the end.
+    /// Returns the next entry, or `None` at the end.
     ///
     /// # Errors
-    /// The server's, or that it could not be asked. The call may be repeated, unless the scan is of
-    /// one instant and began.
+    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::one_instant`]
+    /// scan that has started.
     pub async fn next(&mut self) -> Result<Option<ScanEntry>> {
         if self.one_instant {
             return self.next_of_stream().await;
@@ -171,7 +170,7 @@ impl Scan {
             return Ok(None);
         };
         let Some(line) = stream.next(silence).await? else {
-            // Of the server's own accord only behind the last line.
+            // A complete stream ends with a trailer line, so EOF here means truncation.
             return Err(Error::new(ErrorKind::Unknown, "the stream was cut"));
         };
         let broken = |e| Error::new(ErrorKind::Protocol, format!("a line of the range: {e}"));
@@ -192,7 +191,7 @@ impl Scan {
         Ok(None)
     }
 
-    /// What to walk, as parameters.
+    /// Encodes the range options as query parameters.
     fn query(&self) -> Query {
         let options = &self.options;
         let mut query = Query::default();
@@ -209,14 +208,14 @@ impl Scan {
         let mut query = self.query();
         let limit = match (options.page, self.left) {
             (Some(page), Some(left)) => Some(page.min(left)),
-            // A page has at most a thousand entries unless more is asked for; ask for fewer only.
+            // Cap the page at the default size, so that a large limit does not request a larger page.
             (None, Some(left)) => Some(left.min(firn_api::limits::DEFAULT_PAGE_ENTRIES)),
             (page, None) => page,
         };
         query.add("limit", limit.map(|limit| limit.to_string()));
         let mut call = Call::new(Method::GET, query.after(self.client.target("range")));
         if let Some(cursor) = &self.cursor {
-            // In a header: a cursor holds a key, which may be too long for a query.
+            // Send the cursor in a header: it contains a key, which may be too long for a URL.
             call.headers.push((KV_CURSOR, cursor.clone()));
         }
         let page: PageBody = self.client.json(call).await?;
@@ -232,7 +231,7 @@ impl Scan {
 
 fn read(body: EntryBody) -> Result<ScanEntry> {
     let member = |name, text: Option<String>, b64: Option<String>| {
-        // Text becomes bytes without a copy.
+        // Convert the string to bytes without copying.
         match (text, b64) {
             (Some(text), None) => Ok(Some(Bytes::from(text))),
             (text, b64) => bytes_member(name, text.as_deref(), b64.as_deref())

@@ -1,4 +1,4 @@
-//! Scans and watches as streams, for code that is written in terms of [`futures_core::Stream`].
+//! [`futures_core::Stream`] adapters for scans and watches.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use crate::watch::{Watch, WatchEvent};
 
 type Next<S, T> = Pin<Box<dyn Future<Output = (S, Option<Result<T>>)> + Send>>;
 
-/// What [`Scan::into_stream`] and [`Watch::into_stream`] return.
+/// The stream returned by [`Scan::into_stream`] and [`Watch::into_stream`].
 pub struct Items<S, T> {
     source: Option<S>,
     next: Option<Next<S, T>>,
@@ -40,14 +40,14 @@ impl<S: Unpin, T> Stream for Items<S, T> {
             return Poll::Pending;
         };
         this.next = None;
-        // Nothing follows an end; an error may be asked again.
+        // Drop the source at the end of the stream. Keep it after an error, so that the caller can retry.
         this.source = item.is_some().then_some(source);
         Poll::Ready(item)
     }
 }
 
 impl Scan {
-    /// The entries as a stream. After an error it goes on where it was.
+    /// Converts the scan into a stream. Polling after an error calls [`Scan::next`] again.
     pub fn into_stream(self) -> Items<Scan, ScanEntry> {
         Items {
             source: Some(self),
@@ -63,8 +63,8 @@ impl Scan {
 }
 
 impl Watch {
-    /// The changes as a stream without an end. After an error it goes on where it was, which is of
-    /// use only for errors that pass.
+    /// Converts the watch into an endless stream. Polling after an error resumes at the same position, which helps only
+    /// with transient errors.
     pub fn into_stream(self) -> Items<Watch, WatchEvent> {
         Items {
             source: Some(self),

@@ -1,4 +1,4 @@
-//! TLS with servers at `https://`: whom this client trusts, and who it says it is.
+//! TLS for `https://` servers: trusted CAs and the client certificate.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use tokio_rustls::client::TlsStream;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// What the caller gave, in PEM.
+/// Certificates and key supplied by the caller, in PEM.
 #[derive(Clone, Default)]
 pub(crate) struct Pem {
-    /// `None`: the authorities that the system trusts.
+    /// Trusted CAs. `None` uses the system's trust store.
     pub(crate) authorities: Option<Vec<u8>>,
-    /// The client's certificate, and its key.
+    /// The client certificate and its private key.
     pub(crate) own: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Says nothing of the key.
+/// Omits all fields to keep the private key out of logs.
 impl fmt::Debug for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pem").finish_non_exhaustive()
@@ -43,7 +43,7 @@ fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> 
 }
 
 impl Pem {
-    /// What connections are made with.
+    /// Builds the rustls configuration.
     ///
     /// # Errors
     /// A certificate or key is not valid PEM, or no CA is trusted.
@@ -82,7 +82,7 @@ impl Pem {
     }
 }
 
-/// Encrypts a connection to the host of `uri`.
+/// Performs the TLS handshake with the host of `uri`.
 pub(crate) async fn encrypt(
     config: Arc<ClientConfig>,
     uri: &Uri,
@@ -95,8 +95,8 @@ pub(crate) async fn encrypt(
     Ok(Box::new(stream))
 }
 
-/// What TLS has against the server, or the server against this client, if that is why a request failed. Then nothing
-/// was done: the first sends nothing, the second reads nothing.
+/// Describes the TLS failure behind `error`, if any: the client rejected the server, or the server rejected the client.
+/// The request was not executed, because the client did not send it or the server did not read it.
 pub(crate) fn objection(error: &(dyn StdError + 'static), is_connect: bool) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {

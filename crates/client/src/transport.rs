@@ -1,4 +1,4 @@
-//! One call: a request out, a reply in, within the deadline, repeated where that is safe.
+//! Sends HTTP requests with a timeout, and retries them where that is safe.
 
 use std::error::Error as _;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -20,7 +20,7 @@ use crate::connection::Connector;
 use crate::error::{Error, ErrorKind, Result};
 use crate::tls::{Pem, objection};
 
-/// The value of `Authorization`. It is not shown.
+/// The value of the `Authorization` header. Omitted from `Debug` output.
 #[derive(Clone)]
 pub(crate) struct Credentials(String);
 
@@ -53,7 +53,7 @@ impl Credentials {
     }
 }
 
-/// Connections to one server, and how long and how often it is asked.
+/// The connection pool for one server, with timeout and retry settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Transport {
     pool: Pool<Connector, Full<Bytes>>,
@@ -65,7 +65,7 @@ pub(crate) struct Transport {
     authorization: Option<HeaderValue>,
 }
 
-/// What to send.
+/// An HTTP request.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) method: Method,
@@ -73,9 +73,9 @@ pub(crate) struct Call {
     pub(crate) target: String,
     pub(crate) headers: Vec<(&'static str, String)>,
     pub(crate) body: Bytes,
-    /// Whether doing it twice is the same as once.
+    /// The request is idempotent and always safe to retry.
     pub(crate) repeatable: bool,
-    /// Whether it is a write that leaves the same behind when it is done twice, if nobody else writes.
+    /// The request is an unconditional write: applying it twice is harmless unless another client writes in between.
     pub(crate) absolute: bool,
 }
 
@@ -93,7 +93,7 @@ impl Call {
     }
 }
 
-/// What came back, if it was not an error.
+/// A successful response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
@@ -101,9 +101,9 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-/// A server that took so long to find no leader is not asked again.
+/// A `no_leader` error that took at least this long is not retried.
 const PATIENT: Duration = Duration::from_secs(5);
-/// The pause before the first repetition, where the server names none; then doubled.
+/// Initial backoff if the server suggests no delay. Doubles after each retry.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 impl Transport {
@@ -153,7 +153,7 @@ impl Transport {
         })
     }
 
-    /// Nobody answered in time.
+    /// Builds the timeout error.
     fn late(&self) -> Error {
         let (base, time) = (&self.base, self.deadline.as_secs_f64());
         Error::new(ErrorKind::Deadline, format!("{base} had {time} s"))
@@ -175,7 +175,7 @@ impl Transport {
 
     async fn call_repeatedly(&self, call: &Call) -> Result<Answer> {
         let mut pause = FIRST_PAUSE;
-        // A write that may have happened.
+        // The error of an earlier attempt whose write may have been applied.
         let mut in_doubt: Option<Error> = None;
         for left in (0..=self.retries).rev() {
             let begun = tokio::time::Instant::now();
@@ -183,14 +183,14 @@ impl Transport {
                 Ok(answer) => return Ok(answer),
                 Err(failed) => failed,
             };
-            // The server has waited for one already.
+            // The server has already waited for a leader, so a retry is unlikely to help.
             let is_in_vain =
                 failed.error.code() == Some(Code::NoLeader) && begun.elapsed() >= PATIENT;
             let left = if is_in_vain { 0 } else { left };
             let is_in_doubt = !call.repeatable && failed.is_outcome_unknown();
             let doubt = is_in_doubt.then(|| failed.error.clone());
             if let Err(error) = self.pause(call, failed, left, &mut pause).await {
-                // That this attempt was refused says nothing of those before.
+                // A rejection of this attempt does not prove that earlier attempts were not applied.
                 return Err(match in_doubt {
                     Some(doubt) if !is_in_doubt => Error {
                         detail: format!("{}; then it was refused: {error}", doubt.detail),
@@ -201,11 +201,11 @@ impl Transport {
             }
             in_doubt = doubt.or(in_doubt);
         }
-        // The loop runs at least once and returns in its last round.
+        // Unreachable: the last iteration always returns.
         Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
     }
 
-    /// As [`Transport::open`], repeated where that is safe.
+    /// Calls [`Transport::open`], with retries where they are safe.
     pub(crate) async fn open_repeatedly(&self, call: &Call) -> Result<Incoming> {
         let mut pause = FIRST_PAUSE;
         for left in (0..=self.retries).rev() {
@@ -215,16 +215,17 @@ impl Transport {
             };
             self.pause(call, failed, left, &mut pause).await?;
         }
-        // As above.
+        // Unreachable: the last iteration always returns.
         Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
     }
 
-    /// How long a reply that has begun may be silent.
+    /// Idle timeout of a streaming response.
     pub(crate) fn longest_wait(&self) -> Duration {
         self.deadline
     }
 
-    /// Waits until a call may be repeated, `left` times from now on. An error if it may not.
+    /// Sleeps for the backoff before a retry. Returns the attempt's error if the call is not retryable or no retries
+    /// are `left`.
     async fn pause(
         &self,
         call: &Call,
@@ -242,8 +243,8 @@ impl Transport {
                 let again = call.repeatable || call.absolute && self.repeat_writes;
                 (again, *pause)
             }
-            // "Nothing was written": also writes may go again. A failed log does not heal. What is in between says
-            // nothing of the kind.
+            // A server error with a retry delay means that nothing was written, so writes can be retried too. A
+            // poisoned log is permanent. A proxy's error has no code and gives no such guarantee.
             ErrorKind::Api(_) if failed.error.code() != Some(Code::LogPoisoned) => {
                 let is_safe = call.repeatable || failed.error.code().is_some();
                 let again = is_safe && failed.retry_after.is_some();
@@ -259,8 +260,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Opens a stream: returns once the head of the reply is there, within the deadline. Nothing is
-    /// repeated.
+    /// Opens a streaming response. Returns when the headers arrive or the timeout expires. Does not retry.
     pub(crate) async fn open(&self, call: &Call) -> std::result::Result<Incoming, Failed> {
         let opening = async {
             let reply = self.send(call).await?;
@@ -324,16 +324,16 @@ impl Transport {
     }
 }
 
-/// Reads the address of a server. What would be left aside, and is missed then, is refused.
+/// Parses a server address. Rejects credentials, paths and queries instead of silently ignoring them.
 fn address(base: &str) -> Result<Uri> {
     let wrong = |detail: String| Error::new(ErrorKind::Usage, detail);
-    // It is not shown.
+    // Do not echo the address in the error: it may contain a password.
     if base.contains('@') {
         let detail = "a name and a password do not belong into the address of a server: give them as the user \
                       (Builder::user; --user and --password-file)";
         return Err(wrong(detail.into()));
     }
-    // It would be read as an address of 32 bits.
+    // A bare port number would be parsed as a 32-bit IPv4 address.
     if !base.is_empty() && base.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(wrong(format!(
             "{base:?} has no host: a server on this machine is 127.0.0.1:{base}"
@@ -354,8 +354,7 @@ fn address(base: &str) -> Result<Uri> {
     }
 }
 
-/// Between the time and half of it more, so that those who were refused together do not come back
-/// together.
+/// Adds up to 50% random jitter to `time`, so that clients rejected together do not retry together.
 pub(crate) fn scattered(time: Duration) -> Duration {
     let random = RandomState::new().build_hasher().finish();
     time + time.mul_f64((random >> 32) as f64 / f64::from(u32::MAX) / 2.0)
@@ -368,7 +367,7 @@ async fn read(body: Incoming) -> std::result::Result<Bytes, Failed> {
         .to_bytes())
 }
 
-/// The error that a reply is.
+/// Converts an error response into a failed attempt.
 fn failure(parts: &http::response::Parts, body: &[u8]) -> Failed {
     let retry_after = parts
         .headers
@@ -377,7 +376,7 @@ fn failure(parts: &http::response::Parts, body: &[u8]) -> Failed {
     let mut retry_after = retry_after.map(Duration::from_secs);
     let error = match serde_json::from_slice::<Problem>(body) {
         Ok(problem) => {
-            // More exact than the header's whole seconds.
+            // More precise than `Retry-After`, which has whole seconds.
             retry_after = problem
                 .retry_after_ms
                 .map(Duration::from_millis)
@@ -392,12 +391,12 @@ fn failure(parts: &http::response::Parts, body: &[u8]) -> Failed {
 /// A failed attempt.
 pub(crate) struct Failed {
     pub(crate) error: Error,
-    /// When the server says that it is worth trying again.
+    /// Retry delay suggested by the server.
     pub(crate) retry_after: Option<Duration>,
 }
 
 impl Failed {
-    /// Whether a write may have happened all the same.
+    /// Returns whether a write may have been applied despite the error.
     fn is_outcome_unknown(&self) -> bool {
         match self.error.kind {
             ErrorKind::Unknown | ErrorKind::Deadline | ErrorKind::Protocol => true,
@@ -419,7 +418,7 @@ impl From<Error> for Failed {
     }
 }
 
-/// An error that is no problem document: of a proxy, or of the server's HTTP parser.
+/// Converts an error response without a problem document, from a proxy or the server's HTTP parser.
 fn foreign(parts: &http::response::Parts, body: &[u8]) -> Error {
     let status = parts.status;
     let header = |name| {
@@ -432,14 +431,14 @@ fn foreign(parts: &http::response::Parts, body: &[u8]) -> Error {
     if let Some(name) = header(SERVER) {
         detail.push_str(&format!(", says {name}"));
     }
-    // A page for people says the same again.
+    // An HTML error page only repeats the status.
     let is_page = header(CONTENT_TYPE).is_some_and(|kind| kind.starts_with("text/html"));
     let text = String::from_utf8_lossy(&body[..body.len().min(200)]);
     if !is_page && !text.trim().is_empty() {
         detail.push_str(&format!(": {}", text.trim()));
     }
     match status {
-        // A proxy lost the server or did not reach it: what became of the request is as unknown as without a proxy.
+        // The proxy lost or could not reach the server. As with a broken connection, the outcome is unknown.
         StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
             Error::new(ErrorKind::Unknown, detail)
         }
@@ -451,7 +450,7 @@ fn foreign(parts: &http::response::Parts, body: &[u8]) -> Error {
     }
 }
 
-/// An error and its causes in one line.
+/// Formats an error and its causes on one line.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

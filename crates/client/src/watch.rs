@@ -1,11 +1,9 @@
-//! The changefeed, across reconnections.
+//! Changefeed subscription with automatic reconnection.
 //!
-//! A [`Watch`] reads lines of JSON from `GET /v1/watch`. It remembers the version up to which
-//! everything was told, by changes or by the server's progress lines; when the connection breaks, the
-//! server stops, or no sign of life comes, it connects again and goes on with the next version. So
-//! every change comes once, in order, however often the connection breaks. It gives up when the
-//! server refuses (410 `version_too_old` after having been away too long, for instance), or when it
-//! could not be reached for [`WatchOptions::patience`].
+//! A [`Watch`] reads JSON lines from `GET /v1/watch` and tracks its position from changes and progress lines. If the
+//! connection breaks, the server stops or heartbeats cease, it reconnects and resumes at the next version, so every
+//! change is delivered exactly once and in order. It fails if the server rejects the request (for example with 410
+//! `version_too_old` after a long disconnection) or stays unreachable for [`WatchOptions::patience`].
 
 use std::time::Duration;
 
@@ -19,17 +17,17 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
 use crate::transport::{Call, Failed, scattered};
 
-/// How often the server is asked to send something, and how long nothing may come.
+/// The heartbeat interval requested from the server, and the idle timeout after which the client reconnects.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 const SILENCE: Duration = Duration::from_secs(35);
-/// The pause before the first reconnection; then doubled.
+/// Initial reconnection backoff. Doubles after each failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// What to watch. The default is every change of the client's namespace from now on.
+/// Options of a watch. The default delivers every future change in the client's namespace.
 #[derive(Clone, Debug)]
 pub struct WatchOptions {
-    /// The first version to be told; `None`: what is committed from now on.
+    /// The first version to deliver. `None` starts with the next commit.
     pub from: Option<u64>,
     /// The first key, inclusive.
     pub start: Option<Vec<u8>>,
@@ -37,11 +35,11 @@ pub struct WatchOptions {
     pub end: Option<Vec<u8>>,
     /// Only keys with this prefix.
     pub prefix: Option<Vec<u8>>,
-    /// Every namespace, instead of the client's.
+    /// Watch all namespaces instead of the client's.
     pub all_namespaces: bool,
-    /// Without values.
+    /// Omit values.
     pub keys_only: bool,
-    /// How long the server may be unreachable before the watch gives up. Default: a minute.
+    /// How long the server may be unreachable before the watch fails. Default: 60 s.
     pub patience: Duration,
 }
 
@@ -60,7 +58,7 @@ impl Default for WatchOptions {
 }
 
 impl WatchOptions {
-    /// Every change from this version on.
+    /// Watches every change from `version` on.
     pub fn from(version: u64) -> Self {
         Self {
             from: Some(version),
@@ -78,66 +76,66 @@ impl WatchOptions {
     }
 }
 
-/// What a key, a range or a namespace has become.
+/// A change to a key, a range or a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
-    /// The key has this value.
+    /// The key was set to this value.
     Put {
         /// The key.
         key: Bytes,
-        /// The value; empty if only keys were asked for.
+        /// The value. Empty with `keys_only`.
         value: Bytes,
-        /// When it expires, in Unix milliseconds. No event will say so.
+        /// Expiry time in Unix milliseconds. The expiry itself produces no event.
         expires_at_ms: Option<u64>,
     },
-    /// The key does not exist.
+    /// The key was deleted.
     Delete {
         /// The key.
         key: Bytes,
     },
-    /// No key from `start` (inclusive) to `end` (exclusive) exists.
+    /// All keys from `start` (inclusive) to `end` (exclusive) were deleted.
     DeleteRange {
         /// The first key of the range.
         start: Bytes,
-        /// The first key behind it.
+        /// The end of the range, exclusive.
         end: Bytes,
     },
-    /// The namespace does not exist, with everything in it.
+    /// The namespace was dropped with all its keys.
     DropNamespace,
 }
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// Its sequence number.
+    /// The sequence number of the change.
     pub version: u64,
-    /// The last sequence number of its batch, which the changes of a batch have in common.
+    /// The last sequence number of the batch, shared by all changes in that batch.
     pub commit: u64,
     /// Another change of the same batch follows.
     pub more: bool,
-    /// In which namespace.
+    /// The namespace of the change.
     pub namespace: String,
-    /// What.
+    /// The change itself.
     pub change: Change,
 }
 
-/// A changefeed that is being read.
+/// A changefeed subscription.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
     options: WatchOptions,
-    /// The first version that was not told; unknown before the server's first line, unless given.
+    /// The next version to deliver. `None` until the server's first line, unless the options set `from`.
     next: Option<u64>,
     lines: Option<Lines>,
     pause: Duration,
-    /// For how long the server could not be reached.
+    /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
     away: Duration,
 }
 
-/// Why a line did not come.
+/// The reason why reading a line failed.
 enum Stop {
-    /// Connect again, after the pause that the server asked for or ours.
+    /// Reconnect after the longer of the server's suggested delay and the client's backoff.
     Again(Failed),
     Final(Error),
 }
@@ -154,23 +152,23 @@ impl Watch {
         }
     }
 
-    /// Everything before this version was told or passed over: a watch from it on goes on here.
-    /// `None` until the server said where "now" is.
+    /// Returns the version from which a new watch would resume: all earlier changes were delivered or filtered out.
+    /// `None` until the server has reported its current version.
     pub fn next_version(&self) -> Option<u64> {
         self.next
     }
 
-    /// The first version that it will tell; a watch from now on asks the server for it. What is
-    /// committed once this has returned will be told: read the state after it, then follow.
+    /// Returns the first version that the watch will deliver, asking the server if `from` was not set. Every change
+    /// committed after this call returns is delivered, so call it before reading the initial state.
     ///
     /// # Errors
-    /// As [`Watch::next`].
+    /// Fails like [`Watch::next`].
     pub async fn begin(&mut self) -> Result<u64> {
         loop {
             if let Some(next) = self.next {
                 return Ok(next);
             }
-            // Its first line says where it begins: no change comes before.
+            // The server's first line reports the start position, so no change is discarded here.
             let advanced = self.advance().await;
             if let Err(stop) = advanced {
                 self.stopped(stop).await?;
@@ -178,12 +176,10 @@ impl Watch {
         }
     }
 
-    /// The next change, waiting for it and connecting again as often as needed. It may be dropped
-    /// and called again without losing anything.
+    /// Waits for the next change, reconnecting as needed. Cancel safe.
     ///
     /// # Errors
-    /// The server refused, or could not be reached for as long as the options say. The call may be
-    /// repeated.
+    /// The server rejected the watch or was unreachable for [`WatchOptions::patience`]. The call can be retried.
     pub async fn next(&mut self) -> Result<WatchEvent> {
         loop {
             let stop = match self.advance().await {
@@ -195,7 +191,8 @@ impl Watch {
         }
     }
 
-    /// Waits until it is time to connect again, if that makes sense.
+    /// Sleeps for the reconnection backoff. Fails if the error is permanent or the server has been unreachable too
+    /// long.
     async fn stopped(&mut self, stop: Stop) -> Result<()> {
         self.lines = None;
         let failed = match stop {
@@ -213,7 +210,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Reads a line, or connects.
+    /// Reads one line, or connects if there is no connection.
     async fn advance(&mut self) -> std::result::Result<Option<WatchEvent>, Stop> {
         let Some(lines) = &mut self.lines else {
             return self.connect().await.map(|()| None);
@@ -277,7 +274,7 @@ impl Watch {
                 end: member("to", line.to, line.to_b64)?.ok_or_else(|| missing("an end"))?,
             },
             "drop_namespace" => Change::DropNamespace,
-            // Of a newer server: the version counts as told.
+            // Unknown operation from a newer server: skip it and advance the position.
             _ => {
                 self.next = Some(version.saturating_add(1));
                 return Ok(None);
