@@ -1,4 +1,4 @@
-//! Measures the log: buffered appends of one thread, and synced appends of 1 and 16 threads.
+//! Benchmarks the WAL: buffered appends from one thread, synced appends from 1 and 16 threads, and replay.
 //!
 //! `cargo run --release -p firn-io --example wal_append [directory]`
 

@@ -1,11 +1,11 @@
-//! Checksums: CRC-32C for everything on disk and on the wire, XXH3 where 64 bits are wanted.
+//! Checksums: CRC-32C for all stored and transmitted data, XXH3 for 64-bit hashes.
 //!
-//! CRC-32C (Castagnoli) finds every burst of up to 32 flipped bits and has a processor instruction;
-//! it guards records, blocks and edits. XXH3 is a fast 64-bit hash for places that need few
-//! collisions rather than burst detection (filters, fingerprints). Neither resists an attacker.
+//! CRC-32C (Castagnoli) detects every error burst of up to 32 bits and has hardware support. It protects WAL records,
+//! blocks and manifest edits. XXH3 is a fast 64-bit hash for filters and fingerprints, which need few collisions rather
+//! than burst detection. Neither is cryptographic.
 //!
-//! A checksum that is stored next to other checksummed bytes is stored [`mask`]ed: the CRC of data
-//! that contains its own CRC is a constant, which would hide damage (the observation is LevelDB's).
+//! Checksums embedded in other checksummed data are stored [`mask`]ed, as in LevelDB: the CRC of data that contains its
+//! own CRC is a constant, which would hide corruption.
 
 /// The CRC-32C of `bytes`.
 #[inline]
@@ -21,8 +21,8 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 
 /// The CRC-32C of the four little-endian bytes of `seed` followed by `bytes`.
 ///
-/// A seed that names the place (a file number, a log's incarnation) makes bytes that are valid
-/// elsewhere invalid here: left-overs in a recycled file, blocks written to the wrong file.
+/// Seeding with a location, such as a file number or a log's incarnation, invalidates data that is only valid
+/// elsewhere: stale contents of a recycled file, or blocks written to the wrong file.
 #[inline]
 pub fn crc32c_seeded(seed: u32, bytes: &[u8]) -> u32 {
     crc32c_append(crc32c(&seed.to_le_bytes()), bytes)
@@ -30,7 +30,7 @@ pub fn crc32c_seeded(seed: u32, bytes: &[u8]) -> u32 {
 
 const MASK_DELTA: u32 = 0xa282_ead8;
 
-/// The stored form of a checksum over bytes that may contain checksums themselves.
+/// Masks a CRC for storage, so that it can be embedded in other checksummed data.
 #[inline]
 pub fn mask(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(MASK_DELTA)

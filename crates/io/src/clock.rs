@@ -3,32 +3,30 @@
     unsafe_code,
     reason = "this file is the door to the clock, and the standard library has no clock that counts suspended time"
 )]
-//! Wall and monotonic time.
+//! Wall-clock and monotonic time.
 //!
-//! [`SystemClock`] asks the operating system. [`ManualClock`] stands still until it is told to move:
-//! both of its times start where the test says, [`ManualClock::advance`] moves them together,
-//! [`ManualClock::set_unix_ms`] makes the wall clock jump alone, as an administrator or a time
-//! daemon does.
+//! [`SystemClock`] reads the operating system's clocks. [`ManualClock`] is for tests: [`ManualClock::advance`] moves
+//! both clocks together, and [`ManualClock::set_unix_ms`] steps only the wall clock, as an administrator or NTP would.
 //!
-//! Monotonic time stands still while the machine is suspended. Where that must not be (whoever holds a promise for some
-//! time must not think that it lasts longer than others do) [`Clock::since_boot`] is asked, or [`suspended`] is added.
-//! Nothing tells a virtual machine that its host stopped it.
+//! Monotonic time stops while the machine is suspended. Code that must count that time uses [`Clock::since_boot`] or
+//! adds [`suspended`]: a lease holder, for example, must not believe in its lease for longer than its peers do. Neither
+//! detects that a host paused a virtual machine.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Tells the time.
+/// A source of time.
 pub trait Clock: Send + Sync + Debug {
-    /// Milliseconds since the Unix epoch, by the wall clock: may jump in both directions.
+    /// Wall-clock time in milliseconds since the Unix epoch. May jump in either direction.
     fn unix_ms(&self) -> u64;
-    /// Time since some fixed point, never running backwards.
+    /// Time since an arbitrary fixed point. Never decreases.
     fn monotonic(&self) -> Duration;
-    /// The same with the time in which the machine was suspended, where the system can tell. Costs more to read.
+    /// Monotonic time that includes system suspends, where the OS reports them. Slower than [`Clock::monotonic`].
     fn since_boot(&self) -> Duration {
         self.monotonic()
     }
-    /// Waits. A manual clock advances itself instead.
+    /// Blocks for `duration`. A manual clock advances itself instead.
     fn sleep(&self, duration: Duration);
 }
 
@@ -75,13 +73,14 @@ impl Clock for SystemClock {
     }
 }
 
-/// What is known of the time in which a machine was suspended.
+/// The best estimate so far of the total suspended time, in nanoseconds.
 #[derive(Debug, Default)]
 struct Suspended(AtomicU64);
 
 impl Suspended {
-    /// Takes readings of a clock that counts suspended time and, *after it*, of one that does not. Whatever
-    /// happens in between makes the difference too small, never too great, so the greatest is the best.
+    /// Updates and returns the estimate. `counting` includes suspends and `still` does not. `still` must be read
+    /// *second*: a delay between the readings then only underestimates the difference, so the maximum is the best
+    /// estimate.
     fn note(&self, counting: Duration, still: Duration) -> Duration {
         let between = counting.saturating_sub(still).as_nanos();
         let between = u64::try_from(between).unwrap_or(u64::MAX);
@@ -90,7 +89,7 @@ impl Suspended {
     }
 }
 
-/// How long this machine was suspended since it was started, as far as the system can tell. Never decreases.
+/// Total time that this machine has been suspended since boot. Never decreases.
 #[cfg(target_os = "linux")]
 pub fn suspended() -> Duration {
     static SUSPENDED: Suspended = Suspended(AtomicU64::new(0));
@@ -99,7 +98,7 @@ pub fn suspended() -> Duration {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        // SAFETY: the pointer is to a `timespec` of our own. If there is no such clock nothing is written.
+        // SAFETY: the pointer refers to a local `timespec`. If the clock does not exist, nothing is written.
         unsafe { libc::clock_gettime(clock, &mut time) };
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
     };
@@ -107,25 +106,25 @@ pub fn suspended() -> Duration {
     SUSPENDED.note(counting, read(libc::CLOCK_MONOTONIC))
 }
 
-/// How long this machine was suspended: this system does not say it.
+/// Always zero: suspended time is not available on this platform.
 #[cfg(not(target_os = "linux"))]
 pub fn suspended() -> Duration {
     Duration::ZERO
 }
 
-/// A clock that moves only when told to. Threads may share it.
+/// A thread-safe test clock that moves only when advanced explicitly.
 #[derive(Debug)]
 pub struct ManualClock {
     monotonic_ns: AtomicU64,
-    /// The wall clock's reading when the monotonic one read zero, in nanoseconds, modulo 2^64: the
-    /// wall clock is this plus `monotonic_ns`, so advancing is one addition.
+    /// Wall-clock time at monotonic time zero, in nanoseconds modulo 2^64. The wall clock is this value plus
+    /// `monotonic_ns`, so one atomic addition advances both clocks.
     unix_origin_ns: AtomicU64,
 }
 
 const NS_PER_MS: u64 = 1_000_000;
 
 impl ManualClock {
-    /// A clock whose wall reads `unix_ms` (at most the year 2554) and whose monotonic time is zero.
+    /// Creates a clock with wall-clock time `unix_ms` (at most the year 2554) and monotonic time zero.
     pub fn new(unix_ms: u64) -> Self {
         Self {
             monotonic_ns: AtomicU64::new(0),
@@ -139,7 +138,7 @@ impl ManualClock {
         self.monotonic_ns.fetch_add(ns, Ordering::SeqCst);
     }
 
-    /// Makes the wall clock read `unix_ms`, forward or back; the monotonic one is unmoved.
+    /// Steps the wall clock forward or back to `unix_ms`. Monotonic time does not change.
     pub fn set_unix_ms(&self, unix_ms: u64) {
         let monotonic = self.monotonic_ns.load(Ordering::SeqCst);
         let origin = unix_ms.saturating_mul(NS_PER_MS).wrapping_sub(monotonic);
@@ -181,7 +180,7 @@ mod tests {
     fn time_in_which_the_machine_was_suspended_is_found_out() {
         let (ms, known) = (Duration::from_millis, Suspended::default());
         assert_eq!(known.note(ms(500), ms(500)), ms(0));
-        // The thread had to wait between the two readings, and not after it.
+        // The thread was delayed between the two readings the first time, but not the second.
         assert_eq!(known.note(ms(1700), ms(710)), ms(990));
         assert_eq!(known.note(ms(1710), ms(710)), ms(1000));
         assert_eq!(known.note(ms(1800), ms(900)), ms(1000));

@@ -1,9 +1,8 @@
-//! Bytes from and to numbers: little-endian integers, varints, length-prefixed bytes.
+//! Binary encoding: little-endian integers, varints and length-prefixed byte strings.
 //!
-//! Writers are `put_*` functions that append to a `Vec<u8>`. Readers are the methods of [`Reader`],
-//! a cursor over a byte slice; each answers `None` when the bytes end early or are malformed, and
-//! then leaves the cursor where it was. Nothing here panics on any input: whoever decodes turns
-//! `None` into an error that names the file and `base + reader.position()`.
+//! The `put_*` functions append to a `Vec<u8>`. [`Reader`] is a cursor over a byte slice; its methods return `None` for
+//! truncated or malformed input and leave the cursor unchanged. No input causes a panic. The caller turns `None` into
+//! an error with the file name and the offset `base + reader.position()`.
 //!
 //! ```text
 //! u16, u32, u64   2, 4, 8 bytes, least significant first
@@ -77,34 +76,34 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// How many bytes the varint of `value` takes.
+/// The encoded length of `value` as a varint, in bytes.
 #[inline]
 pub fn varint_len(value: u64) -> usize {
-    // 7 bits per byte; 0 takes one.
+    // 7 bits per byte. Zero needs one byte.
     let bits = 64 - (value | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }
 
-/// The `u16` at `offset` of `bytes`, or `None` if they end before.
+/// Reads the `u16` at `offset`, or returns `None` if `bytes` is too short.
 #[inline]
 pub fn get_u16(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// The `u32` at `offset` of `bytes`, or `None` if they end before.
+/// Reads the `u32` at `offset`, or returns `None` if `bytes` is too short.
 #[inline]
 pub fn get_u32(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// The `u64` at `offset` of `bytes`, or `None` if they end before.
+/// Reads the `u64` at `offset`, or returns `None` if `bytes` is too short.
 #[inline]
 pub fn get_u64(bytes: &[u8], offset: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// The varint at the start of `bytes` and its length in bytes; `None` if the bytes end early, the
-/// value does not fit, or it is padded.
+/// Decodes the varint at the start of `bytes` and returns its value and length. Returns `None` if the varint is
+/// truncated, overflows or is padded.
 #[inline]
 pub fn get_varint_u64(bytes: &[u8]) -> Option<(u64, usize)> {
     match bytes.first() {
@@ -113,7 +112,7 @@ pub fn get_varint_u64(bytes: &[u8]) -> Option<(u64, usize)> {
     }
 }
 
-/// As [`get_varint_u64`], also `None` if the value does not fit into 32 bits.
+/// Like [`get_varint_u64`], but also returns `None` if the value exceeds 32 bits.
 #[inline]
 pub fn get_varint_u32(bytes: &[u8]) -> Option<(u32, usize)> {
     let (value, len) = get_varint_u64(bytes)?;
@@ -125,7 +124,7 @@ fn get_long_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     for (i, &byte) in bytes.iter().take(MAX_VARINT_U64_LEN).enumerate() {
         value |= u64::from(byte & 0x7f) << (7 * i);
         if byte < 0x80 {
-            // The tenth byte holds the 64th bit alone; a last byte of zero is padding.
+            // The tenth byte may hold only the 64th bit. A final zero byte is padding.
             let fits = i + 1 < MAX_VARINT_U64_LEN || byte == 1;
             return (fits && (byte != 0 || i == 0)).then_some((value, i + 1));
         }
@@ -133,7 +132,7 @@ fn get_long_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     None
 }
 
-/// A cursor over bytes. See the module's page for the formats.
+/// A decoding cursor over a byte slice. A failed read returns `None` and does not advance the cursor.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -150,25 +149,25 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// How many bytes were read.
+    /// The number of bytes consumed.
     #[inline]
     pub fn position(&self) -> usize {
         self.position
     }
 
-    /// How many bytes are left.
+    /// The number of unread bytes.
     #[inline]
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// Whether no byte is left.
+    /// Whether all bytes were consumed.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// The bytes that are left; the cursor stays.
+    /// Returns the unread bytes without consuming them.
     #[inline]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
@@ -198,19 +197,19 @@ impl<'a> Reader<'a> {
         self.array::<1>().map(|[byte]| byte)
     }
 
-    /// The next two bytes.
+    /// Reads a little-endian `u16`.
     #[inline]
     pub fn u16(&mut self) -> Option<u16> {
         self.array().map(u16::from_le_bytes)
     }
 
-    /// The next four bytes.
+    /// Reads a little-endian `u32`.
     #[inline]
     pub fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_le_bytes)
     }
 
-    /// The next eight bytes.
+    /// Reads a little-endian `u64`.
     #[inline]
     pub fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)

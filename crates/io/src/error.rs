@@ -1,4 +1,4 @@
-//! What went wrong at the disk: which operation, on which file, where in it, and the cause.
+//! I/O errors that carry the operation, the path, the offset and the cause.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// offset where there is one.
 #[derive(Debug)]
 pub struct Error {
-    /// What was attempted, in the imperative: "read", "sync", "rename".
+    /// The operation that failed, such as "read", "sync" or "rename".
     pub op: &'static str,
     /// The file or directory.
     pub path: PathBuf,
-    /// The byte offset in the file, for reads, writes and damage.
+    /// The byte offset in the file, for reads, writes and corruption.
     pub offset: Option<u64>,
     /// The cause.
     pub source: std::io::Error,
@@ -41,19 +41,18 @@ impl Error {
         }
     }
 
-    /// Stored bytes are not what was written: `detail` says what is wrong at `offset` of `path`.
+    /// Creates a corruption error. `detail` describes what is wrong at `offset` of `path`.
     pub fn corruption(path: &Path, offset: u64, detail: impl Into<String>) -> Self {
         let source = std::io::Error::new(std::io::ErrorKind::InvalidData, detail.into());
         Self::at("decode", path, offset, source)
     }
 
-    /// Whether the stored bytes are damaged (as opposed to the disk refusing an operation).
+    /// Whether stored data is corrupt, as opposed to an operation having failed.
     pub fn is_corruption(&self) -> bool {
         self.source.kind() == std::io::ErrorKind::InvalidData
     }
 
-    /// Whether the disk could not give back what is stored: a sector that cannot be read. It may have been a
-    /// passing failure of the way to the disk.
+    /// Whether an open or read failed with `EIO`. The cause may be a bad sector or a transient failure of the I/O path.
     pub fn is_unreadable(&self) -> bool {
         matches!(self.op, "open" | "read") && self.source.raw_os_error() == Some(libc::EIO)
     }
@@ -66,7 +65,7 @@ impl Error {
         )
     }
 
-    /// Whether the process, or the system, has as many files open as it may: it passes.
+    /// Whether the process or the system has run out of file descriptors. This is a transient condition.
     pub fn is_out_of_files(&self) -> bool {
         is_out_of_files(&self.source)
     }
@@ -76,7 +75,7 @@ impl Error {
         self.source.kind() == std::io::ErrorKind::NotFound
     }
 
-    /// A second copy, for a failure that several waiters must be told of.
+    /// Copies the error, so that one failure can be reported to several waiters.
     #[must_use]
     pub fn duplicate(&self) -> Self {
         let source = match self.source.raw_os_error() {
@@ -92,7 +91,7 @@ impl Error {
     }
 }
 
-/// See [`Error::is_out_of_files`].
+/// Whether `error` is `EMFILE` or `ENFILE`.
 pub(crate) fn is_out_of_files(error: &std::io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }

@@ -2,14 +2,13 @@
     clippy::disallowed_methods,
     reason = "this file is the door to threads"
 )]
-//! Background work: a pool of threads in production, one step at a time in tests.
+//! Background job execution: a thread pool in production, deterministic stepping in tests.
 //!
-//! The engine never starts a thread. It submits jobs here; a job runs to its end and may submit
-//! further ones. [`ThreadPool`] runs them on threads of its own; [`Stepper`] queues them until
-//! somebody calls [`Executor::run_one`], so that a test decides every interleaving of background
-//! work from a seed.
+//! The engine never spawns threads. It submits jobs, which run to completion and may submit more jobs. [`ThreadPool`]
+//! runs them on its own threads. [`Stepper`] queues them until [`Executor::run_one`] is called, so a test's seed
+//! determines the order of all background work.
 //!
-//! Code that waits for background work must make progress under both: see [`Executor::run_one`].
+//! Code that waits for background work must make progress with both executors: see [`Executor::run_one`].
 
 use std::cell::Cell;
 use std::collections::{BinaryHeap, VecDeque};
@@ -26,13 +25,12 @@ use crate::clock::Clock;
 use crate::priority;
 use crate::rng::Rng;
 
-/// Lets another thread that waits for the processor run now, if there is one.
+/// Yields the CPU to another runnable thread, if there is one.
 ///
-/// A kernel looks at its clock 100 to 1,000 times a second, and where more threads have work than there are
-/// processors, those that never wait for anything change places then and no sooner. Whoever gives way more
-/// often makes the others wait for a shorter time, and gets less than its share beside those who never do. Costs
-/// a system call, less than a microsecond, if nobody waits. Does nothing in a [medium](Priority::Medium) job, for
-/// whose end others wait.
+/// With more runnable threads than CPUs, the kernel preempts a CPU-bound thread only on a timer tick, 100 to 1,000
+/// times a second. Yielding more often lowers the latency of other threads, but costs the caller part of its share
+/// against threads that never yield. Without contention the cost is one system call, under a microsecond. Does nothing
+/// in a [medium](Priority::Medium) job, because other threads wait for such a job to finish.
 pub fn give_way() {
     if !IS_MEDIUM.get() {
         thread::yield_now();
@@ -40,18 +38,18 @@ pub fn give_way() {
 }
 
 thread_local! {
-    /// Whether this thread does a medium job.
+    /// Whether this thread is running a medium-priority job.
     static IS_MEDIUM: Cell<bool> = const { Cell::new(false) };
 }
 
-/// How urgent a job is. Where threads are short, a more urgent job goes first.
+/// Job priority. When threads are scarce, higher priorities run first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Somebody waits for it: log preparation, log sync, memtable flush.
+    /// Work that callers wait for: WAL segment preparation, WAL fsync, memtable flush.
     High,
-    /// It spares others more work than it is: a compaction of what reads ask too often.
+    /// Work that saves more than it costs, such as a compaction triggered by read amplification.
     Medium,
-    /// It is done for later: other compactions and the like.
+    /// Work that can wait, such as all other compactions.
     Low,
 }
 
@@ -60,29 +58,28 @@ pub type Job = Box<dyn FnOnce() + Send>;
 
 /// Runs jobs in the background.
 pub trait Executor: Send + Sync + Debug {
-    /// Queues `job`. It runs once, later, on another thread or inside [`Executor::run_one`]. With
-    /// at least two threads, low jobs never occupy all of them.
+    /// Queues `job` to run once, on another thread or inside [`Executor::run_one`]. With at least two threads,
+    /// low-priority jobs never occupy all of them.
     fn submit(&self, priority: Priority, job: Job);
-    /// Queues `job` to run no earlier than `delay` from now (by the executor's clock). Timers that
-    /// have not fired when the executor is dropped are dropped with it. A job that owns a handle to
-    /// its executor keeps it alive until then, so long timers should own weak ones.
+    /// Queues `job` to run after at least `delay` on the executor's clock. Dropping the executor drops pending timers.
+    /// A job that owns a handle to its executor keeps the executor alive, so long timers should hold weak handles.
     fn submit_after(&self, delay: Duration, priority: Priority, job: Job);
-    /// Runs one queued job on this thread, if this executor is stepped and has one that is due;
-    /// returns whether it did. A pool of threads always answers `false`.
+    /// On a stepped executor, runs one due job on the calling thread and returns whether there was one. A thread pool
+    /// always returns `false`.
     ///
-    /// Whoever waits for background work loops: check the condition; if not met, `run_one`; if that
-    /// answered `false`, sleep on a condition variable with a time-out.
+    /// To wait for background work, loop: check the condition, call `run_one`, and if that returns `false`, wait on a
+    /// condition variable with a timeout.
     fn run_one(&self) -> bool;
     /// Whether jobs run only inside [`Executor::run_one`].
     fn is_stepped(&self) -> bool {
         false
     }
-    /// How many jobs are to run at the same time (1 for a stepped executor).
+    /// The configured number of concurrent jobs (1 for a stepped executor).
     fn threads(&self) -> usize;
 }
 
-/// A job that waits for its time. Ordered so that the earliest is the greatest (the top of a
-/// [`BinaryHeap`]); equal times in order of submission.
+/// A delayed job. The order is reversed, so that the earliest timer is at the top of a [`BinaryHeap`]. Ties run in
+/// submission order.
 struct Timer {
     due: Instant,
     order: u64,
@@ -117,25 +114,25 @@ struct PoolState {
     low: VecDeque<Job>,
     timers: BinaryHeap<Timer>,
     timers_made: u64,
-    /// Threads that take any job.
+    /// Number of threads with [`Role::Common`].
     common: usize,
     idle_urgent: usize,
     idle_prompt: usize,
     idle_common: usize,
-    /// Until when idle threads wait, of those that wait for a timer.
+    /// The wake-up times of idle threads that are waiting for a timer.
     deadlines: Vec<Instant>,
     panics: u64,
     closed: bool,
 }
 
-/// What a thread is for.
+/// Determines which priorities a worker thread runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// High jobs only.
+    /// High-priority jobs only, unless this is the pool's only thread.
     Urgent,
-    /// Medium jobs, and high ones for which no urgent thread is free.
+    /// Medium-priority jobs, and high-priority jobs when no urgent thread is idle.
     Prompt,
-    /// Low jobs, and others for which no other thread is free.
+    /// Low-priority jobs, and other jobs when their own threads are busy.
     Common,
 }
 
@@ -148,7 +145,7 @@ impl PoolState {
         }
     }
 
-    /// Moves timers that are due into the queues; whether there were any.
+    /// Moves due timers into the queues. Returns whether any were due.
     fn fire(&mut self) -> bool {
         if self.timers.is_empty() {
             return false;
@@ -163,9 +160,8 @@ impl PoolState {
         fired
     }
 
-    /// Whether an idle thread waits for the next timer, or an earlier moment, already: it need not be
-    /// woken for each job that another one takes. One that was woken for a job sees to it when it takes
-    /// that. True if there is no timer.
+    /// Whether an idle thread will wake up in time for the next timer, or there is no timer. This avoids waking a
+    /// thread each time another one takes a job. If the waiting thread takes a job itself, it repeats this check.
     fn is_next_timer_watched(&self) -> bool {
         let Some(next) = self.timers.peek() else {
             return true;
@@ -179,7 +175,7 @@ impl PoolState {
         let takes_medium = match role {
             Role::Urgent => is_alone,
             Role::Prompt => true,
-            // An idle thread of the other role was told of it and is about to take it.
+            // Leave the job to an idle `Prompt` thread, which has already been notified.
             Role::Common => self.idle_prompt == 0,
         };
         let takes_low = role == Role::Common || (is_alone && role == Role::Urgent);
@@ -196,14 +192,14 @@ impl PoolState {
 #[derive(Default)]
 struct PoolShared {
     state: Mutex<PoolState>,
-    /// Signalled when there may be something to do for one more thread of the role.
+    /// One condition variable per role, signalled when there may be work for another thread of that role.
     wake_urgent: Condvar,
     wake_prompt: Condvar,
     wake_common: Condvar,
 }
 
 impl PoolShared {
-    /// Wakes a thread for a high job, or to look after the timers.
+    /// Wakes a thread to run a high-priority job or to wait for the next timer.
     fn wake_for_high(&self, state: &PoolState) {
         if state.idle_urgent > 0 {
             self.wake_urgent.notify_one();
@@ -230,14 +226,14 @@ impl PoolShared {
         }
     }
 
-    /// What each thread does until the pool closes.
+    /// The worker loop. Runs until the pool is closed.
     fn work(&self, role: Role) {
         let mut state = self.state.lock();
         while !state.closed {
             let fired = state.fire();
             let job = state.next(role);
-            // This thread may be busy from now on, and what is left may be for another role: somebody
-            // else must look after it, in particular wait for the next timer in its place.
+            // This thread may be about to become busy, and the remaining jobs may need another role. Wake other threads
+            // to run them and to take over waiting for the next timer.
             if fired || job.is_some() {
                 if !state.high.is_empty() || !state.is_next_timer_watched() {
                     self.wake_for_high(&state);
@@ -294,36 +290,33 @@ impl PoolShared {
     }
 }
 
-/// Threads that run jobs: high ones first, each kind in order of submission.
+/// A thread pool that runs jobs by priority, and in submission order within a priority.
 ///
-/// * A pool of two or more has two threads that are given high jobs only, so that one never
-///   waits for a compaction to end; one for medium jobs; and one less than asked for for low jobs. These run
-///   at a lower priority of the operating system (on Linux: ten steps nicer), so that a compaction takes idle
-///   processors first and seldom pushes a writer aside. Both kinds take more urgent jobs, too, while all
-///   threads for those are busy.
-/// * A job that panics is over; its panic is counted ([`ThreadPool::panics`]) and the thread goes
-///   on. Whoever waits for the job must learn of it by other means (a guard inside of the job).
-/// * Dropping the pool lets running jobs end, joins the threads, then drops the jobs that did not
-///   start. When the last handle is dropped by a job, that is, on a thread of the pool, this one
-///   thread is not joined; it ends after the job.
+/// * A pool of size `n >= 2` has two threads reserved for high-priority jobs, which therefore never wait for a
+///   compaction, one thread for medium-priority jobs, and `n - 1` for low-priority jobs. The low-priority threads have
+///   a lower OS priority (nice +10 on Linux), so compactions use idle CPUs first and rarely preempt a writer. Medium
+///   and low threads also run higher-priority jobs while the threads for those are busy.
+/// * A panic ends the job but not its thread, and is counted in [`ThreadPool::panics`]. Code that waits for the job
+///   must detect the panic itself, for example with a drop guard in the job.
+/// * Dropping the pool waits for running jobs, joins the threads, then drops the queued jobs. If a job drops the last
+///   handle, its own thread is not joined and exits after the job.
 pub struct ThreadPool {
     shared: Arc<PoolShared>,
     threads: Vec<JoinHandle<()>>,
-    /// As asked for.
+    /// The pool size passed to [`ThreadPool::new`].
     jobs: usize,
 }
 
-/// Threads for high jobs, if there are others, too: one for a flush and one for the log meanwhile.
+/// Threads reserved for high-priority jobs: one for a flush and one for concurrent WAL work.
 const URGENT_THREADS: usize = 2;
-/// Threads for medium jobs, of which there are few.
+/// Threads for medium-priority jobs, which are rare.
 const PROMPT_THREADS: usize = 1;
 
 impl ThreadPool {
-    /// A pool that runs `threads` jobs at a time, of which all but one may be low (at least one; it
-    /// has two threads more than that for others, unless it is one).
+    /// Creates a pool with `threads - 1` low-priority threads and three threads for higher priorities. If `threads` is
+    /// 0 or 1, a single thread runs all jobs.
     ///
-    /// If the system refuses some of the threads, the pool has fewer; if it refuses all, this
-    /// panics, as `std::thread::spawn` does: nothing could run.
+    /// If some threads cannot be spawned, the pool runs with fewer. If none can, this panics like `std::thread::spawn`.
     pub fn new(threads: usize) -> Self {
         let shared = Arc::new(PoolShared::default());
         let mut handles = Vec::new();
@@ -368,7 +361,7 @@ impl ThreadPool {
         }
     }
 
-    /// How many jobs ended by a panic.
+    /// The number of jobs that panicked.
     pub fn panics(&self) -> u64 {
         self.shared.state.lock().panics
     }
@@ -387,7 +380,7 @@ impl Executor for ThreadPool {
 
     fn submit_after(&self, delay: Duration, priority: Priority, job: Job) {
         let Some(due) = Instant::now().checked_add(delay) else {
-            return; // Beyond the end of time: it never fires.
+            return; // The deadline overflows, so the timer never fires.
         };
         let mut state = self.shared.state.lock();
         let order = state.timers_made;
@@ -398,7 +391,7 @@ impl Executor for ThreadPool {
             priority,
             job,
         });
-        // A thread that waits for the earliest timer may have to wait for this one instead.
+        // The new timer may be due before the one that an idle thread is waiting for.
         self.shared.wake_for_high(&state);
     }
 
@@ -420,11 +413,11 @@ impl Drop for ThreadPool {
         let this_thread = thread::current().id();
         for handle in self.threads.drain(..) {
             if handle.thread().id() != this_thread {
-                // A worker catches the panics of its jobs, so there is nothing to learn here.
+                // Workers catch job panics, so the result carries no information.
                 let _ = handle.join();
             }
         }
-        // The jobs that did not start are dropped outside of the lock: what they own may be big.
+        // Drop the queued jobs outside the lock, because they may own large values.
         let dropped = {
             let mut state = self.shared.state.lock();
             let state = &mut *state;
@@ -453,7 +446,7 @@ impl Debug for ThreadPool {
 }
 
 struct Step {
-    /// By the stepper's clock.
+    /// Due time on the stepper's monotonic clock.
     due: Duration,
     priority: Priority,
     job: Job,
@@ -464,10 +457,10 @@ struct StepperState {
     queue: Vec<Step>,
 }
 
-/// An executor without threads: jobs wait until somebody calls [`Executor::run_one`], which picks
-/// one of those that are due by the seed. The same seed and the same calls give the same order.
+/// A deterministic executor without threads. Each call of [`Executor::run_one`] runs one due job, chosen by a seeded
+/// random generator. The same seed and the same calls give the same order.
 ///
-/// A panic of a job passes through `run_one`: in a test it must not go unseen.
+/// A job's panic propagates out of `run_one`, so that tests cannot miss it.
 pub struct Stepper {
     clock: Arc<dyn Clock>,
     high_first: bool,
@@ -475,8 +468,7 @@ pub struct Stepper {
 }
 
 impl Stepper {
-    /// A stepper that picks among all due jobs, whatever their priority: a priority is a hint, and
-    /// a program must be right under every order.
+    /// Creates a stepper that ignores priorities. They are only hints, and code must be correct in any order.
     pub fn new(seed: u64, clock: Arc<dyn Clock>) -> Self {
         let state = StepperState {
             rng: Rng::new(seed),
@@ -489,7 +481,7 @@ impl Stepper {
         }
     }
 
-    /// A stepper that runs another job only when no high one is due, as [`ThreadPool`] does.
+    /// Creates a stepper that runs due high-priority jobs first, like [`ThreadPool`].
     pub fn high_first(seed: u64, clock: Arc<dyn Clock>) -> Self {
         Self {
             high_first: true,
@@ -497,13 +489,13 @@ impl Stepper {
         }
     }
 
-    /// How many jobs wait, due or not.
+    /// The number of queued jobs, due or not.
     pub fn pending(&self) -> usize {
         self.state.lock().queue.len()
     }
 
-    /// When the earliest waiting job is due, by the clock's monotonic time. A simulator whose
-    /// `run_one` answers `false` advances its clock to here.
+    /// The monotonic time at which the earliest queued job is due. A simulator advances its clock to this time when
+    /// `run_one` returns `false`.
     pub fn next_due(&self) -> Option<Duration> {
         self.state.lock().queue.iter().map(|step| step.due).min()
     }
@@ -517,7 +509,7 @@ impl Stepper {
         ran
     }
 
-    /// Drops all jobs that wait, due or not, as the death of the process does; returns how many.
+    /// Drops all queued jobs, as a process crash would, and returns their number.
     pub fn clear(&self) -> usize {
         let dropped = std::mem::take(&mut self.state.lock().queue);
         dropped.len()
@@ -560,7 +552,7 @@ impl Executor for Stepper {
     }
 
     fn run_one(&self) -> bool {
-        // The lock is free while the job runs: it may submit, and it may wait by stepping.
+        // The lock is released while the job runs, so the job can submit jobs and call `run_one`.
         match self.pick() {
             Some(job) => {
                 job();
@@ -593,10 +585,10 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
 
-    /// Long enough that only a broken pool reaches it.
+    /// A timeout that only a broken pool reaches.
     const LIMIT: Duration = Duration::from_secs(60);
 
-    /// A job that says that it has started and goes on when told.
+    /// Returns a job that signals its start and then blocks until the returned sender is used or dropped.
     fn gate(started: Sender<()>) -> (Job, Sender<()>) {
         let (open, wait): (Sender<()>, Receiver<()>) = channel();
         let job = Box::new(move || {
@@ -618,7 +610,7 @@ mod tests {
         }
         starts.recv_timeout(LIMIT).unwrap();
         starts.recv_timeout(LIMIT).unwrap();
-        // All the low jobs that may run are running, and a high one comes through.
+        // All low-priority threads are busy, yet a high-priority job still runs.
         let (done, dones) = channel();
         pool.submit(Priority::High, Box::new(move || done.send(()).unwrap()));
         dones.recv_timeout(LIMIT).unwrap();
@@ -640,26 +632,26 @@ mod tests {
             pool.submit(priority, job);
             gates.push_back(open);
         };
-        // A low job runs, and a medium one beside it.
+        // A low-priority and a medium-priority job run concurrently.
         submit(Priority::Low);
         starts.recv_timeout(LIMIT).unwrap();
         submit(Priority::Medium);
         starts.recv_timeout(LIMIT).unwrap();
-        // Both threads are busy: these wait, whatever the urgent threads do.
+        // Both threads are busy, so these jobs wait even though the urgent threads are idle.
         submit(Priority::Low);
         submit(Priority::Medium);
         let (done, dones) = channel();
         pool.submit(Priority::High, Box::new(move || done.send(()).unwrap()));
         dones.recv_timeout(LIMIT).unwrap();
         assert!(starts.try_recv().is_err());
-        // The thread for low jobs takes the medium one first.
+        // The low-priority thread takes the medium-priority job first.
         drop(gates.pop_front());
         starts.recv_timeout(LIMIT).unwrap();
         {
             let state = pool.shared.state.lock();
             assert_eq!((state.medium.len(), state.low.len()), (0, 1));
         }
-        // That for medium ones never takes a low one.
+        // The medium-priority thread never takes a low-priority job.
         drop(gates.pop_front());
         while pool.shared.state.lock().idle_prompt == 0 {
             thread::yield_now();
@@ -736,7 +728,7 @@ mod tests {
                 })
             };
             let timer = Box::new(move || fired.send(()).and_then(|()| fired.send(())).unwrap());
-            // Both threads for high jobs are taken before, between, or after the timer is set.
+            // The two high-priority threads become busy before, around or after setting the timer.
             let before = round % 3;
             (0..before).for_each(|_| pool.submit(Priority::High, wait()));
             let delay = Duration::from_micros(round * 5);
@@ -794,7 +786,7 @@ mod tests {
         }
         let shared = Arc::clone(&pool.shared);
         let dropper = thread::spawn(move || drop(pool));
-        // The pool is closing before the running job may end, so nothing else starts.
+        // Close the pool before releasing the running job, so that no other job starts.
         while !shared.state.lock().closed {
             thread::yield_now();
         }
@@ -828,7 +820,7 @@ mod tests {
         }
     }
 
-    /// The order in which jobs ran that submit others and set timers.
+    /// Runs nested jobs and a timer on a stepper and returns their execution order.
     fn stepped(seed: u64, high_first: bool) -> Vec<u32> {
         let clock = Arc::new(ManualClock::new(0));
         let stepper = Arc::new(if high_first {
@@ -869,7 +861,7 @@ mod tests {
         sorted.sort_unstable();
         let expected: Vec<u32> = (0..10).chain(100..110).chain([999]).collect();
         assert_eq!(sorted, expected);
-        // A low job may come before a high one, unless it is asked for otherwise.
+        // A low-priority job may run before a high-priority one, except with `high_first`.
         assert!((0..20).any(|seed| stepped(seed, false)[..5].iter().any(|&i| i < 5)));
         assert!((0..20).all(|seed| {
             stepped(seed, true)[..5]

@@ -1,10 +1,9 @@
-//! The only door of FirnDB to the disk, the clock, entropy, threads and the system's memory, and the
-//! framed log that is built on them.
+//! FirnDB's only interface to the disk, clocks, randomness, threads and OS memory, and the write-ahead log built on
+//! them.
 //!
-//! Everything above takes an [`Env`]. In production it is [`Env::os`]; tests and the simulator put
-//! a file system that loses power, a clock that jumps and an executor that runs one step at a time
-//! behind the same traits. The linter forbids `std::fs`, `Instant::now`, `thread::spawn` and their
-//! kin everywhere else.
+//! Higher layers take an [`Env`]. Production uses [`Env::os`]. Tests and the simulator implement the same traits with a
+//! file system that simulates power loss, a manual clock and a deterministic executor. The linter forbids `std::fs`,
+//! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
 //! `codec`, `checksum`, `clock`, `settled`, `rng`, `pages`, `priority`, `exec`, `fs`, `env`, `wal`.

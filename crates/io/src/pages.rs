@@ -2,36 +2,34 @@
     unsafe_code,
     reason = "system calls that the standard library does not offer"
 )]
-//! Memory straight from the operating system, which goes back there when it is dropped.
+//! Memory mapped directly from the operating system and unmapped on drop.
 //!
-//! What the general allocator is given back it often keeps: a freed block between two that live is
-//! a hole, and memory that one thread takes and another frees, in blocks of a megabyte, makes many.
-//! [`Pages`] are for what is large, lives long and goes at once, such as the memory of a memtable:
-//! the process is never larger than what it holds.
+//! The global allocator often retains freed memory because of fragmentation, especially when one thread allocates
+//! megabyte blocks and another frees them. [`Pages`] is for large, long-lived memory that is freed all at once, such as
+//! a memtable's, so that the resident size of the process follows its actual usage.
 //!
-//! On Linux all of them are there from the beginning, which costs far less than to have them come one
-//! by one as they are touched. Where the system offers no mappings (and under Miri, for speed) they
-//! come from the general allocator.
+//! On Linux the pages are prefaulted, which is much cheaper than faulting them in one by one. On platforms without
+//! `mmap`, and under Miri for speed, the memory comes from the global allocator.
 
 use std::fmt;
 use std::ptr::NonNull;
 
-/// What lengths are rounded up to, and starts are aligned to at least.
+/// The page size: lengths are rounded up to it, and start addresses are aligned to it.
 pub const PAGE_BYTES: usize = 4096;
 
-/// A block of memory, zeros at first, that this value alone owns.
+/// An exclusively owned block of zero-initialized memory.
 pub struct Pages {
     start: NonNull<u8>,
     len: usize,
 }
 
-// SAFETY: the memory belongs to the process, not to a thread, and nothing else has its address.
+// SAFETY: the memory is not tied to a thread, and this value is its only owner.
 unsafe impl Send for Pages {}
-// SAFETY: a shared `Pages` gives out an address and a length, which do not change.
+// SAFETY: a shared `Pages` exposes only an address and a length, which never change.
 unsafe impl Sync for Pages {}
 
 impl Pages {
-    /// At least `len` bytes; `None` if the system has no more, or `len` is 0 or absurd.
+    /// Allocates at least `len` bytes. Returns `None` if memory is exhausted, or `len` is 0 or exceeds `isize::MAX`.
     pub fn new(len: usize) -> Option<Self> {
         let len = len.checked_next_multiple_of(PAGE_BYTES)?;
         if len == 0 || len > isize::MAX as usize {
@@ -43,33 +41,32 @@ impl Pages {
         })
     }
 
-    /// Where it begins: aligned to [`PAGE_BYTES`], valid for reads and writes of
-    /// [`len`](Self::len) bytes until the value is dropped.
+    /// The start address. It is aligned to [`PAGE_BYTES`] and valid for reads and writes of [`len`](Self::len) bytes
+    /// until the value is dropped.
     pub fn start(&self) -> NonNull<u8> {
         self.start
     }
 
-    /// Bytes, a multiple of [`PAGE_BYTES`].
+    /// The length in bytes, a multiple of [`PAGE_BYTES`].
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Never: there is at least one page.
+    /// Always `false`: there is at least one page.
     pub fn is_empty(&self) -> bool {
         false
     }
 }
 
-/// Asks the general allocator to give back what it keeps of the memory that was freed: after large
-/// work whose buffers lie between small blocks that stay. Does nothing where the allocator has no such
-/// call.
+/// Asks the C allocator to return free memory to the OS. Useful after large jobs whose buffers were interleaved with
+/// long-lived small allocations. Does nothing without glibc's `malloc_trim`.
 pub fn trim_allocator() {
     sys::trim_allocator();
 }
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        // SAFETY: exactly what `take` gave for this length, given back once.
+        // SAFETY: `start` came from `take` with this length and is released exactly once.
         unsafe { sys::give_back(self.start, self.len) }
     }
 }
@@ -86,7 +83,7 @@ impl fmt::Debug for Pages {
 mod sys {
     use std::ptr::{self, NonNull};
 
-    /// `len` is not 0.
+    /// Maps `len` zeroed bytes. `len` must not be 0.
     pub(super) fn take(len: usize) -> Option<NonNull<u8>> {
         let access = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANON;
@@ -102,8 +99,8 @@ mod sys {
 
     pub(super) fn trim_allocator() {
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
-        // SAFETY: no memory is passed; it takes the locks of the C library's allocator. If the program
-        // has another allocator there is nothing to give back.
+        // SAFETY: the call takes no pointers and locks the C allocator itself. It is harmless if the program uses
+        // another allocator.
         unsafe {
             libc::malloc_trim(0);
         }
@@ -113,7 +110,7 @@ mod sys {
     ///
     /// `start` must come from `take` for the same `len`, and nothing may use the memory any more.
     pub(super) unsafe fn give_back(start: NonNull<u8>, len: usize) {
-        // SAFETY: the caller's promise. It cannot fail: the range is one that was mapped.
+        // SAFETY: guaranteed by the caller. `munmap` cannot fail, because this exact range was mapped.
         let _ = unsafe { libc::munmap(start.as_ptr().cast(), len) };
     }
 }
@@ -127,7 +124,7 @@ mod sys {
 
     pub(super) fn trim_allocator() {}
 
-    /// `len` is not 0.
+    /// Allocates `len` zeroed bytes. `len` must not be 0.
     pub(super) fn take(len: usize) -> Option<NonNull<u8>> {
         let layout = Layout::from_size_align(len, PAGE_BYTES).ok()?;
         // SAFETY: `len` is not 0.
@@ -139,7 +136,7 @@ mod sys {
     /// `start` must come from `take` for the same `len`, and nothing may use the memory any more.
     pub(super) unsafe fn give_back(start: NonNull<u8>, len: usize) {
         if let Ok(layout) = Layout::from_size_align(len, PAGE_BYTES) {
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             unsafe { dealloc(start.as_ptr(), layout) }
         }
     }
@@ -155,11 +152,11 @@ mod tests {
         assert_eq!(pages.len(), 2 * PAGE_BYTES);
         assert_eq!(pages.start().addr().get() % PAGE_BYTES, 0);
         assert!(!pages.is_empty());
-        // SAFETY: `len` bytes from `start` on are this test's own.
+        // SAFETY: this test exclusively owns the `len` bytes at `start`.
         let bytes = unsafe { std::slice::from_raw_parts_mut(pages.start().as_ptr(), pages.len()) };
         assert!(bytes.iter().all(|&byte| byte == 0));
         bytes.fill(7);
-        // SAFETY: as above.
+        // SAFETY: the offset is within the two pages that this test owns.
         assert_eq!(unsafe { *pages.start().as_ptr().add(PAGE_BYTES) }, 7);
     }
 

@@ -2,20 +2,20 @@
     clippy::disallowed_methods,
     reason = "this file is the door to the kernel's entropy"
 )]
-//! Entropy: from the kernel in production, from a seed in tests.
+//! Random numbers, seeded by the kernel in production and explicitly in tests.
 //!
-//! [`OsEntropy`] and [`SeededEntropy`] are the shared sources behind [`Entropy`]: one 64-bit counter
-//! each (SplitMix64, Steele, Lea and Flood 2014), so that drawing is one atomic addition. [`Rng`] is
-//! the plain generator for one owner (xoshiro256++, Blackman and Vigna 2019). None is for secrets.
+//! [`OsEntropy`] and [`SeededEntropy`] are the thread-safe implementations of [`Entropy`]. Each is one 64-bit counter
+//! (SplitMix64, Steele, Lea and Flood 2014), so a draw is one atomic addition. [`Rng`] is a single-owner generator
+//! (xoshiro256++, Blackman and Vigna 2019). None of them is cryptographically secure.
 
 use std::fmt::Debug;
 use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A source of random numbers that threads may share.
+/// A thread-safe source of random numbers.
 pub trait Entropy: Send + Sync + Debug {
-    /// The next 64 random bits. Not for secrets.
+    /// The next 64 random bits. Not cryptographically secure.
     fn next_u64(&self) -> u64;
 }
 
@@ -60,13 +60,13 @@ fn kernel_seed() -> u64 {
     let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut seed));
     match read {
         Ok(()) => u64::from_le_bytes(seed),
-        // No such device here (a bare chroot, another operating system): the standard library
-        // seeds its hash maps from the kernel by other means.
+        // No `/dev/urandom`, as in a bare chroot or on another OS. The standard library gets its hash map seeds from
+        // the kernel by other means.
         Err(_) => RandomState::new().hash_one(0_u64),
     }
 }
 
-/// The same numbers for the same seed, in the order in which they are drawn.
+/// A deterministic source: the same seed gives the same sequence.
 #[derive(Debug)]
 pub struct SeededEntropy {
     counter: AtomicU64,
@@ -88,14 +88,14 @@ impl Entropy for SeededEntropy {
     }
 }
 
-/// A generator with one owner: fast, and the same numbers for the same seed on every machine.
+/// A fast single-owner generator. The same seed gives the same sequence on every machine.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: [u64; 4],
 }
 
 impl Rng {
-    /// A generator that starts at `seed`; near seeds give unrelated numbers.
+    /// Creates a generator from `seed`. Adjacent seeds give unrelated sequences.
     pub fn new(seed: u64) -> Self {
         let word = |i: u64| mix(seed.wrapping_add(GOLDEN_GAMMA.wrapping_mul(i)));
         Self {
@@ -152,7 +152,7 @@ impl Rng {
         self.below(n) == 0
     }
 
-    /// Puts `items` into a random order, each equally likely.
+    /// Shuffles `items` uniformly.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for i in (1..items.len()).rev() {
             items.swap(i, self.index(i + 1));

@@ -1,9 +1,8 @@
-//! A wall clock whose jumps count only when they last.
+//! A wall clock that ignores short-lived jumps.
 //!
-//! Whoever decides by the wall clock what is over (values that expire) loses what should have stayed when that clock
-//! is wrong for a moment: a time server that errs, a hand that slips. So a jump is left out until it has lasted for
-//! [`LASTING`]; then it was a correction. What is small, or the time in which the machine was suspended, counts at
-//! once.
+//! Key expiry depends on the wall clock, so a brief jump caused by a faulty time server or an operator's mistake would
+//! delete live data. A jump is therefore ignored until it has persisted for [`LASTING`], and only then accepted as a
+//! correction. Small adjustments and time spent suspended take effect immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,21 +10,21 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// How long a jump lasts until it counts.
+/// How long a jump must persist before it is accepted.
 pub const LASTING: Duration = Duration::from_secs(60);
-/// What moves by no more than this has not jumped.
+/// The largest adjustment that is accepted immediately.
 pub const SMALL: Duration = Duration::from_millis(500);
 
-/// No jump is under way.
+/// Value of `jumped_ms` when no jump is pending.
 const NONE: i64 = -1;
 
-/// See the module's page. Threads may share it.
+/// A thread-safe clock wrapper that ignores a wall-clock jump until it has persisted for [`LASTING`].
 #[derive(Debug)]
 pub struct SettledClock {
     inner: Arc<dyn Clock>,
-    /// How far the wall clock is ahead of [`Clock::since_boot`], in milliseconds, without a jump that may pass.
+    /// The accepted offset of the wall clock from [`Clock::since_boot`], in milliseconds. Excludes a pending jump.
     ahead_ms: AtomicI64,
-    /// When that jump was seen first, by the same clock.
+    /// When the pending jump was first seen, in milliseconds of [`Clock::since_boot`].
     jumped_ms: AtomicI64,
 }
 
@@ -34,7 +33,7 @@ fn ms(duration: Duration) -> i64 {
 }
 
 impl SettledClock {
-    /// A clock that takes what `inner` says now for right.
+    /// Wraps `inner` and trusts its current time.
     pub fn new(inner: Arc<dyn Clock>) -> Self {
         let clock = Self {
             ahead_ms: AtomicI64::new(0),
@@ -109,7 +108,7 @@ mod tests {
             assert_eq!(pass(1000), BEGIN + 1000);
             wall.set_unix_ms(BEGIN + 1400);
             assert_eq!(clock.unix_ms(), BEGIN + 1400, "a small one");
-            // Wrong for a moment, twice.
+            // Two jumps that are reverted within a minute are ignored.
             for n in 0..2 {
                 wall.set_unix_ms(away);
                 assert_eq!(clock.unix_ms(), BEGIN + 1400 + n * 59_000);
@@ -117,7 +116,7 @@ mod tests {
                 wall.set_unix_ms(BEGIN + 60_400 + n * 59_000);
                 assert_eq!(clock.unix_ms(), BEGIN + 60_400 + n * 59_000);
             }
-            // Corrected.
+            // A jump that persists is accepted.
             wall.set_unix_ms(away);
             assert_eq!(clock.unix_ms(), BEGIN + 119_400);
             assert_eq!(pass(60_000), away + 60_000);

@@ -1,11 +1,11 @@
-//! Alone in its process: it takes over a signal that the library handles.
+//! Runs in its own process, because it replaces the library's `SIGBUS` handler.
 #![cfg(target_os = "linux")]
 #![allow(unsafe_code, reason = "signals")]
 
 use firn_io::fs::os::OsFs;
 use firn_io::fs::{Fs, OpenMode};
 
-/// Without its handler the library reads nothing through mappings, which would end the process if a read failed.
+/// Without its handler the library must not read through mappings, because a failed read would kill the process.
 #[test]
 fn nothing_is_mapped_where_the_program_has_the_signal() {
     let dir = tempfile::tempdir().unwrap();
@@ -16,7 +16,7 @@ fn nothing_is_mapped_where_the_program_has_the_signal() {
     let mut buf = [0; 5000];
     map.check();
     assert!(map.read(&mut buf, 5000) && buf == [7; 5000]);
-    // SAFETY: no other thread of this process has anything to do with the signal.
+    // SAFETY: no other thread in this process uses the signal.
     unsafe { libc::signal(libc::SIGBUS, libc::SIG_DFL) };
     map.check();
     assert!(!map.read(&mut buf, 0));

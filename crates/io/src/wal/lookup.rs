@@ -1,8 +1,8 @@
-//! Reading single records of an open log back by their positions, while it is appended to.
+//! Random access to the records of an open log by position, concurrently with appends.
 //!
-//! A record may be looked up from the moment its append returned, and until [`Log::remove_before`]
-//! gave its segment up. What was appended is seen at once, whether it went through a mapping or not:
-//! both are the same pages of the same file.
+//! A record can be read from the time its append returns until [`Log::remove_before`] retires its segment. Appends are
+//! visible immediately, even if written through a memory mapping, because the mapping and file reads share the page
+//! cache.
 //!
 //! [`Log::remove_before`]: crate::wal::Log::remove_before
 
@@ -14,11 +14,11 @@ use crate::fs::{File, Fs, OpenMode};
 use crate::wal::record::{FRAME_HEADER_BYTES, FrameKey, Lsn, frame_bytes};
 use crate::wal::segment::{FileName, SegmentHeader};
 
-/// How many segments stay open.
+/// Maximum number of segment files kept open.
 const OPEN_SEGMENTS: usize = 4;
 
-/// Where the records of one append begin, given the position that it returned and the lengths of
-/// the payloads, in order.
+/// Computes the start position of each record of one append from the returned end position and the payload lengths, in
+/// order.
 pub fn starts_of(end: Lsn, payload_bytes: impl DoubleEndedIterator<Item = u64>) -> Vec<Lsn> {
     let mut at = u64::from(end.offset());
     let mut starts: Vec<Lsn> = payload_bytes
@@ -40,17 +40,17 @@ struct Open {
     capacity: u64,
 }
 
-/// Looks records up. For one thread at a time.
+/// Reads records by position. Used by one thread at a time.
 #[derive(Debug)]
 pub struct Lookup {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// The segment used last is the last one.
+    /// Open segments, with the most recently used one last.
     open: Vec<Open>,
 }
 
 impl Lookup {
-    /// For the log in `dir`.
+    /// Creates a reader for the log in `dir`.
     pub fn new(fs: Arc<dyn Fs>, dir: impl Into<PathBuf>) -> Self {
         Self {
             fs,
@@ -59,11 +59,10 @@ impl Lookup {
         }
     }
 
-    /// The kind and the payload of the record that begins at `start` and has a payload of `len`
-    /// bytes.
+    /// Returns the kind and payload of the record at `start`, whose payload has `len` bytes.
     ///
     /// # Errors
-    /// There is no such record there: damage, with file and offset. The disk failed.
+    /// A corruption error with file and offset if there is no such record, or an I/O error.
     pub fn read(&mut self, start: Lsn, len: u32) -> Result<(u8, Vec<u8>)> {
         let open = self.segment(start.segment())?;
         let offset = u64::from(start.offset());
@@ -105,7 +104,7 @@ impl Lookup {
                 file,
             });
         }
-        // Put there just now.
+        // Never empty: the requested segment was just placed last.
         self.open.last().ok_or_else(|| {
             let source = std::io::Error::other("no segment is open");
             Error::new("read", &self.dir, source)

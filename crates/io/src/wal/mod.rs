@@ -1,54 +1,52 @@
-//! The log: framed, checksummed, group-committed, in segments that are allocated ahead and
-//! recycled. The engine uses it as its WAL, a replica as its Raft log.
+//! A segmented log with checksummed frames, group commit, and preallocated, recycled segment files. The engine uses it
+//! as its WAL, and a replica as its Raft log.
 //!
-//! * [`record`]: the frame around a record, and [`Lsn`], a position.
-//! * [`segment`]: the files, their headers, how they come and go.
-//! * [`reader`]: replay; what is a torn tail and what is damage.
-//! * [`writer`]: [`Log`], append and sync.
-//! * [`lookup`]: single records, by position.
-//! * [`tail`]: reading the log while it is written.
+//! * [`record`]: the frame format, and [`Lsn`], a position in the log.
+//! * [`segment`]: segment files, their headers and their life cycle.
+//! * [`reader`]: replay, and telling a torn tail from corruption.
+//! * [`writer`]: [`Log`], which appends and syncs.
+//! * [`lookup`]: random access to records by position.
+//! * [`tail`]: reading the log while it is being written.
 //!
 //! # How a record becomes durable
 //!
-//! 1. [`Log::append`] frames it and copies it into the mapping of the current segment (or writes it with one
-//!    call where it is long, the log is synced often, or files cannot be mapped). It now survives the death of
-//!    the process.
-//! 2. If it does not fit, an end frame that names the next segment goes before, and the next
-//!    segment, prepared in the background in good time, takes its place.
-//! 3. [`Log::sync_to`] makes it durable. One thread syncs for all who wait: it notes the end of the
-//!    log, syncs the segments that were filled since the last sync, oldest first, then the current
-//!    one, and publishes the position. Appends go on meanwhile.
-//! 4. Every later frame states how far the log is synced; that is how recovery knows damage from a
-//!    torn tail.
+//! 1. [`Log::append`] frames the record and copies it into the memory mapping of the current segment. It uses a write
+//!    system call instead if the record is large, the log is synced often, or files cannot be mapped. The record now
+//!    survives a process crash.
+//! 2. If the record does not fit, the log first writes an end frame that names the next segment, then switches to that
+//!    segment, which was prepared in the background.
+//! 3. [`Log::sync_to`] makes the record durable. One thread syncs for all waiters: it captures the end of the log,
+//!    syncs the segments filled since the last sync (oldest first) and then the current one, and publishes the
+//!    position. Appends continue meanwhile.
+//! 4. Every later frame records the synced position. Recovery uses it to tell corruption from a torn tail.
 //!
 //! # Invariants
 //!
-//! * What remains of a log after a crash is a prefix of what was appended, and at least all that
-//!   was synced; anything else is reported as damage and never cut.
-//! * A frame is written only into a segment that is durable under its name.
-//! * After a failed write or sync the log is poisoned: nothing is appended or synced any more, and
-//!   no sync is ever tried twice. No space for a record or for the next segment, or no descriptor to open it with,
-//!   is not a failure of the log: the append is refused, later ones try again.
-//! * No two segments ever have the same number.
+//! * After a crash the log is a prefix of the appended records that includes all synced records. Anything else is
+//!   reported as corruption and never truncated.
+//! * Frames are written only to a segment whose file and name are durable.
+//! * A failed write or sync poisons the log: it accepts no further appends or syncs, and a failed sync is never
+//!   retried. Running out of disk space or file descriptors does not poison it: that append is rejected, and later
+//!   appends try again.
+//! * Segment numbers are never reused.
 //!
 //! # Recovery
 //!
-//! [`Log::open`] replays, then makes its decision physical, so that the next recovery takes it too:
+//! [`Log::open`] replays the log and then persists the end that it found, so that the next recovery finds the same end:
 //!
-//! 1. Segments behind the end of the log are given up, the directory synced. (Crash here: the same
-//!    end is found again, as what was given up held no evidence of a sync.)
-//!    So are those before the position of which the caller says that the log may have lost what was before;
-//!    if reading began behind a hole in that segment, fillers take the hole's place. (Crash: the hole is
-//!    there again, and the caller says the same of it.)
-//! 2. What looks like a frame behind the end is overwritten with zeros. (Crash: the same end.)
-//! 3. If the caller's start of replay is beyond the end (records that it made durable elsewhere
-//!    and that the log lost), a filler frame leads up to it: no position is given out that the
-//!    caller would skip in its next replay.
-//! 4. What no frame states to be synced is read, written again and synced. Reading it proves only
-//!    that it is in the page cache; after a failed sync of an earlier process the kernel may hold it
-//!    as clean without the disk having it. Of segments that the log was not synced in for long this begins
-//!    while the next ones are replayed: it changes no byte.
-//! 5. The log goes on in the same segment. No step needs disk space.
+//! 1. Segments after the end of the log are retired and the directory is synced. A crash here leads to the same end,
+//!    because those segments held no evidence of a sync. Segments before [`LogOptions::whole_from`] are retired too. If
+//!    replay started after a hole in the segment of that position, filler frames replace the hole. A crash here leaves
+//!    the hole, and the caller passes the same position again.
+//! 2. Anything after the end that resembles a frame is overwritten with zeros. A crash here leads to the same end.
+//! 3. The caller's replay start can be beyond the end, if the log lost records that the caller made durable elsewhere.
+//!    A filler frame then extends the log to that position, so that no new record gets a position that the next replay
+//!    would skip.
+//! 4. Data that no frame records as synced is read, rewritten and synced. A successful read proves only that the data
+//!    is in the page cache: after a failed sync in an earlier process, the kernel may consider pages clean that never
+//!    reached the disk. For a long run of unsynced segments the rewrite starts during replay, which is safe because it
+//!    changes no bytes.
+//! 5. Appends continue in the same segment. No step needs additional disk space.
 
 pub mod lookup;
 pub mod reader;

@@ -1,27 +1,24 @@
-//! Reading the log: replay, and the decision between a torn tail and damage.
+//! Log replay, and telling a torn tail from corruption.
 //!
-//! Segments are read front to back in chunks of a megabyte; a payload is handed out as a slice of
-//! the chunk. An end frame leads from a segment to the next one. Replay that starts inside of a
-//! segment begins there if it finds a frame, otherwise at the segment's first frame, so that a start
-//! beyond the end of the log is recognized as such.
+//! Segments are read sequentially in 1 MiB chunks, and payloads are passed to the caller as slices of the chunk. An end
+//! frame links a segment to the next one. Replay from the middle of a segment starts there if it finds a valid frame.
+//! Otherwise it starts at the segment's first frame, in order to detect a start position beyond the end of the log.
 //!
-//! At the first frame that is not valid, at offset `o` of segment `S`, the log ends or is damaged.
-//! Every frame states how far the log was known to be synced when the frame was made, so:
+//! The first invalid frame, at offset `o` of segment `S`, is either the end of the log or corruption. Every frame
+//! records how far the log had been synced when the frame was written, so:
 //!
-//! 1. All offsets of `S` behind `o`, and then all segments with higher numbers, are searched for
-//!    valid frames.
-//! 2. If one of them states that the log was synced beyond `o`, the frame at `o` had been durable:
-//!    this is damage, an error that names file and offset.
-//! 3. Otherwise nobody was ever told that the frame at `o` is durable, or the disk lost it in the
-//!    last batch before a power loss: a torn tail. The log ends at `o`; what is behind is discarded,
-//!    even if valid, so that what remains is always a prefix of what was appended.
+//! 1. The rest of `S` after `o`, and then all later segments, are searched for valid frames.
+//! 2. If one of them records a synced position beyond `o`, the frame at `o` was durable. This is corruption, reported
+//!    with file and offset.
+//! 3. Otherwise it is a torn tail: the frame at `o` was never acknowledged as durable, or the disk lost it in the last
+//!    batch before a power loss. The log ends at `o`. Later frames are discarded even if valid, so that the log is
+//!    always a prefix of the appended records.
 //!
-//! The same holds for the end frame at the end of a segment. A segment's header, length and
-//! name were durable before its first frame, so a bad header, a short file or a missing segment is
-//! always damage.
+//! These rules also apply to a segment's end frame. A segment's header, length and name are durable before its first
+//! frame is written, so a bad header, a short file or a missing segment is always corruption.
 //!
-//! What cannot be told apart: damage to the last batch that was synced, before any later frame
-//! stated so. The writer therefore leaves a marker when it falls idle and when it is closed.
+//! Corruption of the last synced batch looks like a torn tail until a later frame records that sync. The writer
+//! therefore appends a marker frame when it becomes idle and when it is closed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,47 +33,46 @@ use crate::wal::record::{
 use crate::wal::segment::{FileName, Listing, SEGMENT_HEADER_BYTES, SegmentHeader};
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// How often [`walk`] tells how far it has come.
+/// Bytes between two progress callbacks of [`walk`].
 const TOLD_BYTES: u64 = 4 << 20;
 
 /// One record of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Where it begins.
+    /// The start position of the record.
     pub start: Lsn,
-    /// Where it ends: the position that its append returned.
+    /// The end position of the record, as returned by its append.
     pub end: Lsn,
-    /// What the writer called it (1 to [`MAX_KIND`]).
+    /// The record kind chosen by the writer (1 to [`MAX_KIND`]).
     pub kind: u8,
-    /// What the writer gave.
+    /// The payload as appended.
     pub payload: &'a [u8],
 }
 
-/// What a scan of a log found.
+/// The result of scanning a log.
 #[derive(Debug, Default)]
 pub struct ScanReport {
     /// Segments read.
     pub segments: u64,
     /// Bytes of valid frames read.
     pub bytes: u64,
-    /// Records handed out.
+    /// Records passed to the callback.
     pub records: u64,
-    /// Bytes behind the end of the log that had been written and never synced: cut off.
+    /// Bytes of the torn tail: written after the end of the log, never synced, and discarded.
     pub torn_bytes: u64,
-    /// Where the log ends; `Lsn::ZERO` if there is none.
+    /// The end of the log, or `Lsn::ZERO` if there is no log.
     pub end: Lsn,
-    /// The greatest position that any frame states to be synced: damage before it is recognized.
+    /// The highest synced position recorded in any frame. Corruption before it is detectable.
     pub stated: Lsn,
-    /// Damage, in order of position. Only [`verify`] reports more than none: others stop at it.
+    /// Corruption found, in log order. Only [`verify`] fills this; other readers fail at the first corruption.
     pub problems: Vec<Error>,
 }
 
-/// Reads the log in `dir` from `from` on (all of it if `None`) and hands every record to `f`,
-/// without modifying anything.
+/// Reads the log in `dir` from position `from` (or from the start) and passes every record to `f`. Modifies nothing.
 ///
 /// # Errors
-/// Damage ([`Error::is_corruption`]) at the first place that is damaged, failed reads, and whatever
-/// `f` returns. A torn tail is not an error. The records before the damage have been handed out.
+/// The first corruption ([`Error::is_corruption`]), a read error, or an error from `f`. Records before the corruption
+/// have already been passed to `f`. A torn tail is not an error.
 pub fn scan<E: From<Error>>(
     fs: &dyn Fs,
     dir: &Path,
@@ -86,11 +82,10 @@ pub fn scan<E: From<Error>>(
     Ok(walk(fs, dir, from, false, |_, _, _| Ok(()), f)?.report)
 }
 
-/// As [`scan`], but damage is noted in [`ScanReport::problems`] and stepped over: the next readable
-/// record follows.
+/// Like [`scan`], but records corruption in [`ScanReport::problems`] and continues with the next valid record.
 ///
 /// # Errors
-/// Failed reads, and whatever `f` returns.
+/// A read error, or an error from `f`.
 pub fn verify<E: From<Error>>(
     fs: &dyn Fs,
     dir: &Path,
@@ -100,7 +95,7 @@ pub fn verify<E: From<Error>>(
     Ok(walk(fs, dir, from, true, |_, _, _| Ok(()), f)?.report)
 }
 
-/// A segment that the log runs through.
+/// A segment that is part of the log's chain.
 #[derive(Debug)]
 pub(crate) struct ChainSegment {
     pub(crate) header: SegmentHeader,
@@ -108,17 +103,16 @@ pub(crate) struct ChainSegment {
     pub(crate) end: u64,
 }
 
-/// What recovery needs to know.
+/// The result of a replay, as needed by recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Walk {
     pub(crate) report: ScanReport,
     pub(crate) listing: Listing,
-    /// In order; the last one is the tail.
+    /// The segments read, in order. The last one is the tail segment.
     pub(crate) chain: Vec<ChainSegment>,
-    /// Where in the first of them reading began.
+    /// The offset in the first segment of `chain` at which reading began.
     pub(crate) began: u64,
-    /// In the tail, the end of the last valid frame behind the end of the log, or of what looks
-    /// like the beginning of one.
+    /// The end offset of the last valid or partial frame after the end of the log, in the tail segment.
     pub(crate) stale_end: u64,
 }
 
@@ -141,9 +135,9 @@ struct SegmentReader {
     header: SegmentHeader,
     key: FrameKey,
     buf: Vec<u8>,
-    /// The offset of the first byte in `buf`.
+    /// The file offset of the first byte in `buf`.
     buf_offset: u64,
-    /// How many bytes of `buf` are the file's.
+    /// The number of valid bytes in `buf`.
     buf_len: usize,
 }
 
@@ -167,7 +161,7 @@ impl SegmentReader {
         Error::corruption(self.file.path(), offset, detail)
     }
 
-    /// The `len` bytes at `offset`, which lie inside of the segment.
+    /// Returns the `len` bytes at `offset`, which must be within the segment.
     fn bytes(&mut self, offset: u64, len: usize) -> Result<&[u8]> {
         let in_buf = offset
             .checked_sub(self.buf_offset)
@@ -199,7 +193,7 @@ impl SegmentReader {
             })
     }
 
-    /// The header at `offset` if it looks like one of a frame that fits into the segment.
+    /// Returns the frame header at `offset` if it passes the header check and the frame fits in the segment.
     fn header_at(&mut self, offset: u64) -> Result<Option<FrameHeader>> {
         if offset + FRAME_HEADER_BYTES as u64 > self.header.capacity {
             return Ok(None);
@@ -226,10 +220,10 @@ impl SegmentReader {
         Ok(&self.bytes(frame.offset, len)?[FRAME_HEADER_BYTES..])
     }
 
-    /// The first valid frame at or behind `offset`.
+    /// Finds the first valid frame at or after `offset`.
     fn next_valid(&mut self, mut offset: u64) -> Result<Option<Frame>> {
         while offset + FRAME_HEADER_BYTES as u64 <= self.header.capacity {
-            // Zeros and most garbage are passed over without leaving the chunk.
+            // Skip zeros and most garbage within the buffered chunk, using only the header check.
             self.bytes(offset, FRAME_HEADER_BYTES)?;
             let start = (offset - self.buf_offset) as usize;
             let key = self.key;
@@ -258,11 +252,12 @@ impl SegmentReader {
     }
 }
 
-/// What follows a place without a valid frame.
+/// The classification of an invalid frame.
 enum Broken {
-    /// The log ends there.
+    /// A torn tail: the log ends here.
     Torn { stale_end: u64 },
-    /// It is damage: `stated` is beyond it. Reading can go on in this segment at `resume`.
+    /// Corruption: a later frame records the synced position `stated`, which is beyond the invalid frame. `resume` is
+    /// the next valid frame in this segment.
     Damaged { stated: Lsn, resume: Option<u64> },
 }
 
@@ -273,11 +268,11 @@ struct Walker<'a> {
 }
 
 impl Walker<'_> {
-    /// Decides what the missing frame at `offset` means.
+    /// Decides whether the invalid frame at `offset` is a torn tail or corruption.
     fn judge(&self, reader: &mut SegmentReader, offset: u64) -> Result<Broken> {
         let header = reader.header;
         let here = Lsn::new(header.number, offset as u32);
-        // A frame whose header arrived and whose payload did not.
+        // The header may have reached the disk without its payload.
         let mut stale_end = match reader.header_at(offset)? {
             Some(header) => offset + frame_bytes(u64::from(header.len)),
             None => offset,
@@ -318,8 +313,8 @@ impl Walker<'_> {
     }
 }
 
-/// Where in a segment the first frame is missing of those that should lead to the one at `until`; `None` if
-/// they do.
+/// Returns the offset of the first missing frame between the start of a segment and `until`, or `None` if the frames
+/// are contiguous.
 pub(crate) fn gap_before(fs: &dyn Fs, dir: &Path, number: u32, until: u64) -> Result<Option<u64>> {
     let mut reader = SegmentReader::open(fs, dir, number, Vec::new())?;
     let mut at = SEGMENT_HEADER_BYTES;
@@ -332,8 +327,8 @@ pub(crate) fn gap_before(fs: &dyn Fs, dir: &Path, number: u32, until: u64) -> Re
     Ok(None)
 }
 
-/// The segment that the log is stated to be synced up to at least, by the first frames of its segments. The last of
-/// them that says something knows most. What cannot be read says nothing here: reading the log will tell.
+/// Returns a lower bound for the segment of the synced position, from the newest segment whose first frame records one.
+/// Read errors are ignored here, because replay reports them.
 pub(crate) fn stated_segment(fs: &dyn Fs, dir: &Path) -> u32 {
     let numbers = Listing::read(fs, dir).map(|listing| listing.segments);
     let stated = |number| {
@@ -346,8 +341,9 @@ pub(crate) fn stated_segment(fs: &dyn Fs, dir: &Path) -> u32 {
     numbers.find_map(stated).unwrap_or(0)
 }
 
-/// Reads the log. With `tolerant`, damage is noted and stepped over, otherwise it is the end. `read` is told now and
-/// then up to where a segment was read, and the greatest position that is stated to be synced so far.
+/// Reads the log and passes each record to `f`. Corruption is an error, unless `tolerant` is set: then it is recorded
+/// and skipped. `read` is called periodically with the segment, the offset reached, and the highest synced position
+/// recorded so far.
 pub(crate) fn walk<E: From<Error>>(
     fs: &dyn Fs,
     dir: &Path,

@@ -1,46 +1,45 @@
-//! The frame around each record, and the position of a record in the log.
+//! The frame format of log records, and positions in the log.
 //!
 //! ```text
 //! offset (multiple of 8)
 //! +0   crc      u32   masked CRC-32C, see below
 //! +4   len      u32   bytes of payload
 //! +8   synced   u32   an offset, see `flags`
-//! +12  kind     u8    1..=239 the user's, 240 end of segment, 241 sync marker, 242 filler; never 0
-//! +13  flags    u8    what `synced` says about the time when the frame was made:
-//!                       0  nothing
-//!                       1  all earlier segments, and this one up to `synced`, were synced
-//!                       2  all segments before the previous one, and that one up to `synced`, were
+//! +12  kind     u8    1..=239 user records, 240 end of segment, 241 sync marker, 242 filler; never 0
+//! +13  flags    u8    how far the log was synced when the frame was written:
+//!                       0  unknown
+//!                       1  all earlier segments, and this one up to `synced`
+//!                       2  all segments before the previous one, and the previous one up to `synced`
 //! +14  check    u16   folded CRC-32C of the header alone
 //! +16  payload, then zeros up to a multiple of 8 (not checksummed, never read)
 //! ```
 //!
-//! Both checksums run over `segment number u64 | segment salt u64 | offset u32 | len u32 |
-//! synced u32 | kind u8 | flags u8 | 0 u16`, and `crc` goes on over the payload. So a frame is valid
-//! only in the segment and at the offset for which it was made: what a recycled file held before
-//! and writes that went astray never validate, and each frame can be judged without its neighbours.
-//! The salt keeps a client from planting valid frames in its values. `check` makes it cheap
-//! to look for frames in garbage: a wrong length is believed once in 65536 times.
+//! Both checksums cover `segment number u64 | segment salt u64 | offset u32 | len u32 | synced u32 | kind u8 | flags u8
+//! | 0 u16`, and `crc` also covers the payload. A frame is therefore valid only in the segment and at the offset where
+//! it was written. Stale contents of a recycled file and misdirected writes never validate, and each frame can be
+//! checked independently. The salt prevents a client from embedding valid frames in its values. `check` makes searching
+//! garbage for frames cheap: a bogus header passes once in 65536 times.
 //!
 //! All integers are little-endian.
 
 use crate::checksum;
 use crate::codec;
 
-/// Bytes of a frame before its payload.
+/// Size of the frame header in bytes.
 pub(crate) const FRAME_HEADER_BYTES: usize = 16;
-/// The longest payload of a record.
+/// Maximum payload size of a record.
 pub const MAX_PAYLOAD_BYTES: u64 = 1 << 30;
-/// The highest record kind that users of the log may give; 0 is not one either.
+/// The highest record kind available to users of the log. Kind 0 is invalid.
 pub const MAX_KIND: u8 = 239;
 /// Ends a segment; the payload is the number of the next one.
 pub(crate) const KIND_END: u8 = 240;
-/// Carries nothing but its own statement of what was synced.
+/// An empty frame whose only purpose is to record the synced position.
 pub(crate) const KIND_MARKER: u8 = 241;
-/// Fills a range that recovery cut off.
+/// Padding that recovery writes over a lost range.
 pub(crate) const KIND_FILLER: u8 = 242;
 
-/// A position in the log: a segment number and a byte offset in it. Later positions compare
-/// greater; distances mean nothing, as segments differ in size.
+/// A position in the log: a segment number and a byte offset in that segment. Later positions compare greater.
+/// Differences between positions are meaningless, because segments vary in size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
@@ -72,24 +71,24 @@ impl std::fmt::Display for Lsn {
     }
 }
 
-/// The bytes that a payload of `len` bytes takes in the log.
+/// The size of a frame with `len` bytes of payload, including header and padding.
 pub(crate) fn frame_bytes(len: u64) -> u64 {
     (FRAME_HEADER_BYTES as u64 + len).next_multiple_of(8)
 }
 
-/// What a frame states about how far the log was synced when the frame was made.
+/// The synced position recorded in a frame: how far the log was durable when the frame was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Synced {
-    /// Nothing.
+    /// No position is recorded.
     Unknown,
     /// All earlier segments and this one up to the offset.
     This(u32),
-    /// All before the previous segment, and the previous one up to the offset.
+    /// All segments before the previous one, and the previous one up to the offset.
     Previous(u32),
 }
 
 impl Synced {
-    /// What a frame in `segment`, whose predecessor is `previous`, can say of `synced`.
+    /// Encodes the position `synced` for a frame in `segment`, whose predecessor is `previous`.
     pub(crate) fn state(synced: Lsn, segment: u32, previous: u32) -> Self {
         if synced.segment() == segment {
             Self::This(synced.offset())
@@ -100,7 +99,7 @@ impl Synced {
         }
     }
 
-    /// The position that is stated by a frame in `segment`; `Lsn::ZERO` if none.
+    /// Decodes the position recorded by a frame in `segment`. Returns `Lsn::ZERO` if there is none.
     pub(crate) fn position(self, segment: u32, previous: u32) -> Lsn {
         match self {
             Self::Unknown => Lsn::ZERO,
@@ -118,7 +117,7 @@ pub(crate) struct FrameHeader {
     pub(crate) synced: Synced,
 }
 
-/// Makes and checks the frames of one segment.
+/// The checksum seed of one segment. Encodes and validates that segment's frames.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameKey {
     base: u32,
@@ -146,7 +145,7 @@ impl FrameKey {
         checksum::crc32c_append(self.base, &bytes)
     }
 
-    /// The header of a frame at `offset` whose payload is the concatenation of `parts`.
+    /// Encodes the header of a frame at `offset` whose payload is the concatenation of `parts`.
     pub(crate) fn encode(
         self,
         offset: u32,
@@ -173,8 +172,8 @@ impl FrameKey {
         out
     }
 
-    /// The header in `bytes` as one of a frame at `offset`; `None` if it is not one. The payload is
-    /// yet to be checked by [`FrameKey::is_valid`].
+    /// Decodes `bytes` as the header of a frame at `offset`, or returns `None` if it is invalid. The caller must still
+    /// check the payload with [`FrameKey::is_valid`].
     #[inline]
     pub(crate) fn decode(self, offset: u32, bytes: &[u8]) -> Option<FrameHeader> {
         let kind = *bytes.get(12)?;
@@ -196,8 +195,8 @@ impl FrameKey {
         Some(FrameHeader { len, kind, synced })
     }
 
-    /// Whether the frame at `offset`, whose header bytes [`FrameKey::decode`] accepted, is whole:
-    /// `bytes` are the header and the payload.
+    /// Verifies the checksum of the frame at `offset`. `bytes` holds the payload and a header that [`FrameKey::decode`]
+    /// accepted.
     pub(crate) fn is_valid(self, offset: u32, bytes: &[u8]) -> bool {
         let (Some(crc), Some(len), Some(synced)) = (
             codec::get_u32(bytes, 0),

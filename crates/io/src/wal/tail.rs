@@ -1,16 +1,14 @@
-//! Reading the log while it is written, record by record, from any position on.
+//! Sequential reading of a log that is still being written, from any position.
 //!
-//! A [`Tail`] reads the files, not the writer's memory: what an append copied into a mapping is what
-//! a read of the file finds. It is told up to where it may read, and never looks at a byte behind
-//! that: the caller gives a position up to which records are whole (everything before
-//! [`Log::appended`]), and durable if that matters to it (before [`Log::synced`]).
+//! A [`Tail`] reads the files rather than the writer's memory; file reads see what appends copied into a mapping. It
+//! never reads past the caller's limit. The limit must be a position up to which records are complete
+//! ([`Log::appended`]), or durable if the caller needs that ([`Log::synced`]).
 //!
-//! **Segments go while they are read.** A segment may be given up and its file made into another
-//! segment at any time; a reader holds nothing back. The log says that a segment is given up before
-//! it touches the file, and a tail asks after each read: bytes that were read before the answer "in
-//! use" are those of the segment. If it was given up, [`TailError::Gone`] is the answer.
+//! **Segments can be retired during a read.** A reader does not pin segments, so a file can be recycled at any time.
+//! The log marks a segment as retired before it touches the file, and the tail checks that mark after each read. If the
+//! segment is still live, the bytes read are valid. Otherwise the read fails with [`TailError::Gone`].
 //!
-//! A place without a valid frame before the limit is damage, as everything up to there was whole.
+//! An invalid frame before the limit is corruption, because all records up to the limit were complete.
 
 use std::sync::Arc;
 
@@ -24,17 +22,17 @@ use crate::wal::record::{
 use crate::wal::segment::{FileName, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::wal::writer::Log;
 
-/// Bytes read at a time, if so many may be read.
+/// Bytes read at a time, if the limit allows.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// Memory that is kept between reads.
+/// Maximum buffer size retained between reads.
 const KEPT_BYTES: usize = 1 << 20;
 
-/// Why there is no next record.
+/// A failure to read the next record.
 #[derive(Debug)]
 pub enum TailError {
-    /// The segment was given up.
+    /// The segment was retired.
     Gone,
-    /// The disk failed, or the log is damaged.
+    /// An I/O error, or the log is corrupt.
     Failed(Error),
 }
 
@@ -51,12 +49,12 @@ struct Source {
     key: FrameKey,
 }
 
-/// A position in an open log, and a buffer of what follows.
+/// A buffered cursor over an open log.
 pub struct Tail {
     at: Lsn,
     source: Option<Source>,
     buf: Vec<u8>,
-    /// The offset of the first byte in `buf`, and how many bytes of it were read.
+    /// The file offset of the first byte in `buf`. The first `buf_len` bytes are valid.
     buf_offset: u64,
     buf_len: usize,
 }
@@ -69,7 +67,7 @@ impl std::fmt::Debug for Tail {
     }
 }
 
-/// A record's place in the buffer.
+/// A record whose payload is a range of the buffer.
 struct Found {
     start: Lsn,
     kind: u8,
@@ -77,7 +75,7 @@ struct Found {
 }
 
 impl Tail {
-    /// Begins at `at`: where a record begins or ended, or offset 0 for the beginning of a segment.
+    /// Creates a cursor at `at`, which must be a record boundary, or offset 0 for the start of a segment.
     pub fn new(at: Lsn) -> Self {
         Self {
             at,
@@ -88,12 +86,12 @@ impl Tail {
         }
     }
 
-    /// Where the next record begins, or shortly before.
+    /// The current position. The next record starts here or shortly after.
     pub fn at(&self) -> Lsn {
         self.at
     }
 
-    /// Lets go of the buffer; what was in it and is wanted still is read again.
+    /// Frees the read buffer. Unconsumed data is read again when needed.
     pub fn rest(&mut self) {
         (self.buf, self.buf_len) = (Vec::new(), 0);
     }
@@ -101,7 +99,7 @@ impl Tail {
     /// The next record, if it ends at or before `limit`.
     ///
     /// # Errors
-    /// See [`TailError`]; the position stays where it is.
+    /// Returns a [`TailError`] without advancing past the failed record.
     pub fn next(&mut self, log: &Log, limit: Lsn) -> Result<Option<Record<'_>>, TailError> {
         let Some(found) = self.find(log, limit)? else {
             return Ok(None);
@@ -190,7 +188,7 @@ impl Tail {
         ))
     }
 
-    /// Sees to it that the segment of the position is open.
+    /// Opens the segment of the current position, if necessary, and returns its key and capacity.
     fn open(&mut self, log: &Log) -> Result<(FrameKey, u64), TailError> {
         let number = self.at.segment();
         if let Some(source) = &self.source {
@@ -211,7 +209,7 @@ impl Tail {
         Ok((key, header.capacity))
     }
 
-    /// Where in the buffer the `len` bytes at `offset` are; `None` if they reach beyond `bound`.
+    /// Loads the `len` bytes at `offset` and returns their range in the buffer, or `None` if they extend past `bound`.
     fn bytes(
         &mut self,
         log: &Log,
@@ -230,7 +228,7 @@ impl Tail {
             return Ok(Some(start..start + len));
         }
         let Some(source) = &self.source else {
-            return Ok(None); // Not reached: the caller has opened it.
+            return Ok(None); // Unreachable: the caller has opened the segment.
         };
         let wanted = (len as u64).max(CHUNK_BYTES).min(bound - offset) as usize;
         if self.buf.len() < wanted {

@@ -1,4 +1,4 @@
-//! The log as a whole: what survives what.
+//! Tests of the whole log under crashes, corruption and I/O faults.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -166,7 +166,7 @@ fn replay_starts_where_it_is_told() {
         assert_eq!(found.len(), 39 - i);
         assert!(log.appended() >= from);
     }
-    // Beyond the end of the log: what is appended now must not be skipped by the next replay.
+    // Start beyond the end of the log. The next replay must not skip a record appended now.
     let end = ends[39];
     let beyond = Lsn::new(end.segment(), end.offset() + 40);
     let options = LogOptions {
@@ -179,7 +179,7 @@ fn replay_starts_where_it_is_told() {
     drop(log);
     let (_, found) = open(&world(fs.clone(), 4).env, options).unwrap();
     assert_eq!(payloads(&found), [b"new".to_vec()]);
-    // A missing segment is damage.
+    // A missing segment is corruption.
     let options = LogOptions {
         from: Some(Lsn::new(1000, 64)),
         ..small(true)
@@ -198,7 +198,7 @@ fn segments_are_recycled_and_their_old_bytes_never_taken() {
     let (log, _) = open(&w.env, small(true)).unwrap();
     let mut last = Vec::new();
     for i in 0..500u64 {
-        // All frames of one size: an old frame lies wherever a new one could end.
+        // With equal frame sizes, a stale frame starts wherever a new frame ends.
         let bytes = [i.to_le_bytes(), [7; 8]].concat();
         let end = log.append(1, &[&bytes]).unwrap();
         last.push((end, bytes));
@@ -218,7 +218,7 @@ fn segments_are_recycled_and_their_old_bytes_never_taken() {
     assert!(fs.files().len() <= 8, "{:?}", fs.files());
 }
 
-/// Where segments are filled fast the next two are ready, elsewhere the next one.
+/// Two segments are prepared ahead when segments fill quickly, otherwise one.
 #[test]
 fn two_segments_are_ready_where_they_are_filled_fast() {
     for (pause_ms, ready) in [(0, 2), (20, 1)] {
@@ -237,8 +237,8 @@ fn two_segments_are_ready_where_they_are_filled_fast() {
     }
 }
 
-/// What was given up before it was synced need not reach the disk: the files are dropped, but for the
-/// reserve, and the log goes on in new ones.
+/// Segments retired before a sync never need to reach the disk. They are deleted, except for the reserve, and the log
+/// continues in new files.
 #[test]
 fn segments_that_were_never_synced_are_not_used_again() {
     let fs = mem();
@@ -258,10 +258,10 @@ fn segments_that_were_never_synced_are_not_used_again() {
     assert!(segments.len() > 10, "{segments:?}");
     log.remove_before(end).unwrap();
     assert_eq!(log.segments().len(), 1);
-    // The current one, the next two and the reserve.
+    // The current segment, the next two and the reserve.
     assert!(fs.files().len() <= 4, "{:?}", fs.files());
 
-    // After a power loss it goes on at the position where its user wants it to.
+    // After a power loss, the log continues at the position that the caller requests.
     let image = fs.crash(1, CrashMode::DropUnsynced);
     let options = LogOptions {
         from: Some(end),
@@ -278,8 +278,8 @@ fn segments_that_were_never_synced_are_not_used_again() {
     assert_eq!(payloads(&found), [b"next".to_vec()]);
 }
 
-/// A hole before the position where recovery begins, of which the user of the log says that it may be there,
-/// is filled when the log is opened: no later recovery takes it for damage, wherever that one begins.
+/// A hole before the replay start is filled at open if `whole_from` allows it, so that no later recovery reports it as
+/// corruption, wherever that recovery starts.
 #[test]
 fn a_hole_that_a_power_loss_may_have_left_is_filled() {
     for (crash, holes) in [(false, 1), (false, 0), (true, 1)] {
@@ -290,7 +290,7 @@ fn a_hole_that_a_power_loss_may_have_left_is_filled() {
             ..small(true)
         };
         let (log, _) = open(&w.env, options.clone()).unwrap();
-        // The first segments are smaller.
+        // Skip the smaller initial segments.
         while log.segments().last().unwrap().1 < 4 << 20 {
             log.append(1, &[&[0; 100_000]]).unwrap();
             w.stepper.run_all();
@@ -317,7 +317,7 @@ fn a_hole_that_a_power_loss_may_have_left_is_filled() {
             ..options
         };
         if crash {
-            // Power goes at each step of the filling.
+            // Simulate a power loss at each step of filling the hole.
             for steps in 1..12 {
                 let disk = fs.fork();
                 let faulty = FaultFs::new(Arc::new(disk.clone()), steps);
@@ -340,14 +340,14 @@ fn a_hole_that_a_power_loss_may_have_left_is_filled() {
         log.sync_to(last).unwrap();
         let stating = log.append(1, &[b"states that"]).unwrap();
         drop(log);
-        // Where recovery begins now there is no frame, so that it reads from the first one on.
+        // There is no frame at the new replay start, so recovery reads the segment from its first frame.
         let options = LogOptions {
             from: Some(stating),
             whole_from: Some(stating),
             ..options
         };
         let found = read(&fs).unwrap();
-        // What was before in other segments is given up; the one that began this one is not.
+        // Earlier segments were retired, but the record at the start of this segment remains.
         assert_eq!(found.len(), 1 + if holes > 0 { 15 } else { 22 });
         let (_, found) = open(&w.env, options).unwrap();
         assert_eq!(found.len(), 0);
@@ -382,7 +382,7 @@ fn more_is_kept_and_zeros_are_written_where_syncs_are_frequent() {
         log.remove_before(log.appended()).unwrap();
         let is_spare = |path: &&std::path::PathBuf| path.extension().is_some_and(|e| e == "spare");
         assert_eq!(fs.files().iter().filter(is_spare).count(), spares);
-        // They are files of the log, but no part of what it holds.
+        // Spares count towards `disk_bytes` but not `used_bytes`.
         let stats = log.stats();
         assert!(stats.used_bytes <= 1 << 20, "{stats:?}");
         let known = stats.used_bytes + spares as u64 * (1 << 20);
@@ -413,7 +413,7 @@ fn a_log_that_comes_to_be_synced_often_leaves_a_segment_that_was_not_made_for_it
             }
             log.appended().segment()
         };
-        // Half of a second segment, and the third is ready.
+        // The second segment is half full, and the third is prepared.
         let before = append(800, usize::MAX);
         assert_eq!(log.segments().len(), 2);
         trace.take();
@@ -424,16 +424,16 @@ fn a_log_that_comes_to_be_synced_often_leaves_a_segment_that_was_not_made_for_it
         assert_eq!(made.contains(".tmp 1048576 +"), expected, "{made}");
         assert_eq!(read(&fs.fork()).unwrap().len(), 1000);
         if expected {
-            // Into a small one that is written: it stays there until that is full.
+            // The log moved to a small zero-filled segment and stays there until it is full.
             assert_eq!(append(50, 1), after);
-            // What was left early has blocks that were never written: it is no spare for this log.
+            // The abandoned segment has unwritten blocks, so a frequently synced log does not reuse it.
             trace.take();
             log.remove_before(log.appended()).unwrap();
             append(1500, 1);
             let made = trace.take();
             assert!(made.contains(".tmp 1048576 +"), "{made}");
             drop(log);
-            // The segment that a log was opened with is not left early.
+            // The segment that was current at open is never abandoned early.
             let (log, _) = open(&w.env, options).unwrap();
             let opened = log.appended().segment();
             for _ in 0..100 {
@@ -468,7 +468,7 @@ fn the_next_segment_is_made_when_half_is_filled_or_when_it_will_be_needed_soon()
     };
     let (log, _) = open(&w.env, options).unwrap();
     w.stepper.run_all();
-    // How many records of a kibibyte were in the segment when the next one was made.
+    // Returns how many 1 KiB records the current segment held when the next segment was created.
     let made_after = |each: Duration| {
         let segment = log.appended().segment();
         while log.appended().segment() == segment {
@@ -487,12 +487,12 @@ fn the_next_segment_is_made_when_half_is_filled_or_when_it_will_be_needed_soon()
     };
     assert!((30..36).contains(&made_after(Duration::from_secs(1))));
     assert!(made_after(Duration::ZERO) < 8);
-    // Ten of these in a tenth of a second: the rest takes four times as long as making one.
+    // At 1 ms per record, preparation starts once the remaining space lasts four times the 10 ms that it takes.
     assert!((10..30).contains(&made_after(Duration::from_millis(1))));
 }
 
-/// A log of a few segments, synced in the middle and at its end, with some unsynced records behind;
-/// its directory's files and its records.
+/// Writes a log of a few segments with periodic syncs and returns the payloads. With `marked`, the log is closed and
+/// ends in a marker; otherwise it ends in unsynced records.
 fn sample(fs: &MemFs, marked: bool) -> Vec<Vec<u8>> {
     let w = world(fs.clone(), 9);
     let options = LogOptions {
@@ -525,7 +525,7 @@ fn check_damaged(fs: &MemFs, all: &[Vec<u8>], must_find_all: bool, what: &str) -
                 !must_find_all || found.len() == all.len(),
                 "{what}: records are missing"
             );
-            // Recovery sees the same, twice.
+            // Two successive recoveries find the same records as the scan.
             for seed in 0..2 {
                 let (log, again) = open(&world(fs.clone(), seed).env, small(true)).unwrap();
                 assert_eq!(payloads(&again), found, "{what}");
@@ -613,7 +613,7 @@ fn zeroed_ranges_are_found() {
         bytes[start..end].fill(0);
         let disk = fs.fork();
         disk.write_file(path, &bytes).unwrap();
-        // Only a hole that swallows the last batch together with its marker goes unseen.
+        // Only a hole that covers both the last batch and its marker goes undetected.
         check_damaged(&disk, &all, false, &format!("round {round}"));
     }
 }
@@ -699,7 +699,7 @@ fn power_loss_keeps_what_was_synced_and_invents_nothing() {
                 let (log, found) = open(&world(disk.clone(), 77).env, options).unwrap();
                 (log, payloads(&found))
             };
-            // How many records lie before `first` and are not replayed.
+            // The number of records before `first`, which are not replayed.
             let base = all.len() - reopen(&fs.fork()).1.len();
             let disk = crashed.fork();
             let (log, found) = reopen(&disk);
@@ -725,8 +725,8 @@ fn power_loss_keeps_what_was_synced_and_invents_nothing() {
     }
 }
 
-/// At each operation on the disk: the disk after a power loss just before it, how many records were
-/// synced then, and where replay starts, with the number of records before.
+/// A crash image taken before one file operation: the disk, the number of synced records, the replay start, and the
+/// number of records before that start.
 type Image = (MemFs, usize, Lsn, usize);
 
 #[test]
@@ -777,7 +777,7 @@ fn power_may_fail_before_any_operation() {
         let images = std::mem::take(&mut *images.lock());
         assert!(images.len() > 150, "{}", images.len());
         for (number, (disk, synced, first, base)) in images.into_iter().enumerate() {
-            // Before the first sync of the directory there may be none.
+            // The log directory may not exist before its first sync.
             if disk.exists(Path::new(DIR)).unwrap() || synced > 0 {
                 let options = LogOptions {
                     from: Some(first),
@@ -805,7 +805,7 @@ fn what_was_cut_off_does_not_come_back() {
     for seed in 0..100u64 {
         let fs = mem();
         let (log, _) = open(&world(fs.clone(), seed).env, small(true)).unwrap();
-        // Frames of one size: what is appended after recovery ends where an old frame begins.
+        // With equal frame sizes, a frame appended after recovery ends where a stale frame starts.
         for i in 0..14u8 {
             log.append(1, &[&[i; 500]]).unwrap();
         }
@@ -952,7 +952,7 @@ fn a_full_disk_refuses_and_then_goes_on() {
         assert!(refused.is_out_of_space(), "{refused}");
         log.sync_to(log.appended()).unwrap();
         assert!(log.append(1, &[&[0; 200]]).unwrap_err().is_out_of_space());
-        // The reserve is for those who ask for it, also once it is in use.
+        // Only appends with `use_reserve` may write to the reserve, even after it has become the current segment.
         let entry = Entry {
             kind: 2,
             parts: &[b"delete"],
@@ -1104,7 +1104,7 @@ fn a_marker_that_speaks_for_a_part_only_is_followed_by_another() {
 fn a_background_sync_is_one_at_a_time() {
     let fs = mem();
     let w = world(fs, 1);
-    // No segment is to be prepared meanwhile.
+    // Use a large segment, so that no preparation job is queued during the test.
     let options = LogOptions {
         segment_bytes: 1 << 20,
         ..small(true)
@@ -1161,7 +1161,7 @@ fn many_threads_share_syncs() {
             });
         }
     });
-    // One fails while the others wait: all must learn of it.
+    // One sync fails while other threads wait for it. All of them must get the error.
     faulty.add_rule(Rule::new(Fault::Io).on(OpKind::Sync).path_ends(".wal"));
     std::thread::scope(|scope| {
         for _ in 0..8 {
@@ -1212,7 +1212,7 @@ fn a_real_disk_with_real_threads() {
             log.append(1, &[&bytes]).unwrap();
             all.push(bytes);
         }
-        // Dropped without a close, as if the process had been killed: nothing is lost.
+        // Drop the log without closing it, as in a process kill. No record is lost.
     }
     let report = verify(&*Env::os(1).fs, &dir, None, |_| Ok::<_, Error>(())).unwrap();
     assert_eq!(report.records, all.len() as u64);
@@ -1289,7 +1289,7 @@ fn a_sync_is_started_where_blocks_were_written_and_promises_nothing() {
             ..small(true)
         };
         let (log, _) = open(&w.env, options).unwrap();
-        // Beyond the first segment, which is written before.
+        // Move past the first segment, which is always zero-filled.
         while log.appended().segment() == 1 {
             let end = log.append(1, &[&[7; 5000]]).unwrap();
             w.stepper.run_all();
@@ -1307,7 +1307,7 @@ fn a_sync_is_started_where_blocks_were_written_and_promises_nothing() {
         let end = log.append(1, &[&[7; 10_000]]).unwrap();
         trace.take();
         log.start_sync(from);
-        // It began in the segment before: what of it is in this one.
+        // A start position in an earlier segment is clamped to the current segment.
         log.start_sync(Lsn::new(1, 100));
         let expected = [from.offset(), SEGMENT_HEADER_BYTES as u32].map(|start| {
             let len = end.offset() - start;
@@ -1320,7 +1320,7 @@ fn a_sync_is_started_where_blocks_were_written_and_promises_nothing() {
         };
         assert_eq!(trace.take(), expected);
         assert!(log.synced() < end);
-        // What is very long is started in part.
+        // Only the first 1 MiB of a large record is written back early.
         log.append(1, &[&vec![7; 3 << 20]]).unwrap();
         trace.take();
         log.start_sync(end);

@@ -1,25 +1,24 @@
-//! Append and sync.
+//! Appending to the log and syncing it.
 //!
-//! Three locks, taken in this order and never held across each other's I/O:
+//! There are three locks, acquired in this order:
 //!
-//! * `pool`, held while the directory changes (a segment is prepared or given up);
-//! * `sync`, held for moments: who syncs now;
-//! * `inner`, held for moments: the current segment. An append holds nothing else, and nobody holds
-//!   it across a change of the directory, nor across a sync, but for one that takes back what found no space.
+//! * `pool` is held while the directory changes, when a segment is prepared or retired.
+//! * `sync` is held briefly and records whether a thread is syncing.
+//! * `inner` is held briefly and guards the current segment. It is the only lock that an append holds. It is never held
+//!   across a directory change or a sync, except for the sync that rolls back an out-of-space write.
 //!
-//! When the log goes on in the next segment a sync is asked for, unless the log's user does that
-//! ([`LogOptions::sync_filled`]). If the log is seldom synced it leaves the new segment out. A segment is
-//! left before it is full if a record does not fit, or if it was made for a log that is seldom synced and
-//! this one no longer is.
+//! A segment switch requests a sync, unless the caller does that itself ([`LogOptions::sync_filled`]). In a rarely
+//! synced log that sync excludes the new segment. The log leaves a segment before it is full if a record does not fit,
+//! or if the segment was prepared for rare syncs and syncs have become frequent.
 //!
-//! A sync is done by one of the threads that want it; the others wait and find either that it has
-//! covered them too, or that they can be the next. So one sync runs at a time, and each takes all
-//! that was appended while the one before it ran.
+//! Syncs use group commit. One of the requesting threads syncs while the others wait. Each waiter then either finds its
+//! position covered or runs the next sync. One sync runs at a time and covers everything appended during the previous
+//! one.
 //!
-//! The next segment is prepared by a background job. The job may be late, or its executor may be
-//! one that is stepped by the very thread that waits; so an append that needs the segment never
-//! waits for a queued job, it does the work itself, and waits only if another thread is at it.
-//! Nothing here ever runs other jobs while it waits, as the caller may hold locks that they need.
+//! A background job prepares the next segment. That job may be late, or its executor may be stepped by the appending
+//! thread itself. An append therefore never waits for a queued job: it prepares the segment itself, and waits only if
+//! another thread is already doing so. Waiting threads never run other jobs, because the caller may hold locks that
+//! those jobs need.
 
 mod next;
 mod rewrite;
@@ -49,45 +48,43 @@ use crate::wal::segment::{
 use crate::wal::writer::next::{Next, Renewal, Second};
 use crate::wal::writer::rewrite::Rewrites;
 
-/// Appends up to this size are put together in memory and stored at once.
+/// Appends up to this size are assembled in a buffer and written at once.
 const GATHER_BYTES: u64 = 128 << 10;
-/// The same where all of it is written by calls: many small records are one.
+/// The limit of `GATHER_BYTES` for unmapped segments, where buffering turns many small records into one system call.
 const GATHER_FOR_CALL_BYTES: u64 = 4 << 20;
-/// What [`Log::start_sync`] starts at most.
+/// Maximum bytes of writeback started by [`Log::start_sync`].
 const EARLY_BYTES: u64 = 1 << 20;
-/// Memory that is kept for putting appends together.
+/// Maximum capacity of the scratch buffer retained between appends.
 const SCRATCH_KEPT_BYTES: usize = 1 << 20;
 
-/// Told after every sync, on the thread that did it: everything before the position is durable, or
-/// the log has failed. Calls come one at a time, in order, and before the waiting
-/// [`Log::sync_to`] calls return and before [`Log::synced`] moves. The next sync waits for it, so it
-/// should be short; it must not call [`Log::sync_to`] or [`Log::close`].
+/// Called after every sync, on the syncing thread, with the durable position or the error that poisoned the log. Calls
+/// are serialized and ordered, and happen before [`Log::synced`] advances and before waiting [`Log::sync_to`] calls
+/// return. The listener delays the next sync, so it should be short. It must not call [`Log::sync_to`] or
+/// [`Log::close`].
 pub type SyncListener = Arc<dyn Fn(Result<Lsn>) + Send + Sync>;
 
-/// How a log is opened.
+/// Options for opening a log.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// The size of a segment in bytes; the first ones of a new log are smaller, one for a record
-    /// that does not fit is larger. At most 1 GiB; raised to 4 KiB if less.
+    /// Segment size in bytes, clamped to between 4 KiB and 1 GiB. The first segments of a new log are smaller, and a
+    /// segment for an oversized record is larger.
     pub segment_bytes: u64,
-    /// Whether segments are written through a mapping where the file system can do that and the log is
-    /// not synced often.
+    /// Write segments through a memory mapping if the file system supports it and the log is not synced often.
     pub mapped: bool,
-    /// How many files of given-up segments are kept for reuse, at least 1. The last one is the
-    /// reserve for a full disk.
+    /// Number of retired segment files kept for reuse, at least 1. The last one is the reserve for a full disk.
     pub spare_segments: usize,
-    /// The same while the log is synced often: blocks that were written once make syncs shorter.
+    /// Replaces `spare_segments` while the log is synced often, because syncing previously written blocks is faster.
     pub spare_segments_synced: usize,
-    /// Where replay starts; what is before is not needed. `None`: at the beginning.
+    /// The position at which replay starts. `None` replays the whole log.
     pub from: Option<Lsn>,
-    /// The log may have lost records before this position, which its user has elsewhere: a hole there is
-    /// filled and segments before are given up when it is opened. Not behind `from`.
+    /// The log may have lost records before this position, because the caller has persisted them elsewhere. Opening
+    /// fills a hole there and retires earlier segments. Must not be after `from`.
     pub whole_from: Option<Lsn>,
-    /// Whether a segment that is filled is synced without being asked for. If not, the user bounds what a
-    /// power loss can take, by [`Log::request_sync_of_filled`] or other syncs.
+    /// Sync each segment automatically once it is full. If `false`, the caller must bound the data lost on power
+    /// failure with [`Log::request_sync_of_filled`] or other syncs.
     pub sync_filled: bool,
-    /// How long after a sync without further appends a marker is left that lets recovery find
-    /// damage to the last batch; `None`: only when the log is closed.
+    /// Idle time after a sync before a marker is appended, which lets recovery detect corruption of the last batch.
+    /// With `None`, a marker is appended only on close.
     pub idle_marker: Option<Duration>,
 }
 
@@ -111,59 +108,58 @@ impl Default for LogOptions {
 pub struct Entry<'a> {
     /// From 1 to [`MAX_KIND`]; the log gives it no meaning.
     pub kind: u8,
-    /// The payload is their concatenation, at most [`MAX_PAYLOAD_BYTES`].
+    /// The payload is the concatenation of these slices, at most [`MAX_PAYLOAD_BYTES`] in total.
     pub parts: &'a [&'a [u8]],
 }
 
-/// Figures about a log.
+/// Log statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Segments in use.
     pub segments: u64,
-    /// Bytes of their files and of the spares.
+    /// Total size in bytes of all segment files and spares.
     pub disk_bytes: u64,
-    /// Bytes from the beginning of the oldest segment to the end of the log: what would be less if segments
-    /// were given up.
+    /// Bytes from the start of the oldest segment to the end of the log. Retiring segments reduces this.
     pub used_bytes: u64,
-    /// Bytes of frames appended since the opening.
+    /// Bytes of frames appended since the log was opened.
     pub appended_bytes: u64,
     /// Bytes of frames appended and not synced yet.
     pub unsynced_bytes: u64,
-    /// Syncs since the opening.
+    /// Syncs since the log was opened.
     pub syncs: u64,
-    /// Time spent in them, in microseconds.
+    /// Total time spent in syncs, in microseconds.
     pub sync_micros: u64,
-    /// The longest of them, in microseconds.
+    /// Duration of the longest sync, in microseconds.
     pub sync_max_micros: u64,
 }
 
 #[derive(Debug)]
 struct Inner {
     current: Segment,
-    /// Where the next frame goes.
+    /// The offset of the next frame in the current segment.
     position: u64,
     next: Next,
     second: Second,
-    /// The last segment was filled fast.
+    /// The previous segment filled up quickly, so two segments are prepared ahead.
     fills_fast: bool,
-    /// The longest that it took to make a segment, in seconds for each byte; 0 if none was made.
+    /// The slowest segment preparation so far, in seconds per byte. 0 before the first one.
     slowest_making: f64,
-    /// When the current segment began, by the monotonic clock.
+    /// Monotonic time at which the current segment became current.
     segment_began_at: Duration,
-    /// Filled and not synced, oldest first, with their mappings.
+    /// Filled segments that are not synced yet, oldest first. They keep their mappings.
     unsynced: VecDeque<Segment>,
-    /// Those before the current one, oldest first.
+    /// All live segments before the current one, oldest first.
     older: VecDeque<Kept>,
     renewal: Renewal,
     poison: Option<Error>,
     closed: bool,
-    /// The last frame is a marker.
+    /// No new marker is needed: the last frame is a marker that covers all earlier frames, or nothing was appended.
     is_marked: bool,
     marker_armed: bool,
-    /// The last append was as long as those that go by a system call.
+    /// The last append had at least `CALL_BYTES` and so used a system call.
     appends_long: bool,
     appended_bytes: u64,
-    /// Of `appended_bytes` and of the syncs, how many there were when the current segment began.
+    /// `appended_bytes` and the sync count at the time the current segment became current.
     segment_began: (u64, u64),
     scratch: Vec<u8>,
 }
@@ -171,37 +167,36 @@ struct Inner {
 #[derive(Debug, Default)]
 struct SyncState {
     running: bool,
-    /// Threads that wait for the sync that runs, or for its end.
+    /// Number of threads waiting for the running sync to finish.
     waiting: usize,
 }
 
-/// A request for a background sync.
+/// States of the background sync request in `Shared::background`.
 const IDLE: u8 = 0;
 const SUBMITTED: u8 = 1;
 const RESUBMIT: u8 = 2;
 
 struct Shared {
-    /// Itself, for the jobs that it submits.
+    /// A weak self-reference for background jobs.
     me: Weak<Shared>,
     env: Env,
     dir: PathBuf,
     options: LogOptions,
     pool: Mutex<Pool>,
-    /// Those of the pool, whose lock is held while a segment is made.
+    /// The pool's statistics, readable while a segment preparation holds the pool lock.
     spares: Arc<Spares>,
     sync: std::sync::Mutex<SyncState>,
-    /// With `sync`: a sync ended.
-    /// Not parking_lot's, which lets those whom it wakes through its lock one by one, each when the one
-    /// before has been scheduled.
+    /// Signalled when a sync ends; used with `sync`. This is the std type because parking_lot's requeues waiters onto
+    /// the mutex, so each one wakes only after the previous one was scheduled.
     sync_done: std::sync::Condvar,
     inner: Mutex<Inner>,
-    /// With `inner`: a preparation ended.
+    /// Signalled when a segment preparation ends; used with `inner`.
     prepared: Condvar,
     appended: AtomicU64,
     synced: AtomicU64,
-    /// Segments below this number are given up, or are about to be.
+    /// Segments below this number are retired or about to be.
     oldest: AtomicU32,
-    /// Of `appended_bytes`, how many were there at the last sync.
+    /// The part of `appended_bytes` covered by the last sync.
     synced_bytes: AtomicU64,
     poisoned: AtomicBool,
     background: AtomicU8,
@@ -211,15 +206,14 @@ struct Shared {
     sync_max_micros: AtomicU64,
 }
 
-/// An open log. One process, one `Log` a directory: its user holds a lock on it.
+/// An open log. A directory must have only one `Log`, which the caller ensures by locking the directory.
 ///
-/// All methods can be called from many threads. Dropping it without [`Log::close`] waits for the
-/// work that is under way and syncs nothing.
+/// All methods are thread-safe. Dropping the log without [`Log::close`] waits for running work and syncs nothing.
 pub struct Log {
     shared: Arc<Shared>,
 }
 
-/// A log whose records have been handed out, and which is not yet open.
+/// A log that has been replayed but is not yet open for appends.
 pub struct Replayed {
     env: Env,
     dir: PathBuf,
@@ -238,11 +232,10 @@ impl fmt::Debug for Replayed {
 }
 
 impl Replayed {
-    /// The second half of [`Log::open`]: makes the end of the log physical and everything replayed
-    /// durable.
+    /// The second half of [`Log::open`]: seals the end of the log on disk and makes all replayed records durable.
     ///
     /// # Errors
-    /// Failures of the disk.
+    /// An I/O error.
     pub fn open(self) -> Result<(Log, ScanReport)> {
         Log::recover(self)
     }
@@ -267,13 +260,12 @@ fn invalid(op: &'static str, path: &Path, detail: String) -> Error {
 }
 
 impl Log {
-    /// Opens the log in `dir`, made if missing: hands every record from [`LogOptions::from`] on to
-    /// `replay`, then makes the end of the log physical (see the module's page) and everything
-    /// replayed durable.
+    /// Opens the log in `dir`, creating it if missing. Passes every record from [`LogOptions::from`] on to `replay`,
+    /// then seals the end of the log on disk and makes all replayed records durable. [`crate::wal`] lists the recovery
+    /// steps.
     ///
     /// # Errors
-    /// Damage, with file and offset; no byte has been changed then. Whatever `replay` returns.
-    /// Failures of the disk.
+    /// Corruption, with file and offset, in which case no byte was changed. An error from `replay`, or an I/O error.
     pub fn open<E: From<Error>>(
         env: Env,
         dir: &Path,
@@ -283,11 +275,11 @@ impl Log {
         Ok(Self::replay(env, dir, options, replay)?.open()?)
     }
 
-    /// The first half of [`Log::open`], after which all records have been handed out: so that the
-    /// caller can go on with them while the second half waits for the disk.
+    /// The first half of [`Log::open`]: replays all records. The caller can process them while [`Replayed::open`] waits
+    /// for the disk.
     ///
     /// # Errors
-    /// As [`Log::open`].
+    /// Fails like [`Log::open`].
     pub fn replay<E: From<Error>>(
         env: Env,
         dir: &Path,
@@ -333,7 +325,7 @@ impl Log {
             &walk.listing,
         )?;
         let mut report = std::mem::take(&mut walk.report);
-        // Segments before may have holes.
+        // Segments before `whole_from` may have holes, so they are retired.
         let first = options.whole_from.map_or(0, |from| from.segment());
         let (current, position) = match walk.chain.last() {
             Some(tail) => {
@@ -423,30 +415,31 @@ impl Log {
         shared.submit(Priority::Low, |shared| {
             let mut pool = shared.pool.lock();
             if !shared.inner.lock().closed {
-                // Without a reserve the log works as well; the next preparation tries again.
+                // The log works without a reserve, and the next segment preparation tries again.
                 let _ = pool.ensure_reserve();
             }
         });
         Ok((Self { shared }, report))
     }
 
-    /// Appends a record and returns the position behind it. It survives the death of the process
-    /// from now on, and loss of power once [`Log::synced`] has reached that position.
+    /// Appends a record and returns its end position. The record survives a process crash immediately, and a power loss
+    /// once [`Log::synced`] has reached that position.
     ///
     /// # Errors
-    /// The disk is full ([`Error::is_out_of_space`]), or too many files are open ([`Error::is_out_of_files`]), and
-    /// [`Log::poison`] says nothing: nothing was appended, the log is as good as before. The record is too large or
-    /// its kind is reserved. Or the log is poisoned: the first failure, with its file and offset.
+    /// * The disk is full ([`Error::is_out_of_space`]) or too many files are open ([`Error::is_out_of_files`]). If
+    ///   [`Log::poison`] returns `None`, nothing was appended and the log remains usable.
+    /// * The record is too large or its kind is reserved.
+    /// * The log is poisoned. The error is the first failure, with its file and offset.
     pub fn append(&self, kind: u8, parts: &[&[u8]]) -> Result<Lsn> {
         self.append_many(&[Entry { kind, parts }], false)
     }
 
-    /// Appends records in order, without others between them, with one write where possible. If it
-    /// fails and the log is not poisoned, none was appended; a crash can cut between them. With `use_reserve`
-    /// the last spare segment may be used when the disk is full: for what frees space.
+    /// Appends records contiguously and in order, with one write where possible. If this fails without poisoning the
+    /// log, no record was appended. A crash can leave a prefix of the records. `use_reserve` allows using the last
+    /// spare segment when the disk is full, and is meant for writes that free space.
     ///
     /// # Errors
-    /// As [`Log::append`].
+    /// Fails like [`Log::append`].
     pub fn append_many(&self, entries: &[Entry<'_>], use_reserve: bool) -> Result<Lsn> {
         let shared = &*self.shared;
         let mut total = 0;
@@ -473,7 +466,8 @@ impl Log {
             return Err(shared.fail_write(inner, entries.iter().map(len_of), error));
         }
         let end = inner.end();
-        // Who syncs often waits for a whole sync anyway, and should not wait for two.
+        // In a frequently synced log, sync the new segment too, so that the next writer waits for one sync instead of
+        // two.
         let often_synced = inner.current.is_written;
         let prepare = inner.queue_prepare(shared);
         drop(inner);
@@ -488,8 +482,7 @@ impl Log {
         Ok(end)
     }
 
-    /// Whether records with payloads of so many bytes can be appended together without a new segment being made
-    /// first, which waits for the disk.
+    /// Whether records with these payload sizes can be appended as one group without blocking to create a segment.
     pub fn has_room(&self, payload_bytes: impl Iterator<Item = u64>) -> bool {
         let total: u64 = payload_bytes.map(frame_bytes).sum();
         let inner = self.shared.inner.lock();
@@ -498,8 +491,8 @@ impl Log {
             || matches!(&inner.next, Next::Ready(next) if next.header.capacity >= required)
     }
 
-    /// Whether records with payloads of so many bytes can be appended together to the files that the log has, with
-    /// `kept` bytes to spare: also where the disk has no room for another one.
+    /// Whether records with these payload sizes fit as one group into the log's existing files with `kept` bytes to
+    /// spare. Such an append needs no new file, so it is possible on a full disk.
     pub fn fits(&self, payload_bytes: impl Iterator<Item = u64>, kept: u64) -> bool {
         let total: u64 = payload_bytes.map(frame_bytes).sum();
         let usable =
@@ -517,21 +510,21 @@ impl Log {
         }
     }
 
-    /// With `is_scarce` one file is kept for later segments at most, and the others are given back: for as long as the
-    /// disk is full. Writes to the disk.
+    /// While `is_scarce` is set, keeps at most one spare file and deletes the others. Set it while the disk is full.
+    /// Performs I/O.
     pub fn set_scarce(&self, is_scarce: bool) -> Result<()> {
         self.shared.pool.lock().set_scarce(is_scarce)
     }
 
-    /// How often there was no room for another segment when one was needed.
+    /// How often an append that may use the reserve found the disk too full for a new segment.
     pub fn shortages(&self) -> u64 {
         self.shared.spares.shortages.load(Ordering::Relaxed)
     }
 
-    /// Starts writing what was appended from `from` on to the disk, for a sync that the caller will ask for
-    /// when it has done something else. A hint: nothing is durable by it. Only the first mebibyte in the
-    /// current segment, so that the device takes it without a wait, and only where its blocks were written
-    /// before, as metadata would have to be written with them.
+    /// Starts writeback of the data appended since `from`, ahead of a sync that the caller will request later. This is
+    /// a hint and makes nothing durable. It covers at most 1 MiB of the current segment, so that the device accepts it
+    /// without blocking. It is skipped unless the segment's blocks were written before, because writeback would
+    /// otherwise need metadata writes.
     pub fn start_sync(&self, from: Lsn) {
         let (file, start, end) = {
             let inner = self.shared.inner.lock();
@@ -551,42 +544,40 @@ impl Log {
         }
     }
 
-    /// Waits until everything before `lsn` is durable: syncs, or lets another thread's sync do it.
+    /// Blocks until everything before `lsn` is durable, either by syncing or by waiting for another thread's sync.
     ///
     /// # Errors
-    /// A sync or write failed, now or earlier: nothing after [`Log::synced`] is durable for sure, and
-    /// nothing will be.
+    /// This or an earlier sync or write failed. Data after [`Log::synced`] may not be durable and will never be synced.
     pub fn sync_to(&self, lsn: Lsn) -> Result<()> {
         self.shared.sync_to(lsn)
     }
 
-    /// Asks for a background sync of everything appended so far. At most one is under way; the
-    /// listener hears of its end.
+    /// Requests a background sync of everything appended so far. At most one runs at a time, and the listener is
+    /// notified when it completes.
     pub fn request_sync(&self) {
         self.shared.request_sync();
     }
 
-    /// Asks for a background sync of what was appended before segment `current`, which the log has gone on
-    /// in. Bounds what a power loss can take from those who never ask for a sync, and gives the mapping of
-    /// the filled segment back.
+    /// Requests a background sync of all segments before segment `current`. This bounds the data that writers who never
+    /// sync can lose on power failure, and unmaps the filled segments.
     pub fn request_sync_of_filled(&self, current: u32) {
         let Some(shared) = self.shared.me() else {
             return;
         };
         shared.submit(Priority::High, move |shared| {
             if !shared.inner.lock().closed {
-                // Its failure poisons the log and the listener has been told.
+                // A failure poisons the log and is reported to the listener.
                 let _ = shared.sync_to(Lsn::new(current, SEGMENT_HEADER_BYTES as u32));
             }
         });
     }
 
-    /// Sets who is told of syncs and of failure. See [`SyncListener`].
+    /// Sets the [`SyncListener`] that is notified of syncs and failures.
     pub fn set_sync_listener(&self, listener: SyncListener) {
         *self.shared.listener.lock() = Some(listener);
     }
 
-    /// The end of the log: where the next record will begin, or shortly before.
+    /// The end of the log. The next record will start here or shortly after.
     pub fn appended(&self) -> Lsn {
         Lsn(self.shared.appended.load(Ordering::Acquire))
     }
@@ -601,11 +592,11 @@ impl Log {
         self.shared.poison()
     }
 
-    /// Gives up the segments that lie wholly before `lsn` and returns how many. They are recycled or
-    /// removed, oldest first, each durably before the next, so that no crash leaves a gap.
+    /// Retires the segments that lie entirely before `lsn` and returns their number. They are recycled or removed
+    /// oldest first, each durably before the next, so that a crash cannot leave a gap.
     ///
     /// # Errors
-    /// Failures of the disk; they do not harm the log. What is left over goes next time.
+    /// An I/O error, which does not poison the log. The next call retires the remaining segments.
     pub fn remove_before(&self, lsn: Lsn) -> Result<u64> {
         let shared = &*self.shared;
         let mut pool = shared.pool.lock();
@@ -624,8 +615,8 @@ impl Log {
                 }
             };
             let number = segment.number;
-            // Before its file may get another name or other bytes: who reads it while it is given
-            // up looks here after each read.
+            // Publish this before the file is renamed or overwritten. Concurrent readers check `oldest` after each
+            // read.
             shared.oldest.store(number + 1, Ordering::SeqCst);
             let result = pool.retire(segment, is_synced);
             let is_gone = match &result {
@@ -653,7 +644,7 @@ impl Log {
         }
     }
 
-    /// The segments in use and the bytes of their files, oldest first. The last is the current one.
+    /// The number and file size of each live segment, oldest first. The last one is the current segment.
     pub fn segments(&self) -> Vec<(u32, u64)> {
         let inner = self.shared.inner.lock();
         let current = (inner.current.header.number, inner.current.header.capacity);
@@ -664,7 +655,7 @@ impl Log {
             .collect()
     }
 
-    /// Whether a segment was given up. What was read of it before this said no is what was logged.
+    /// Whether a segment was retired. If not, all bytes read from it before this call are valid.
     pub(crate) fn is_given_up(&self, segment: u32) -> bool {
         segment < self.shared.oldest.load(Ordering::SeqCst)
     }
@@ -673,12 +664,12 @@ impl Log {
         &*self.shared.env.fs
     }
 
-    /// The directory that it is in.
+    /// The log's directory.
     pub fn path(&self) -> &Path {
         &self.shared.dir
     }
 
-    /// Figures about the log.
+    /// Returns the log's statistics.
     pub fn stats(&self) -> LogStats {
         let shared = &*self.shared;
         let spare_bytes = shared.spares.bytes.load(Ordering::Relaxed);
@@ -704,23 +695,23 @@ impl Log {
         }
     }
 
-    /// Leaves a frame that states how far the log is synced, and asks for a sync of it: damage before
-    /// that position can no longer be taken for a torn tail. For those who read a record that is
-    /// damaged while the log is still being written.
+    /// Appends a marker that records the synced position, and requests a sync. Corruption before that position can then
+    /// no longer be mistaken for a torn tail. Call this after finding a corrupt record in a log that is still being
+    /// written.
     ///
     /// # Errors
-    /// The log is poisoned or closed, or the write failed, which poisons it.
+    /// The log is poisoned or closed, or the write failed.
     pub fn leave_marker(&self) -> Result<()> {
         self.shared.append_marker()?;
         self.request_sync();
         Ok(())
     }
 
-    /// Makes everything durable, leaves a marker that says so, and ends background work. Later
-    /// appends fail. A second call does nothing.
+    /// Syncs all records, appends and syncs a marker, and stops background work. Later appends fail. A second call does
+    /// nothing.
     ///
     /// # Errors
-    /// The log is or was poisoned; it is closed nevertheless.
+    /// The log is poisoned. It is closed nevertheless.
     pub fn close(&self) -> Result<()> {
         let shared = &*self.shared;
         if shared.inner.lock().closed {
@@ -728,7 +719,7 @@ impl Log {
         }
         let result = shared.sync_to(self.appended()).and_then(|()| {
             match shared.append_marker() {
-                // It is worth having, no more.
+                // The marker is optional, so a full disk is not an error.
                 Err(error) if error.is_out_of_space() && self.poison().is_none() => {}
                 marked => marked?,
             }
@@ -767,8 +758,7 @@ impl Inner {
             .saturating_sub(self.position + END_RESERVE_BYTES)
     }
 
-    /// After a write of frames with payloads of these lengths that found no space: sees to it that none of them
-    /// is there.
+    /// Rolls back an out-of-space write of frames with these payload lengths by zeroing every header that was written.
     fn take_back(&self, payloads: impl Iterator<Item = u64>) -> Result<()> {
         let (file, key) = (&self.current.file, self.current.key);
         let mut at = self.position;
@@ -783,7 +773,7 @@ impl Inner {
             at += frame_bytes(len);
         }
         if was_there {
-            // A loss of power must not bring back what was refused.
+            // A power loss must not resurrect the rejected records.
             file.sync_data()?;
         }
         Ok(())
@@ -798,7 +788,7 @@ impl Shared {
             .submit(priority, Box::new(move || run(&weak, job)));
     }
 
-    /// `None` while the last handle is being dropped.
+    /// Returns a strong reference, or `None` while the last handle is being dropped.
     fn me(&self) -> Option<Arc<Self>> {
         self.me.upgrade()
     }
@@ -814,7 +804,7 @@ impl Shared {
         self.inner.lock().poison.as_ref().map(Error::duplicate)
     }
 
-    /// Poisons the log, unless it is already, and returns what poisoned it.
+    /// Poisons the log unless it is already poisoned, and returns the first error.
     fn fail(&self, inner: &mut Inner, error: Error) -> Error {
         let first = inner.poison.get_or_insert(error).duplicate();
         self.poisoned.store(true, Ordering::Release);
@@ -822,8 +812,8 @@ impl Shared {
         first
     }
 
-    /// After a failed write to the current segment: the log is poisoned, unless there was no space for it, as where
-    /// it takes space to overwrite what is there, and nothing of it is left.
+    /// Handles a failed write to the current segment. Poisons the log, unless the error is lack of space (as on a
+    /// copy-on-write file system) and the write could be rolled back.
     fn fail_write(
         &self,
         mut inner: MutexGuard<'_, Inner>,
@@ -852,7 +842,7 @@ impl Shared {
 
     fn write_internal(&self, inner: &mut Inner, kind: u8, payload: &[u8]) -> Result<()> {
         let parts: [&[u8]; 1] = [payload];
-        // A marker that does not speak for all before it needs another one behind it.
+        // A marker written after unsynced frames does not cover them, so another marker must follow.
         let speaks_for_all = inner.end() == self.synced_lsn();
         self.write_frames(
             inner,
@@ -865,7 +855,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes frames, for which there is room, to the current segment.
+    /// Writes frames to the current segment. The caller has ensured that they fit.
     fn write_frames(&self, inner: &mut Inner, entries: &[Entry<'_>]) -> Result<()> {
         const PADDING: [u8; 8] = [0; 8];
         let segment = &inner.current;
@@ -949,13 +939,13 @@ impl Shared {
             }
             state.running = true;
             drop(state);
-            // Also if the listener panics: nobody else is to wait for ever.
+            // The guard releases the waiters even if the listener panics.
             let _end = EndSync(self);
             self.sync_now(target)?;
         }
     }
 
-    /// The lock is held for a few instructions that cannot panic.
+    /// Ignores lock poisoning, because the critical sections are short and cannot panic.
     fn lock_sync(&self) -> std::sync::MutexGuard<'_, SyncState> {
         self.sync.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -968,9 +958,8 @@ impl Shared {
         state.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Syncs all that is appended, or if no more is `wanted` all but the current segment: its pages would
-    /// be write-protected, and the next stores to them wait. Called by the one thread that has set
-    /// `running`.
+    /// Syncs everything appended. Skips the current segment if `wanted` does not reach into it, because a sync
+    /// write-protects its pages and stalls the next stores. Called only by the thread that set `running`.
     fn sync_now(&self, wanted: u64) -> Result<()> {
         let (target, target_bytes, files, current) = {
             let inner = self.inner.lock();
@@ -992,7 +981,7 @@ impl Shared {
             }
         };
         let begin = self.env.clock.monotonic();
-        // None if all that was filled was given up: what it held is durable elsewhere.
+        // `files` is empty if all filled segments were retired, in which case their data is durable elsewhere.
         let result = files.iter().try_for_each(|file| file.sync_data());
         let micros = self.env.clock.monotonic().saturating_sub(begin).as_micros() as u64;
         let syncs = u64::from(!files.is_empty());
@@ -1023,7 +1012,7 @@ impl Shared {
         self.tell(Ok(target));
         self.synced_bytes.store(target_bytes, Ordering::Relaxed);
         self.synced.store(target.0, Ordering::Release);
-        // Takes their mappings away, which is no work for an append.
+        // Unmap the synced segments here, outside the lock and off the append path.
         drop(synced);
         if arm_marker {
             self.arm_marker();
@@ -1041,11 +1030,11 @@ impl Shared {
         }
     }
 
-    /// After a failure outside of a sync: those who wait for a sync learn of it, the listener from
-    /// the background, as the thread that failed may hold locks that it takes.
+    /// Reports a failure outside a sync to the threads that wait for a sync. The listener is notified from a background
+    /// job, because the failing thread may hold locks that the listener takes.
     fn wake_after_failure(&self) {
         {
-            // Whoever checked before the failure is waiting by now.
+            // Taking the lock ensures that threads that checked for poison before the failure are already waiting.
             let _state = self.lock_sync();
             self.sync_done.notify_all();
         }
@@ -1066,8 +1055,7 @@ impl Shared {
         if before == IDLE {
             self.submit_sync();
         } else if before == SUBMITTED {
-            // If the job ends in between, it has seen everything appended so far or this finds it
-            // idle and submits the next one.
+            // If the job finishes in between, the exchange sees `IDLE` and this call submits a new job.
             let again = self.background.compare_exchange(
                 SUBMITTED,
                 RESUBMIT,
@@ -1084,13 +1072,13 @@ impl Shared {
         let Some(shared) = self.me() else {
             return;
         };
-        // Another round on the same thread, where one was asked for meanwhile: a new job would wake
-        // another thread while this one goes to sleep.
+        // Serve requests that arrive during a sync on this thread. A new job would wake another thread just as this one
+        // goes to sleep.
         shared.submit(Priority::High, |shared| {
             loop {
                 shared.background.store(SUBMITTED, Ordering::Release);
                 if !shared.inner.lock().closed {
-                    // Its failure poisons the log and the listener has been told.
+                    // A failure poisons the log and is reported to the listener.
                     let _ = shared.sync_to(Lsn::MAX);
                 }
                 let ended = shared.background.compare_exchange(
@@ -1114,11 +1102,11 @@ impl Shared {
         let job = move || {
             run(&weak, |shared| {
                 shared.inner.lock().marker_armed = false;
-                // If something is under way, the next sync arms the next marker.
+                // If there are unsynced appends, their sync schedules the next marker.
                 if shared.appended.load(Ordering::Acquire) == shared.synced.load(Ordering::Acquire)
                     && shared.append_marker().is_ok()
                 {
-                    // Its failure poisons the log and the listener has been told.
+                    // A failure poisons the log and is reported to the listener.
                     let _ = shared.sync_to(Lsn::MAX);
                 }
             });
@@ -1128,7 +1116,7 @@ impl Shared {
             .submit_after(delay, Priority::High, Box::new(job));
     }
 
-    /// Leaves a frame that states how far the log is synced, if the last one is none and it fits.
+    /// Appends a marker that records the synced position, unless none is needed or it does not fit.
     fn append_marker(&self) -> Result<()> {
         let mut inner = self.inner.lock();
         self.check_usable(&inner)?;
@@ -1141,7 +1129,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Ends background work and waits for what is under way.
+    /// Stops background work and waits for running preparations and syncs.
     fn shut_down(&self) {
         {
             let mut inner = self.inner.lock();
@@ -1151,7 +1139,7 @@ impl Shared {
                 self.prepared.wait(&mut inner);
             }
         }
-        // Whoever makes a reserve has the pool.
+        // Wait for a thread that is creating the reserve, which holds the pool lock.
         drop(self.pool.lock());
         let mut state = self.lock_sync();
         while state.running {
@@ -1161,7 +1149,7 @@ impl Shared {
     }
 }
 
-/// Lets the next thread sync.
+/// On drop, ends the running sync and wakes its waiters.
 struct EndSync<'a>(&'a Shared);
 
 impl Drop for EndSync<'_> {
@@ -1170,7 +1158,7 @@ impl Drop for EndSync<'_> {
         state.running = false;
         let is_waited_for = std::mem::take(&mut state.waiting) > 0;
         drop(state);
-        // A call of the kernel, also where there is nobody to wake.
+        // `notify_all` makes a system call even without waiters.
         if is_waited_for {
             self.0.sync_done.notify_all();
         }
@@ -1183,9 +1171,8 @@ fn run(shared: &Weak<Shared>, job: impl FnOnce(&Arc<Shared>)) {
     }
 }
 
-/// Makes the end of the log at `end` of its last segment physical and returns where it goes on:
-/// nothing up to `stale_end` can be taken for a frame any more, and if `from` is beyond, a filler
-/// leads there. The caller syncs.
+/// Seals the last segment at `end` and returns the offset of the next append. Zeroes stale frames up to `stale_end`,
+/// and pads with filler frames up to `from` if that is beyond `end`. The caller syncs.
 fn seal(segment: &Segment, end: u64, stale_end: u64, from: Option<Lsn>) -> Result<u64> {
     let capacity = segment.header.capacity;
     let file = &*segment.file;
@@ -1205,16 +1192,15 @@ fn seal(segment: &Segment, end: u64, stale_end: u64, from: Option<Lsn>) -> Resul
     let wiped_end = stale_end.min(capacity).max(target);
     wipe(file, end, wiped_end)?;
     if target > end {
-        // The zeros are durable before the fillers make them a part of the log.
+        // The zeros must be durable before filler headers make them part of the log.
         file.sync_data()?;
         fill(file, segment.key, end, target)?;
     }
     Ok(target)
 }
 
-/// If reading began behind the first frame of segment `first`, whose user said that frames before may be
-/// gone, and some are: puts fillers in their place. No later recovery can then take the hole for damage,
-/// whatever is synced behind it.
+/// Replaces a hole before the replay start in segment `first` with filler frames. `whole_from` allows such a hole. Once
+/// it is filled, no later recovery can mistake it for corruption, however far the log is synced.
 fn fill_hole(env: &Env, dir: &Path, walk: &Walk, first: u32) -> Result<()> {
     let Some(segment) = walk.chain.first() else {
         return Ok(());
@@ -1228,13 +1214,13 @@ fn fill_hole(env: &Env, dir: &Path, walk: &Walk, first: u32) -> Result<()> {
     };
     let path = FileName::Segment(number).path(dir);
     let file = env.fs.open(&path, OpenMode::ReadWrite)?;
-    // A crash in between leaves a hole, as before, and its user says the same of it again.
+    // A crash in between leaves the hole, and the caller passes the same `whole_from` again.
     wipe(&*file, gap, walk.began)?;
     fill(&*file, segment.header.key(), gap, walk.began)?;
     file.sync_data()
 }
 
-/// Overwrites with zeros.
+/// Overwrites the range from `at` to `end` with zeros.
 fn wipe(file: &dyn crate::fs::File, mut at: u64, end: u64) -> Result<()> {
     const ZEROS: &[u8] = &[0; 64 << 10];
     while at < end {
@@ -1245,19 +1231,19 @@ fn wipe(file: &dyn crate::fs::File, mut at: u64, end: u64) -> Result<()> {
     Ok(())
 }
 
-/// Makes zeros into frames without meaning: from `at` to `end`, which are a frame's header or more apart.
+/// Turns the zeroed range from `at` to `end` into filler frames. The range must be at least one frame header long.
 fn fill(file: &dyn crate::fs::File, key: FrameKey, mut at: u64, end: u64) -> Result<()> {
-    /// Readers have a whole frame in memory.
+    /// Maximum size of a filler frame, because readers load a whole frame into memory.
     const FILLER_BYTES: u64 = 1 << 20;
     let zeros = vec![0; (end - at).min(FILLER_BYTES) as usize];
     while at < end {
         let mut total = (end - at).min(FILLER_BYTES);
         if end - at - total < FRAME_HEADER_BYTES as u64 && end - at > total {
-            // What is left must hold a frame, too.
+            // The remainder must be large enough for another frame header.
             total -= FRAME_HEADER_BYTES as u64;
         }
         let Some(len) = (total as usize).checked_sub(FRAME_HEADER_BYTES) else {
-            // Not reached: frames begin and end where frames do.
+            // Unreachable: the range starts and ends at frame boundaries.
             break;
         };
         let header = FrameHeader {

@@ -1,8 +1,8 @@
-//! Records that are refused and do no harm: no space to overwrite what is there, no descriptor.
+//! Appends that are rejected without harming the log: no space for an overwrite, or no file descriptor.
 
 use super::*;
 
-/// A log on a disk that errs, and what it took.
+/// A log on a fault-injecting file system, and the records that it accepted.
 struct Trial {
     fs: MemFs,
     faults: FaultFs,
@@ -26,7 +26,7 @@ impl Trial {
         }
     }
 
-    /// Appends records together; whether they were taken.
+    /// Appends records as one group and remembers them if the append succeeds.
     fn append(&mut self, records: &[Vec<u8>]) -> Result<Lsn> {
         let parts: Vec<_> = records.iter().map(|record| [&record[..]]).collect();
         let entries: Vec<_> = parts.iter().map(|parts| Entry { kind: 1, parts }).collect();
@@ -35,7 +35,7 @@ impl Trial {
         Ok(end)
     }
 
-    /// Whatever is read later, here or after a loss of power, is what was taken.
+    /// Checks that the log holds exactly the accepted records, both now and after a power loss.
     fn check(self) {
         let end = self.log.appended();
         self.faults.clear_rules();
@@ -71,7 +71,7 @@ fn what_finds_no_space_to_be_overwritten_leaves_nothing() {
         let error = trial.append(&group).unwrap_err();
         assert!(error.is_out_of_space(), "{error}");
         assert!(trial.log.poison().is_none(), "nothing of it is there");
-        // As long as the first of those that were refused: the second one would follow it.
+        // Same length as the first rejected record, so a leftover second record would directly follow it.
         trial.append(&[vec![9; 100]]).unwrap();
         trial.check();
     }
@@ -96,7 +96,7 @@ fn no_space_now_and_then_costs_nothing_that_was_taken() {
                 assert!(error.is_out_of_space(), "{error}");
             }
             if trial.log.poison().is_some() {
-                // There was none to take something back, either: what there is may be more than what was taken.
+                // The rollback also ran out of space, so the log may hold more than the accepted records.
                 break;
             }
             trial.world.stepper.run_all();

@@ -1,10 +1,10 @@
-//! What recovery writes again.
+//! Tests of rewriting unsynced data during recovery.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// What was written to each segment, as (begin, end), by a trace's lines.
+/// Extracts the `(begin, end)` ranges written to each segment from a trace.
 fn writes_of(trace: &str) -> BTreeMap<u32, Vec<(u64, u64)>> {
     let mut writes = BTreeMap::<u32, Vec<_>>::new();
     for line in trace.lines() {
@@ -26,11 +26,10 @@ fn writes_of(trace: &str) -> BTreeMap<u32, Vec<(u64, u64)>> {
     writes
 }
 
-/// Recovery writes segments again that were never synced while it reads the next ones, and never those that a sync
-/// is stated for.
+/// Recovery rewrites unsynced segments while it replays later ones, and never rewrites segments recorded as synced.
 #[test]
 fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
-    // Bytes of a segment and of a record, how many records, the one that is synced.
+    // Segment size, record size, number of records, index of the record that is synced.
     let cases = [
         (0, 500, 60, None),
         (0, 500, 60, Some(35)),
@@ -77,12 +76,12 @@ fn what_was_never_synced_goes_to_the_disk_while_the_rest_is_replayed() {
         assert!(!trace_of_replay.contains("sync"), "{trace_of_replay}");
         let early = writes_of(&trace_of_replay);
         assert!(early.keys().all(|&number| number >= stated.segment()));
-        // But for the first of them and the last, all that nothing is stated of.
+        // All unsynced segments are rewritten early, except for a few at the start and the end.
         let unsynced = ends.range(stated.segment() + 1..).count();
         assert!(early.len() + 4 >= unsynced, "{early:?} of {ends:?}");
         assert!(!early.is_empty() || synced.is_some());
         drop(replayed.open().unwrap());
-        // Nothing rests on what the kernel believes to have written.
+        // Every unsynced byte is rewritten, so durability does not depend on the kernel's dirty-page state.
         trace_of_replay.push_str(&trace.take());
         let written = writes_of(&trace_of_replay);
         for (number, &end) in ends.range(stated.segment()..) {

@@ -1,11 +1,11 @@
-//! The segment after the current one: how it is prepared, when the log goes on in it.
+//! Preparing the next segment and switching to it.
 //!
-//! It is prepared by a background job, or by the append that needs it if the job is late ([`Next`]). A log
-//! that comes to be synced often while its segments are merely reserved has the next one prepared with its
-//! blocks written, and goes on in that at once (*renewal*).
+//! A background job prepares the next segment, or the append that needs it does so if the job is late ([`Next`]). If
+//! syncs become frequent while the current segment's blocks are allocated but unwritten, the log prepares a zero-filled
+//! segment and switches to it early (*renewal*).
 //!
-//! To make a segment durable takes the time of two syncs, and while a memtable is flushed that can be longer than it
-//! takes to fill one. So where segments are filled fast, two are ready ([`Second`]).
+//! Making a segment durable takes two syncs, which during a memtable flush can take longer than filling a segment. So
+//! when segments fill quickly, two are prepared ahead ([`Second`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,62 +21,60 @@ use crate::wal::segment::{
 };
 use crate::wal::writer::{Inner, Shared};
 
-/// The log is synced often if there was a sync for so many bytes: without zeros each of them would
-/// have metadata to write.
+/// The log counts as synced often with at least one sync per this many bytes. Without zero-filling, each of those syncs
+/// would write metadata.
 const SYNCED_OFTEN_BYTES: u64 = 256 << 10;
-/// After so many syncs in a segment whose blocks are merely reserved, the log goes on in another one: each
-/// sync writes metadata here, which takes half as long again.
+/// After this many syncs in a segment with unwritten blocks, the log switches to a zero-filled one. Syncs of unwritten
+/// blocks also write metadata and take about 50% longer.
 const RENEWED_SYNCS: u64 = 32;
 
-/// The next segment is prepared when one part in so many of the current one is filled: early, as a
-/// segment may be filled in not much more time than it takes to make one durable, the more so while
-/// segments grow.
+/// Preparation of the next segment may start once 1/`PREPARE` of the current one is filled. It starts early because
+/// filling a segment can take little longer than making one durable, especially while segments are still growing.
 const PREPARE: u64 = 16;
-/// Where segments are not mapped, as in a log that is synced often, the next one is begun when the rest of the current
-/// one will be filled in so many times as long as it took to make one, or when half of it is.
+/// Safety factor for unmapped segments, as in a frequently synced log. Preparation starts when the current segment is
+/// expected to be full within `EARLY` times the preparation time, or is half full.
 const EARLY: f64 = 4.0;
-/// A segment of full size was filled fast if it took less: there may be no time to make the next one meanwhile.
+/// A full-size segment that fills in less than this time may not leave enough time to prepare the next one.
 const FAST: Duration = Duration::from_millis(250);
 
-/// The segment after the next one, made once that is ready. When the log goes on there, this one is the next.
+/// State of the segment after the next one. It is prepared once the next one is ready, and replaces it at a switch.
 #[derive(Debug)]
 pub(super) enum Second {
     None,
-    /// A job is queued that will prepare it.
+    /// A preparation job is queued.
     Queued,
-    /// Some thread is at it.
+    /// A thread is preparing the segment.
     Preparing,
     Ready(Segment),
 }
 
-/// The segment after the current one.
+/// State of the segment after the current one.
 #[derive(Debug)]
 pub(super) enum Next {
     None,
-    /// A job is queued that will prepare it.
+    /// A preparation job is queued.
     Queued,
-    /// Some thread is at it.
+    /// A thread is preparing the segment.
     Preparing,
     Ready(Segment),
-    /// The background job failed; whoever needs the segment tries again.
+    /// Preparation failed. The append that needs the segment retries.
     Failed,
 }
 
-/// Whether the log is to go on in a segment whose blocks were written.
+/// Whether the log should switch early to a segment whose blocks are already written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// It is in one, or in the segment that it was opened with: a process that lives for a few writes would
-    /// fill a segment with zeros each time.
+    /// The current segment is already written, or was current at open. The latter is excluded because a short-lived
+    /// process would otherwise zero-fill a segment on every run.
     No,
-    /// The log came into the current segment while it was seldom synced.
+    /// The log entered the current segment while it was rarely synced.
     Possible,
-    /// The next segment is gone on in as soon as it is ready, if its blocks were written before. Asked for
-    /// once: if nothing comes of it, syncs take longer and that is all.
+    /// Switch as soon as a written next segment is ready. Requested only once: if that fails, syncs are merely slower.
     Wanted,
 }
 
 impl Inner {
-    /// Nobody prepares a segment any more.
+    /// Clears the `Preparing` state of whichever segment was being prepared.
     fn end_preparing(&mut self) {
         match self.second {
             Second::Preparing => self.second = Second::None,
@@ -84,7 +82,7 @@ impl Inner {
         }
     }
 
-    /// Whether a segment should be prepared; then notes that a job is queued for it, which the caller submits.
+    /// Returns whether a segment should be prepared now. If so, marks it as queued, and the caller must submit the job.
     pub(super) fn queue_prepare(&mut self, log: &Shared) -> bool {
         let has_begun = self.position * PREPARE > self.current.header.capacity;
         match (&self.next, &self.second) {
@@ -97,11 +95,11 @@ impl Inner {
         true
     }
 
-    /// Whether the next segment can be prepared later: the zeros in it delay syncs, and
-    /// who syncs now may soon end.
+    /// Whether preparing the next segment can be postponed. Zero-filling delays syncs, and a writer that syncs often
+    /// now may stop soon.
     fn has_time(&self, log: &Shared) -> bool {
         let capacity = self.current.header.capacity;
-        // It may be filled much faster from now on.
+        // Never postpone beyond half full, because the write rate may rise sharply.
         let is_half_full = self.position * 2 > capacity;
         if self.current.is_mapped() || self.slowest_making == 0.0 || is_half_full {
             return false;
@@ -116,10 +114,10 @@ impl Inner {
         elapsed.as_secs_f64() * left > EARLY * self.slowest_making * next
     }
 
-    /// What has to go with a next segment that cannot be used.
+    /// Returns the segments to retire when `next` is unusable: `next` and its prepared successor, if any.
     pub(super) fn give_up_second(&mut self, next: Segment) -> Vec<Segment> {
         match std::mem::replace(&mut self.second, Second::None) {
-            // Later numbers go first: what a crash leaves is a chain up to somewhere.
+            // Retire the higher number first, so that a crash leaves an unbroken chain.
             Second::Ready(second) => vec![second, next],
             _ => vec![next],
         }
@@ -127,7 +125,7 @@ impl Inner {
 }
 
 impl Shared {
-    /// Returns when a frame of `total` bytes fits into the current segment.
+    /// Switches segments as needed until `total` bytes of frames fit into the current one.
     pub(super) fn make_room<'a>(
         &'a self,
         mut inner: MutexGuard<'a, Inner>,
@@ -153,7 +151,7 @@ impl Shared {
                 Next::Ready(next) => next.header.capacity >= required && is_usable(next),
                 _ => false,
             };
-            // The second one follows the next one, and can only go with it.
+            // The second segment is chained to the next one, so wait for it before discarding both.
             let is_busy = matches!(inner.second, Second::Preparing) && !is_ready;
             if matches!(inner.next, Next::Preparing) || is_busy {
                 self.prepared.wait(&mut inner);
@@ -198,7 +196,7 @@ impl Shared {
         }
     }
 
-    /// Makes the segment after `previous`. The caller has set `Next::Preparing`.
+    /// Retires the `unfit` segments and creates the segment after `previous`. The caller has set the `Preparing` state.
     fn prepare(
         &self,
         previous: u32,
@@ -218,7 +216,7 @@ impl Shared {
         for unfit in unfit {
             let kept = unfit.kept(0);
             drop(unfit);
-            // All of them, whatever happens: one that stayed would be in the way of the chain.
+            // Try all of them even after an error, because a leftover segment would conflict with the chain.
             retired = retired.and(pool.retire(kept, true));
         }
         retired.map_err(|error| (error, false))?;
@@ -235,17 +233,17 @@ impl Shared {
         Ok(segment)
     }
 
-    /// The size of the segment after one of this size.
+    /// The size of the segment that follows one of `capacity` bytes.
     fn next_capacity(&self, capacity: u64) -> u64 {
         let grown = capacity.saturating_mul(GROWTH);
         self.options.segment_bytes.min(grown)
     }
 
-    /// Whether the present segment was and is synced often.
+    /// Whether the log has been synced often since it entered the current segment.
     fn counts_as_synced_often(&self, inner: &Inner) -> bool {
         let bytes = inner.appended_bytes - inner.segment_began.0;
         let syncs = self.syncs.load(Ordering::Relaxed) - inner.segment_began.1;
-        // The change of segments made one.
+        // Do not count the sync triggered by the segment switch.
         let syncs = syncs.saturating_sub(1);
         syncs > 0 && syncs.saturating_mul(SYNCED_OFTEN_BYTES) >= bytes
     }
@@ -277,9 +275,8 @@ impl Shared {
         });
     }
 
-    /// Whether the log is synced often and its present segment was made for one that is not: then the next
-    /// one is to be made with its blocks written, and the log goes on in that. Says so once a segment: if it
-    /// comes to nothing, syncs take longer and that is all.
+    /// Whether to switch early to a zero-filled segment, because the log is now synced often and the current segment
+    /// was prepared for rare syncs. Returns `true` once per segment: if the renewal fails, syncs are merely slower.
     pub(super) fn should_renew(&self, inner: &mut Inner) -> bool {
         let syncs = self.syncs.load(Ordering::Relaxed) - inner.segment_began.1;
         let should = inner.renewal == Renewal::Possible
@@ -302,7 +299,7 @@ impl Shared {
                 return;
             }
             if matches!(inner.second, Second::Preparing) {
-                // It may be asked for again.
+                // Let a later sync request the renewal again.
                 inner.renewal = Renewal::Possible;
                 return;
             }
@@ -320,7 +317,7 @@ impl Shared {
             };
             let current = inner.current.header;
             drop(inner);
-            // Small again: who began to sync may soon end, and zeros delay syncs.
+            // Start with a small segment again: the frequent syncs may stop soon, and zero-filling delays them.
             let previous = SegmentHeader {
                 capacity: FIRST_SEGMENT_BYTES / GROWTH,
                 ..current
@@ -329,11 +326,11 @@ impl Shared {
         });
     }
 
-    /// Makes the segment after `previous`. The caller has set `Next::Preparing`, or `Second::Preparing`.
+    /// Creates the segment after `previous`. The caller has set `Next::Preparing` or `Second::Preparing`.
     fn prepare_in_background(&self, previous: SegmentHeader, unfit: Vec<Segment>) {
         let result = self.prepare(previous.number, previous.capacity, 0, false, unfit);
         let mut inner = self.inner.lock();
-        // The log may have gone on in the next one meanwhile: then this is the next one.
+        // If the log switched segments meanwhile, a segment begun as the second one is now the next one.
         let is_second = matches!(inner.second, Second::Preparing);
         inner.end_preparing();
         let mut failed = false;
@@ -344,7 +341,7 @@ impl Shared {
                 self.fail(&mut inner, error);
                 failed = true;
             }
-            // Whoever needs the segment tries again and is told. Nobody needs the second one.
+            // The append that needs the segment retries and gets the error. The second segment is optional.
             Err((_, false)) => inner.fills_fast = false,
         }
         self.prepared.notify_all();
@@ -354,12 +351,12 @@ impl Shared {
         }
         let mut pool = self.pool.lock();
         if !self.inner.lock().closed {
-            // As at opening: the log works without.
+            // Best effort: the log works without a reserve.
             let _ = pool.ensure_reserve();
         }
     }
 
-    /// Ends the current segment and goes on in `next`. After an error that is the next one still.
+    /// Ends the current segment and switches to `next`. On error, `next` remains the prepared next segment.
     fn switch(&self, inner: &mut Inner, next: Segment) -> Result<()> {
         let number = u64::from(next.header.number).to_le_bytes();
         if let Err(error) = self.write_internal(inner, KIND_END, &number) {
@@ -368,13 +365,13 @@ impl Shared {
         }
         let old = std::mem::replace(&mut inner.current, next);
         inner.next = match std::mem::replace(&mut inner.second, Second::None) {
-            // A job that is queued has nothing to do: how the new segment is used is to be seen first.
+            // Cancel a queued job, so that the next preparation is based on the workload in the new segment.
             Second::None | Second::Queued => Next::None,
             Second::Preparing => Next::Preparing,
             Second::Ready(second) => Next::Ready(second),
         };
         let now = self.env.clock.monotonic();
-        // What is left for being synced often was filled while it was not.
+        // A segment left by renewal was filled before syncs became frequent, so its fill rate is outdated.
         let is_filled = old.header.capacity >= self.options.segment_bytes
             && inner.position * 2 > old.header.capacity
             && inner.renewal != Renewal::Wanted;
@@ -394,7 +391,7 @@ impl Shared {
     }
 }
 
-/// Lets those who wait for a preparation that panicked do it themselves.
+/// If a preparation panics, wakes the waiting threads so that they prepare the segment themselves.
 struct EndPrepare<'a>(&'a Shared);
 
 impl Drop for EndPrepare<'_> {

@@ -1,8 +1,8 @@
-//! Recovery writes again what no frame states to be synced: a sync makes it durable then, whether or not the kernel
-//! believes that it is.
+//! Rewrites, during recovery, all data that no frame records as synced. The following sync then makes it durable even
+//! if the kernel considered its pages clean.
 //!
-//! Where the log was not synced for long, that begins while it is replayed, so that the disk works meanwhile. No byte
-//! changes by it.
+//! For a long run of unsynced segments the rewrite starts during replay, so that disk writes overlap with it. Rewriting
+//! changes no bytes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,25 +14,25 @@ use crate::wal::reader;
 use crate::wal::record::Lsn;
 use crate::wal::segment::{FileName, SEGMENT_HEADER_BYTES, SegmentHeader};
 
-/// See the module's page.
+/// Tracks the rewriting of unsynced segments during recovery.
 #[derive(Debug)]
 pub(super) struct Rewrites {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// By segment.
+    /// Rewrites in progress, by segment number.
     begun: BTreeMap<u32, Rewrite>,
-    /// The first segment that later ones do not state to be synced, once somebody wanted to know.
+    /// The first segment that later segments do not record as synced. Computed lazily.
     unsynced: Option<u32>,
 }
 
-/// So many segments are written early at most: each is an open file.
+/// Maximum number of segments rewritten during replay. Each holds a file descriptor.
 const MOST_BEGUN: usize = 64;
 
 #[derive(Debug)]
 struct Rewrite {
-    /// Open until it is synced: who has a file open is told of failures to write it.
+    /// Kept open until the sync, because the kernel reliably reports writeback errors only to open descriptors.
     file: Arc<dyn File>,
-    /// Where it goes on.
+    /// The offset at which the rewrite continues.
     position: u64,
 }
 
@@ -46,11 +46,12 @@ impl Rewrites {
         }
     }
 
-    /// The frames of a segment up to `end` were read, and the log is stated to be synced up to `stated` so far.
+    /// Progress callback of replay: `segment` was read up to `end`, and `stated` is the highest synced position
+    /// recorded so far.
     pub(super) fn read(&mut self, segment: &SegmentHeader, end: u64, stated: Lsn) -> Result<()> {
         let number = segment.number;
         let is_begun = self.begun.contains_key(&number);
-        // If syncs kept up with the log, the next frames state that this was synced.
+        // If syncs kept up with appends, later frames will record this segment as synced, so do not rewrite it yet.
         let is_behind = stated.segment() < segment.previous;
         if is_begun || (is_behind && self.begun.len() < MOST_BEGUN && number >= self.unsynced()) {
             let begin = self.write(number, end, stated)?;
@@ -69,7 +70,7 @@ impl Rewrites {
             .get_or_insert_with(|| reader::stated_segment(fs, dir))
     }
 
-    /// Makes the frames of a segment up to `end` durable that are not stated to be.
+    /// Rewrites and syncs the frames of a segment up to `end` that are not recorded as synced.
     pub(super) fn sync(&mut self, number: u32, end: u64, stated: Lsn) -> Result<()> {
         if number < stated.segment() {
             self.begun.remove(&number);
@@ -82,7 +83,7 @@ impl Rewrites {
         }
     }
 
-    /// Writes what is left of the frames up to `end` and returns where that began.
+    /// Rewrites the remaining frames up to `end` and returns the offset at which it started.
     fn write(&mut self, number: u32, end: u64, stated: Lsn) -> Result<u64> {
         const BUFFER_BYTES: u64 = 1 << 20;
         let Rewrite { file, position } = match self.begun.remove(&number) {
