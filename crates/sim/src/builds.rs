@@ -1,7 +1,7 @@
-//! Which build runs on which machine, and an operator who changes that, and raises the cluster when it is time.
+//! Simulates an operator who swaps the builds on machines and upgrades the cluster's format version.
 //!
-//! He knows what the manual says: an older build may come back as long as nobody has raised the cluster. If he was
-//! not told what became of it he takes it for raised.
+//! The operator follows the manual: a node may be downgraded until the format version has been raised. An upgrade with
+//! an unknown outcome counts as successful.
 
 use firn_io::rng::Rng;
 use firn_replica::{Error, NodeId, formats};
@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;
 
-/// See the module's page.
+/// The operator's state: the pending upgrade request, and whether the format version may have been raised.
 #[derive(Debug, Default)]
 pub struct Builds {
     asked: Option<JoinHandle<Result<u16, Error>>>,
@@ -17,7 +17,7 @@ pub struct Builds {
 }
 
 impl Builds {
-    /// Every other machine begins with the older build.
+    /// Assigns each machine a random initial build.
     pub fn begin(cluster: &Cluster, rng: &mut Rng) {
         for &id in cluster.machines.keys() {
             let version = rng.between(formats::OLDEST.into(), formats::NEWEST.into());
@@ -41,7 +41,7 @@ impl Builds {
         !self.is_raised
     }
 
-    /// The build that a machine has at its next start.
+    /// Picks the build that a machine runs after its next start.
     pub async fn change(&mut self, cluster: &Cluster, id: NodeId, rng: &mut Rng) {
         let least = if self.may_go_back().await {
             formats::OLDEST
@@ -52,13 +52,13 @@ impl Builds {
         cluster.net.set_version(id, version as u16);
     }
 
-    /// Whether a machine began with the older build and nobody talks to it, as the cluster was raised meanwhile.
+    /// Whether a machine's build is too old to be admitted, because the format version was raised after it started.
     pub fn is_left_behind(cluster: &Cluster, id: NodeId) -> bool {
         let leader = cluster.leader().map(|leader| cluster.node(leader));
         leader.is_some_and(|leader| leader.level() > cluster.net.version(id).max(formats::OLDEST))
     }
 
-    /// Asks the leader to raise the cluster, if its build can. Whether it was asked.
+    /// Asks the leader to raise the format version, if its build supports that. Returns whether a request was sent.
     pub async fn raise(&mut self, cluster: &Cluster) -> bool {
         self.may_go_back().await;
         let leader = cluster

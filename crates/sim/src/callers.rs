@@ -1,8 +1,9 @@
-//! Clients of the service: they count, in transactions too, whatever node they call; and the judge.
+//! Counter workload on the service layer, and its checker. Clients increment counters on random nodes, also in
+//! transactions.
 //!
-//! A counter shows a write that was lost or done twice: no two clients may be told the same number, and who counts
-//! later is told a larger one. Two counters that only change together show half a transaction. And a client who may do
-//! nothing to a key must be refused, on a node that passes its call on as well.
+//! A counter exposes lost and duplicated writes: no two increments may return the same number, and later increments
+//! must return larger numbers. A pair of counters that only change together exposes partial transactions. A client
+//! without permission for a key must be denied, even if its node forwards the request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,20 +28,20 @@ use crate::cluster::Paces;
 /// Counters that change together.
 const PAIR: [&str; 2] = ["pair.a", "pair.b"];
 
-/// A number that somebody was told.
+/// A counter value that a client observed.
 #[derive(Clone, Copy, Debug)]
 struct Told {
     number: i64,
     begin: Instant,
     end: Instant,
-    /// It was read, not counted.
+    /// The value came from a read rather than an increment.
     is_read: bool,
 }
 
-/// What clients were told.
+/// The history of client observations.
 #[derive(Debug, Default)]
 pub struct Story {
-    /// By counter.
+    /// Observations by counter key.
     told: BTreeMap<String, Vec<Told>>,
     wrong: Vec<String>,
 }
@@ -50,14 +51,15 @@ impl Story {
         self.told.entry(key.to_owned()).or_default().push(told);
     }
 
-    /// What does not hold.
+    /// Checks the history and returns up to five violations.
     fn judge(mut self) -> Vec<String> {
         for (key, told) in &mut self.told {
             told.sort_by_key(|told| told.number);
             for (at, low) in told.iter().enumerate() {
                 for high in &told[at + 1..] {
                     let is_twice = low.number == high.number && !low.is_read && !high.is_read;
-                    // The larger number was told before anybody asked for the smaller one.
+                    // The counter went back: the larger value was returned before the request for the smaller one
+                    // began.
                     let is_back = low.number < high.number && high.end < low.begin;
                     if is_twice || is_back {
                         self.wrong.push(format!("{key}: {low:?} and {high:?}"));
@@ -70,7 +72,7 @@ impl Story {
     }
 }
 
-/// Clients at work.
+/// The running counter clients.
 #[derive(Debug, Default)]
 pub struct Callers {
     story: Arc<Mutex<Story>>,
@@ -79,7 +81,7 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// Starts so many clients that call whatever node runs.
+    /// Starts `clients` clients that send requests to random running nodes.
     pub fn start(door: &Arc<Mutex<Paces>>, seed: u64, clients: u64) -> Self {
         let mut callers = Self::default();
         for number in 0..clients {
@@ -94,11 +96,11 @@ impl Callers {
         callers
     }
 
-    /// Lets them end, and says what was wrong.
+    /// Stops the clients and returns the violations found.
     pub async fn stop(&mut self) -> Vec<String> {
         self.is_over.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
-            // A panic is noted elsewhere.
+            // The panic hook records panics.
             let _ = task.await;
         }
         std::mem::take(&mut *self.story.lock()).judge()
@@ -111,7 +113,7 @@ struct One {
     story: Arc<Mutex<Story>>,
 }
 
-/// The numbers in replies, which are `:1` or `$1`, a line, `1`.
+/// Extracts the integers from RESP replies, which are integers or bulk strings. A null counts as 0.
 fn numbers(answer: &Answer) -> Vec<i64> {
     let replies = String::from_utf8_lossy(&answer.reply).into_owned();
     let mut lines = replies.lines();
@@ -128,7 +130,7 @@ fn numbers(answer: &Answer) -> Vec<i64> {
     found
 }
 
-/// Has commands done; `None`: it is not known whether they were, or they were not.
+/// Runs commands as one transaction. Returns `None` if it failed or its outcome is unknown.
 async fn call(service: &Service, commands: &[&[&str]]) -> Result<Option<Answer>, Stop> {
     let mut program = Program::default();
     for command in commands {
@@ -141,7 +143,7 @@ async fn call(service: &Service, commands: &[&[&str]]) -> Result<Option<Answer>,
     }
 }
 
-/// Sets both counters to one more than they are, if nobody counts meanwhile.
+/// Increments both counters with a conditional batch, which fails if they change concurrently.
 async fn batch(service: &Service) -> Option<i64> {
     let (mut ops, mut next) = (Vec::new(), 0);
     for key in PAIR {
@@ -209,7 +211,7 @@ impl One {
     }
 }
 
-/// Counters, the numbers told of them, and whether they were only read. Errors: what cannot be.
+/// The observed `(counter, value, is_read)` triples, or a description of a violation.
 type Acted = Result<Vec<(&'static str, i64, bool)>, String>;
 
 async fn act(core: &firn_service::Core, what: u64) -> Acted {

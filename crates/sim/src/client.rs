@@ -1,7 +1,7 @@
-//! Clients: each does one thing after the other, on any node, and notes what it was told.
+//! Key/value workload. Each client issues one request at a time to a random node and records the result in the history.
 //!
-//! A call runs as a task of the node that serves it: it stands still when the node does, also between
-//! being allowed to read and reading, and ends with it. A client waits for so long and no longer.
+//! A request runs as a task of the node that serves it. It pauses with the node, even between the read barrier and the
+//! read, and dies with the node. Clients give up after a timeout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,30 +24,30 @@ use crate::lincheck::{Map, Register, Value};
 use crate::locks::Lockers;
 use crate::net::Net;
 
-/// What clients do.
+/// Workload parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadSettings {
-    /// How many clients there are.
+    /// Number of key/value clients.
     pub clients: u64,
-    /// How long each thinks between calls, at most, in milliseconds.
+    /// Maximum think time between requests, in milliseconds.
     pub think_ms: u64,
-    /// How long keys live, in milliseconds.
+    /// Length of an epoch in milliseconds. Each epoch uses new keys.
     pub epoch_ms: u64,
-    /// Keys of an epoch that stand alone.
+    /// Number of independent keys per epoch.
     pub registers: u64,
-    /// Groups of keys of an epoch.
+    /// Number of key groups per epoch.
     pub maps: u64,
-    /// Of ten calls so many are reads.
+    /// Number of reads per ten requests.
     pub reads_in_ten: u64,
-    /// Of the reads so many in ten rely on the leader's lease.
+    /// Number of lease reads per ten reads.
     pub leases_in_ten: u64,
-    /// How long a client waits.
+    /// Client timeout for each request.
     pub patience: Duration,
     /// Clients that take locks.
     pub lockers: u64,
-    /// Clients of the service that count.
+    /// Number of counter clients on the service layer.
     pub callers: u64,
-    /// Clients of the service that keep lists and sorted sets. They raise the cluster.
+    /// Number of list and sorted-set clients on the service layer. They raise the cluster's format version.
     pub collectors: u64,
 }
 
@@ -69,7 +69,7 @@ impl Default for LoadSettings {
     }
 }
 
-/// Clients at work.
+/// The running clients of all workloads.
 #[derive(Debug)]
 pub struct Load {
     history: Arc<Mutex<History>>,
@@ -81,7 +81,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts clients that call whatever node runs.
+    /// Starts clients that send requests to random running nodes.
     pub fn start(cluster: &mut Cluster, settings: LoadSettings) -> Self {
         let history: Arc<Mutex<History>> = Arc::default();
         let is_over = Arc::new(AtomicBool::new(false));
@@ -109,16 +109,16 @@ impl Load {
         }
     }
 
-    /// What was counted so far.
+    /// Returns the request counts so far.
     pub fn counts(&self) -> Counts {
         self.history.lock().counts
     }
 
-    /// Lets the clients end what they do.
+    /// Stops the clients after their current requests.
     pub async fn stop(&mut self) {
         self.is_over.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
-            // A panic is noted elsewhere.
+            // The panic hook records panics.
             let _ = task.await;
         }
         let mut violations = self.lockers.stop().await;
@@ -129,7 +129,7 @@ impl Load {
         }
     }
 
-    /// As [`Load::stop`], and hands out what they were told.
+    /// Stops the clients like [`Load::stop`] and returns their history.
     pub async fn end(mut self) -> History {
         self.stop().await;
         std::mem::take(&mut *self.history.lock())
@@ -145,13 +145,13 @@ struct Client {
     epoch: Arc<AtomicU64>,
 }
 
-/// What a read found: a key's value and version, by part.
+/// The result of a read: index within the object, value and version of each key found.
 type Found = Vec<(u8, Vec<u8>, SeqNo)>;
 
-/// What became of a call.
+/// The outcome of a request.
 enum Told<T> {
     Done(T),
-    /// Nothing was done.
+    /// The request was rejected and had no effect.
     Refused,
     Unknown,
 }
@@ -179,7 +179,7 @@ impl Client {
         }
     }
 
-    /// Runs a call on some node.
+    /// Runs a request on a random node.
     async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &mut self,
         work: impl FnOnce(Node) -> F,
@@ -217,7 +217,7 @@ impl Client {
             true => parts,
             false => 1,
         };
-        // Between being allowed to read and reading there is time in which the node may stop.
+        // Leave a gap between the read barrier and the read, in which the node may be paused.
         let idle = self.rng.below(300);
         let begin = self.history.lock().tick();
         let read = self.call(move |node| async move {
@@ -242,8 +242,8 @@ impl Client {
         Some((begin, end, found))
     }
 
-    /// Writes, and notes what is known of it. Returns when it began, when it ended if that is known,
-    /// and whether it was done; `None` if it was refused.
+    /// Performs a write and records it. Returns its start time, its end time and whether it was applied (both `None` if
+    /// unknown), or `None` if it was rejected.
     async fn write(
         &mut self,
         object: Object,
@@ -351,7 +351,7 @@ impl Client {
                 history.register(object, begin, end, Register::Write(0));
             }
         } else {
-            // What is there is guessed, mostly well.
+            // The expected value is usually, but not always, the current one.
             let expected = self.guess(object, 0).await;
             let condition = Some((0, expected));
             let write = self.write(object, &[(0, fresh)], condition, None).await;
@@ -366,7 +366,7 @@ impl Client {
         }
     }
 
-    /// What is under a key, by a read that is noted, or nothing.
+    /// Picks an expected value for a conditional write: usually from a recorded read, otherwise 0 (absent).
     async fn guess(&mut self, object: Object, part: u8) -> Value {
         if self.rng.one_in(4) {
             return 0;
@@ -461,7 +461,7 @@ fn read_all(db: &Db, object: Object, parts: u8) -> firn_engine::Result<Found> {
     Ok(found)
 }
 
-/// Whether an error says that nothing was written.
+/// Whether an error guarantees that nothing was written.
 fn is_refusal(error: &Error) -> bool {
     matches!(
         error,

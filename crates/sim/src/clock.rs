@@ -1,4 +1,4 @@
-//! Clocks that are wrong, each in its own way.
+//! Simulated clocks with per-machine skew and drift.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -7,24 +7,24 @@ use std::time::Duration;
 use firn_io::clock::Clock;
 use tokio::time::Instant;
 
-/// What every wall clock of a simulation shows at its beginning, but for its offset.
+/// Wall-clock time at the start of a simulation, in Unix milliseconds, before a machine's offset is added.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// How far the wall clock of a machine is off, in milliseconds. It survives restarts.
+/// The skew of a machine's wall clock, in milliseconds. It survives restarts.
 pub type WallOffset = Arc<AtomicI64>;
 
-/// Tokio's time, which jumps from timer to timer, as one start of a node sees it.
+/// One node incarnation's view of Tokio's paused time, which jumps from timer to timer.
 #[derive(Debug)]
 pub struct SimClock {
     origin: Instant,
     rate_ppm: u64,
-    /// Slept away by whoever blocks.
+    /// Nanoseconds added to monotonic time by blocking sleeps.
     slept_ns: AtomicU64,
     wall: WallOffset,
 }
 
 impl SimClock {
-    /// A clock at this rate, a million being right.
+    /// Creates a clock that runs at `rate_ppm` parts per million of real time.
     pub fn new(origin: Instant, rate_ppm: u64, wall: WallOffset) -> Self {
         Self {
             origin,
@@ -36,7 +36,7 @@ impl SimClock {
 }
 
 impl Clock for SimClock {
-    /// Somebody keeps it right, but for its offset.
+    /// The wall clock has an offset but does not drift, as if kept by NTP.
     fn unix_ms(&self) -> u64 {
         let passed = Instant::now().duration_since(self.origin);
         let now = EPOCH_MS + passed.as_millis() as u64;

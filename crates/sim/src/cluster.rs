@@ -1,9 +1,8 @@
-//! The machines of a simulation, and everything that may happen to one.
+//! The simulated machines, and the operations that start, crash and inspect them.
 //!
-//! A machine has a disk in memory, clocks, and for a while a node that runs on it. Power cuts and
-//! kills leave the disk; a wipe does not. All nodes share one runtime, whose time jumps to the next
-//! timer when nothing else is to be done; each stands still, or ends, by its
-//! [`Pace`].
+//! A machine has an in-memory disk, clocks, and at most one running node. The disk survives power cuts and kills, but
+//! not a wipe. All nodes share one runtime, whose time jumps to the next timer when it is idle. Each node is paused or
+//! terminated through its [`Pace`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -38,15 +37,15 @@ use crate::exec::Workers;
 use crate::net::{CALM, Link, Net};
 use crate::watcher::{NodeCell, Watcher};
 
-/// Where a node lives on its disk.
+/// The data directory of a node on its disk.
 pub const ROOT: &str = "/node";
 
-/// How long the cluster may take for a write once everything is healed.
+/// Time limit for the cluster to accept a write after all faults are healed.
 pub const WRITE_WITHIN: Duration = Duration::from_secs(20);
-/// How long the slowest node may take to have everything.
+/// Time limit for the slowest node to catch up.
 pub const CONVERGE_WITHIN: Duration = Duration::from_secs(40);
 
-/// A node that runs.
+/// A running node.
 struct Running {
     node: Node,
     fault: FaultFs,
@@ -54,46 +53,46 @@ struct Running {
     cell: NodeCell,
 }
 
-/// See the module's page.
+/// A simulated machine: a disk, clocks and possibly a running node.
 pub struct Machine {
-    /// Its disk.
+    /// The in-memory disk.
     pub disk: MemFs,
-    /// How long a step of the log's background takes at most, in milliseconds.
+    /// Maximum delay of a background job of the Raft log, in milliseconds.
     pub log_ms: Arc<AtomicU64>,
-    /// The same of the engine's.
+    /// Maximum delay of a background job of the engine, in milliseconds.
     pub work_ms: Arc<AtomicU64>,
-    /// How far its wall clock is off.
+    /// The skew of the wall clock.
     pub wall: WallOffset,
-    /// How fast its other clock is: a million is right.
+    /// The rate of the monotonic clock, in parts per million of real time.
     pub rate_ppm: u64,
     starts: u64,
     running: Option<Running>,
 }
 
-/// How the nodes of a simulation are set up.
+/// Configuration of the simulated nodes.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Of elections.
+    /// Heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Bytes of a memtable.
+    /// Memtable size in bytes.
     pub memtable_bytes: usize,
-    /// Bytes of a segment of the log.
+    /// Log segment size in bytes.
     pub segment_bytes: u64,
-    /// Bytes of log beyond which a snapshot is made.
+    /// Log size in bytes that triggers a snapshot.
     pub log_bytes: u64,
-    /// Entries that stay although a snapshot has them.
+    /// Number of log entries retained although a snapshot covers them.
     pub kept_entries: u64,
-    /// Bytes of the newest entries that stay in memory.
+    /// Size in bytes of the in-memory cache of recent entries.
     pub log_cache_bytes: usize,
-    /// Entries of more bytes are written to it in the background.
+    /// Entries larger than this many bytes are written to the log in the background.
     pub log_inline_bytes: usize,
     /// Whether the log is written through a mapping.
     pub mapped: bool,
-    /// How long a write or a read may take.
+    /// Timeout of a read or write.
     pub request_timeout: Duration,
-    /// Bytes of writes that may wait for their turn.
+    /// Maximum bytes of queued writes.
     pub queue_bytes: usize,
-    /// After every so many entries the contents of all nodes are compared.
+    /// Number of entries between two comparisons of the nodes' contents.
     pub compare_every: u64,
 }
 
@@ -119,17 +118,17 @@ impl Default for Settings {
     }
 }
 
-/// See the module's page.
+/// A simulated cluster: machines, network and invariant checker.
 pub struct Cluster {
     /// The network.
     pub net: Arc<Net>,
-    /// What is seen of all nodes.
+    /// The invariant checker that observes all nodes.
     pub watcher: Arc<Watcher>,
     /// All machines, whether a node runs there or not.
     pub machines: BTreeMap<NodeId, Machine>,
-    /// Chance.
+    /// The seeded random number generator.
     pub rng: Rng,
-    /// How nodes are set up.
+    /// Configuration of the nodes.
     pub settings: Settings,
     paces: Arc<Mutex<Paces>>,
 }
@@ -137,11 +136,11 @@ pub struct Cluster {
 /// A node that clients can call.
 #[derive(Clone, Debug)]
 pub struct Served {
-    /// Where it runs.
+    /// The handle that spawns, pauses and terminates the node's tasks.
     pub pace: Arc<Pace>,
     /// The node.
     pub node: Node,
-    /// The service before it.
+    /// The service layer on top of the node.
     pub core: Core,
 }
 
@@ -154,7 +153,7 @@ impl std::fmt::Debug for Cluster {
     }
 }
 
-/// How members know a node.
+/// The membership record of a node.
 pub fn member(id: NodeId) -> Member {
     Member {
         address: format!("sim:{id}"),
@@ -174,7 +173,7 @@ pub fn put(key: &[u8], value: &[u8], condition: Option<Condition>) -> Write {
     Write::batch(&mut batch)
 }
 
-/// The end of all keys from `start` to before `end`.
+/// A write that deletes all keys from `start` (inclusive) to `end` (exclusive).
 pub fn delete_range(start: &[u8], end: &[u8]) -> Write {
     let mut batch = WriteBatch::new();
     let range = batch.delete_range(NamespaceId(0), start, end);
@@ -189,7 +188,7 @@ impl std::fmt::Debug for Machine {
 }
 
 impl Cluster {
-    /// A cluster of machines 1 to `nodes`, on which nothing runs yet.
+    /// Creates machines 1 to `nodes`, without starting them.
     pub fn new(seed: u64, nodes: u64, settings: Settings) -> Self {
         let mut rng = Rng::new(seed);
         Node::reset_randomness(rng.next_u64());
@@ -207,7 +206,7 @@ impl Cluster {
         cluster
     }
 
-    /// One more machine, new and empty.
+    /// Adds a machine with an empty disk.
     pub fn add_machine(&mut self, id: NodeId) {
         let machine = Machine {
             disk: MemFs::new(),
@@ -221,7 +220,7 @@ impl Cluster {
         self.machines.insert(id, machine);
     }
 
-    /// Starts all nodes and makes them a cluster.
+    /// Starts all nodes and bootstraps the cluster.
     pub async fn boot(&mut self) {
         let ids: Vec<NodeId> = self.machines.keys().copied().collect();
         for &id in &ids {
@@ -232,24 +231,24 @@ impl Cluster {
         made.expect("all are empty");
     }
 
-    /// The node that runs there.
+    /// Returns the node on machine `id`. Panics if it is not running.
     pub fn node(&self, id: NodeId) -> Node {
         self.try_node(id).expect("it runs")
     }
 
-    /// The node that runs there, if one does.
+    /// Returns the node on machine `id`, if it is running.
     pub fn try_node(&self, id: NodeId) -> Option<Node> {
         let running = self.machines.get(&id)?.running.as_ref();
         running.map(|running| running.node.clone())
     }
 
-    /// Where faults of the disk under the node are arranged.
+    /// Returns the fault injector of a running node's disk.
     pub fn faults(&self, id: NodeId) -> Option<FaultFs> {
         let running = self.machines.get(&id)?.running.as_ref();
         running.map(|running| running.fault.clone())
     }
 
-    /// How time passes for the node that runs there.
+    /// Returns the handle that pauses and resumes a running node.
     pub fn pace(&self, id: NodeId) -> Option<Arc<Pace>> {
         let running = self.machines.get(&id)?.running.as_ref();
         running.map(|running| Arc::clone(&running.pace))
@@ -260,14 +259,14 @@ impl Cluster {
         Arc::clone(&self.paces)
     }
 
-    /// The machines on which a node runs.
+    /// Returns the ids of the running nodes.
     pub fn alive(&self) -> Vec<NodeId> {
         let machines = self.machines.iter();
         let running = machines.filter(|(_, machine)| machine.running.is_some());
         running.map(|(id, _)| *id).collect()
     }
 
-    /// How many times a node was started there.
+    /// Returns how often a node was started on machine `id`.
     pub fn starts(&self, id: NodeId) -> u64 {
         self.machines.get(&id).map_or(0, |machine| machine.starts)
     }
@@ -280,7 +279,7 @@ impl Cluster {
                 memtable_bytes: Some(settings.memtable_bytes),
                 cache_bytes: Some(256 << 10),
                 min_blob_bytes: 400,
-                // Enough for what is under way when all disks are full at once.
+                // Enough for the in-flight writes when all disks fill up at once.
                 ballast_bytes: 3 * (settings.memtable_bytes as u64 + settings.segment_bytes),
                 background_sync: None,
                 ..Options::default()
@@ -306,7 +305,7 @@ impl Cluster {
         }
     }
 
-    /// Refuses a directory of which the build on that machine does not know the level, as that build does.
+    /// Rejects a directory whose format version is too new for the machine's build, as that build would.
     fn check_build(&self, id: NodeId) -> Result<()> {
         let disk = self.machines[&id].disk.fork();
         let (version, home) = (self.net.version(id), Path::new(ROOT).join("HOME"));
@@ -314,7 +313,7 @@ impl Cluster {
             return Ok(());
         }
         let home = Home::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
-        // Builds from before levels know the first one.
+        // Builds that predate format versions support the oldest one.
         match home.level() > version.max(formats::OLDEST) {
             true => Err(Error::InvalidArgument(
                 "HOME: its format is not known to this build".into(),
@@ -323,7 +322,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a node on a machine on which none runs.
+    /// Starts a node on a stopped machine.
     pub async fn start(&mut self, id: NodeId) -> Result<()> {
         self.check_build(id)?;
         self.net.begin(id);
@@ -334,9 +333,9 @@ impl Cluster {
         let start = machine.starts;
         let fault = FaultFs::new(Arc::new(machine.disk.clone()), seed);
         let disk = machine.disk.clone();
-        // The disk of then: a later start has another one.
+        // Capture this incarnation's disk, because a restart replaces it.
         fault.set_lose_unsynced(Box::new(move |path| {
-            // It is there, it is being synced.
+            // The file exists, because it is being synced.
             let _ = disk.lose_unsynced(path);
         }));
         let clock = SimClock::new(origin, machine.rate_ppm, Arc::clone(&machine.wall));
@@ -404,7 +403,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a node at once. With a mode the power goes too.
+    /// Kills a node. With `power`, the machine also loses power in that crash mode.
     pub fn kill(&mut self, id: NodeId, power: Option<CrashMode>) {
         let seed = self.rng.next_u64();
         let machine = self.machines.get_mut(&id).expect("a machine");
@@ -418,7 +417,7 @@ impl Cluster {
         self.end(id, &running);
     }
 
-    /// What is left of a process reaches neither disk nor network.
+    /// Cuts a killed node's remaining tasks off from disk and network.
     fn end(&self, id: NodeId, running: &Running) {
         running.fault.fail_from(0);
         running.pace.end();
@@ -427,13 +426,13 @@ impl Cluster {
         self.paces.lock().remove(&id);
     }
 
-    /// The machine is gone for good, with its disk.
+    /// Removes a machine and its disk permanently.
     pub fn destroy(&mut self, id: NodeId) {
         self.kill(id, None);
         self.machines.remove(&id);
     }
 
-    /// Parts the nodes in two.
+    /// Partitions the network between `side` and all other nodes.
     pub fn part(&self, side: &BTreeSet<NodeId>) {
         for &a in self.machines.keys() {
             for &b in self.machines.keys() {
@@ -444,7 +443,7 @@ impl Cluster {
         }
     }
 
-    /// Mends the network, the disks' speed and what fails by rule, and wakes who stands still.
+    /// Heals the network, restores disk speed and capacity, clears the fault rules and resumes paused nodes.
     pub fn heal(&self) {
         self.net.mend_all();
         self.net.set_weather(CALM);
@@ -459,14 +458,14 @@ impl Cluster {
         }
     }
 
-    /// What all nodes say of themselves that can say anything.
+    /// Returns the status of every running node that is not paused.
     pub fn statuses(&self) -> Vec<Status> {
         let running = self.machines.values().filter_map(|m| m.running.as_ref());
         let awake = running.filter(|running| !running.pace.is_paused());
         awake.map(|running| running.node.status()).collect()
     }
 
-    /// Who leads in the newest term.
+    /// Returns the leader with the highest term.
     pub fn leader(&self) -> Option<NodeId> {
         let statuses = self.statuses();
         let leaders = statuses.iter().filter(|s| s.role == Role::Leader);
@@ -474,7 +473,7 @@ impl Cluster {
         newest.map(|status| status.node)
     }
 
-    /// Waits until somebody leads.
+    /// Waits up to 10 s for a leader.
     pub async fn wait_for_leader(&self) -> std::result::Result<NodeId, String> {
         for _ in 0..2000 {
             if let Some(id) = self.leader() {
@@ -486,14 +485,14 @@ impl Cluster {
         Err(format!("no leader within 10 s: {statuses:?}"))
     }
 
-    /// Looks at all nodes.
+    /// Checks the invariants on the status of all nodes.
     pub fn look(&self) {
         for status in self.statuses() {
             self.watcher.look(&status);
         }
     }
 
-    /// Reads all files of a machine that no node runs on, and says what is wrong with them.
+    /// Verifies the files of a stopped machine and returns the first problem.
     pub fn verify(&self, id: NodeId) -> std::result::Result<(), String> {
         let machine = self.machines.get(&id).expect("a machine");
         let disk = machine.disk.fork();
@@ -535,8 +534,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts nodes again that failed: they may find only now what was done to them before. Nobody may
-    /// fail a second time.
+    /// Restarts failed nodes, which may only now have noticed an earlier fault. A second failure of a node is an error.
     async fn revive_failed(
         &mut self,
         revived: &mut BTreeSet<NodeId>,
@@ -554,8 +552,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Demands, with everything healed and everybody who shall run running, that the cluster takes a
-    /// write, and that all its nodes come to have the same contents. Returns the hash of these.
+    /// Checks that the cluster accepts a write and that all running nodes converge on the same contents. Returns the
+    /// hash of those contents. The caller must first heal all faults and start the nodes.
     pub async fn converge(&mut self) -> std::result::Result<u64, String> {
         let begin = Instant::now();
         let mut revived = BTreeSet::new();
@@ -605,15 +603,15 @@ impl Cluster {
             different.dedup();
             match different[..] {
                 [hash] => return Ok(hash),
-                // Time may have passed between two of them, and ended a value. After one entry all have the same: the
-                // watcher sees to that.
+                // A key may have expired between two hashes, so retry. The watcher checks that contents are equal at
+                // the same log index.
                 _ if begin.elapsed() <= CONVERGE_WITHIN => sleep(Duration::from_millis(10)).await,
                 _ => return Err(format!("the nodes' contents differ at the end: {hashes:?}")),
             }
         }
     }
 
-    /// Heals everything, starts everybody, and demands what [`Cluster::converge`] does.
+    /// Heals all faults, starts all nodes and calls [`Cluster::converge`].
     pub async fn settle(&mut self) -> std::result::Result<u64, String> {
         self.heal();
         for id in self.machines.keys().copied().collect::<Vec<_>>() {
@@ -624,7 +622,7 @@ impl Cluster {
         self.converge().await
     }
 
-    /// Starts a node that does not run or has failed.
+    /// Starts a node that is stopped or has failed.
     pub async fn revive(&mut self, id: NodeId) -> Result<()> {
         if self
             .try_node(id)
@@ -640,8 +638,7 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// Nodes know the network and who watches them, which know the nodes: what is not ended stays in
-    /// memory.
+    /// Terminates the nodes to break their reference cycles with the network and the watcher, which would leak memory.
     fn drop(&mut self) {
         for (&id, machine) in &self.machines {
             if let Some(running) = &machine.running {
@@ -651,7 +648,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Whether an error of a start says that the disk is damaged.
+/// Whether a startup error reports corruption.
 pub fn is_corruption(error: &Error) -> bool {
     match error {
         Error::Io(error) => error.is_corruption(),

@@ -1,9 +1,9 @@
-//! Clients of the service that keep lists and sorted sets, and their judge: each pair of lists and each sorted set must
-//! have been like one that did one command at a time.
+//! List and sorted-set workload on the service layer. Checks that each pair of lists and each sorted set is
+//! linearizable.
 //!
-//! Collections need the latest level of formats, to which the first client raises the cluster. From then on what one
-//! node has another do is done once although leaders go away: an element that was pushed or popped twice is found here,
-//! too.
+//! Collections need the latest format version, so the first client upgrades the cluster. From then on forwarded
+//! commands are deduplicated across leader changes, and the checker also finds elements that were pushed or popped
+//! twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +21,22 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::{Paces, Served};
 use crate::lincheck::{Call, Model, Value, Verdict, check};
 
-/// How long a collection is used. Short histories are decided quickly.
+/// How long each collection is used. Short histories are fast to check.
 const EPOCH: Duration = Duration::from_millis(1_500);
 const MOST_STEPS: u64 = 300_000;
-/// Where the service keeps rows and answers. On a server it makes them itself, on a thread that may wait.
+/// The hidden namespaces for subkeys and cached replies. A real server creates them itself on its blocking pool.
 const PLACES: [&str; 2] = ["\u{1}rows/0", "\u{1}answers"];
 
 /// Two lists between which elements are moved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lists {
-    /// Puts an element at the end of a list; how many there are then.
+    /// Appends an element to a list. Holds the resulting length, if known.
     Push(usize, Value, Option<usize>),
-    /// Takes the first one; 0: there was none.
+    /// Pops the first element of a list. Holds the element if known, with 0 for an empty list.
     Pop(usize, Option<Value>),
     /// Moves the first element of a list to the end of the other one.
     Move(usize, Option<Value>),
-    /// All of a list.
+    /// Reads a whole list.
     Read(usize, Vec<Value>),
 }
 
@@ -72,14 +72,14 @@ impl Model for Lists {
     }
 }
 
-/// A sorted set of few members.
+/// A sorted set with few members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scores {
-    /// Adds to a score; what it is then.
+    /// Increments a member's score. Holds the resulting score, if known.
     Add(u8, i64, Option<i64>),
-    /// Takes the member with the lowest score; an empty one: there was none.
+    /// Pops the member with the lowest score. The result is empty if the set was empty.
     Pop(Option<Vec<(u8, i64)>>),
-    /// All of it, by score.
+    /// Reads the whole set in score order.
     Read(Vec<(u8, i64)>),
 }
 
@@ -116,7 +116,7 @@ impl Model for Scores {
     }
 }
 
-/// What clients were told, by epoch.
+/// The history of operations, by epoch.
 #[derive(Debug, Default)]
 struct Story {
     lists: BTreeMap<u64, Vec<Call<Lists>>>,
@@ -141,11 +141,11 @@ impl Story {
     }
 }
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Debug, Default)]
 struct Shared {
     story: Mutex<Story>,
-    /// Counts moments: no two are the same.
+    /// A logical clock that gives each event a unique timestamp.
     ticks: AtomicU64,
     is_over: AtomicBool,
     is_raised: AtomicBool,
@@ -157,7 +157,7 @@ impl Shared {
     }
 }
 
-/// Clients at work.
+/// The running collection clients.
 #[derive(Debug, Default)]
 pub struct Collectors {
     shared: Arc<Shared>,
@@ -165,7 +165,7 @@ pub struct Collectors {
 }
 
 impl Collectors {
-    /// Starts so many clients that call whatever node runs.
+    /// Starts `clients` clients that send requests to random running nodes.
     pub fn start(door: &Arc<Mutex<Paces>>, seed: u64, clients: u64) -> Self {
         let mut all = Self::default();
         for number in 0..clients {
@@ -182,11 +182,11 @@ impl Collectors {
         all
     }
 
-    /// Lets them end, and says what was wrong.
+    /// Stops the clients and returns the violations found.
     pub async fn stop(&mut self) -> Vec<String> {
         self.shared.is_over.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
-            // A panic is noted elsewhere.
+            // The panic hook records panics.
             let _ = task.await;
         }
         std::mem::take(&mut *self.shared.story.lock()).judge()
@@ -197,13 +197,13 @@ struct One {
     rng: Rng,
     door: Arc<Mutex<Paces>>,
     shared: Arc<Shared>,
-    /// The next value that nobody else writes.
+    /// The last value used by this client. Each client's values are disjoint from the others'.
     next: Value,
     step: u64,
     begun: Instant,
 }
 
-/// Makes the places of collections, then raises the cluster. Whether both is done.
+/// Creates the hidden namespaces, then raises the format version. Returns whether both succeeded.
 async fn raise(served: &Served) -> bool {
     let node = &served.node;
     for name in PLACES {
@@ -214,7 +214,7 @@ async fn raise(served: &Served) -> bool {
     node.upgrade().await.is_ok()
 }
 
-/// Has a command done. `None`: it is not known whether it was.
+/// Runs a command. Returns `None` if its outcome is unknown.
 async fn run(core: Core, words: Vec<String>) -> Option<Reply> {
     let words = words.into_iter().map(String::into_bytes).collect();
     let service = core.serve(Caller::ANYBODY);
@@ -247,7 +247,7 @@ fn members(reply: &Reply) -> Option<Vec<(u8, i64)>> {
                 _ => None,
             })
             .collect(),
-        // That of ZPOPMIN is flat.
+        // ZPOPMIN replies with a flat array.
         _ => items.chunks_exact(2).map(pair).collect(),
     }
 }
@@ -277,7 +277,7 @@ impl One {
                 }
                 continue;
             }
-            // A node that is behind does not know the places yet.
+            // A lagging node does not have the hidden namespaces yet.
             if served.node.level() < formats::TYPED {
                 continue;
             }
@@ -289,7 +289,7 @@ impl One {
         }
     }
 
-    /// Has a command done; when it began and ended, and the reply.
+    /// Runs a command and returns its start time, end time and reply.
     async fn call(&self, served: &Served, words: &[String]) -> (u64, Option<u64>, Option<Reply>) {
         let begin = self.shared.tick();
         let done = served.pace.spawn(run(served.core.clone(), words.to_vec()));
@@ -326,7 +326,7 @@ impl One {
             (0..=3, None) => Some(Lists::Push(list, fresh, None)),
             (4 | 5, None) => Some(Lists::Pop(list, None)),
             (6, None) => Some(Lists::Move(list, None)),
-            // A read that was not answered says nothing.
+            // An unanswered read does not constrain the history.
             (_, None) => return,
             (0..=3, Some(Reply::Integer(len))) => {
                 Some(Lists::Push(list, fresh, usize::try_from(*len).ok()))

@@ -1,4 +1,4 @@
-//! Damage to files at rest: what a disk may do to bytes that it promised to keep.
+//! Injects corruption into files at rest.
 
 use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use firn_io::wal::{Lsn, Record};
 
 use crate::cluster::ROOT;
 
-/// Which files.
+/// The kind of file to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// Segments of the log.
@@ -22,7 +22,7 @@ pub enum Target {
     Names,
 }
 
-/// The files of a kind.
+/// Lists the files of one kind, excluding snapshots.
 pub fn files(disk: &MemFs, target: Target) -> Vec<PathBuf> {
     let ends = |path: &Path, end: &str| path.to_string_lossy().ends_with(end);
     let name = |path: &Path| path.file_name().map(|n| n.to_string_lossy().into_owned());
@@ -38,9 +38,8 @@ pub fn files(disk: &MemFs, target: Target) -> Vec<PathBuf> {
     found.collect()
 }
 
-/// Up to where a log is known to be durable even if the power goes now. Damage behind may look like a
-/// tail that was never synced, and that is the one kind that cannot be told apart (see
-/// `firn_io::wal::reader`). `None` if the log is damaged already, or there is none.
+/// Returns the synced position that the log would record after a power loss now. Corruption after it cannot be told
+/// from a torn tail (see `firn_io::wal::reader`). Returns `None` if the log is missing or already corrupt.
 fn stated(disk: &MemFs) -> Option<Lsn> {
     let left = disk.crash(0, CrashMode::DropUnsynced);
     let segments = files(&left, Target::Log);
@@ -50,7 +49,7 @@ fn stated(disk: &MemFs) -> Option<Lsn> {
     Some(report.stated)
 }
 
-/// The files of a kind, and up to where damage to each must be recognized.
+/// Lists the files of one kind, each with the offset up to which corruption must be detected.
 fn within_reach(disk: &MemFs, target: Target) -> Option<Vec<(PathBuf, u64)>> {
     let files = files(disk, target).into_iter();
     if target != Target::Log {
@@ -72,8 +71,8 @@ fn within_reach(disk: &MemFs, target: Target) -> Option<Vec<(PathBuf, u64)>> {
     )
 }
 
-/// Flips a bit, or puts a page of the file over another one. Says what it did; `None` if there is no
-/// such file.
+/// Flips a bit or overwrites one page of a file with another. Returns a description, or `None` if there is no such
+/// file.
 pub fn rot(disk: &MemFs, target: Target, rng: &mut Rng) -> Option<String> {
     let files = within_reach(disk, target)?;
     let (path, end) = files.get(rng.index(files.len()))?;
@@ -96,10 +95,10 @@ pub fn rot(disk: &MemFs, target: Target, rng: &mut Rng) -> Option<String> {
     Some(format!("{shown}: a bit at {at}"))
 }
 
-/// Damages the last record of a log, if that is an entry and nothing behind it states that it was synced: the one kind
-/// of damage that looks like a tail that was never written. Where the bit is that it flipped.
+/// Corrupts the last record of the log so that it looks like a torn tail. Requires that the record is a Raft entry and
+/// that no later frame records it as synced. Returns the file and offset of the flipped bit.
 pub fn shorten(disk: &MemFs) -> Option<(PathBuf, u64)> {
-    /// As `firn_replica::log_store` has it.
+    /// The record kind of a Raft entry in `firn_replica::log_store`.
     const ENTRY: u8 = 16;
     let segments = files(disk, Target::Log);
     let dir = segments.first()?.parent()?;
@@ -114,13 +113,13 @@ pub fn shorten(disk: &MemFs) -> Option<(PathBuf, u64)> {
         return None;
     }
     let path = dir.join(format!("{:016x}.wal", start.segment()));
-    // Behind the header of its frame.
+    // An offset in the payload, past the frame header.
     let at = u64::from(start.offset()) + 20;
     disk.flip_bit(&path, at, 3).ok()?;
     Some((path, at))
 }
 
-/// Whether there is anything on this disk.
+/// Whether the disk has no node directory.
 pub fn is_empty(disk: &MemFs) -> bool {
     !disk.exists(Path::new(ROOT)).unwrap_or(false)
 }

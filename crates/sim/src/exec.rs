@@ -1,4 +1,4 @@
-//! A node's background: jobs that are run one at a time, some time after they came.
+//! A node's background executor. Runs jobs one at a time after a random delay.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use firn_io::rng::Rng;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// A [`Stepper`] that says when there is something to do.
+/// A [`Stepper`] driven by a Tokio task, which is woken when a job is submitted.
 pub struct Workers {
     stepper: Stepper,
     clock: Arc<dyn Clock>,
     came: Notify,
-    /// How long a step takes at most, in milliseconds.
+    /// Maximum delay before each step, in milliseconds.
     most_ms: Arc<AtomicU64>,
 }
 
@@ -27,7 +27,7 @@ impl fmt::Debug for Workers {
 }
 
 impl Workers {
-    /// Jobs are picked by the seed, and each takes up to so many milliseconds.
+    /// Creates an executor that orders jobs by `seed` and delays each step by up to `most_ms` milliseconds.
     pub fn new(seed: u64, clock: Arc<dyn Clock>, most_ms: Arc<AtomicU64>) -> Arc<Self> {
         Arc::new(Self {
             stepper: Stepper::new(seed, Arc::clone(&clock)),
@@ -37,7 +37,7 @@ impl Workers {
         })
     }
 
-    /// Works jobs off, for ever.
+    /// Runs jobs forever.
     pub async fn work(self: Arc<Self>, seed: u64) {
         let mut rng = Rng::new(seed);
         loop {
@@ -47,7 +47,7 @@ impl Workers {
             };
             let wait = due.saturating_sub(self.clock.monotonic());
             if !wait.is_zero() {
-                // Another job may come first.
+                // Wake up early if a job is submitted, because it may be due sooner.
                 let _ = tokio::time::timeout(wait, self.came.notified()).await;
                 continue;
             }

@@ -1,14 +1,11 @@
-//! What clients did and were told, and whether one store that does one thing at a time could have told
-//! them so.
+//! The history of client operations, and its check for linearizability.
 //!
-//! Every value is written once: it is a number, and bytes that follow from it. Keys live for about a
-//! second and are then left alone, so that the history of each is short enough for
-//! [`lincheck`](crate::lincheck); one key lives as long as the simulation. At the end every key is read
-//! once more, so what was acknowledged and lost is a history that nothing explains.
+//! Every written value is unique: a number followed by bytes derived from it. Keys are used for about a second, which
+//! keeps each history short enough for [`lincheck`](crate::lincheck); one key is used for the whole simulation. Every
+//! key is read again at the end, so a lost acknowledged write makes the history non-linearizable.
 //!
-//! Beside that, the log's positions and the keys' versions are witnesses: what began after something
-//! else had ended must not come before it by them. They find most of what goes wrong, and say more
-//! about it.
+//! Log indexes and key versions serve as additional witnesses: an operation that starts after another has ended must
+//! not have a lower index or version. This check finds most bugs and gives more specific messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,25 +13,25 @@ use firn_engine::SeqNo;
 
 use crate::lincheck::{Call, Map, Register, Value, Verdict, check, check_zones};
 
-/// Steps of a search before it is given up.
+/// Maximum number of steps of a linearizability search.
 const MOST_STEPS: u64 = 400_000;
 
 /// Keys that are checked together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Object {
-    /// One key, of an epoch.
+    /// A single key, identified by epoch and number.
     Register(u64, u8),
     /// Keys that are written and read together.
     Map(u64, u8),
-    /// The key that lives long.
+    /// The key that is used for the whole simulation.
     Long,
 }
 
-/// Keys of a map that are in use.
+/// Number of keys used in each map.
 pub const MAP_KEYS: u8 = 5;
 
 impl Object {
-    /// The key in the store; `part` is that of a map.
+    /// Returns the stored key. `part` selects a key within a map.
     pub fn key(self, part: u8) -> Vec<u8> {
         match self {
             Self::Register(epoch, number) => format!("r{epoch:03}.{number}").into_bytes(),
@@ -44,7 +41,7 @@ impl Object {
     }
 }
 
-/// The bytes of a value: its number, and as many others as follow from it.
+/// Encodes a value as its number followed by padding derived from that number.
 pub fn encode(value: Value) -> Vec<u8> {
     let spread = value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let most = if spread.is_multiple_of(16) { 900 } else { 120 };
@@ -53,14 +50,14 @@ pub fn encode(value: Value) -> Vec<u8> {
     out
 }
 
-/// The value with these bytes; `None` if nobody ever wrote them.
+/// Decodes a value. Returns `None` for bytes that [`encode`] cannot have produced.
 pub fn decode(bytes: &[u8]) -> Option<Value> {
     let (number, _) = bytes.split_first_chunk::<8>()?;
     let value = Value::from_le_bytes(*number);
     (encode(value) == bytes).then_some(value)
 }
 
-/// A moment at which something began or ended, and where it was in some order.
+/// An operation's start and end times, and its log index or key version.
 #[derive(Clone, Copy, Debug)]
 struct Witness {
     begin: u64,
@@ -68,16 +65,16 @@ struct Witness {
     place: u64,
 }
 
-/// What is counted.
+/// Request counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Writes that were acknowledged.
     pub writes: u64,
     /// Reads that were answered.
     pub reads: u64,
-    /// Writes of which nobody knows.
+    /// Writes with an unknown outcome.
     pub unknown: u64,
-    /// Calls that were refused.
+    /// Requests that were rejected.
     pub refused: u64,
 }
 
@@ -90,54 +87,54 @@ impl std::ops::AddAssign for Counts {
     }
 }
 
-/// See the module's page.
+/// The recorded operations of all key/value clients.
 #[derive(Debug, Default)]
 pub struct History {
     now: u64,
     next_value: Value,
     registers: BTreeMap<Object, Vec<Call<Register>>>,
     maps: BTreeMap<Object, Vec<Call<Map>>>,
-    /// Which version each value was seen with.
+    /// The version with which each value was observed.
     versions: BTreeMap<Value, SeqNo>,
-    /// By key: when it was written or read, and the version.
+    /// The reads and writes of each key, with the version observed.
     keys: BTreeMap<Vec<u8>, Vec<Witness>>,
-    /// Writes, and their entries.
+    /// Acknowledged writes, with their log indexes.
     written: Vec<Witness>,
-    /// Reads, and up to which entry the node had to be.
+    /// Reads, with the log indexes of their read barriers.
     barriers: Vec<Witness>,
-    /// Values whose write was refused: nothing was written.
+    /// Values whose write was rejected. They must never be observed.
     refused: BTreeSet<Value>,
-    /// What was counted.
+    /// Request counts.
     pub counts: Counts,
     violations: Vec<String>,
 }
 
 impl History {
-    /// The next moment.
+    /// Returns the next logical timestamp.
     pub fn tick(&mut self) -> u64 {
         self.now += 1;
         self.now
     }
 
-    /// A value that nobody ever wrote.
+    /// Returns a new unique value.
     pub fn fresh(&mut self) -> Value {
         self.next_value += 1;
         self.next_value
     }
 
-    /// Something is wrong at once.
+    /// Records a violation. Only the first 20 are kept.
     pub fn violation(&mut self, text: String) {
         if self.violations.len() < 20 {
             self.violations.push(text);
         }
     }
 
-    /// The version that a value was seen with.
+    /// Returns the version with which a value was observed.
     pub fn version_of(&self, value: Value) -> Option<SeqNo> {
         self.versions.get(&value).copied()
     }
 
-    /// A value was written, or read, with this version.
+    /// Records that a value was written or read with this version.
     pub fn saw(&mut self, value: Value, version: SeqNo) {
         let first = *self.versions.entry(value).or_insert(version);
         if first != version {
@@ -150,7 +147,7 @@ impl History {
         }
     }
 
-    /// The write of a value was refused.
+    /// Records that the write of a value was rejected.
     pub fn refuse(&mut self, value: Value) {
         self.refused.insert(value);
         if self.versions.contains_key(&value) {
@@ -158,43 +155,43 @@ impl History {
         }
     }
 
-    /// A key had this version at some moment in between.
+    /// Records that a key had this version at some time between `begin` and `end`.
     pub fn key_was_at(&mut self, key: Vec<u8>, begin: u64, end: u64, version: SeqNo) {
         let place = version.0;
         let witness = Witness { begin, end, place };
         self.keys.entry(key).or_default().push(witness);
     }
 
-    /// A write was acknowledged with this entry.
+    /// Records that a write was acknowledged at log index `place`.
     pub fn entry_was(&mut self, begin: u64, end: u64, place: u64) {
         self.written.push(Witness { begin, end, place });
     }
 
-    /// A read needed the state up to this entry.
+    /// Records that a read's barrier was at log index `place`.
     pub fn barrier_was(&mut self, begin: u64, end: u64, place: u64) {
         self.barriers.push(Witness { begin, end, place });
     }
 
-    /// A call of one key.
+    /// Records an operation on a single key.
     pub fn register(&mut self, object: Object, begin: u64, end: Option<u64>, op: Register) {
         let calls = self.registers.entry(object).or_default();
         calls.push(Call { begin, end, op });
     }
 
-    /// A call of keys together.
+    /// Records an operation on a group of keys.
     pub fn map(&mut self, object: Object, begin: u64, end: Option<u64>, op: Map) {
         let calls = self.maps.entry(object).or_default();
         calls.push(Call { begin, end, op });
     }
 
-    /// Everything that was ever touched.
+    /// Returns every object in the history.
     pub fn objects(&self) -> Vec<Object> {
         let registers = self.registers.keys();
         registers.chain(self.maps.keys()).copied().collect()
     }
 
-    /// Reads everything once more by `read`, and decides. Returns what is wrong, and how many
-    /// objects were left undecided.
+    /// Reads every object again with `read` and checks the history. Returns the violations and the number of objects
+    /// whose check was undecided.
     pub fn finish(
         &mut self,
         mut read: impl FnMut(&[u8]) -> Result<Option<(Vec<u8>, SeqNo)>, String>,
@@ -244,7 +241,7 @@ impl History {
         (std::mem::take(&mut self.violations), undecided)
     }
 
-    /// What was found under a key; 0 and a violation if it is nothing that was written.
+    /// Decodes and records a value that was read. For bytes that were never written, records a violation and returns 0.
     pub fn take(&mut self, bytes: &[u8], version: SeqNo, object: Object) -> Value {
         match decode(bytes) {
             Some(value) if value <= self.next_value => {
@@ -281,7 +278,7 @@ impl History {
     }
 }
 
-/// Something that ended before something else began and yet has a greater place.
+/// Finds an operation that ended before another began but has a higher index or version.
 fn out_of_order(earlier: &[Witness], later: &[Witness]) -> Option<(Witness, Witness)> {
     let mut ended = earlier.to_vec();
     ended.sort_unstable_by_key(|witness| witness.end);

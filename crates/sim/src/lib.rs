@@ -1,22 +1,22 @@
-//! FirnDB's simulator: whole nodes (log, engine, consensus, replica) in one thread from one seed, on
-//! disks, clocks and a network that fail, and judges that say whether it mattered.
+//! FirnDB's deterministic simulator. It runs complete nodes (log, engine, consensus, replica) in one thread from one
+//! seed, injects disk, clock and network faults, and checks the results.
 //!
 //! ```text
-//!  swarm ── what a seed makes of a run: faults, then peace, then the verdict
+//!  swarm ── one run per seed: inject faults, heal, check
 //!    ├── cluster ── machines: start, kill, cut the power, pause, verify
-//!    │     ├── net, exec, clock ── the world under a node
-//!    │     └── watcher ── what must hold of all nodes at every moment
-//!    ├── damage ── bytes at rest that change
-//!    └── client ── calls, noted in a history ── judged by lincheck
-//!          ├── locks ── keys with a time to live, and their judge
-//!          └── callers, collectors ── commands of the service: counters, lists, sorted sets
+//!    │     ├── net, exec, clock ── a node's simulated environment
+//!    │     └── watcher ── invariants across all nodes
+//!    ├── damage ── corruption of files at rest
+//!    └── client ── key/value workload, recorded in a history and checked by lincheck
+//!          ├── locks ── keys with a TTL, and their checker
+//!          └── callers, collectors ── service commands: counters, lists, sorted sets
 //! ```
 //!
-//! A run is decided by its seed and nothing else: [`swarm::Report::trace`] is the same whenever and
-//! wherever it is run again. `cargo xtask sim --seed N` does that; `docs/testing.md` says more.
+//! A run depends only on its seed: [`swarm::Report::trace`] is the same in every rerun on any machine. `cargo xtask sim
+//! --seed N` reruns a seed; `docs/testing.md` has the details.
 //!
-//! Time is tokio's, paused: it jumps to the next timer whenever nothing else is to be done, so ten
-//! seconds take some milliseconds. Nothing here is part of the product, and no other crate uses it.
+//! The simulator uses Tokio's paused time, which jumps to the next timer whenever all tasks are idle, so ten simulated
+//! seconds take milliseconds. This crate is not part of the product, and no other crate uses it.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `lincheck`, `clock`,
 //! `exec`, `watcher`, `net`, `cluster`, `builds`, `callers`, `collectors`, `locks`, `history`, `client`, `damage`,

@@ -1,77 +1,74 @@
-//! Whether a history of calls could have come from one copy that did one call at a time
-//! (linearizability; Herlihy and Wing 1990).
+//! Linearizability checker (Herlihy and Wing 1990): could a history of calls have come from a single copy that executes
+//! one call at a time?
 //!
-//! [`check`] is the search of Wing and Gong with the memory of Lowe: calls are put into an order one
-//! at a time, each only if it began before the first return among those that are left; what a
-//! [`Model`] says cannot be is taken back. A set of calls that led to a state once before need not be
-//! tried again. The search ends after a number of steps, so that the same history always gets the same
-//! verdict; then it is [`Verdict::Undecided`], which is not a pass.
+//! [`check`] is the search of Wing and Gong with Lowe's memoization. It linearizes one call at a time, choosing among
+//! the calls that began before the earliest remaining return, and backtracks when the [`Model`] rejects a call. A set
+//! of calls that reached the same state before is not explored again. The search is limited by steps rather than time,
+//! so a history always gets the same verdict. At the limit the verdict is [`Verdict::Undecided`], which is not a pass.
 //!
-//! A call whose outcome is not known never returns: it may have happened at any time after it began,
-//! or not at all.
+//! A call with an unknown outcome never returns: it may take effect at any time after it began, or never.
 //!
-//! Linearizability is local: a history is linearizable if its part for each object is. So callers
-//! check every key by itself, with [`Register`]; keys that are read together by ranges, or written
-//! together, are one object, a [`Map`].
+//! Linearizability is local: a history is linearizable if its subhistory for each object is. Callers therefore check
+//! each key separately as a [`Register`]. Keys that are scanned or written together form one object, a [`Map`].
 //!
-//! [`check_zones`] decides in the time of a sort where all writes write different values and nobody
-//! compares and swaps (Gibbons and Korach 1997): for histories too long for a search.
+//! [`check_zones`] takes O(n log n) time if all written values are distinct and there is no compare-and-swap (Gibbons
+//! and Korach 1997). It handles histories that are too long for the search.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::{Debug, Write};
 use std::hash::Hash;
 
-/// What an object does.
+/// The sequential specification of an object.
 pub trait Model {
     /// A call, with its outcome if that is known.
     type Op: Debug;
-    /// What the object knows.
+    /// The state of the object.
     type State: Clone + Default + Eq + Hash + Debug;
 
-    /// The state after the call; `None` if the call cannot have this outcome in this state. A call
-    /// without a known outcome can always be.
+    /// Returns the state after the call, or `None` if the call cannot have this outcome in this state. A call with an
+    /// unknown outcome is always possible.
     fn step(state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 }
 
-/// A call, and when it was made by a clock that all callers share. No two moments are the same.
+/// A call with its timestamps from a clock that all clients share. Timestamps are unique.
 #[derive(Clone, Debug)]
 pub struct Call<O> {
-    /// When it began.
+    /// Invocation time.
     pub begin: u64,
-    /// When the caller had the answer; `None` if it never did.
+    /// Response time, or `None` if the client got no response.
     pub end: Option<u64>,
-    /// What it was.
+    /// The operation.
     pub op: O,
 }
 
-/// What was found.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// A valid order exists.
     Linearizable,
-    /// There is none; around which calls.
+    /// No valid order exists. The text describes the calls involved.
     Violation(String),
-    /// The search was given up.
+    /// The search reached its step limit.
     Undecided,
 }
 
-/// A value; 0 stands for none.
+/// A value. 0 means absent.
 pub type Value = u64;
 
 /// One key.
 #[derive(Clone, Copy, Debug)]
 pub enum Register {
-    /// A read and what it found.
+    /// A read and its result.
     Read(Value),
-    /// A write, or a removal.
+    /// A write, or a delete if the value is 0.
     Write(Value),
-    /// A write of `new` if `expected` is there, and whether it was.
+    /// A compare-and-swap: writes `new` if the current value is `expected`.
     Cas {
-        /// What should be there.
+        /// The expected value.
         expected: Value,
-        /// What is there afterwards if so.
+        /// The value written on success.
         new: Value,
-        /// Whether it was; `None` if that is not known.
+        /// Whether the swap succeeded, or `None` if unknown.
         is_done: Option<bool>,
     },
 }
@@ -99,7 +96,7 @@ impl Model for Register {
     }
 }
 
-/// Most keys of a [`Map`].
+/// Maximum number of keys in a [`Map`].
 pub const MAP_KEYS: usize = 8;
 
 /// Several keys that are read and written together. Keys are numbers below [`MAP_KEYS`].
@@ -107,13 +104,13 @@ pub const MAP_KEYS: usize = 8;
 pub enum Map {
     /// A read of one key.
     Read(u8, Value),
-    /// A read of the keys from the first (inclusive) to the second (exclusive), and all it found.
+    /// A scan from the first key (inclusive) to the second (exclusive), and its result.
     Scan(u8, u8, Vec<(u8, Value)>),
-    /// Writes (0: removals) that are seen together or not at all.
+    /// An atomic group of writes. A value of 0 is a delete.
     Write(Vec<(u8, Value)>),
-    /// The removal of all keys from the first (inclusive) to the second (exclusive).
+    /// A range delete from the first key (inclusive) to the second (exclusive).
     Clear(u8, u8),
-    /// The writes, if the key has the value, and whether it had; `None` if that is not known.
+    /// Writes applied only if the key has the given value. The last field tells whether they were, if known.
     WriteIf(u8, Value, Vec<(u8, Value)>, Option<bool>),
 }
 
@@ -151,18 +148,18 @@ impl Model for Map {
     }
 }
 
-/// Beginnings and ends of calls, in their order, in a list from which they are taken and put back.
+/// Invocations and responses in time order, as a doubly linked list that supports removal and reinsertion.
 struct Events {
-    /// Which call, and whether it is its end.
+    /// For each event: the call's index, and whether the event is its response.
     what: Vec<(usize, bool)>,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// Of each call: where it begins, and where it ends.
+    /// For each call: the list positions of its invocation and response.
     places: Vec<(usize, Option<usize>)>,
 }
 
 impl Events {
-    /// The place before the first one is 0.
+    /// Builds the list. Position 0 is a sentinel before the first event.
     fn new<O>(calls: &[Call<O>]) -> Self {
         let mut moments: Vec<(u64, usize, bool)> = Vec::with_capacity(2 * calls.len());
         for (number, call) in calls.iter().enumerate() {
@@ -222,7 +219,7 @@ impl Events {
     }
 }
 
-/// Looks for an order of the calls that the model allows, for at most `most_steps` steps.
+/// Searches for an order of the calls that the model allows, for at most `most_steps` steps.
 pub fn check<M: Model>(calls: &[Call<M::Op>], most_steps: u64) -> Verdict {
     let mut events = Events::new(calls);
     let mut taken = vec![0_u64; calls.len().div_ceil(64)];
@@ -238,7 +235,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], most_steps: u64) -> Verdict {
         if steps > most_steps {
             return Verdict::Undecided;
         }
-        // Behind the last event: only calls that never return are left, and none of them helps.
+        // Past the last event, only calls without a response remain, and none of them can be linearized next.
         let is_over = at >= events.what.len();
         let (call, is_end) = if is_over {
             (usize::MAX, true)
@@ -279,7 +276,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], most_steps: u64) -> Verdict {
     Verdict::Linearizable
 }
 
-/// The call that could not be placed, and those around it.
+/// Describes the call that could not be linearized and its neighbours.
 fn explain<M: Model>(calls: &[Call<M::Op>], stuck: usize) -> String {
     let mut text = String::from("no order of the calls around these explains them all:");
     let Some(at) = calls.get(stuck) else {
@@ -296,7 +293,7 @@ fn explain<M: Model>(calls: &[Call<M::Op>], stuck: usize) -> String {
     near.sort_by_key(|call| call.begin);
     for call in near {
         let mark = if std::ptr::eq(call, at) { '>' } else { ' ' };
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = match call.end {
             Some(end) => write!(text, "\n{mark} {}..{end} {:?}", call.begin, call.op),
             None => write!(
@@ -309,20 +306,20 @@ fn explain<M: Model>(calls: &[Call<M::Op>], stuck: usize) -> String {
     text
 }
 
-/// What is known of a value in a history of reads and writes.
+/// The time bounds of one value in a history of reads and writes.
 #[derive(Clone, Copy, Debug)]
 struct Zone {
-    /// Of its write.
+    /// The invocation time of the value's write.
     begin: u64,
-    /// The first end of a call that wrote or read it.
+    /// The earliest response time of a call that wrote or read the value.
     first_end: u64,
-    /// The last beginning of one.
+    /// The latest invocation time of a call that wrote or read the value.
     last_begin: u64,
     is_read: bool,
 }
 
-/// Decides a history of one key in which every write writes another value, and there are only reads
-/// and writes; a compare-and-swap is an error. The key has no value (0) at first.
+/// Checks a single-key history of reads and of writes with distinct values. A compare-and-swap is reported as a
+/// violation. The key is initially absent (0).
 pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
     let bad = Verdict::Violation;
     let mut zones: BTreeMap<Value, Zone> = BTreeMap::new();
@@ -364,7 +361,7 @@ pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
         zone.last_begin = zone.last_begin.max(call.begin);
         zone.is_read = true;
     }
-    // A write that never returned and that nobody saw may not have happened.
+    // A write that never returned and was never read may not have happened.
     zones.retain(|_, zone| zone.is_read || zone.first_end < u64::MAX);
     let is_forward = |zone: &Zone| zone.first_end < zone.last_begin;
     let mut forward: Vec<(u64, u64, Value)> = zones
@@ -380,7 +377,8 @@ pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
         }
     }
     for (value, zone) in zones.iter().filter(|(_, zone)| !is_forward(zone)) {
-        // In the last forward zone that begins before it?
+        // A backward zone must not lie inside a forward zone. Only the last forward zone that starts before it can
+        // contain it.
         let before = forward.partition_point(|(start, _, _)| *start < zone.last_begin);
         if let Some((_, end, other)) = before.checked_sub(1).map(|at| forward[at])
             && zone.first_end < end
@@ -400,7 +398,7 @@ mod tests {
 
     const STEPS: u64 = 1_000_000;
 
-    /// Tries every subset of the calls without an end, in every order that time allows.
+    /// Tries every subset of the calls without a response, in every order consistent with real time.
     fn brute_force<M: Model>(calls: &[Call<M::Op>], taken: u32, state: &M::State) -> bool {
         let is_left = |at: usize| taken & (1 << at) == 0;
         let left = || (0..calls.len()).filter(|&at| is_left(at));
@@ -417,7 +415,7 @@ mod tests {
         })
     }
 
-    /// Calls with distinct moments: each is a pair of a shuffled row of numbers.
+    /// Gives each call two distinct timestamps from a shuffled sequence.
     fn timed<O: Clone + Debug>(
         ops: impl Strategy<Value = Vec<(O, bool)>>,
     ) -> impl Strategy<Value = Vec<Call<O>>> {
@@ -534,7 +532,7 @@ mod tests {
 
     #[test]
     fn a_search_that_is_too_long_is_no_pass() {
-        // Many writes at once, and a read of none of them.
+        // Many concurrent writes, and a read of a value that none of them wrote.
         let mut calls: Vec<_> = (1..=20)
             .map(|n| call(n, 100 + n, Register::Write(n)))
             .collect();

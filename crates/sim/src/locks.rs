@@ -1,9 +1,9 @@
-//! Locks, the commonest use of a time to live: clients that take them, others that look, and the judge.
+//! Lock workload for testing TTLs, and its checker. Clients acquire and read locks.
 //!
-//! A lock is a key that is set on the condition that it does not exist, lives for some time and is never deleted.
-//! Nobody may get it before that time is over, nor find it there long after, whatever the clocks of the nodes say. How
-//! exact that is: clocks run at wrong rates in a simulation, time nears the wall clocks, and where all nodes were down
-//! it begins anew with those of a majority; so there is a part ([`Bounds::part`]) and some time ([`Bounds::early`],
+//! A lock is a key that is set only if absent, has a TTL and is never deleted. Whatever the nodes' clocks show, no
+//! client may acquire it before the TTL ends or see it long afterwards. Expiry is not exact: simulated clocks drift,
+//! cluster time slews towards the wall clocks, and after a full outage it restarts from a quorum's wall clocks. The
+//! checker therefore allows a relative tolerance ([`Bounds::part`]) plus an absolute one ([`Bounds::early`],
 //! [`Bounds::late`]).
 
 use std::collections::BTreeMap;
@@ -22,26 +22,26 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Paces, Served};
 
-/// How exact times to live are.
+/// Tolerances for TTL expiry.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// This part of the time, ...
+    /// The allowed error as a fraction of the TTL, in both directions.
     pub part: f64,
-    /// ...and so much, a lock may be gone before its time.
+    /// Additional time by which a lock may expire early.
     pub early: Duration,
-    /// ...or so much be there after it.
+    /// Additional time by which a lock may expire late.
     pub late: Duration,
 }
 
-/// Those of a simulation with every fault. Early: a leader's clock may have been 5 % slow for half a minute, and wall
-/// clocks differ by half a second, when time begins anew.
+/// Tolerances for a simulation with all faults. `early` covers a leader's clock that ran 5% slow for 30 s, plus 0.5 s
+/// of wall-clock skew when cluster time restarts.
 pub const BOUNDS: Bounds = Bounds {
     part: 0.1,
     early: Duration::from_millis(2500),
     late: Duration::from_secs(10),
 };
 
-/// A lock that somebody got.
+/// A successful acquisition of a lock.
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     begin: Instant,
@@ -49,32 +49,32 @@ struct Taken {
     ttl: Duration,
 }
 
-/// What clients were told of one lock.
+/// Client observations of one lock.
 #[derive(Debug, Default)]
 struct Lock {
-    /// By version.
+    /// Acquisitions by key version.
     taken: BTreeMap<u64, Taken>,
-    /// Seen with this version.
+    /// Requests that found the lock held: its version and the request's start time.
     seen: Vec<(u64, Instant)>,
-    /// Not there, when asked then.
+    /// Start and end times of reads that found the lock free.
     free: Vec<(Instant, Instant)>,
 }
 
-/// What clients were told.
+/// Client observations of all locks.
 #[derive(Debug, Default)]
 pub struct Story {
     locks: BTreeMap<u8, Lock>,
 }
 
 impl Story {
-    /// What does not hold.
+    /// Checks the observations and returns up to five violations.
     pub fn judge(&self, bounds: Bounds) -> Vec<String> {
         let mut wrong = Vec::new();
         for (name, lock) in &self.locks {
             let holders = lock.taken.values().zip(lock.taken.values().skip(1));
             let least = |taken: &Taken| taken.ttl.mul_f64(1.0 - bounds.part);
             for (first, second) in holders {
-                // At most so much passed between them.
+                // An upper bound for the time between the two acquisitions.
                 let between = second.end - first.begin;
                 if between + bounds.early < least(first) {
                     wrong.push(format!(
@@ -113,7 +113,7 @@ impl Story {
     }
 }
 
-/// Clients at work.
+/// The running lock clients.
 #[derive(Debug)]
 pub struct Lockers {
     door: Arc<Mutex<Paces>>,
@@ -123,7 +123,7 @@ pub struct Lockers {
 }
 
 impl Lockers {
-    /// Starts so many clients that call whatever node runs.
+    /// Starts `clients` clients that send requests to random running nodes.
     pub fn start(door: Arc<Mutex<Paces>>, seed: u64, clients: u64) -> Self {
         let (story, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let client = |number| {
@@ -143,13 +143,13 @@ impl Lockers {
         }
     }
 
-    /// Lets them end, and says what was wrong. The locks are deleted: nodes have the same contents at the same entry,
-    /// and who compares them at different ones must not see some expire in between.
+    /// Stops the clients and returns the violations found. Deletes the locks, so that none expires while the nodes'
+    /// contents are compared at different log indexes.
     pub async fn stop(&mut self) -> Vec<String> {
         self.is_over.store(true, Ordering::Relaxed);
         let has_worked = !self.tasks.is_empty();
         for task in self.tasks.drain(..) {
-            // A panic is noted elsewhere.
+            // The panic hook records panics.
             let _ = task.await;
         }
         for at in 0..if has_worked { 40 } else { 0 } {
@@ -177,12 +177,12 @@ struct Locker {
     story: Arc<Mutex<Story>>,
 }
 
-/// What a lock is called in the store.
+/// The key of a lock.
 fn key(name: u8) -> Vec<u8> {
     format!("lock.{name}").into_bytes()
 }
 
-/// A lock is taken, if it is free, for so long, as `node` writes that.
+/// Builds the write with which `node` acquires a free lock for `ttl`.
 pub fn take(node: &Node, name: u8, ttl: Duration) -> Write {
     let (ns, key, ms) = (NamespaceId(0), key(name), ttl.as_millis() as u64);
     let mut batch = WriteBatch::new();
@@ -194,7 +194,7 @@ pub fn take(node: &Node, name: u8, ttl: Duration) -> Write {
     Write::batch(&mut batch)
 }
 
-/// The version of a lock that is there.
+/// Reads a lock and returns its version if it is held.
 async fn look(node: Node, name: u8) -> Result<Option<u64>, Error> {
     let point = node.read_barrier(ReadLevel::Linearizable).await?;
     let entry = point
@@ -219,7 +219,7 @@ impl Locker {
             let ttl = Duration::from_millis(self.rng.between(2000, 5000));
             let is_look = self.rng.one_in(3);
             let begin = Instant::now();
-            // What became of it, if that is known: the version that the lock has, and whether it was taken.
+            // The outcome, if known: the lock's version, and whether this request acquired it.
             let told = pace.spawn(async move {
                 if is_look {
                     return Ok(Some((look(node, name).await?, false)));

@@ -1,4 +1,4 @@
-//! `cargo xtask sim`: many seeds, or one again. `--help` lists the flags.
+//! `cargo xtask sim`: runs many seeds or reruns one. `--help` lists the flags.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -35,7 +35,7 @@ cargo xtask sim [FLAGS]     whole clusters, one a seed, with faults; then everyt
   --keep-going     do not stop at the first seed that fails
 ";
 
-/// A seed takes less than a second; one that takes so long is told of.
+/// A seed that runs this long is reported as hanging. A normal seed takes less than a second.
 const HANGS: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug)]
@@ -127,7 +127,7 @@ impl Args {
         plan
     }
 
-    /// Seeds, and how many nodes each has.
+    /// Returns the `(seed, nodes)` pairs to run.
     fn work(&self) -> Result<Vec<(u64, u64)>, String> {
         if let Some(path) = &self.regressions {
             let text = std::fs::read_to_string(path).map_err(|e| format!("{path}: {e}"))?;
@@ -150,7 +150,7 @@ impl Args {
         Ok(seeds.map(|seed| (seed, self.nodes_of(seed))).collect())
     }
 
-    /// The flags that change what a seed does.
+    /// Returns the command line that reproduces a run.
     fn again(&self, seed: u64, nodes: u64) -> String {
         let names = |faults: &BTreeSet<Fault>| {
             let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();

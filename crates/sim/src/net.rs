@@ -1,15 +1,13 @@
-//! A network that delays, loses, repeats and parts.
+//! A simulated network with delays, message loss, duplication and partitions, all determined by the seed.
 //!
-//! It keeps what [`Transport`] promises and nothing more. Messages of a class from one node to another
-//! arrive in order; what was sent by a start of a node that has ended does not arrive; a message may be
-//! lost and late. All by the seed. More than is promised: what consensus says may arrive a second time,
-//! much later.
+//! It provides only the guarantees of [`Transport`]: messages of one class between two nodes arrive in order, messages
+//! from a node's earlier incarnation are dropped, and any message may be lost or delayed. It is harsher in one respect:
+//! consensus messages may arrive a second time, much later.
 //!
-//! Snapshots are messages as all others: they break off where they break off.
+//! Snapshot transfers use ordinary messages and can be interrupted at any point.
 //!
-//! Each node's build speaks a version of the protocol. What came later it does not ask for, and refuses as a build
-//! refuses a request that it cannot decode; all else is the same in all builds. It must never be sent an entry that
-//! it would stop at.
+//! Each node's build has a protocol version. An older build does not send newer requests and rejects them as malformed;
+//! otherwise all builds behave alike. Sending a build a log entry that it cannot apply is a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,20 +28,20 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::watcher::Watcher;
 
-/// What the network does to messages.
+/// Message loss, duplication and delay.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Weather {
-    /// How likely a message is lost.
+    /// Probability that a message is lost.
     pub loss: f64,
-    /// How likely it is delivered a second time.
+    /// Probability that a message is delivered twice.
     pub repeat: f64,
     /// The longest delay, in milliseconds.
     pub most_ms: u64,
-    /// How much later than the first a second copy arrives at most, in milliseconds.
+    /// Maximum delay of a duplicate after the original, in milliseconds.
     pub repeat_ms: u64,
 }
 
-/// Good weather.
+/// A healthy network.
 pub const CALM: Weather = Weather {
     loss: 0.0,
     repeat: 0.0,
@@ -51,7 +49,7 @@ pub const CALM: Weather = Weather {
     repeat_ms: 0,
 };
 
-/// The version of the protocol that a request came with. 0 is before the first build that counts as released.
+/// The protocol version that introduced a request. Version 0 predates the first release.
 fn since(request: &Request) -> u16 {
     match request {
         Request::View(_) => 1,
@@ -65,24 +63,24 @@ fn since(request: &Request) -> u16 {
 
 struct State {
     rng: Rng,
-    /// By number: which start of the node it is, and the node.
+    /// The running nodes by id, each with its incarnation number.
     nodes: BTreeMap<NodeId, (u64, Node)>,
-    /// Directions in which nothing passes.
+    /// Blocked links, as `(from, to)`.
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// Which version of the protocol a node's build speaks, where it is not the newest.
+    /// The protocol version of each node's build. Nodes without an entry have the newest.
     versions: BTreeMap<NodeId, u16>,
-    /// The oldest version that a node talks to.
+    /// The minimum protocol version that each node accepts from peers.
     least: BTreeMap<NodeId, u16>,
-    /// What two nodes have in common as of the last time that they met, since each was started.
+    /// The version negotiated in the last handshake between two nodes. Cleared when the first node restarts.
     spoken: BTreeMap<(NodeId, NodeId), u16>,
-    /// Nodes that are not where they were made.
+    /// The current addresses of nodes that have moved.
     moved: BTreeMap<NodeId, String>,
-    /// Who was told, beside the membership, that a node is at an address.
+    /// Addresses learned outside the membership, as `(observer, node, address)`.
     learnt: BTreeSet<(NodeId, NodeId, String)>,
     weather: Weather,
-    /// When the last message of a class on a way arrives.
+    /// The arrival time of the last message per link and class, used to keep messages in order.
     last: BTreeMap<(NodeId, NodeId, Class), Instant>,
-    /// Of every message and when it arrived.
+    /// A running hash of every message and its arrival time.
     trace: u64,
     delivered: u64,
     origin: Instant,
@@ -93,17 +91,17 @@ impl State {
         self.versions.get(&id).copied().unwrap_or(formats::NEWEST)
     }
 
-    /// What two nodes come to when they meet.
+    /// Negotiates the protocol version between two nodes. Returns `None` if they are incompatible.
     fn common(&self, a: NodeId, b: NodeId) -> Option<u16> {
         let least = |id| self.least.get(&id).copied().unwrap_or(0);
         let version = self.version(a).min(self.version(b));
         let needed = least(a).max(least(b));
-        // Builds from before the first release talk to all that have not been raised.
+        // Pre-release builds can talk to any node whose format version has not been raised.
         (version >= needed || needed <= formats::OLDEST).then_some(version)
     }
 }
 
-/// See the module's page.
+/// The simulated network between all nodes.
 pub struct Net(Mutex<State>);
 
 impl fmt::Debug for Net {
@@ -113,7 +111,7 @@ impl fmt::Debug for Net {
 }
 
 impl Net {
-    /// A network without nodes, in good weather.
+    /// Creates a healthy network without nodes.
     pub fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             rng: Rng::new(seed),
@@ -137,64 +135,64 @@ impl Net {
         self.0.lock().origin
     }
 
-    /// A number that two runs have in common if they were alike.
+    /// A hash of all events so far. Identical runs have the same hash.
     pub fn trace(&self) -> u64 {
         self.0.lock().trace
     }
 
-    /// How many messages arrived.
+    /// The number of messages delivered.
     pub fn delivered(&self) -> u64 {
         self.0.lock().delivered
     }
 
-    /// Another node can be reached.
+    /// Connects a started node to the network.
     pub fn join(&self, id: NodeId, start: u64, node: Node) {
         let state = &mut *self.0.lock();
         state.spoken.retain(|(from, _), _| *from != id);
         state.nodes.insert(id, (start, node));
     }
 
-    /// It can no longer be reached.
+    /// Disconnects a node from the network.
     pub fn leave(&self, id: NodeId) {
         self.0.lock().nodes.remove(&id);
     }
 
-    /// Nothing passes in this direction any more.
+    /// Blocks messages from `from` to `to`.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.0.lock().cut.insert((from, to));
     }
 
-    /// This direction is open again.
+    /// Unblocks messages from `from` to `to`.
     pub fn mend(&self, from: NodeId, to: NodeId) {
         self.0.lock().cut.remove(&(from, to));
     }
 
-    /// All ways are open.
+    /// Unblocks all links.
     pub fn mend_all(&self) {
         self.0.lock().cut.clear();
     }
 
-    /// The directions in which nothing passes.
+    /// The blocked links, as `(from, to)`.
     pub fn cuts(&self) -> Vec<(NodeId, NodeId)> {
         self.0.lock().cut.iter().copied().collect()
     }
 
-    /// Which version of the protocol the build of a node speaks. To be called while it does not run.
+    /// Sets the protocol version of a node's build. Call it while the node is stopped.
     pub fn set_version(&self, id: NodeId, version: u16) {
         self.0.lock().versions.insert(id, version);
     }
 
-    /// A node is started: what its last start required is forgotten.
+    /// Resets a starting node's minimum peer version, which its previous incarnation may have raised.
     pub fn begin(&self, id: NodeId) {
         self.0.lock().least.remove(&id);
     }
 
-    /// From now on a node is at this address only.
+    /// Moves a node to a new address. Its old address stops working.
     pub fn relocate(&self, id: NodeId, address: &str) {
         self.0.lock().moved.insert(id, address.to_owned());
     }
 
-    /// Tells a node where another one may be.
+    /// Tells node `who` that node `id` may be at `address`.
     pub fn tell(&self, who: NodeId, id: NodeId, address: &str) {
         self.0.lock().learnt.insert((who, id, address.to_owned()));
     }
@@ -206,7 +204,7 @@ impl Net {
         moved.is_none_or(|address| *address == at.address)
     }
 
-    /// Whether somebody who knows a node at this address finds it.
+    /// Whether `from` can reach `to`, at the given address or at one that it has learned.
     fn finds(&self, from: NodeId, to: &Peer) -> bool {
         let state = self.0.lock();
         let Some(address) = state.moved.get(&to.id) else {
@@ -220,14 +218,14 @@ impl Net {
         self.0.lock().version(id)
     }
 
-    /// Whether a node's build has such requests.
+    /// Whether a node's build supports this request.
     fn knows(&self, id: NodeId, request: &Bytes) -> bool {
         let version = self.version(id);
         version >= formats::NEWEST
             || Request::decode(request).map_or(true, |r| version >= since(&r))
     }
 
-    /// Two nodes meet. What they have in common.
+    /// Performs the handshake between two nodes and returns the negotiated version.
     fn greet(&self, a: NodeId, b: NodeId) -> Option<u16> {
         let state = &mut *self.0.lock();
         let version = state.common(a, b)?;
@@ -235,19 +233,19 @@ impl Net {
         Some(version)
     }
 
-    /// From now on the weather is this.
+    /// Sets message loss, duplication and delay.
     pub fn set_weather(&self, weather: Weather) {
         self.0.lock().weather = weather;
     }
 
-    /// Mixes what happened into the trace.
+    /// Mixes an event into the trace hash.
     pub fn note(&self, what: &[u8], by: u64) {
         let state = &mut *self.0.lock();
         let at = Instant::now().duration_since(state.origin).as_micros() as u64;
         state.trace = xxh3_64_seeded(state.trace ^ by ^ (at << 16), what);
     }
 
-    /// When a message arrives, and its copies; in this order.
+    /// Returns the arrival times of a message and its duplicate, in order. Empty if the message is lost.
     fn send(&self, from: NodeId, to: NodeId, (class, bytes): (Class, &Bytes)) -> Vec<Instant> {
         let state = &mut *self.0.lock();
         let weather = state.weather;
@@ -261,7 +259,8 @@ impl Net {
         }
         if weather.repeat > 0.0
             && state.rng.chance(weather.repeat)
-            // Connections deliver once, and these are sent again only by who knows what became of them.
+            // Never duplicate forwarded requests: a real connection delivers them once, and only a sender that knows
+            // their outcome resends them.
             && !matches!(
                 Request::decode(bytes),
                 Ok(Request::Propose(_) | Request::Call(_))
@@ -274,7 +273,7 @@ impl Net {
         arrivals
     }
 
-    /// The node at the end of a way that is open.
+    /// Returns the destination node and its incarnation, if it is running and the link is open.
     fn reach(&self, from: NodeId, to: NodeId) -> Option<(u64, Node)> {
         let state = self.0.lock();
         if state.cut.contains(&(from, to)) {
@@ -283,7 +282,7 @@ impl Net {
         state.nodes.get(&to).cloned()
     }
 
-    /// Whether what that start of the node sent may still arrive.
+    /// Whether messages from this incarnation of the node may still be delivered.
     fn is_current(&self, from: NodeId, start: u64) -> bool {
         let state = self.0.lock();
         let node = state.nodes.get(&from);
@@ -296,7 +295,7 @@ impl Net {
     }
 }
 
-/// An entry in a request that a build with this version of the protocol would stop at for good.
+/// Finds a log entry in a request that would permanently halt a build with this protocol version.
 fn poison(request: &Bytes, version: u16) -> Option<LogId> {
     if version >= formats::NEWEST {
         return None;
@@ -311,20 +310,20 @@ fn poison(request: &Bytes, version: u16) -> Option<LogId> {
     request.entries.iter().find(raises).map(|entry| entry.id)
 }
 
-/// One start of a node, at its end of the network.
+/// The network endpoint of one incarnation of a node.
 #[derive(Debug)]
 pub struct Link {
     /// The network.
     pub net: Arc<Net>,
-    /// Which node.
+    /// The id of the node.
     pub from: NodeId,
-    /// Which start of it.
+    /// The incarnation number of the node.
     pub start: u64,
-    /// Who must know of snapshots.
+    /// The invariant checker, which is notified of snapshots.
     pub watcher: Arc<Watcher>,
 }
 
-/// Brings one request, and its answer back.
+/// Delivers one request and its response.
 async fn deliver(
     net: Arc<Net>,
     (from, start): (NodeId, u64),
@@ -336,7 +335,7 @@ async fn deliver(
     let version = net.version(to);
     sleep_until(arrives).await;
     if net.version(to) != version {
-        // It was for a start that has ended.
+        // The destination has restarted with another build since the request was sent.
         return;
     }
     if !net.is_current(from, start) {
@@ -368,7 +367,7 @@ async fn deliver(
         && let Some(tell) = tell
     {
         net.note_message(&answer, to, from);
-        // Whoever asked may have given up.
+        // The caller may have timed out.
         let _ = tell.send(answer);
     }
 }
@@ -411,7 +410,7 @@ impl Transport for Link {
             match timeout(most, told).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => {
-                    // Lost: the caller does not know until its time is up.
+                    // The message was lost. The caller finds out only by timing out.
                     sleep(most).await;
                     Err(TransportError::Timeout)
                 }

@@ -1,5 +1,5 @@
-//! Where a simulation takes place: a runtime whose time stands still, in this thread, and an ear for
-//! panics, which tasks keep to themselves.
+//! Runs a simulation on a single-threaded runtime with paused time, and captures the panics that Tokio tasks would
+//! otherwise swallow.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -8,13 +8,13 @@ use std::sync::Once;
 use crate::swarm::{Plan, Report, run};
 
 thread_local! {
-    /// The panics of the simulation in this thread, if there is one.
+    /// The panics of this thread's simulation. `None` outside a simulation.
     static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
 static HOOK: Once = Once::new();
 
-/// Has panics in simulations noted, and those elsewhere told as always.
+/// Installs a panic hook that records panics inside simulations and passes all others to the previous hook.
 fn listen() {
     HOOK.call_once(|| {
         let told = panic::take_hook();
@@ -33,7 +33,7 @@ fn listen() {
     });
 }
 
-/// Runs a future to its end. Returns what it came to, unless it panicked, and all panics.
+/// Runs a future to completion. Returns its output (`None` if it panicked) and the messages of all panics.
 pub fn simulate<T>(work: impl Future<Output = T>) -> (Option<T>, Vec<String>) {
     listen();
     PANICS.set(Some(Vec::new()));
@@ -43,7 +43,7 @@ pub fn simulate<T>(work: impl Future<Output = T>) -> (Option<T>, Vec<String>) {
         .build()
         .expect("a thread can have a runtime");
     let result = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(work)));
-    // What still runs is dropped here, and may panic too.
+    // Dropping the remaining tasks may also panic.
     let dropped = panic::catch_unwind(AssertUnwindSafe(|| drop(runtime)));
     drop(dropped);
     (result.ok(), PANICS.take().unwrap_or_default())

@@ -1,13 +1,12 @@
-//! One seed: which faults there are, how often, what clients do meanwhile; then peace, in which the
-//! cluster must work again; then everything that clients were told is judged.
+//! One simulation run. The seed selects the faults, their frequency and the workload. After the fault phase everything
+//! is healed, the cluster must recover, and the client history is checked.
 //!
-//! Each seed has a random part of all faults (Groce et al., *Swarm testing*, 2012): a run with all of
-//! them at once would spend its time on the loudest ones.
+//! Each seed enables a random subset of the faults (Groce et al., *Swarm testing*, 2012), because the most disruptive
+//! faults would dominate a run with all of them.
 //!
-//! Faults stay within what a cluster survives without losing anything. Crashes of any number of nodes
-//! are among that; damage to a disk is not, beyond a minority: a machine that was damaged or wiped
-//! counts as lost, and until another one, under a new number, has taken its place, no further one is
-//! lost than a minority can be, and members are changed for no other reason.
+//! Faults stay within what a cluster must survive without data loss. Any number of nodes may crash, but only a minority
+//! may lose disk contents. A corrupted or wiped machine counts as lost until a machine with a new id has replaced it.
+//! Until then the lost machines remain a minority, and membership changes for no other reason.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,73 +28,73 @@ use crate::history::Counts;
 use crate::net::{CALM, Weather};
 use crate::trials;
 
-/// What may happen.
+/// The kinds of fault that a run can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A process is killed; its disk keeps what the kernel had.
+    /// A process is killed. Data in the page cache survives.
     Kill,
     /// A machine loses power.
     PowerCut,
-    /// A machine loses power in the middle of what it does, at one of the next operations on its disk.
+    /// A machine loses power during one of its next disk operations.
     DieAtIo,
     /// All machines lose power at once.
     Blackout,
-    /// The leader loses power, and is back before anybody misses it.
+    /// The leader loses power and restarts before an election timeout.
     LeaderBlink,
-    /// The network falls into two parts.
+    /// The network splits into two partitions.
     Partition,
     /// One direction between two nodes is cut.
     OneWay,
-    /// One node reaches one other only, and that one everybody.
+    /// One node can reach only one other node, which can reach all nodes.
     Bridge,
-    /// A way opens and closes every few moments.
+    /// A link goes down and up repeatedly.
     Flap,
     /// Messages are lost.
     Loss,
     /// Messages arrive twice, the second time perhaps much later.
     Repeat,
-    /// Messages take long.
+    /// Messages are delayed.
     Delay,
-    /// Syncs of the log take long.
+    /// WAL fsyncs are slow.
     SlowLog,
-    /// Flushes, compactions and snapshots take long.
+    /// Flushes, compactions and snapshots are slow.
     SlowWork,
-    /// Bytes at rest change.
+    /// A file is corrupted at rest.
     Rot,
     /// A read fails once.
     ReadError,
-    /// A sync fails, and what it should have kept is gone.
+    /// A sync fails, and the unsynced data is lost.
     SyncError,
-    /// A write fails half done.
+    /// A write fails after writing part of its data.
     WriteError,
-    /// There is no space left for a while.
+    /// A disk is temporarily full.
     FullDisk,
     /// Clocks run at different rates.
     ClockRate,
     /// A wall clock jumps.
     WallJump,
-    /// A process stands still for a while.
+    /// A process is paused temporarily.
     Pause,
-    /// Members come and go.
+    /// Members are added and removed.
     Members,
-    /// A machine is lost for good, with its disk.
+    /// A machine is lost permanently, with its disk.
     Wipe,
-    /// Somebody else shall lead.
+    /// Leadership is transferred.
     Transfer,
-    /// Snapshots are made out of turn.
+    /// A snapshot is triggered manually.
     Snapshot,
     /// Some reads rely on the leader's lease.
     Leases,
-    /// All disks have almost no space left, for a while; and again in peace, where it is judged what becomes of it.
+    /// All disks are temporarily almost full. Repeated after healing, where the cluster's reaction is checked.
     FullDisks,
-    /// In peace: a follower loses the end of its log while it is down.
+    /// After healing, a follower loses the end of its log while it is down.
     ShortLog,
-    /// Nodes run two builds, and change them; somebody wants to raise the level.
+    /// Nodes switch between builds, and an operator tries to raise the format version.
     Builds,
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub const ALL: [Self; 30] = [
         Self::Kill,
         Self::PowerCut,
@@ -129,30 +128,30 @@ impl Fault {
         Self::Builds,
     ];
 
-    /// Its name on the command line.
+    /// The fault's name on the command line.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 }
 
-/// What a seed makes of a run.
+/// The parameters of a run, derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The seed.
     pub seed: u64,
-    /// How many nodes there are at first.
+    /// Initial number of nodes.
     pub nodes: u64,
-    /// How long there are faults.
+    /// Duration of the fault phase.
     pub length: Duration,
-    /// Which.
+    /// The enabled faults.
     pub faults: BTreeSet<Fault>,
-    /// The longest time between two, in milliseconds.
+    /// Maximum interval between two faults, in milliseconds.
     pub pause_ms: u64,
-    /// How nodes are set up.
+    /// Configuration of the nodes.
     pub settings: Settings,
-    /// What clients do.
+    /// Workload parameters.
     pub load: LoadSettings,
-    /// In the end a minority stays away for good.
+    /// A minority of the nodes stays down after healing.
     pub leaves_minority: bool,
 }
 
@@ -160,12 +159,12 @@ impl Plan {
     /// The plan of a seed.
     pub fn new(seed: u64, nodes: u64) -> Self {
         let rng = &mut Rng::new(seed ^ 0x5eed);
-        // Few faults are seen deeper than many.
+        // A run with fewer fault kinds explores each more deeply.
         let share = [0.15, 0.3, 0.5][rng.index(3)];
         let chosen = Fault::ALL.into_iter().filter(|_| rng.chance(share));
         let mut faults: BTreeSet<Fault> = chosen.collect();
         if faults.contains(&Fault::Builds) {
-            // The builds before level 2 do not say how much room they have.
+            // Builds before format version 2 do not report their free disk space.
             faults.remove(&Fault::FullDisks);
         }
         faults.insert([Fault::Kill, Fault::PowerCut][rng.index(2)]);
@@ -185,7 +184,7 @@ impl Plan {
             },
             ..Settings::default()
         };
-        // The builds before level 2 make moments by the wall clock of whoever leads.
+        // Builds before format version 2 compute expiry times from the leader's wall clock.
         let follows_walls = [Fault::Builds, Fault::WallJump]
             .iter()
             .all(|fault| faults.contains(fault));
@@ -198,9 +197,9 @@ impl Plan {
             reads_in_ten: rng.between(2, 6),
             leases_in_ten: [0, rng.between(2, 10)][usize::from(faults.contains(&Fault::Leases))],
             lockers: [0, if follows_walls { 0 } else { 3 }][rng.index(2)],
-            // Drawn apart, so that a seed is otherwise what it was.
+            // Uses a separate generator, so that the other parameters of existing seeds do not change.
             callers: [0, 3][Rng::new(seed ^ 0xca11).index(2)],
-            // An operator who changes builds must know the level.
+            // Collection clients raise the format version, which the operator who swaps builds would not know about.
             collectors: match faults.contains(&Fault::Builds) {
                 true => 0,
                 false => [0, 3][Rng::new(seed ^ 0xc011).index(2)],
@@ -220,16 +219,16 @@ impl Plan {
     }
 }
 
-/// How a run went.
+/// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// What does not hold.
+    /// The violations found.
     pub violations: Vec<String>,
-    /// Objects of which it was not found out.
+    /// Number of objects whose linearizability check was undecided.
     pub undecided: u64,
-    /// A number that is another one if anything at all was different.
+    /// A hash of the run's events, for checking determinism.
     pub trace: u64,
-    /// What clients did.
+    /// Request counts.
     pub counts: Counts,
     /// How often each fault happened.
     pub happened: BTreeMap<Fault, u64>,
@@ -237,18 +236,18 @@ pub struct Report {
     pub snapshots: u64,
     /// How often the contents of nodes were compared.
     pub compared: u64,
-    /// The last term that was seen.
+    /// The highest term in which a leader was seen.
     pub terms: u64,
-    /// How long it took, by the clocks in it.
+    /// Simulated duration of the run.
     pub simulated: Duration,
 }
 
-/// What shall become of the membership.
+/// A pending membership change.
 #[derive(Clone, Copy, Debug)]
 struct Goal {
     add: Option<NodeId>,
     remove: Option<NodeId>,
-    /// Who goes is lost.
+    /// The node to remove has lost data.
     is_loss: bool,
 }
 
@@ -258,20 +257,20 @@ struct Run {
     plan: Plan,
     cluster: Cluster,
     rng: Rng,
-    /// Machines of which something may be lost.
+    /// Machines that may have lost data.
     lost: BTreeSet<NodeId>,
-    /// Those of them that are gone altogether.
+    /// The lost machines that were wiped and never restart.
     wiped: BTreeSet<NodeId>,
     goals: VecDeque<Goal>,
     step: Option<Step>,
     next_id: NodeId,
-    /// When a node shall go on.
+    /// When each paused node resumes.
     paused: BTreeMap<NodeId, Instant>,
-    /// At which operation a disk stops.
+    /// The operation number at which each dying node's disk starts to fail.
     dying: BTreeMap<NodeId, u64>,
-    /// When a disk has room again.
+    /// When each full disk gets its space back.
     full: BTreeMap<NodeId, Instant>,
-    /// Whose wall clock is wrong: one, or who is right would be a matter of luck.
+    /// The machine whose wall clock has jumped. Only one may be wrong, or the cluster could not tell the right time.
     wrong_wall: NodeId,
     builds: Builds,
     happened: BTreeMap<Fault, u64>,
@@ -318,7 +317,7 @@ pub async fn run(plan: Plan) -> Report {
     }
     let mut history = load.end().await;
     let mut report = Report::default();
-    // A cluster that does not come back has said enough.
+    // Skip the history check if the run has already failed.
     if run.cluster.watcher.violations().is_empty()
         && let Some(leader) = run.cluster.leader()
     {
@@ -352,7 +351,7 @@ impl Run {
         self.peace(load).await
     }
 
-    /// Faults, until the time is over or something is wrong.
+    /// Injects faults until the fault phase ends or a violation is found.
     async fn storm(&mut self) -> Result<(), String> {
         let end = Instant::now() + self.plan.length;
         let faults: Vec<Fault> = self.plan.faults.iter().copied().collect();
@@ -383,8 +382,8 @@ impl Run {
         MODES[self.rng.index(3)]
     }
 
-    /// Whether one more machine may be lost: nobody is being replaced or added, and a majority of the
-    /// voters is in good health without it.
+    /// Whether one more machine may be lost: no voluntary membership change or step is pending, and a quorum of the
+    /// voters stays healthy without the machine.
     fn may_lose(&self, id: NodeId) -> bool {
         let Some(leader) = self.cluster.leader() else {
             return false;
@@ -396,8 +395,7 @@ impl Run {
         let [voters] = &status.membership.voters[..] else {
             return false;
         };
-        // Before the first commit the others may know nothing of the cluster: what was lost with its
-        // first machine cannot be found again.
+        // Before the first commit only the bootstrap node may know of the cluster, so losing it would be unrecoverable.
         if status.committed.is_none() {
             return false;
         }
@@ -410,7 +408,7 @@ impl Run {
             && lost.len() <= (voters.len() - 1) / 2
     }
 
-    /// A machine was lost: another one takes its place.
+    /// Marks a machine as lost and schedules its replacement.
     fn lose(&mut self, id: NodeId) {
         if self.lost.insert(id) {
             self.goals.push_back(Goal {
@@ -422,7 +420,7 @@ impl Run {
         }
     }
 
-    /// Lets a fault happen, if it can.
+    /// Injects a fault if possible, and returns whether it did.
     async fn strike(&mut self, fault: Fault) -> Result<bool, String> {
         let any = self.any();
         match fault {
@@ -436,7 +434,7 @@ impl Run {
                     return Ok(false);
                 };
                 let last = disk.op_count() + self.rng.below(150);
-                // A node that is dying, or is dead and not buried yet, is not brought back.
+                // Keep an earlier failure point, so that a disk that has failed does not start working again.
                 let before = self.dying.get(&any);
                 let last = before.map_or(last, |&before| before.min(last));
                 disk.fail_from(last);
@@ -521,7 +519,7 @@ impl Run {
             }
             Fault::FullDisk => self.fill(any),
             Fault::FullDisks => self.ids().into_iter().for_each(|id| self.fill(id)),
-            // Set at the beginning, as that of new machines; or left for peace.
+            // These are configured at the start or when a machine is added, or are injected after healing.
             Fault::ClockRate | Fault::Leases | Fault::ShortLog => return Ok(false),
             Fault::WallJump => {
                 let hour = 3_600_000;
@@ -576,7 +574,7 @@ impl Run {
         Ok(true)
     }
 
-    /// A disk has almost no room for a while.
+    /// Leaves a disk almost no free space for a while.
     fn fill(&mut self, id: NodeId) {
         let room = self.rng.below(64 << 10);
         let disk = &self.cluster.machines[&id].disk;
@@ -597,7 +595,7 @@ impl Run {
         }
     }
 
-    /// Ends a process, and looks at its files now and then.
+    /// Kills a node, and occasionally verifies its files.
     fn crash(&mut self, id: NodeId, power: Option<CrashMode>) -> Result<(), String> {
         if self.cluster.try_node(id).is_none() {
             return Ok(());
@@ -669,7 +667,7 @@ impl Run {
         true
     }
 
-    /// Things get better by themselves, some of the time.
+    /// Ends the faults whose time is up, and randomly heals others.
     async fn recover(&mut self) -> Result<(), String> {
         let now = Instant::now();
         let due: Vec<NodeId> = self
@@ -740,7 +738,7 @@ impl Run {
         status.is_some_and(|status| status.role == Role::Stopped)
     }
 
-    /// Starts a node that does not run. That of a lost machine may refuse.
+    /// Starts a stopped node. A node with a lost or full disk is allowed to fail.
     async fn start(&mut self, id: NodeId) -> Result<(), String> {
         if self.cluster.try_node(id).is_some() || !self.cluster.machines.contains_key(&id) {
             return Ok(());
@@ -756,7 +754,7 @@ impl Run {
         }
     }
 
-    /// Brings the membership a step nearer to what it shall be.
+    /// Advances the pending membership change by one step.
     async fn advance(&mut self) -> Result<(), String> {
         if let Some(step) = &mut self.step {
             if !step.is_finished() {
@@ -809,7 +807,7 @@ impl Run {
         Ok(())
     }
 
-    /// Everything heals; the cluster must work.
+    /// Heals all faults and checks that the cluster recovers.
     async fn peace(&mut self, load: &mut Load) -> Result<(), String> {
         self.paused.clear();
         self.full.clear();
@@ -824,8 +822,8 @@ impl Run {
             for _ in 0..(ids.len() - 1) / 2 {
                 away.insert(ids[self.rng.index(ids.len())]);
             }
-            // The founder may have been cut off before anybody else heard of the cluster: without it there
-            // is none.
+            // The bootstrap node may have been partitioned before any other node learned of the cluster. Keep at least
+            // one node that knows the membership.
             let heard = self.cluster.statuses();
             let mut heard = heard
                 .iter()
@@ -863,14 +861,14 @@ impl Run {
             }
             sleep(Duration::from_millis(20)).await;
         }
-        // Clients go on for a moment, in peace.
+        // Let the clients run briefly on the healed cluster.
         sleep(Duration::from_millis(300)).await;
         load.stop().await;
         self.cluster.converge().await?;
         self.try_in_peace().await
     }
 
-    /// What is judged by itself.
+    /// Runs the trials that need a cluster without other faults.
     async fn try_in_peace(&mut self) -> Result<(), String> {
         let (cluster, rng) = (&mut self.cluster, &mut self.rng);
         let mut tried = Vec::new();
@@ -893,7 +891,7 @@ impl Run {
     }
 }
 
-/// The next step of a change; `true` when there is none left and that is certain.
+/// Performs the next step of a membership change. Returns `true` once the change is complete and committed.
 async fn next_step(
     node: Node,
     goal: Goal,
@@ -925,7 +923,7 @@ async fn next_step(
         }
         return Ok(false);
     }
-    // What is behind this write is committed, and so is the membership.
+    // Committing this write also commits all earlier entries, including the membership.
     node.propose(put(b"members", b"changed", None)).await?;
     Ok(members.voters.len() == 1 && node.status().leader == Some(node.status().node))
 }

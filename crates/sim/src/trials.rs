@@ -1,5 +1,5 @@
-//! What is tried in peace, with nothing else in the way: faults of which a cluster must make the best by itself, and
-//! soon. Each says what was wrong.
+//! Trials that run on a healed cluster. Each injects one fault from which the cluster must recover promptly and without
+//! help, and returns an error if it does not.
 
 use std::time::Duration;
 
@@ -10,15 +10,16 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Cluster, delete_range, is_corruption, put};
 use crate::damage;
 
-/// How long the cluster may take for what it must do by itself.
+/// Time limit for each recovery step.
 const WITHIN: Duration = Duration::from_secs(6);
-/// How many writes fill disks that have little room.
+/// Maximum number of writes used to fill the disks.
 const FILLING: u32 = 1200;
-/// Room that is left on a disk: more than is written from one look at it to the next, and up to so much beside.
+/// Free space left on each disk, plus a random amount of up to `MORE`. It exceeds what is written between two
+/// free-space checks.
 const ROOM: u64 = 512 << 10;
 const MORE: u64 = 64 << 10;
 
-/// Proposes a write until it is taken, or refused for a full disk. Errors: neither happened in time.
+/// Retries a write until it succeeds or is rejected with `DiskFull`. Fails if neither happens in time.
 async fn write(
     cluster: &Cluster,
     what: &str,
@@ -41,8 +42,8 @@ async fn write(
     }
 }
 
-/// A follower loses the last entry of its log, which it had acknowledged, while it is down. The leader must notice,
-/// and bring it up to date. Whether there was such an entry.
+/// Makes a stopped follower lose the last log entry that it acknowledged. The leader must notice and resend it. Returns
+/// whether there was such an entry.
 pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool, String> {
     let leader = cluster.wait_for_leader().await?;
     let others = cluster.alive().into_iter().filter(|&id| id != leader);
@@ -56,7 +57,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
         let what = "a write before the loss";
         match write(cluster, what, &put(b"short", b"1", None)).await? {
             Ok(written) => break written,
-            // A disk that was full a moment ago is looked at again now and then.
+            // Free space is checked only periodically, so a recently full disk may still reject writes.
             Err(_) if begin.elapsed() < WITHIN => sleep(Duration::from_millis(20)).await,
             Err(_) => return Err("a disk is full in peace".into()),
         }
@@ -79,7 +80,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
     let lost = damage::shorten(&cluster.machines[&follower].disk);
     match (cluster.start(follower).await, &lost) {
         (Ok(()), _) => {}
-        // Its files have the entry already: it refuses, which is as good.
+        // The node's state already includes the entry, so it refuses to start. That is also correct.
         (Err(error), Some((path, at))) if is_corruption(&error) => {
             let disk = &cluster.machines[&follower].disk;
             disk.flip_bit(path, *at, 3).expect("it was flipped before");
@@ -95,7 +96,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
     while !has_it(cluster, follower) {
         let status = cluster.node(leader).status();
         if (status.role, status.term) != (Role::Leader, term) {
-            // Whoever leads now has looked at all logs anew.
+            // A new leader probes the logs of all followers again.
             return Ok(lost.is_some());
         }
         if begin.elapsed() > WITHIN {
@@ -111,8 +112,8 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
     Ok(lost.is_some())
 }
 
-/// All disks fill up by what is written. Puts must be refused for that reason and deletes taken, and when there is
-/// room again puts must be taken, without a restart of anybody.
+/// Fills all disks with writes. Puts must then be rejected with `DiskFull` while deletes succeed. Once there is space
+/// again, puts must succeed without a restart.
 pub async fn fill_all_disks(cluster: &mut Cluster, rng: &mut Rng) -> Result<(), String> {
     for machine in cluster.machines.values() {
         let disk = &machine.disk;

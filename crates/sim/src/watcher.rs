@@ -1,10 +1,10 @@
-//! What is seen of all nodes together, and what must hold of it at every moment.
+//! Observes all nodes and checks these invariants throughout a run:
 //!
-//! * An entry is the same on every node that applies it, and so is what it does (*agreement*).
-//! * A node applies entries without a gap, but for those that a snapshot brought.
-//! * Now and then, at the same entries on all nodes, the whole contents of the state are compared.
-//! * A term has one leader.
-//! * On each node `purged <= applied <= last`.
+//! * Every node applies the same entry at each index, with the same outcome (*agreement*).
+//! * A node applies entries without gaps, except for those covered by a snapshot.
+//! * All nodes have the same contents at the same index. This is checked periodically.
+//! * A term has at most one leader.
+//! * On each node `purged <= applied`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// What each entry did, by its index, and who said so first.
+    /// By log index: the hash of the entry and its outcomes, and the first node that applied it.
     applied: BTreeMap<u64, (u64, NodeId)>,
-    /// The last entry that a start of a node applied.
+    /// The last index applied by each node incarnation.
     last: BTreeMap<(NodeId, u64), u64>,
-    /// Snapshots that a node was sent: which node, and up to which entry.
+    /// Snapshots sent, as `(destination node, last index)`.
     brought: BTreeSet<(NodeId, u64)>,
-    /// The contents after an entry.
+    /// By log index: the hash of the contents, and the first node that reported it.
     contents: BTreeMap<u64, (u64, NodeId)>,
     leaders: BTreeMap<u64, NodeId>,
     compared: u64,
@@ -32,19 +32,19 @@ struct Seen {
     violations: Vec<String>,
 }
 
-/// See the module's page.
+/// The invariant checker that all nodes report to.
 #[derive(Debug)]
 pub struct Watcher {
     seen: Mutex<Seen>,
-    /// After every so many entries the contents are compared.
+    /// Number of entries between two comparisons of the contents.
     every: u64,
 }
 
-/// The node of a start, for as long as it runs.
+/// Holds a node incarnation while it is running.
 pub type NodeCell = Arc<Mutex<Option<Node>>>;
 
 impl Watcher {
-    /// Compares contents after every so many entries.
+    /// Creates a watcher that compares contents after every `every` entries.
     pub fn new(every: u64) -> Arc<Self> {
         Arc::new(Self {
             seen: Mutex::default(),
@@ -52,21 +52,21 @@ impl Watcher {
         })
     }
 
-    /// Something does not hold.
+    /// Records a violation.
     pub fn violation(&self, text: String) {
         let mut seen = self.seen.lock();
-        // The first ones tell; the others follow from them.
+        // Keep only the first violations. Later ones are usually consequences.
         if seen.violations.len() < 20 {
             seen.violations.push(text);
         }
     }
 
-    /// What did not hold so far.
+    /// Returns the violations so far.
     pub fn violations(&self) -> Vec<String> {
         self.seen.lock().violations.clone()
     }
 
-    /// A node is sent a snapshot.
+    /// Records that a snapshot was sent to a node.
     pub fn snapshot_sent(&self, to: NodeId, index: u64) {
         let seen = &mut *self.seen.lock();
         seen.brought.insert((to, index));
@@ -83,13 +83,13 @@ impl Watcher {
         self.seen.lock().compared
     }
 
-    /// The greatest term in which anybody was seen to lead.
+    /// The highest term in which a leader was seen.
     pub fn greatest_term(&self) -> u64 {
         let seen = self.seen.lock();
         seen.leaders.last_key_value().map_or(0, |(term, _)| *term)
     }
 
-    /// What listens to a start of a node.
+    /// Returns the apply listener for one incarnation of a node.
     pub fn listener(self: &Arc<Self>, id: NodeId, start: u64, node: NodeCell) -> ApplyListener {
         let watcher = Arc::clone(self);
         Arc::new(move |entry: &Entry, outcomes: &[Outcome]| {
@@ -99,7 +99,7 @@ impl Watcher {
                 return;
             }
             let node = node.lock().clone();
-            // What cannot be read is told elsewhere.
+            // Read errors are reported elsewhere.
             if let Some(Ok(hash)) = node.map(|node| node.content_hash()) {
                 watcher.contents(id, index, hash);
             }
@@ -126,7 +126,7 @@ impl Watcher {
         }
     }
 
-    /// The contents of a node after an entry.
+    /// Compares a node's content hash at a log index with that of the other nodes.
     pub fn contents(&self, id: NodeId, index: u64, hash: u64) {
         let seen = &mut *self.seen.lock();
         seen.compared += 1;
@@ -137,7 +137,7 @@ impl Watcher {
         }
     }
 
-    /// Looks at what a node says of itself.
+    /// Checks the invariants on a node's status.
     pub fn look(&self, status: &Status) {
         if status.role == Role::Leader {
             let first = {
@@ -151,7 +151,7 @@ impl Watcher {
         }
         let applied = status.applied.map(|id| id.index);
         let purged = status.purged.map(|id| id.index);
-        // These two are told by consensus, the other one by the state itself, which may be ahead.
+        // Consensus reports `purged`, and the state machine, which may be ahead, reports `applied`.
         if purged > applied {
             self.violation(format!("purged what was not applied: {status:?}"));
         }

@@ -1,4 +1,4 @@
-//! Disks that are full, or lose the end of a log, or have no hard links.
+//! Full disks, lost log tails, and file systems without hard links.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenarios::{booted, change, fill, finish, follower_of, load, promote, simulate};
 
-/// One disk after the other has no room, or almost none: the others go on, and the node does too when there is room.
+/// One disk at a time is full or almost full. The other nodes continue, and the affected node resumes once it has
+/// space.
 #[test]
 fn s10_enospc() {
     simulate(async {
@@ -25,7 +26,7 @@ fn s10_enospc() {
                 disk.set_capacity(disk.used_bytes() + room);
                 let other = *cluster.alive().iter().rfind(|&&other| other != id).unwrap();
                 for n in 0..40_u8 {
-                    // The others go on, once they know that it left.
+                    // Writes may fail until the other nodes notice that this node has dropped out.
                     let _ = cluster
                         .node(other)
                         .propose(put(&[n], &[n; 900], None))
@@ -43,8 +44,8 @@ fn s10_enospc() {
     });
 }
 
-/// A leader that cannot write its memtables lets somebody else lead before anybody waits for long, and works on when
-/// there is room.
+/// A leader that cannot flush its memtables transfers leadership before writes stall for long, and catches up once it
+/// has space.
 #[test]
 fn s10_a_leader_with_a_full_disk_hands_over() {
     simulate(async {
@@ -72,7 +73,7 @@ fn s10_a_leader_with_a_full_disk_hands_over() {
     });
 }
 
-/// Whatever fills them up, room that deletes make is enough.
+/// When all disks are full, deleting data frees enough space to accept writes again.
 #[test]
 fn s10_full_disks_everywhere_are_emptied_by_deleting() {
     simulate(async {
@@ -98,17 +99,17 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
             }
         };
         assert!(matches!(refused, Error::DiskFull), "{refused:?}");
-        // Whichever node is asked, as soon as it was told.
+        // Every node rejects writes once it has learned that the disks are full.
         sleep(Duration::from_millis(500)).await;
         for id in 1..=3 {
             let told = cluster.node(id).propose(put(b"k", &[7; 3000], None)).await;
-            // Merges may have made room meanwhile.
+            // Compactions may have freed space meanwhile.
             assert!(
                 matches!(told, Ok(_) | Err(Error::DiskFull)),
                 "node {id}: {told:?}"
             );
         }
-        // What makes room is not refused for what comes with it.
+        // A delete is accepted even if it is forwarded together with a put that is rejected.
         let other = cluster.node(follower_of(&cluster, leader));
         let beside = tokio::join!(
             other.propose(put(b"k", &[7; 3000], None)),
@@ -130,7 +131,7 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
     });
 }
 
-/// The log was purged, so consensus wants to know what is in the files; and there is no byte left to flush.
+/// The log was purged, so consensus needs the position stored in the state files, and there is no space to flush.
 #[test]
 fn s10_nodes_start_on_full_disks_and_are_emptied_then() {
     simulate(async {
@@ -156,9 +157,9 @@ fn s10_nodes_start_on_full_disks_and_are_emptied_then() {
         let emptied = cluster.node(leader).propose(delete_range(b"", b"z")).await;
         emptied.unwrap();
         for id in 1..=3 {
-            // It can be stopped, too, whatever waits for room.
+            // Shutdown completes even while work is waiting for space.
             let stopped = timeout(Duration::from_secs(5), cluster.node(id).shutdown()).await;
-            // What cannot be flushed is in the log.
+            // A flush error is acceptable, because the log has the data.
             let _ = stopped.expect("it is stopped in time");
             cluster.kill(id, None);
         }
@@ -166,7 +167,7 @@ fn s10_nodes_start_on_full_disks_and_are_emptied_then() {
     });
 }
 
-/// The same in small, and room that comes from outside.
+/// All disks fill up, and space is then added externally.
 #[test]
 fn s10_full_disks_everywhere() {
     for seed in 0..4 {
@@ -179,7 +180,7 @@ fn s10_full_disks_everywhere() {
     }
 }
 
-/// The follower is needed: a third node is down.
+/// The third node is down, so the quorum needs the follower.
 #[test]
 fn s04_a_follower_that_lost_the_end_of_its_log_is_brought_up_to_date() {
     for seed in 0..4 {

@@ -1,4 +1,4 @@
-//! Times to live, whatever the wall clocks say.
+//! TTLs under wall-clock skew and jumps.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,14 +23,14 @@ fn set_wall(cluster: &Cluster, id: NodeId, ahead_ms: i64) {
         .store(ahead_ms, Ordering::Relaxed);
 }
 
-/// Whether somebody gets a lock through this node.
+/// Tries to acquire a lock through node `id` and returns whether that succeeded.
 async fn gets(cluster: &Cluster, id: NodeId, name: u8, ttl: Duration) -> bool {
     let node = cluster.node(id);
     let written = node.propose(take(&node, name, ttl)).await.unwrap();
     matches!(written.outcome, Outcome::Written { .. })
 }
 
-/// Whether the lock is there, seen through this node.
+/// Whether a read on node `id` finds the lock held.
 async fn is_held(cluster: &Cluster, id: NodeId, name: u8, level: ReadLevel) -> bool {
     let point = cluster.node(id).read_barrier(level).await.unwrap();
     let key = format!("lock.{name}");
@@ -41,7 +41,7 @@ async fn is_taken(cluster: &Cluster, id: NodeId, name: u8) -> bool {
     is_held(cluster, id, name, ReadLevel::Linearizable).await
 }
 
-/// Stops all nodes for a while.
+/// Stops all nodes for `pause`, restarts them and returns the new leader.
 async fn restart(cluster: &mut Cluster, pause: Duration) -> NodeId {
     let ids = cluster.alive();
     ids.iter().for_each(|&id| cluster.kill(id, None));
@@ -100,7 +100,7 @@ fn a_leader_whose_clock_is_wrong_for_a_moment_takes_nothing_away() {
     });
 }
 
-/// One node alone: its clock is the majority's.
+/// In a single-node cluster, that node's clock is the quorum's clock.
 #[test]
 fn a_clock_that_is_corrected_changes_times_to_live_by_a_small_part() {
     simulate(async {
@@ -119,7 +119,7 @@ fn a_clock_that_is_corrected_changes_times_to_live_by_a_small_part() {
     });
 }
 
-/// As a leader of the last build left it whose clock was an hour ahead.
+/// Cluster time is an hour ahead, as left by a previous build's leader with a fast clock.
 #[test]
 fn time_that_is_ahead_goes_on_and_new_locks_live_as_long_as_they_should() {
     simulate(async {
@@ -160,7 +160,8 @@ fn after_a_stop_of_all_nodes_the_clocks_of_a_majority_count() {
     });
 }
 
-/// Time began behind, as two nodes answered and the clock of one was. When all three answer, it must not leap.
+/// Cluster time restarts behind, because one of only two running nodes has a slow clock. It must not jump forward when
+/// all three restart.
 #[test]
 fn a_second_stop_of_all_nodes_ends_no_lock() {
     simulate(async {
@@ -194,7 +195,7 @@ fn whoever_leads_next_goes_on_with_the_time() {
         assert!(gets(&cluster, first, 0, seconds(60)).await);
         sleep(seconds(10)).await;
         let mut leader = first;
-        // Each is started anew in turn, so that none knows by itself.
+        // Restart each leader in turn, so that no node remembers the cluster time from the start.
         for _ in 0..4 {
             cluster.kill(leader, None);
             let next = cluster.wait_for_leader().await.unwrap();
@@ -208,7 +209,7 @@ fn whoever_leads_next_goes_on_with_the_time() {
     });
 }
 
-/// Also for who is the first to read for long, and for who asks no majority.
+/// This includes the first read after a long idle period, and reads that contact no quorum.
 #[test]
 fn what_has_expired_is_gone_for_every_reader() {
     simulate(async {
@@ -233,7 +234,7 @@ fn what_has_expired_is_gone_for_every_reader() {
     });
 }
 
-/// A leader of the build before knows moments only, and goes by its wall clock.
+/// A leader with the previous build supports only absolute expiry times, which it compares with its wall clock.
 #[test]
 fn an_older_leader_is_sent_moments_by_its_own_clock() {
     simulate(async {
@@ -243,7 +244,7 @@ fn an_older_leader_is_sent_moments_by_its_own_clock() {
         for (name, ahead) in [-HOUR_MS, HOUR_MS].into_iter().enumerate() {
             let name = name as u8;
             set_wall(&cluster, follower, ahead);
-            // Back after a while in which nothing was written: what it knows of the time is old.
+            // The follower restarts after an idle period, so its last known cluster time is stale.
             cluster.kill(follower, None);
             sleep(seconds(30)).await;
             cluster.start(follower).await.unwrap();

@@ -1,4 +1,4 @@
-//! The level of formats: when it can be raised, who is let in then, and that there is nothing between two levels.
+//! Format version upgrades: their preconditions, which builds may join afterwards, and their atomicity.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::scenarios::{booted, change, fill, finish, follower_of, load, promote,
 async fn lead(cluster: &Cluster, id: NodeId) -> Node {
     while cluster.wait_for_leader().await.unwrap() != id {
         let leader = cluster.wait_for_leader().await.unwrap();
-        // It may have been lost meanwhile.
+        // The node may have lost leadership meanwhile.
         let _ = cluster.node(leader).transfer(id).await;
     }
     cluster.node(id)
@@ -24,14 +24,14 @@ fn levels(cluster: &Cluster) -> Vec<u16> {
     alive.map(|id| cluster.node(id).level()).collect()
 }
 
-/// Stops a node and starts it with a build that knows this level.
+/// Restarts a node with a build that supports format version `level`.
 async fn change_build(cluster: &mut Cluster, id: NodeId, level: u16) -> firn_replica::Result<()> {
     cluster.kill(id, None);
     cluster.net.set_version(id, level);
     cluster.start(id).await
 }
 
-/// The level must be on every disk before anything that came with it.
+/// A node must persist the new format version before any data that needs it.
 #[test]
 fn full_disks_do_not_stop_who_is_raised() {
     simulate(async {
@@ -74,7 +74,7 @@ fn s50_the_level_is_raised_when_every_member_knows_it() {
         refused(&cluster, "node 3 at sim:3 cannot be reached").await;
         cluster.net.set_version(3, formats::NEWEST);
         cluster.start(3).await.unwrap();
-        // Entries of all kinds from a leader of the other build, and back.
+        // Replicate entries from a leader with the old build, then switch back.
         change_build(&mut cluster, 2, 1).await.unwrap();
         lead(&cluster, 2).await;
         sleep(Duration::from_secs(1)).await;
@@ -92,7 +92,7 @@ fn s50_the_level_is_raised_when_every_member_knows_it() {
             sleep(Duration::from_millis(10)).await;
         }
 
-        // Whoever comes by a snapshot has the level too, and each keeps it over a restart.
+        // A node that joins by snapshot gets the format version too, and every node keeps it across a restart.
         fill(&cluster, 1, 400).await;
         cluster.node(1).snapshot().await.unwrap();
         sleep(Duration::from_secs(4)).await;
@@ -112,7 +112,7 @@ fn s50_the_level_is_raised_when_every_member_knows_it() {
         }
         assert_eq!(levels(&cluster), [formats::NEWEST; 4]);
 
-        // The older build does not start there any more; with an empty disk nobody talks to it.
+        // The old build rejects the upgraded directory. With an empty disk it starts, but its peers reject it.
         let error = change_build(&mut cluster, 4, 1)
             .await
             .unwrap_err()
@@ -137,8 +137,8 @@ fn s50_the_level_is_raised_when_every_member_knows_it() {
     });
 }
 
-/// All disks stop at the same operation of an upgrade, then the power is gone. Afterwards all have the old level or all
-/// have the new one, and it can be raised as if nothing had been.
+/// All disks fail at the same operation of an upgrade, then lose power. Afterwards all nodes have the same format
+/// version, old or new, and the upgrade can be repeated.
 #[test]
 fn s51_power_is_lost_at_every_step_of_an_upgrade() {
     let (mut old, mut new) = (0, 0);

@@ -1,4 +1,4 @@
-//! What the log costs on disk, and how much of it there is.
+//! I/O cost and size of the Raft log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::scenarios::{booted, booted_with, change, fill, follower_of, promote, simulate};
 
-/// What a node did to its disk: the kind, the file, where and how much.
+/// A node's mutating disk operations: kind, path, offset and length.
 type Trace = Arc<Mutex<Vec<(OpKind, String, u64, u64)>>>;
 
 fn traced(cluster: &Cluster, id: NodeId) -> Trace {
@@ -31,8 +31,8 @@ fn traced(cluster: &Cluster, id: NodeId) -> Trace {
     trace
 }
 
-/// An entry is one write of the log on each node, where the one before ended, and at most one sync; many
-/// entries together share them. Nothing else is written.
+/// On each node an entry costs one sequential log write and at most one sync, which concurrent writes share. Nothing
+/// else is written.
 #[test]
 fn entries_cost_one_write_and_one_sync_each_at_most() {
     simulate(async {
@@ -52,7 +52,7 @@ fn entries_cost_one_write_and_one_sync_each_at_most() {
         for n in 0..entries {
             node.propose(put(&[n], b"v", None)).await.unwrap();
         }
-        // Before the logs are idle and leave a marker.
+        // Check before the logs become idle and append a marker.
         sleep(Duration::from_millis(100)).await;
         for trace in &traces {
             let trace = std::mem::take(&mut *trace.lock());
@@ -113,7 +113,7 @@ fn log_sizes(cluster: &Cluster) -> Vec<(NodeId, u64)> {
     machines.map(|(&id, m)| (id, size(&m.disk))).collect()
 }
 
-/// Entries that stay for followers that were away for a moment do not keep more log than there may be.
+/// Entries retained for briefly absent followers do not push the log past its size limit.
 #[test]
 fn the_log_is_bounded_where_entries_are_large() {
     simulate(async {
@@ -129,7 +129,7 @@ fn the_log_is_bounded_where_entries_are_large() {
             if n % 30 < 29 {
                 continue;
             }
-            // A snapshot, and then what it has goes.
+            // Wait for a snapshot and the log purge that follows it.
             sleep(Duration::from_secs(4)).await;
             for (id, bytes) in log_sizes(&cluster) {
                 assert!(bytes < 300 << 10, "node {id}, entry {n}: {bytes} bytes");
@@ -139,14 +139,14 @@ fn the_log_is_bounded_where_entries_are_large() {
     });
 }
 
-/// A node that joins gets one snapshot and then what was written meanwhile, although that is more than the
-/// log keeps otherwise.
+/// A joining node needs only one snapshot. The entries written meanwhile are retained for it, even beyond the usual log
+/// size limit.
 #[test]
 fn a_node_joins_beside_a_load_of_large_entries() {
     simulate(async {
         let (mut cluster, leader) = booted(44, 3).await;
         let node = cluster.node(leader);
-        // Nothing that can be compressed: it takes seconds to send.
+        // Incompressible values, so that the snapshot takes seconds to send.
         let mut rng = Rng::new(44);
         let mut large = move |n: u32| {
             let value: Vec<u8> = (0..512)
@@ -157,7 +157,7 @@ fn a_node_joins_beside_a_load_of_large_entries() {
         for n in 0..200 {
             node.propose(large(n)).await.unwrap();
         }
-        // A snapshot, and then what it has goes.
+        // Wait for a snapshot and the log purge that follows it.
         sleep(Duration::from_secs(4)).await;
         cluster.net.set_weather(Weather {
             most_ms: 60,
@@ -196,7 +196,7 @@ fn a_node_joins_beside_a_load_of_large_entries() {
     });
 }
 
-/// A namespace that was written once does not keep the log of all that came after.
+/// A namespace that was written only once does not prevent purging the log.
 #[test]
 fn the_log_is_bounded_beside_an_idle_namespace() {
     simulate(async {
@@ -217,7 +217,7 @@ fn the_log_is_bounded_beside_an_idle_namespace() {
                 most = most.max(bytes);
             }
         }
-        // A megabyte was written, and more log than is kept at once.
+        // A megabyte was written in total, and the log exceeded its snapshot threshold.
         assert!(most > 48 << 10, "{most}");
         cluster.settle().await.unwrap();
         for id in 1..=3 {

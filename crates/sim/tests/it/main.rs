@@ -1,4 +1,4 @@
-//! The simulator's tests: scenarios with a script, seeds, and bugs that must be found.
+//! The simulator's tests: scripted scenarios, seeded runs, and planted bugs that must be found.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod disks;

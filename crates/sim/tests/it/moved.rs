@@ -1,4 +1,4 @@
-//! Nodes that come back under other addresses.
+//! Nodes that restart with new addresses.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn place(id: NodeId, round: u64) -> Member {
     }
 }
 
-/// Every node tells every other one where it is, as servers do, until all have it in their membership.
+/// Announces the moved nodes' addresses to all other nodes, as servers do, until every membership has them.
 async fn tell_all(cluster: &Cluster, round: u64, moved: &[NodeId]) {
     let begin = Instant::now();
     let is_known = |id: NodeId| {
@@ -33,7 +33,7 @@ async fn tell_all(cluster: &Cluster, round: u64, moved: &[NodeId]) {
     while !moved.iter().all(|&id| is_known(id)) {
         for &id in moved {
             for other in cluster.alive().into_iter().filter(|&other| other != id) {
-                // Who leads, and whether it can be reached, changes all the while.
+                // Ignore errors, because the leader and its reachability keep changing.
                 let _ = cluster.node(id).tell_where(other, place(id, round)).await;
             }
             let node = cluster.node(id);
@@ -58,13 +58,13 @@ fn s47_nodes_move() {
             let (mut cluster, leader) = booted(seed, 3).await;
             let load = load(&mut cluster);
             sleep(Duration::from_millis(500)).await;
-            // One, while the others go on.
+            // Move one node while the others keep running.
             let one = follower_of(&cluster, leader);
             cluster.kill(one, Some(CrashMode::DropUnsynced));
             cluster.net.relocate(one, &place(one, 1).address);
             cluster.start(one).await.unwrap();
             tell_all(&cluster, 1, &[one]).await;
-            // Then all at once. Of where the others are each hears as from their HTTP doors.
+            // Move all nodes at once. Each learns the others' addresses as if by discovery over HTTP.
             let ids: Vec<NodeId> = cluster.machines.keys().copied().collect();
             for &id in &ids {
                 cluster.kill(id, Some(CrashMode::DropUnsynced));
@@ -77,7 +77,7 @@ fn s47_nodes_move() {
                 }
             }
             tell_all(&cluster, 2, &ids).await;
-            // An address at which nobody is does not come into the membership, and a stranger is told so.
+            // An unreachable address is rejected and does not enter the membership.
             let leader = cluster.wait_for_leader().await.unwrap();
             let other = follower_of(&cluster, leader);
             let told = cluster

@@ -1,4 +1,4 @@
-//! Bugs on purpose: each must be found within so many seeds. `cargo xtask sim --planted` runs this.
+//! Planted bugs, each of which must be found within a given number of seeds. Run with `cargo xtask sim --planted`.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use firn_replica::planted::{Bug, plant};
 use firn_sim::stage::perform;
 use firn_sim::swarm::{Fault, Plan};
 
-/// How many seeds until the bug shows, at most `most`; `None` if it does not.
+/// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `most` seeds do not.
 fn seeds_until(bug: Bug, faults: &[Fault], most: u64) -> Option<(u64, String)> {
     plant(Some(bug));
     let found = (0..most).find_map(|seed| {
@@ -26,7 +26,7 @@ fn seeds_until(bug: Bug, faults: &[Fault], most: u64) -> Option<(u64, String)> {
 #[test]
 fn s42_planted_bugs_are_found() {
     use Fault::*;
-    // The faults that bring it to light, and within how many seeds.
+    // Each bug, the faults that expose it, and the maximum number of seeds.
     let rows: [(Bug, &[Fault], u64); 20] = [
         (Bug::EarlyAck, &[], 40),
         (Bug::LostVote, &[], 150),

@@ -1,4 +1,4 @@
-//! Damaged tables that other nodes refill, and nodes of two builds, of which one cannot.
+//! Repair of corrupt SSTables from peers, including clusters in which an older build does not support it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::scenarios::{booted, fill, finish, load, simulate};
 
-/// Damages the largest table of a node, at so many fifths of it, and has the node notice.
+/// Corrupts a node's largest SSTable at `fifths`/5 of its length and makes the node detect that.
 fn damage(cluster: &Cluster, id: NodeId, fifths: u64) {
     let disk = &cluster.machines[&id].disk;
     let bytes = |file: &PathBuf| disk.read_file(file).unwrap().len();
@@ -25,7 +25,7 @@ fn damage(cluster: &Cluster, id: NodeId, fifths: u64) {
     assert_eq!(problems(cluster, id).len(), 1);
 }
 
-/// What a node finds damaged.
+/// Verifies a node's files and returns the problems found.
 fn problems(cluster: &Cluster, id: NodeId) -> Vec<String> {
     let report = cluster.node(id).db().verify().unwrap();
     report.problems.iter().map(ToString::to_string).collect()
@@ -44,7 +44,7 @@ fn s08_bitrot_everywhere_different() {
         for id in 1..=3 {
             damage(&cluster, id, id);
         }
-        // Entries go on meanwhile.
+        // Writes continue during the repair.
         sleep(Duration::from_secs(1)).await;
         let leader = cluster.wait_for_leader().await.unwrap();
         let other = put(b"other", b"value", None);
@@ -69,7 +69,7 @@ fn s08_bitrot_everywhere_different() {
             let counters = cluster.node(id).db().stats().counters;
             assert_eq!(counters.tables_refilled, 1, "node {id}");
         }
-        // It lasts.
+        // The repair survives a power loss.
         for id in 1..=3 {
             cluster.kill(id, Some(CrashMode::DropUnsynced));
         }
@@ -82,7 +82,7 @@ fn s08_bitrot_everywhere_different() {
     });
 }
 
-/// Why tables are not refilled.
+/// Collects the reasons why SSTables could not be repaired.
 #[derive(Default)]
 struct Reasons(Mutex<Vec<String>>);
 
@@ -94,7 +94,7 @@ impl EventListener for Reasons {
     }
 }
 
-/// Whoever has what a node lacks comes back later. That it is waited for is told once.
+/// The peers that have the missing data come back later. The node reports only once that it is waiting for them.
 #[test]
 fn s08_bitrot_while_alone() {
     simulate(async {
@@ -125,7 +125,7 @@ fn s08_bitrot_while_alone() {
     });
 }
 
-/// Another build runs on a node, after a power cut at that.
+/// Cuts a node's power and restarts it with another build.
 async fn change_build(cluster: &mut Cluster, id: NodeId, version: u16) {
     cluster.kill(id, Some(CrashMode::DropUnsynced));
     cluster.net.set_version(id, version);
@@ -133,8 +133,7 @@ async fn change_build(cluster: &mut Cluster, id: NodeId, version: u16) {
     cluster.wait_for_leader().await.unwrap();
 }
 
-/// Under load from one build to the next, with a step back. Nodes of the newer one refill each other; nothing else
-/// happens between them and one of the older.
+/// A rolling upgrade under load, with one downgrade. Only nodes with the newer build repair each other.
 #[test]
 fn s39_two_builds() {
     simulate(async {
@@ -167,7 +166,7 @@ fn s39_two_builds() {
         assert_eq!(damaged(&cluster), [1, 2, 3]);
         sleep(Duration::from_secs(60)).await;
         assert_eq!(damaged(&cluster), [3], "each has what the other lacks");
-        // Back, and forth.
+        // Downgrade one node, then upgrade again.
         change_build(&mut cluster, 1, 0).await;
         sleep(Duration::from_secs(5)).await;
         assert_eq!(damaged(&cluster), [3]);

@@ -1,5 +1,5 @@
-//! Faults with a script. Names begin with the number that `docs/testing.md` lists them by; those that
-//! need no script are found by seeds (see `seeds.rs`).
+//! Scripted fault scenarios. Test names start with the scenario's number in `docs/testing.md`. Scenarios that need no
+//! script are covered by seeded runs in `seeds.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use firn_sim::damage::{Target, files};
 use firn_sim::stage;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Runs a script to its end, without a panic of anybody.
+/// Runs a scenario to completion and asserts that no task panicked.
 pub(crate) fn simulate<T>(work: impl Future<Output = T>) -> T {
     let (result, panics) = stage::simulate(work);
     assert_eq!(panics, Vec::<String>::new());
@@ -54,7 +54,7 @@ pub(crate) async fn fill(cluster: &Cluster, through: NodeId, keys: u64) {
     }
 }
 
-/// Everything heals; nothing that clients were told was wrong.
+/// Heals all faults and asserts that the client history has no violations.
 pub(crate) async fn finish(mut cluster: Cluster, load: Load) {
     cluster.heal();
     let mut history = load.end().await;
@@ -87,7 +87,7 @@ async fn replace(cluster: &mut Cluster, old: NodeId, new: NodeId) {
     promote(&node, new).await;
 }
 
-/// Changes members, and tries again while another change is on its way or a node is behind.
+/// Changes the membership, retrying while another change is in progress or a node is lagging.
 pub(crate) async fn change(node: &firn_replica::Node, change: MemberChange) {
     let mut tries = 0;
     while let Err(error) = node.change_members(change.clone()).await {
@@ -155,7 +155,7 @@ fn s01_leader_kill() {
                 };
                 let most = cluster.settings.timing.election_max * 2;
                 let took = begin.elapsed();
-                // Two nodes may stand at once, which takes one more round.
+                // A split vote costs one more election round.
                 assert!(took < most * 2, "{took:?}");
                 sleep(Duration::from_millis(300)).await;
                 cluster.start(leader).await.unwrap();
@@ -209,7 +209,7 @@ fn s06_bitrot_sstable() {
         let bytes = |file: &PathBuf| disk.read_file(file).unwrap().len();
         let table = tables.iter().max_by_key(|file| bytes(file)).unwrap();
         disk.flip_bit(table, bytes(table) as u64 / 2, 1).unwrap();
-        // Where the block is may be read when the node starts.
+        // The corrupt block may be read at startup, in which case the node refuses to start.
         let Ok(()) = cluster.start(hurt).await else {
             return;
         };
@@ -262,7 +262,7 @@ fn s07_bitrot_names() {
     });
 }
 
-/// A bit in another block on each node: what one lacks the others have.
+/// A failed WAL fsync stops the leader, and the other nodes continue.
 #[test]
 fn s09_fsync_eio_once() {
     simulate(async {
@@ -282,7 +282,7 @@ fn s09_fsync_eio_once() {
         let other = follower_of(&cluster, leader);
         let written = cluster.node(other).propose(put(b"k", b"v", None)).await;
         written.unwrap();
-        // Its disk lost what was not synced; what it had promised it still has.
+        // The disk lost its unsynced data but kept everything that the node acknowledged.
         cluster.kill(leader, Some(CrashMode::DropUnsynced));
         cluster.start(leader).await.unwrap();
         finish(cluster, load).await;
@@ -310,8 +310,8 @@ fn s11_slow_disk_leader() {
     });
 }
 
-/// A follower dies at every operation on its disk, one after the other, while it takes writes,
-/// flushes, compacts, makes snapshots, purges and is sent snapshots.
+/// Crashes a follower at each disk operation in turn, while it applies writes, flushes, compacts, purges, and creates
+/// and receives snapshots.
 #[test]
 fn s12_s13_crash_at_every_io() {
     simulate(async {
@@ -333,7 +333,7 @@ fn s12_s13_crash_at_every_io() {
             cluster.kill(victim, Some(modes[round as usize % 3]));
             cluster.verify(victim).unwrap();
             if round % 10 == 9 {
-                // Long enough that it needs a snapshot.
+                // Keep the follower down long enough that it needs a snapshot.
                 let leader = cluster.wait_for_leader().await.unwrap();
                 fill(&cluster, leader, 60).await;
                 cluster.node(leader).snapshot().await.unwrap();
@@ -361,7 +361,7 @@ fn s14_purge_vs_snapshot() {
         cluster.settle().await.unwrap();
         let node = cluster.node(away);
         assert!(node.status().purged.unwrap().index >= purged);
-        // And again after a restart, from what was installed.
+        // The node also recovers from the installed snapshot after a restart.
         cluster.kill(away, Some(CrashMode::DropUnsynced));
         cluster.start(away).await.unwrap();
         cluster.settle().await.unwrap();
@@ -377,7 +377,7 @@ fn s15_a_damaged_snapshot_is_refused() {
         cluster.kill(away, None);
         fill(&cluster, leader, 400).await;
         let disk = cluster.machines[&leader].disk.clone();
-        // The whole table, so that no compaction can take it away unseen.
+        // Corrupt every table throughout, so that no compaction can drop the corruption unnoticed.
         for table in files(&disk, Target::Tables) {
             let len = disk.read_file(&table).unwrap().len() as u64;
             for at in (100..len).step_by(1000) {
@@ -391,7 +391,7 @@ fn s15_a_damaged_snapshot_is_refused() {
         let node = cluster.node(away);
         assert!(node.content_hash().is_ok(), "damage does not spread");
         assert_eq!(node.status().failure, None);
-        // Who cannot bring others up to date does not lead.
+        // A node that cannot bring its followers up to date must not stay leader.
         let damaged = cluster.node(leader).status();
         assert_eq!(damaged.role, Role::Stopped, "{damaged:?}");
         let next = cluster.wait_for_leader().await.unwrap();
@@ -429,7 +429,7 @@ fn s16_isolate_leader() {
     });
 }
 
-/// It cannot know that somebody else leads, but that no majority answers.
+/// An isolated leader cannot know about a new leader, but it does know that no quorum responds.
 #[test]
 fn s16_a_leader_without_a_majority_says_so_and_refuses_at_once() {
     simulate(async {
@@ -466,7 +466,7 @@ fn s17_bridge() {
     simulate(async {
         let (mut cluster, leader) = booted(17, 5).await;
         let load = load(&mut cluster);
-        // The leader reaches one node, which reaches all; these elect somebody else.
+        // The leader reaches only one node, which reaches all nodes. The others elect a new leader.
         let bridge = follower_of(&cluster, leader);
         for id in 1..=5 {
             if id != leader && id != bridge {
@@ -511,7 +511,7 @@ fn s18_one_way() {
     }
 }
 
-/// A leader that hands over says nothing from then on. Who should lead lacks an entry, and nobody else is there.
+/// A leader stops sending heartbeats during a transfer. Here the target lacks an entry and the third node is down.
 #[test]
 fn s25_who_handed_over_in_vain_leads_again() {
     simulate(async {
@@ -534,13 +534,13 @@ fn s25_who_handed_over_in_vain_leads_again() {
         let leader = cluster.wait_for_leader().await.unwrap();
         let written = cluster.node(leader).propose(put(b"k", b"1", None)).await;
         written.unwrap();
-        // Done or not: it was answered.
+        // The write may succeed or fail, but it must get a response.
         let _ = late.await.unwrap();
         cluster.settle().await.unwrap();
     });
 }
 
-/// As in a container that has a part of a processor: no node ever looks up in time twice in a row.
+/// As in a CPU-throttled container, no node runs on time for two ticks in a row.
 #[test]
 fn machines_that_are_never_in_time_elect_a_leader() {
     simulate(async {
@@ -563,7 +563,7 @@ fn machines_that_are_never_in_time_elect_a_leader() {
     });
 }
 
-/// A leader that stood still between being allowed to read and having read.
+/// The leader is paused between its read barrier and the read.
 #[test]
 fn s21_process_pause() {
     simulate(async {
@@ -602,8 +602,8 @@ fn s21_process_pause() {
     });
 }
 
-/// Who gave leadership away has no lease any more, however recently a majority answered: the next leader
-/// does not wait for its end.
+/// A leader gives up its lease when it transfers leadership, however recently a quorum responded, because the next
+/// leader does not wait for the lease to expire.
 #[test]
 fn a_leader_that_hands_over_has_no_lease() {
     simulate(async {
@@ -612,7 +612,7 @@ fn a_leader_that_hands_over_has_no_lease() {
         old.propose(put(b"k", b"1", None)).await.unwrap();
         let point = old.read_barrier(ReadLevel::Lease).await.unwrap();
         assert!(point.lease_term.is_some());
-        // It is heard and hears nobody: not who leads, and not its own end.
+        // The old leader can send but not receive, so it never learns that it was replaced.
         for id in (1..=3).filter(|&id| id != leader) {
             cluster.net.cut(id, leader);
         }
@@ -638,8 +638,8 @@ fn a_leader_that_hands_over_has_no_lease() {
     });
 }
 
-/// The same where consensus hands over by itself, since the leader is no member any more. Nobody tells it
-/// who leads now.
+/// A leader also gives up its lease when consensus transfers leadership because it was removed from the membership. It
+/// is never told about the new leader.
 #[test]
 fn a_leader_that_was_removed_has_no_lease() {
     simulate(async {
@@ -667,7 +667,7 @@ fn a_leader_that_was_removed_has_no_lease() {
             let writer = cluster.node(next);
             let written = writer.propose(put(b"k", value.as_bytes(), None)).await;
             written.unwrap();
-            // It may have ended by then.
+            // The removed node may have stopped by now.
             let read = timeout(Duration::from_millis(1), old.read_barrier(ReadLevel::Lease)).await;
             if let Ok(Ok(point)) = read
                 && point.lease_term.is_some()
@@ -681,8 +681,8 @@ fn a_leader_that_was_removed_has_no_lease() {
     });
 }
 
-/// The leader goes by a lease of a follower that is started again meanwhile, and cannot be reached since.
-/// Another node has not heard of the leader for long: it wants to lead, and needs that follower's vote.
+/// The leader's lease depends on a follower that restarts and is then unreachable. The third node has long lost contact
+/// with the leader and needs that follower's vote to win an election.
 #[test]
 fn a_lease_outlives_a_restart_of_who_granted_it() {
     for seed in 25..35 {
@@ -721,8 +721,8 @@ fn a_lease_outlives_a_restart_of_who_granted_it() {
     }
 }
 
-/// A node that is started again votes when no lease can be left that it granted, and not before; at
-/// once if it granted none, or if the lead is handed over.
+/// A restarted node withholds its vote until any lease that it granted has expired. It votes immediately if it granted
+/// none, or for a leadership transfer.
 #[test]
 fn who_starts_again_votes_when_no_lease_can_be_left() {
     simulate(async {
@@ -730,7 +730,7 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
         fill(&cluster, leader, 5).await;
         let granter = follower_of(&cluster, leader);
         let most = cluster.settings.timing.election_max;
-        // What anybody knows of it is what it answers here.
+        // Isolate all nodes, so that they receive only this test's requests.
         for id in 1..=3 {
             cluster.part(&[id].into());
         }
@@ -770,26 +770,26 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
         assert!(ask(node.clone(), false, false).await, "it would vote now");
         assert_eq!(node.status().role, Role::Follower);
 
-        // The leader that handed over has no lease.
+        // A transfer gets the vote immediately, because the old leader has given up its lease.
         cluster.kill(granter, None);
         cluster.start(granter).await.unwrap();
         let node = cluster.node(granter);
         assert!(!ask(node.clone(), true, false).await);
         assert!(ask(node, true, true).await, "leadership is handed over");
 
-        // It voted for somebody of whom it never heard as a leader: nobody has a lease of it.
+        // The node voted for a candidate that it never saw as leader, so it has granted no lease.
         cluster.kill(granter, None);
         cluster.start(granter).await.unwrap();
         assert!(ask(cluster.node(granter), true, false).await);
 
-        // Who led granted none.
+        // A former leader has granted no lease.
         cluster.kill(leader, None);
         cluster.start(leader).await.unwrap();
         assert!(ask(cluster.node(leader), true, false).await);
     });
 }
 
-/// What nodes promised before a power cut costs no more than the time of one election after it.
+/// Leases granted before a power cut delay the next leader by at most one election timeout.
 #[test]
 fn after_a_power_cut_somebody_leads_soon() {
     for (nodes, most) in [(1, 100), (3, 600), (5, 600)] {
@@ -837,12 +837,13 @@ fn s22_wallclock_jump() {
         };
         assert!(read(leader, b"soon").await);
         sleep(Duration::from_secs(10)).await;
-        // The first read lets time pass.
+        // The first read advances cluster time.
         for id in 1..=3 {
             assert!(!read(id, b"soon").await, "on node {id}");
             assert!(read(id, b"late").await, "on node {id}");
         }
-        // Back by an hour: what is gone stays gone. Forth by an hour: what has two stays.
+        // Expired keys stay expired after a jump back by an hour. A key with two hours left survives a jump forward by
+        // one.
         for jump in [-3_600_000_i64, 3_600_000] {
             for machine in cluster.machines.values() {
                 machine.wall.store(jump, Ordering::Relaxed);
@@ -879,7 +880,7 @@ fn s26_member_replace() {
         assert_eq!(replica.status().role, Role::Learner);
         promote(&node, 4).await;
         assert_eq!(node.status().voters(), [1, 2, 3, 4].into());
-        // Leading goes over to the new one, and the old one leaves.
+        // Transfer leadership to the new node and remove the old leader.
         node.transfer(4).await.unwrap();
         assert_eq!(cluster.wait_for_leader().await.unwrap(), 4);
         let remove = || MemberChange::Remove([leader].into());
@@ -892,7 +893,7 @@ fn s26_member_replace() {
         change(&new, remove()).await;
         assert!(!new.status().membership.nodes.contains_key(&leader));
         cluster.destroy(leader);
-        // Of the three that are left, one is down: nobody may leave who is needed.
+        // One of the three remaining nodes is down, so removing a node that the quorum needs is rejected.
         let others: Vec<NodeId> = (1..=3).filter(|&id| id != leader).collect();
         cluster.kill(others[0], None);
         sleep(Duration::from_secs(2)).await;
@@ -907,7 +908,7 @@ fn s26_member_replace() {
     });
 }
 
-/// The leader dies when both sets of voters count, and nobody asks again.
+/// The leader dies during joint consensus, and no client retries the change.
 #[test]
 fn s26_a_change_that_lost_its_leader_is_ended() {
     simulate(async {
@@ -958,7 +959,7 @@ fn s27_id_reuse() {
         let (mut cluster, leader) = booted(27, 3).await;
         let load = load(&mut cluster);
         fill(&cluster, leader, 50).await;
-        // Another number than the directory's.
+        // Start the directory under another node id.
         let hurt = follower_of(&cluster, leader);
         cluster.kill(hurt, None);
         let disk = cluster.machines[&hurt].disk.clone();
@@ -970,7 +971,7 @@ fn s27_id_reuse() {
             "{error}"
         );
         cluster.machines.remove(&9);
-        // It comes back empty, as if it were new: the others go on without it.
+        // The node comes back with an empty disk, and the others continue without it.
         cluster.machines.get_mut(&hurt).unwrap().disk = Default::default();
         cluster.start(hurt).await.unwrap();
         sleep(Duration::from_secs(3)).await;
@@ -1026,7 +1027,7 @@ fn s29_learner_never_counts() {
         cluster.part(&voters);
         let written = cluster.node(leader).propose(put(b"k", b"v", None)).await;
         assert!(written.is_err(), "one voter and two learners: {written:?}");
-        // Nor does one get a vote that cannot be heard of.
+        // An unreachable learner cannot be promoted.
         cluster.heal();
         let leader = cluster.wait_for_leader().await.unwrap();
         cluster.kill(5, None);
@@ -1046,7 +1047,7 @@ fn s36_follower_forward_loop() {
     simulate(async {
         let (cluster, leader) = booted(36, 3).await;
         let follower = follower_of(&cluster, leader);
-        // Somebody takes it for the leader.
+        // A peer mistakes the follower for the leader.
         let request = Request::Propose(vec![put(b"k", b"v", None)]).encode();
         let answer = cluster.node(follower).handle(request.into()).await;
         let answer = Answer::decode(&answer).unwrap();
@@ -1065,7 +1066,7 @@ fn s36_follower_forward_loop() {
     });
 }
 
-/// What changes said of the keys.
+/// The key space reconstructed from the changefeed.
 #[derive(Default)]
 struct Told {
     next: u64,
@@ -1073,7 +1074,7 @@ struct Told {
 }
 
 impl Told {
-    /// Takes what a node has to tell until `end`; whether it had anything to say at all.
+    /// Consumes a node's changefeed until `end`. Returns whether the node could serve it.
     async fn listen(&mut self, node: &firn_replica::Node, end: Instant) -> bool {
         let barrier = timeout(
             Duration::from_secs(1),
@@ -1082,7 +1083,7 @@ impl Told {
         let Ok(Ok(point)) = barrier.await else {
             return false;
         };
-        // It was started since, and knows nothing of before; or it is being replaced.
+        // The watch fails if the node restarted and lost the earlier changes, or if its state is being replaced.
         let Ok(mut watch) = point.db.watch(WatchOptions::from(SeqNo(self.next))) else {
             return false;
         };
@@ -1147,7 +1148,7 @@ fn s37_changes_across_leaders() {
             for id in 1..=3 {
                 cluster.revive(id).await.unwrap();
             }
-            // Before others forget what it was not told of yet.
+            // Catch up before further restarts discard the changes not yet consumed.
             let node = cluster.node(leader);
             assert!(
                 told.listen(&node, Instant::now()).await,

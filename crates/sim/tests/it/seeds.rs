@@ -1,4 +1,4 @@
-//! Seeds: that one decides everything, those that once found something, and some more.
+//! Seeded runs: determinism, regression seeds, and a sample of other seeds.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -21,7 +21,7 @@ fn sound(plan: Plan) -> Report {
     report
 }
 
-/// Plans with these faults only.
+/// Runs seeds with only these faults and returns the number of faults injected.
 fn only(faults: &[Fault], seeds: std::ops::Range<u64>) -> u64 {
     let mut happened = 0;
     for seed in seeds {
@@ -45,7 +45,7 @@ fn what_was_found_once_is_not_found_again() {
     }
 }
 
-/// Runs seeds, of 3 and 5 nodes in turn.
+/// Runs seeds, alternating between 3 and 5 nodes.
 fn some(seeds: std::ops::Range<u64>) {
     let (mut writes, mut undecided) = (0, 0);
     for seed in seeds {
@@ -57,7 +57,7 @@ fn some(seeds: std::ops::Range<u64>) {
     assert!(undecided <= 1, "{undecided} histories too hard to decide");
 }
 
-// In three tests, which run side by side.
+// Split into three tests so that they run in parallel.
 
 #[test]
 fn some_seeds_are_sound() {
@@ -84,7 +84,7 @@ fn a_seed_decides_everything() {
     assert_ne!(trace(5), trace(6));
 }
 
-/// In another process addresses and hashes are other ones.
+/// Another process has different memory addresses and hash seeds.
 #[test]
 fn a_seed_decides_everything_in_another_process() {
     let trace = |seed: u64| {
@@ -125,7 +125,7 @@ fn s19_flapping() {
     }
 }
 
-/// So many clients that entries are held up for them, among all that may happen.
+/// Enough concurrent clients that the leader delays entries to batch their writes, under random faults.
 #[test]
 fn crowds_of_clients_among_faults() {
     let mut writes = 0;
@@ -133,7 +133,7 @@ fn crowds_of_clients_among_faults() {
         let mut plan = Plan::new(seed, [3, 5][seed as usize % 2]);
         plan.load.clients = 10;
         plan.load.think_ms = 3;
-        // Few calls on each key, or the histories are too hard to decide.
+        // Keep the calls per key few, or the histories become too hard to check.
         plan.load.epoch_ms = 200;
         plan.load.registers = 16;
         plan.length = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! Space that nobody writes for is given back by a cluster, too.
+//! An idle cluster reclaims disk space.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::scenarios::{booted_with, simulate};
 const VALUES: u64 = 400;
 const VALUE_BYTES: usize = 30_000;
 
-/// Bytes of tables and of files with large values on each disk, snapshots included.
+/// Bytes of SSTables and blob files on each disk, including snapshots.
 fn used(cluster: &Cluster) -> Vec<u64> {
     let on = |disk: &MemFs| -> u64 {
         let files = disk.files().into_iter();
@@ -31,7 +31,7 @@ fn used(cluster: &Cluster) -> Vec<u64> {
     machines.map(|machine| on(&machine.disk)).collect()
 }
 
-/// Deletes, and what expires, leave all disks although nobody writes on; so does what the snapshots of the nodes hold.
+/// Deleted and expired data is removed from all disks, including snapshots, without further writes.
 #[test]
 fn an_idle_cluster_gives_space_back() {
     for expires in [false, true] {
@@ -47,7 +47,7 @@ fn an_idle_cluster_gives_space_back() {
             let space = NamespaceId(0);
             for n in 0..VALUES {
                 let mut batch = WriteBatch::new();
-                // What cannot be compressed.
+                // Values that compress poorly.
                 let value: Vec<u8> = (0..VALUE_BYTES as u64)
                     .map(|i| ((i + n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
                     .collect();

@@ -1,4 +1,4 @@
-//! What is read and watched while the state of a node stands still, or is replaced by a snapshot.
+//! Reads and watches while a node's state machine is stalled or replaced by a snapshot.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use crate::scenarios::{booted_with, fill, follower_of, simulate};
 
-/// The leader's engine takes nothing more until it has flushed, which it does not: entries are committed
-/// that are not applied there. Whoever reads now must be told of them.
+/// The leader's engine stalls on a flush, so committed entries remain unapplied there. Reads must wait for those
+/// entries.
 #[test]
 fn a_read_waits_for_what_is_committed_and_not_applied() {
     simulate(async {
@@ -35,7 +35,7 @@ fn a_read_waits_for_what_is_committed_and_not_applied() {
                 let key = format!("key{n:05}").into_bytes();
                 node.propose(put(&key, &[b'v'; 1000], None)).await
             }));
-            // Not all in one entry.
+            // Spread the writes over several entries.
             sleep(Duration::from_millis(5)).await;
         }
         sleep(Duration::from_millis(200)).await;
@@ -80,7 +80,7 @@ fn a_read_waits_for_what_is_committed_and_not_applied() {
     });
 }
 
-/// Takes all that a watch has to tell now.
+/// Consumes all changes that a watch has ready.
 fn listen(watch: &mut Watch, next: &mut u64) -> Result<(), Error> {
     loop {
         match watch.step()? {
@@ -96,8 +96,8 @@ fn listen(watch: &mut Watch, next: &mut u64) -> Result<(), Error> {
     }
 }
 
-/// A watch is open while a snapshot replaces the state of its node: it was told everything up to where it
-/// ends, and who goes on from there is told that what comes next is not known here.
+/// A snapshot replaces a node's state while a watch is open. The watch ends without skipping a change, and resuming
+/// from its position fails with `WatchTooOld`.
 #[test]
 fn a_watch_ends_where_a_snapshot_replaces_its_state() {
     simulate(async {
@@ -134,7 +134,7 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
             }
             other => panic!("{other:?}"),
         }
-        // From now on it tells again.
+        // A new watch from the current version works.
         let mut watch = node.db().watch(WatchOptions::default()).unwrap();
         next = watch.next_version().0;
         let begin = next;
@@ -146,8 +146,8 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
     });
 }
 
-/// The leader has all nodes cut their memtables behind the same entries, so that the blob files with large values are
-/// the same everywhere: a node that was away is not sent those that it has.
+/// The leader makes all nodes switch memtables after the same entries, so their blob files are identical. A node that
+/// was away is then not sent the files that it already has.
 #[test]
 fn large_values_are_in_the_same_files_on_all_nodes() {
     simulate(async {
@@ -165,7 +165,7 @@ fn large_values_are_in_the_same_files_on_all_nodes() {
                 let is_blob = path
                     .extension()
                     .is_some_and(|extension| extension == "blob");
-                // Not those of snapshots, which are links.
+                // Exclude the hard links in snapshots.
                 is_blob
                     && path
                         .components()

@@ -1,4 +1,4 @@
-//! How writes come together into entries.
+//! Batching of writes into log entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenarios::{booted, follower_of, simulate};
 
-/// Clients that write again some time after their answer came, in `millis` (drawn anew each time). Returns
-/// writes in an entry, and the longest that one waited for its answer.
+/// Runs `count` closed-loop clients with a random think time in `millis`. Returns the average number of writes per
+/// entry and the highest latency.
 fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
     simulate(async {
         let (cluster, leader) = booted(count, 3).await;
@@ -54,7 +54,7 @@ fn clients_that_wait_for_their_answers_share_entries() {
 
 #[test]
 fn clients_that_take_their_time_are_not_held_up() {
-    // One after the other, as one alone would be.
+    // Baseline: the latency of a single client.
     let (_, alone) = clients(1, 0..1);
     let (writes, longest) = clients(32, 0..100);
     assert!(
@@ -63,7 +63,7 @@ fn clients_that_take_their_time_are_not_held_up() {
     );
 }
 
-/// What queued up at a leader that was cut off goes to the one that leads then, rather than to its own log.
+/// Writes queued at a partitioned leader go to the new leader rather than into the old leader's log.
 #[test]
 fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
     simulate(async {
@@ -100,7 +100,7 @@ fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
     });
 }
 
-/// A client that was told that nobody knows what became of its write does not see it minutes later.
+/// A write that timed out with an unknown outcome is not applied much later.
 #[test]
 fn what_nobody_waits_for_any_more_is_not_written() {
     simulate(async {
@@ -124,7 +124,7 @@ fn what_nobody_waits_for_any_more_is_not_written() {
             other.propose(put(&[n], b"new", None)).await.unwrap();
         }
         cluster.heal();
-        // It refuses at once while it knows of no leader.
+        // The node rejects writes immediately while it knows no leader.
         while node.propose(put(b"last", b"v", None)).await.is_err() {
             sleep(Duration::from_millis(50)).await;
         }
