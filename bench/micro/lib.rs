@@ -1,1 +1,1 @@
-//! Nothing: see `benches`. `cargo bench --manifest-path bench/micro/Cargo.toml [FILTER]`.
+//! Empty library. Run the benchmarks in `benches` with `cargo bench --manifest-path bench/micro/Cargo.toml [FILTER]`.

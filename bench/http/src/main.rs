@@ -1,5 +1,5 @@
-//! axum over a hash map: `GET` and `PUT /v1/keys/{key}`, nothing else. What it does per request is the
-//! least that any server in Rust does; the ratio to it is what FirnDB adds.
+//! Baseline HTTP server: axum over a hash map, with only `GET` and `PUT /v1/keys/{key}`. It does minimal work per
+//! request, so the ratio to it shows FirnDB's overhead.
 
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
@@ -18,7 +18,7 @@ async fn read(State(map): State<Map>, Path(key): Path<String>) -> Result<Bytes, 
 }
 
 async fn write(State(map): State<Map>, Path(key): Path<String>, value: Bytes) -> StatusCode {
-    // A copy, so that the map does not hold on to the connection's buffer.
+    // Copy the value, so that the map does not keep the connection's buffer alive.
     map.write()
         .unwrap()
         .insert(key, Bytes::copy_from_slice(&value));

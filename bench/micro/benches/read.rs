@@ -1,4 +1,4 @@
-//! Gets, and the steps that they and scans are made of.
+//! Microbenchmarks of point reads, and of the individual steps of reads and scans.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -18,7 +18,7 @@ use firn_io::fs::{Fs, OpenMode};
 use hashbrown::{HashMap, HashSet};
 
 const VALUE: [u8; 100] = [7; 100];
-/// What fits into a processor's outer cache.
+/// Few enough keys to fit in the CPU's last-level cache.
 const KEYS: u64 = 100_000;
 
 fn mix(mut x: u64) -> u64 {
@@ -34,12 +34,12 @@ fn key(x: u64) -> [u8; 16] {
     key
 }
 
-/// Keys to ask for, in random order.
+/// The keys to look up, in random order.
 fn asked() -> Vec<[u8; 16]> {
     (0..KEYS).map(|i| key(mix(i) % KEYS)).collect()
 }
 
-/// Measures `f` with one of `keys` after the other.
+/// Benchmarks `f`, cycling through `keys`.
 fn each<R>(b: &mut criterion::Bencher<'_>, keys: &[[u8; 16]], mut f: impl FnMut(&[u8; 16]) -> R) {
     let mut keys = keys.iter().cycle();
     b.iter(|| f(keys.next().unwrap()));
@@ -101,7 +101,7 @@ fn hot_get(c: &mut Criterion) {
     db.close().unwrap();
 }
 
-/// A table all of whose blocks are in a cache.
+/// Builds an SSTable and loads all its blocks into a cache.
 fn table_of(dir: &tempfile::TempDir, keys: u64) -> (Arc<Table>, Arc<BlockCache>) {
     let path = dir.path().join(format!("{keys}.sst"));
     let file = OsFs::new().open(&path, OpenMode::CreateNew).unwrap();

@@ -10,7 +10,7 @@ use firn_engine::memtable::Memtable;
 use firn_io::wal::{Entry, Log, LogOptions};
 use firn_io::{Env, Error};
 
-/// A bijection that scatters.
+/// The SplitMix64 finalizer, a bijective hash.
 fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -26,9 +26,9 @@ fn key(x: u64) -> [u8; 16] {
 
 fn log_append(c: &mut Criterion) {
     const RECORD: [u8; 24] = [7; 24];
-    /// A frame with its header.
+    /// Size of a record's frame in bytes, including the header.
     const FRAME: usize = 40;
-    /// Given up so often, as by a flush.
+    /// Appends between two removals of old segments, which stand in for memtable flushes.
     const KEPT: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let options = LogOptions::default();
@@ -84,7 +84,7 @@ fn log_append(c: &mut Criterion) {
     group.finish();
 }
 
-/// Time of `n` inserts into things made by `new`, each of which takes at most `most`.
+/// Times `n` inserts, creating a fresh container with `new` after every `most` inserts.
 fn inserts<T>(
     n: u64,
     most: u64,

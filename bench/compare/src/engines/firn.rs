@@ -10,7 +10,7 @@ pub struct Firn {
     ns: Namespace,
 }
 
-/// Tells on standard error what goes on in the background, with $FIRN_EVENTS.
+/// Prints background events to standard error when `FIRN_EVENTS` is set.
 struct Events(std::time::Instant);
 
 impl firn_engine::EventListener for Events {
@@ -30,10 +30,10 @@ impl Firn {
         o.memtable_bytes = Some(c.memtable);
         o.cache_bytes = Some(c.cache);
         o.background_threads = c.bg_threads;
-        // The others separate large values only in their `-blob` variants.
+        // The other engines separate large values only in their `-blob` variants.
         o.min_blob_bytes = if c.blob { 4 << 10 } else { usize::MAX };
         o.background_sync = None;
-        // The others keep no log for those who follow it.
+        // The other engines retain no log for a changefeed.
         o.changefeed_bytes = 0;
         let db = Db::open(&c.dir, o).unwrap();
         if c.map {

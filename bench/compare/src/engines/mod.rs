@@ -1,4 +1,4 @@
-//! The one small trait that every engine is driven through, and its adapters.
+//! The trait through which every engine is benchmarked, and its adapters.
 //!
 //! To add an engine: write `src/engines/NAME.rs` with a struct that implements
 //! [`Engine`], gate it behind a cargo feature, and add it to [`open`].
@@ -24,19 +24,19 @@ pub struct Cfg {
     /// Size of one write buffer (memtable).
     pub memtable: usize,
     pub bg_threads: usize,
-    /// Writes of this run are durable: only LMDB needs to know at open time.
+    /// Whether this run's writes are synced. Only LMDB needs to know this at open time.
     pub sync: bool,
     /// Key/value separation on (the `-blob` variants).
     pub blob: bool,
-    /// Tables are read through mappings (the `-map` variant of FirnDB).
+    /// Read SSTables through memory mappings (the `-map` variant of FirnDB).
     pub map: bool,
-    /// O_DIRECT reads, where the engine can (the `-direct` variant).
+    /// Use `O_DIRECT` reads if the engine supports them (the `-direct` variant).
     pub direct: bool,
 }
 
 pub trait Engine: Send + Sync {
-    /// One put. `sync`: on the disk when it returns. Otherwise: handed to the OS
-    /// (survives a process crash) where the engine can do that.
+    /// One put. With `sync` it is durable on return. Otherwise it is handed to the OS and survives a process crash, if
+    /// the engine supports that.
     fn put(&self, k: &[u8], v: &[u8], sync: bool);
     fn delete(&self, k: &[u8]);
     /// One atomic batch of puts.
@@ -45,9 +45,9 @@ pub trait Engine: Send + Sync {
     fn get(&self, k: &[u8], f: &mut dyn FnMut(&[u8])) -> bool;
     /// Several point reads at one snapshot; returns how many were found.
     fn multi_get(&self, ks: &[Vec<u8>], f: &mut dyn FnMut(&[u8])) -> usize;
-    /// Ordered scan from `start` (the first or last key if None) until `f` says false.
+    /// Ordered scan from `start` (the first or last key if `None`) until `f` returns `false`.
     fn scan(&self, start: Option<&[u8]>, reverse: bool, f: &mut dyn FnMut(&[u8], &[u8]) -> bool);
-    /// Everything written so far is on the disk when it returns.
+    /// Makes all earlier writes durable.
     fn sync(&self);
     /// Flushes write buffers and waits until background work is done.
     fn settle(&self);
