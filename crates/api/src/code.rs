@@ -1,13 +1,12 @@
-//! The one table of error codes. Every door translates from it: HTTP answers with the status and
-//! the name, RESP with the prefix, gRPC with its status, the command line with the exit code.
-//! `docs/api/errors.md` is printed from it, and a test keeps the page fresh.
+//! The table of error codes, shared by all protocols. HTTP uses a code's status and name, RESP its prefix, gRPC its
+//! status, and the command line its exit code. `docs/api/errors.md` is generated from the table, and a test checks that
+//! it is up to date.
 //!
-//! A code is an interface: names never change their meaning, and a new one is added at the end of
-//! its group.
+//! Codes are public API: a name never changes its meaning, and a new code goes at the end of its group.
 
 use std::fmt;
 
-/// The gRPC status of a code, by the number that gRPC gives it.
+/// A gRPC status code, with its standard number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[allow(missing_docs)] // the names are gRPC's own
@@ -192,17 +191,17 @@ codes! {
 }
 
 impl Code {
-    /// The code of this name.
+    /// Looks up a code by name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.name() == name)
     }
 
-    /// The `type` member of a problem: a page that explains the code.
+    /// The URI that identifies this code in the `type` member of a problem document.
     pub fn type_uri(self) -> String {
         format!("urn:firn:error:{}", self.name())
     }
 
-    /// Whether the same request may succeed later although nobody corrects it.
+    /// Whether retrying the same request later may succeed.
     pub const fn is_transient(self) -> bool {
         matches!(
             self,
@@ -221,7 +220,7 @@ impl fmt::Display for Code {
     }
 }
 
-/// The page `docs/api/errors.md`.
+/// Generates the contents of `docs/api/errors.md`.
 pub fn errors_page() -> String {
     let mut page = String::from(
         "# Error codes\n\n\

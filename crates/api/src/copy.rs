@@ -1,30 +1,30 @@
-//! `/v1/admin/copies`: the files of a running store, for who backs it up.
+//! `/v1/admin/copies`: temporary checkpoints of a running store, for backup clients to download.
 
 use serde::{Deserialize, Serialize};
 
-/// What `POST` answers.
+/// The reply to `POST /v1/admin/copies`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyReply {
-    /// The name of the copy.
+    /// The name of the checkpoint.
     pub copy: String,
-    /// The newest write in it.
+    /// The version of the last write in the checkpoint.
     pub version: u64,
-    /// When it was made, in Unix milliseconds.
+    /// Creation time in Unix milliseconds.
     pub time_ms: u64,
-    /// The level of formats of the store.
+    /// The format version of the store.
     pub level: u16,
-    /// Its files.
+    /// The files of the checkpoint.
     pub files: Vec<CopyFile>,
 }
 
-/// A file of a copy.
+/// A file of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyFile {
-    /// Its name.
+    /// The file name.
     pub name: String,
-    /// Its length.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// When it was last written to, in Unix nanoseconds; 0: not known. With name and length it tells a file of this
-    /// store from all others.
+    /// Modification time in Unix nanoseconds, or 0 if unknown. Together with name and size it identifies the file
+    /// within this store.
     pub modified_ns: u64,
 }

@@ -1,6 +1,6 @@
-//! The opaque token that continues a range where the last page ended.
+//! The opaque pagination token that resumes a range scan after the previous page.
 //!
-//! base64url without padding of
+//! A token is this layout in base64url without padding:
 //!
 //! ```text
 //!  0         1            5            9
@@ -11,16 +11,16 @@
 //!  +---------+------------+------------+-----------------+
 //! ```
 //!
-//! `query` ties the token to the bounds and the direction it was made for, so that it cannot
-//! silently continue another range. It is a guard against mistakes, not against forgery: a forged
-//! token reaches only what a `start` could reach.
+//! `query` binds the token to the namespace, bounds and direction of its scan, so that it cannot silently resume
+//! another range. This guards against mistakes, not forgery: a forged token gives no more access than a `start`
+//! parameter.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 const VERSION: u8 = 1;
 
-/// What a range asks for, as far as a cursor must agree with it.
+/// The scan parameters that a cursor is bound to.
 #[derive(Clone, Copy, Debug)]
 pub struct Query<'a> {
     /// The namespace.
@@ -29,7 +29,7 @@ pub struct Query<'a> {
     pub start: Option<&'a [u8]>,
     /// The exclusive end, after `prefix` was applied.
     pub end: Option<&'a [u8]>,
-    /// From the end to the start.
+    /// Whether the scan is in descending order.
     pub reverse: bool,
 }
 
@@ -45,7 +45,7 @@ impl Query<'_> {
     }
 }
 
-/// The token for "after `last_key`, in the direction of `query`".
+/// Encodes a token that resumes `query` after `last_key`.
 pub fn encode(query: &Query<'_>, last_key: &[u8]) -> String {
     let mut bytes = Vec::with_capacity(9 + last_key.len());
     bytes.push(VERSION);
@@ -57,10 +57,10 @@ pub fn encode(query: &Query<'_>, last_key: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The last key of the page that `token` ended.
+/// Decodes `token` and returns the last key of the previous page.
 ///
 /// # Errors
-/// A sentence that says what is wrong with the token.
+/// The token is malformed or belongs to another query.
 pub fn decode(query: &Query<'_>, token: &str) -> Result<Vec<u8>, &'static str> {
     let mut bytes = URL_SAFE_NO_PAD
         .decode(token)

@@ -1,4 +1,4 @@
-//! Durations as people write them: `30s`, `500ms`, `1.5h`; a plain number is seconds.
+//! Human-readable durations such as `30s`, `500ms` and `1.5h`. A plain number means seconds.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ const UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Reads a duration with millisecond precision.
+/// Parses a duration with millisecond precision.
 ///
 /// # Errors
-/// A sentence that names the text and the forms that are understood.
+/// A message that quotes the input and lists the accepted forms.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let bad = || format!("{text:?} is not a duration: write 500ms, 30s, 5m, 2h, 7d or seconds");
     let trimmed = text.trim();
@@ -32,7 +32,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         .ok_or_else(bad)
 }
 
-/// Prints with the largest unit that leaves a whole number, so that [`parse`] gives it back.
+/// Formats a duration in the largest unit that gives an integer, so that it round-trips through [`parse`].
 pub fn print(duration: Duration) -> String {
     let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     if ms == 0 {

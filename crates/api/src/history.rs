@@ -1,115 +1,115 @@
-//! `GET /v1/admin/history`: the last hour of a server, as it remembers it.
+//! `GET /v1/admin/history`: a server's metrics and events of the last hour.
 
 use serde::{Deserialize, Serialize};
 
 use crate::http::LevelBody;
 
-/// The reply.
+/// The reply to `GET /v1/admin/history`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryReply {
-    /// How much time each sample is for.
+    /// The sampling interval in milliseconds.
     pub every_ms: u64,
-    /// The oldest first.
+    /// Metric samples, oldest first.
     pub samples: Vec<SampleBody>,
-    /// The last requests that took long, the newest first.
+    /// Recent slow requests, newest first.
     pub slow: Vec<SlowBody>,
-    /// What happened, the newest first.
+    /// Recent events, newest first.
     pub events: Vec<EventBody>,
-    /// Merges of SSTables that run now.
+    /// Running compactions.
     pub merges: Vec<MergeBody>,
     /// Each namespace with its levels.
     pub trees: Vec<TreeBody>,
-    /// The backups, if the server is set up for them.
+    /// Backup status, if backups are configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupBody>,
 }
 
-/// How backups stand.
+/// Backup status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupBody {
-    /// Whether this server sends them. Otherwise the leader does, which knows the rest.
+    /// Whether this server uploads the backups. If not, the leader does, and only the leader knows the other fields.
     pub sends: bool,
-    /// How old the oldest write is that was not sent.
+    /// Age in milliseconds of the oldest write that has not been uploaded.
     pub lag_ms: u64,
-    /// How old the newest files are; `None`: there are none.
+    /// Age in milliseconds of the newest base backup, or `None` if there is none.
     pub age_ms: Option<u64>,
-    /// Whether one of them is much more than the settings say.
+    /// Whether the lag or the age is well beyond its configured limit.
     pub late: bool,
 }
 
-/// What a short time was like.
+/// Metrics of one sampling interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SampleBody {
-    /// Its end, in Unix milliseconds.
+    /// End of the interval, in Unix milliseconds.
     pub at_ms: u64,
-    /// Requests that ended, through all doors.
+    /// Requests completed, over all protocols.
     pub requests: u64,
-    /// Of these, failed ones.
+    /// Requests that failed.
     pub errors: u64,
-    /// Half of the requests were answered within this time.
+    /// Median request latency in microseconds.
     pub p50_us: u64,
-    /// 99 of 100 were.
+    /// 99th percentile of request latency in microseconds.
     pub p99_us: u64,
     /// Memtables, cache, indexes and filters.
     pub memory_bytes: u64,
     /// Tables, blob files and the log.
     pub disk_bytes: u64,
-    /// Times that the log was synced.
+    /// Number of WAL fsyncs.
     pub syncs: u64,
-    /// How long that took, on average.
+    /// Mean duration of a WAL fsync in microseconds.
     pub sync_us: u64,
 }
 
-/// A request that took long.
+/// A slow request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowBody {
-    /// When it ended, in Unix milliseconds.
+    /// Completion time in Unix milliseconds.
     pub at_ms: u64,
     /// The protocol: `http`, `grpc`.
     pub proto: String,
-    /// What it was, as metrics name it.
+    /// The operation, as named in the metrics.
     pub op: String,
     /// `ok`, or the code of the error.
     pub code: String,
     /// The path.
     pub path: String,
-    /// How long the server worked on it.
+    /// Processing time on the server, in milliseconds.
     pub took_ms: u64,
 }
 
-/// Something that happened.
+/// A server event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventBody {
-    /// When, in Unix milliseconds.
+    /// Time of the event in Unix milliseconds.
     pub at_ms: u64,
     /// `info`, `warning` or `error`.
     pub severity: String,
-    /// What.
+    /// Description of the event.
     pub text: String,
 }
 
-/// A merge.
+/// A running compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeBody {
-    /// Of which namespace, by number.
+    /// The namespace id.
     pub namespace: u32,
-    /// From which level.
+    /// The input level.
     pub from: u64,
-    /// To which one.
+    /// The output level.
     pub to: u64,
-    /// What it reads.
+    /// Input size in bytes.
     pub bytes: u64,
-    /// Since when, in Unix milliseconds.
+    /// Start time in Unix milliseconds.
     pub since_ms: u64,
 }
 
-/// A namespace on the disk.
+/// The LSM tree of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeBody {
-    /// Its number.
+    /// The namespace id.
     pub id: u32,
-    /// Its name.
+    /// The namespace name.
     pub name: String,
-    /// From L0 down.
+    /// The levels, starting with L0.
     pub levels: Vec<LevelBody>,
 }

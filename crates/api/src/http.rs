@@ -1,5 +1,5 @@
-//! The bodies of the HTTP door: `application/problem+json`, range pages, batches, multi-gets,
-//! namespaces, statistics; and the headers of our own.
+//! JSON bodies and custom headers of the HTTP API: errors (`application/problem+json`), range pages, batches,
+//! multi-gets, namespaces and statistics.
 //!
 //! Keys and values in JSON come in two forms. `"key": "text"` is text; `"key_b64": "..."` is any
 //! bytes in standard base64. Exactly one of the two is present; the same goes for `value`, `start`,
@@ -33,17 +33,17 @@ pub const KV_VERSION: &str = "kv-version";
 /// Request header: a cursor that is too long for the query.
 pub const KV_CURSOR: &str = "kv-cursor";
 
-/// An error, as RFC 9457 has it, with our members. Absent members are not written.
+/// An RFC 9457 problem document with FirnDB's extension members. Absent members are not serialized.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// `urn:firn:error:` and the code.
+    /// `urn:firn:error:` followed by the code.
     #[serde(rename = "type")]
     pub kind: String,
     /// One line, the same for every occurrence of the code.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// What happened this time.
+    /// Description of this occurrence of the error.
     pub detail: String,
     /// The path of the request.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -53,10 +53,10 @@ pub struct Problem {
     /// The value of the limit that was exceeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
-    /// What was asked for instead.
+    /// The actual value that exceeded the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actual: Option<u64>,
-    /// The version that the key has now, where a condition failed; absent if it does not exist.
+    /// For a failed condition, the key's current version. Absent if the key does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     /// The position of the operation in the batch that failed.
@@ -65,16 +65,16 @@ pub struct Problem {
     /// The oldest version that a watch can begin at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_version: Option<u64>,
-    /// When it is worth trying again.
+    /// Suggested delay before a retry, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
-    /// Where the leader of the cluster answers HTTP, where only it can help.
+    /// The leader's HTTP address, if only the leader can serve the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
 }
 
 impl Problem {
-    /// A problem of this code; the caller fills what else applies.
+    /// Creates a problem for `code`. The caller sets any optional members.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self {
             kind: code.type_uri(),
@@ -87,159 +87,159 @@ impl Problem {
     }
 }
 
-/// A node, as its cluster knows it.
+/// A cluster member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReply {
-    /// Its number.
+    /// The node id.
     pub node: u64,
     /// `leader`, `voter` or `learner`.
     pub role: String,
-    /// Where it listens for the others.
+    /// The peer address.
     pub peer: String,
-    /// Where it answers HTTP; empty: not known.
+    /// The HTTP address. Empty if unknown.
     pub http: String,
-    /// Where it answers RESP; empty: nowhere.
+    /// The RESP address. Empty if the node does not serve RESP.
     pub resp: String,
-    /// As the leader knows it: how many entries it lacks; `null` if that is not known.
+    /// Replication lag in log entries, as seen by the leader. `null` if unknown.
     pub lag: Option<u64>,
-    /// As the leader knows it: how long ago it was last heard of.
+    /// Milliseconds since the leader last heard from the node.
     pub heard_ms: Option<u64>,
-    /// The latest level of formats that its build knows; `null` if the node that answers has not met it.
+    /// The latest format version that the node's build supports. `null` if the responding node has not connected to it.
     #[serde(default)]
     pub knows_level: Option<u16>,
 }
 
-/// `GET /v1/cluster`: a cluster, as one of its nodes sees it.
+/// `GET /v1/cluster`: the cluster status as seen by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterReply {
-    /// Names the cluster.
+    /// The cluster id.
     pub cluster: String,
-    /// The node that answers.
+    /// The id of the responding node.
     pub node: u64,
-    /// What it does: `leader`, `follower`, `candidate`, `learner` or `stopped`.
+    /// The node's role: `leader`, `follower`, `candidate`, `learner` or `stopped`.
     pub role: String,
-    /// Who leads, as far as it knows.
+    /// The id of the leader, if the node knows one.
     pub leader: Option<u64>,
-    /// The term.
+    /// The current Raft term.
     pub term: u64,
-    /// The last entry of its log.
+    /// The index of the last entry in the node's log.
     pub last_index: Option<u64>,
-    /// Up to here it knows that a majority has the entries.
+    /// The highest index that the node knows to be committed.
     pub committed_index: Option<u64>,
-    /// The last entry in its state.
+    /// The index of the last entry applied to the node's state.
     pub applied_index: Option<u64>,
-    /// Why it is not ready, or has stopped.
+    /// The reason why the node is not ready or has stopped.
     pub trouble: Option<String>,
-    /// The level of formats: what the members may store and send.
+    /// The cluster's format version, which limits what members may store and send.
     #[serde(default = "first_level")]
     pub level: u16,
-    /// Everybody, by number.
+    /// All members, sorted by id.
     pub members: Vec<MemberReply>,
 }
 
-/// `POST /v1/cluster/claim`: a node that belongs to no cluster asks others whether they do.
+/// `POST /v1/cluster/claim`: during bootstrap, a node without a cluster asks whether another node belongs to one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClaimBody {
-    /// Its number, if it would found a cluster: of two such nodes the lower one does. Absent: it would not.
+    /// The sender's claim to bootstrap the cluster. The lowest claim wins. Absent if the sender would not bootstrap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<u64>,
 }
 
-/// Who was asked.
+/// The reply to `POST /v1/cluster/claim`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimReply {
-    /// It belongs to a cluster.
+    /// The responding node belongs to a cluster.
     pub member: bool,
-    /// It does not, and leaves it to who asked to found one.
+    /// The responding node has no cluster and lets the sender bootstrap one.
     pub yields: bool,
-    /// Its own number, if it would found one.
+    /// The responding node's own claim, if it would bootstrap a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<u64>,
-    /// Where it listens for other nodes.
+    /// The responding node's peer address.
     pub peer: String,
 }
 
-/// That of servers that do not say it.
+/// The format version of servers that do not report one.
 fn first_level() -> u16 {
     1
 }
 
-/// `POST /v1/cluster/upgrade`: the level that the cluster has now.
+/// The reply to `POST /v1/cluster/upgrade`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeReply {
-    /// It.
+    /// The cluster's format version after the upgrade.
     pub level: u16,
 }
 
-/// The header in which a node that wants to belong says up to which level of formats its build knows them. (The body
-/// takes no members that older servers do not know.)
+/// Request header in which a joining node sends the latest format version that it supports. It is a header because
+/// older servers reject unknown members in the body.
 pub const LEVEL_HEADER: &str = "firn-level";
 
-/// `POST /v1/cluster/members`: a node wants to belong.
+/// `POST /v1/cluster/members`: a request to join the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinBody {
-    /// Where it listens for the others.
+    /// The joining node's peer address.
     pub peer: String,
-    /// Where it answers HTTP.
+    /// The joining node's HTTP address.
     #[serde(default)]
     pub http: String,
-    /// Where it answers RESP; empty: nowhere.
+    /// The joining node's RESP address. Empty if it does not serve RESP.
     #[serde(default)]
     pub resp: String,
-    /// The number it wants, which no node ever had; absent: the cluster gives it one.
+    /// The requested node id, which must never have been used. If absent, the cluster assigns one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
 }
 
-/// It belongs now, without a vote.
+/// The reply to a join request. The node is now a learner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReply {
-    /// Names the cluster.
+    /// The cluster id.
     pub cluster: String,
-    /// The number of the new node.
+    /// The id of the new node.
     pub node: u64,
 }
 
-/// `POST /v1/cluster/promote`, `demote`, `remove`, `transfer`: which node.
+/// The body of `POST /v1/cluster/promote`, `demote`, `remove` and `transfer`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeBody {
-    /// Its number; to transfer to, may be absent: whoever has most.
+    /// The id of the target node. Optional for `transfer`, which then picks the most up-to-date node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
-    /// Remove it although the rest is then no majority that can be reached.
+    /// Remove the node even if the remaining reachable voters are not a quorum.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `PUT /v1/users/{name}`: what is absent stays as it is.
+/// `PUT /v1/users/{name}`. Absent members keep their values.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UserBody {
     /// Whether the user may log in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enabled: Option<bool>,
-    /// The only password from now on.
+    /// A password that replaces all of the user's passwords.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
-    /// Whether any password will do, and none.
+    /// Whether the user can log in with any password or without one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nopass: Option<bool>,
     /// Roles, by name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub roles: Option<Vec<String>>,
-    /// Permissions, as `read:orders/2026`.
+    /// Permissions, such as `read:orders/2026`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grants: Option<Vec<String>>,
     /// Patterns of the channels that the user may use over RESP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channels: Option<Vec<String>>,
-    /// Make a token with this label and answer it; one of this label before is void.
+    /// Create and return a token with this label, revoking any earlier token with the same label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub new_token: Option<String>,
-    /// The token of this label is void.
+    /// Revoke the token with this label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_token: Option<String>,
 }
@@ -250,7 +250,7 @@ impl std::fmt::Debug for UserBody {
     }
 }
 
-/// The answer to a request for a token. It is not kept: nobody can ask for it again.
+/// The reply with a new token. The server does not store the token, so it cannot be retrieved again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenReply {
     /// The token.
@@ -271,7 +271,7 @@ pub struct UserReply {
     pub name: String,
     /// Whether the user may log in.
     pub enabled: bool,
-    /// Whether any password will do, and none.
+    /// Whether the user can log in with any password or without one.
     pub nopass: bool,
     /// How many passwords the user has.
     pub passwords: u64,
@@ -292,7 +292,7 @@ pub struct UserReply {
 /// `GET /v1/users`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsersReply {
-    /// By name.
+    /// The users, sorted by name.
     pub users: Vec<UserReply>,
 }
 
@@ -300,7 +300,7 @@ pub struct UsersReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RoleBody {
-    /// Permissions, as `read:orders/2026`.
+    /// Permissions, such as `read:orders/2026`.
     pub grants: Vec<String>,
 }
 
@@ -315,7 +315,7 @@ pub struct RolesReply {
 /// `{"key":"a","value":"x","version":12,"expires_at_ms":1700000000000}`.
 ///
 /// # Errors
-/// [`NotUtf8`] if `enc` wants text and the bytes are none; `out` then ends with half an object.
+/// [`NotUtf8`] if `enc` requires text and the bytes are not UTF-8. `out` then ends with a partial object.
 pub fn push_entry(
     out: &mut Vec<u8>,
     key: &[u8],
@@ -327,11 +327,11 @@ pub fn push_entry(
     push_typed_entry(out, key, value, None, version, expires_at_ms, enc)
 }
 
-/// The same of a value that may be a hash, a list or another type: `"type":"hash"`, and what `DUMP` returns as the
-/// value.
+/// Like [`push_entry`], for a value of any data type. A collection gets a member such as `"type":"hash"`, and its value
+/// is in `DUMP` format.
 ///
 /// # Errors
-/// As [`push_entry`].
+/// Fails like [`push_entry`].
 pub fn push_typed_entry(
     out: &mut Vec<u8>,
     key: &[u8],
@@ -349,7 +349,7 @@ pub fn push_typed_entry(
     }
     if let Some(value) = value {
         out.push(b',');
-        // What DUMP returns is no text, even if it looks so.
+        // A DUMP payload is binary, even if it happens to be valid UTF-8.
         let enc = if kind.is_some() { Enc::Base64 } else { enc };
         text::push_member(out, "value", value, enc)?;
     }
@@ -372,7 +372,7 @@ pub struct EntryBody {
     /// The key in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_b64: Option<String>,
-    /// What the value is, if it is no string: `hash`, `list`, `set`, `zset`, `stream`.
+    /// The data type, unless it is a string: `hash`, `list`, `set`, `zset` or `stream`.
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// The value, if text.
@@ -384,7 +384,7 @@ pub struct EntryBody {
     /// The sequence number of the write; absent if the key was not found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// When it expires, in Unix milliseconds.
+    /// Expiry time in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }
@@ -392,36 +392,36 @@ pub struct EntryBody {
 /// A page of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageBody {
-    /// In the order of the range.
+    /// The entries, in scan order.
     pub entries: Vec<EntryBody>,
-    /// How many there are.
+    /// The number of entries.
     pub count: u64,
-    /// Continues after the last entry; `null` if this was all.
+    /// The cursor of the next page. `null` at the end of the range.
     pub next_cursor: Option<String>,
 }
 
-/// The last line of a streamed range: a stream without it was cut.
+/// The trailer line of a streamed range. A stream without it was truncated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamEnd {
     /// Always true.
     pub end: bool,
     /// The number of entries before this line.
     pub count: u64,
-    /// Continues after the last entry; `null` if this was all.
+    /// The cursor that resumes after the last entry. `null` at the end of the range.
     pub next_cursor: Option<String>,
 }
 
-/// A line of a changefeed, and the `data` of a server-sent event. One of four things, told by its
-/// members: a change (`op`), progress alone (`progress`), the orderly end (`end`), or an error.
+/// A line of the changefeed, or the `data` of a server-sent event. Its members show which of four kinds it is: a change
+/// (`op`), a progress report (`progress`), an orderly end (`end`) or an error (`error`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchLine {
-    /// `put`, `delete`, `delete_range` or `drop_namespace`. More may come: skip what is not known.
+    /// `put`, `delete`, `delete_range` or `drop_namespace`. Clients must skip unknown operations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub op: Option<String>,
     /// The sequence number of the change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The last sequence number of its batch: the changes of one batch have it in common.
+    /// The last sequence number of the batch, shared by all changes in that batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<u64>,
     /// Another change of the same batch follows.
@@ -433,48 +433,48 @@ pub struct WatchLine {
     /// `put`, `delete`: the key, if text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// The same, in base64.
+    /// `put`, `delete`: the key in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_b64: Option<String>,
     /// `put`: the value, if text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// The same, in base64.
+    /// `put`: the value in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_b64: Option<String>,
-    /// `put`: when it expires, in Unix milliseconds.
+    /// `put`: the expiry time in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
     /// `delete_range`: the inclusive start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
-    /// The same, in base64.
+    /// `delete_range`: the inclusive start in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_b64: Option<String>,
     /// `delete_range`: the exclusive end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// The same, in base64.
+    /// `delete_range`: the exclusive end in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to_b64: Option<String>,
-    /// Everything up to this version was told or passed over: a watch from the next one on follows.
+    /// All changes up to this version were delivered or filtered out. A new watch can resume at the next version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<u64>,
-    /// The server ends the stream; connect again and go on.
+    /// The server is ending the stream. The client should reconnect and resume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub end: bool,
-    /// The stream cannot go on.
+    /// The error that ended the stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<Problem>,
 }
 
-/// A write of a batch. `op` says which of the members it takes.
+/// An operation of a batch. `op` determines which other members apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchOp {
     /// `put`, `delete`, `delete_range`, or `check` (conditions only).
     pub op: String,
-    /// The namespace, if not that of the path.
+    /// The namespace, if it differs from the one in the request path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ns: Option<String>,
     /// The key, as text.
@@ -492,25 +492,25 @@ pub struct BatchOp {
     /// `put`: time to live, as `30s` or in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Ttl>,
-    /// `put`: when it expires, in Unix milliseconds.
+    /// `put`: the expiry time in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
     /// `delete_range`: the inclusive start; absent: from the first key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<String>,
-    /// The same, in base64.
+    /// `delete_range`: the inclusive start in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_b64: Option<String>,
     /// `delete_range`: the exclusive end; absent: to the last key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
-    /// The same, in base64.
+    /// `delete_range`: the exclusive end in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end_b64: Option<String>,
     /// `delete_range`: every key with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// The same, in base64.
+    /// `delete_range`: the prefix in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix_b64: Option<String>,
     /// Condition: the key must not exist.
@@ -533,14 +533,13 @@ pub struct BatchOp {
 pub enum Ttl {
     /// Seconds.
     Seconds(u64),
-    /// As [`crate::duration::parse`] reads it.
+    /// A duration in the syntax of [`crate::duration::parse`].
     Text(String),
 }
 
 impl Eq for Ttl {}
 
-/// A JSON object, and nothing else: serde by itself also takes an array of the members' values for a
-/// structure.
+/// Deserializes `T` only from a JSON object. By default serde also accepts an array of field values for a struct.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Object<T>(pub T);
 
@@ -565,11 +564,11 @@ fn objects<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Ve
     Ok(list.into_iter().map(|object| object.0).collect())
 }
 
-/// `POST /v1/batch`: all or nothing.
+/// `POST /v1/batch`: an atomic group of operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchBody {
-    /// In order; a later operation on a key wins. Conditions look at the state before the batch.
+    /// The operations, applied in order. Conditions are evaluated against the state before the batch.
     #[serde(deserialize_with = "objects")]
     pub ops: Vec<BatchOp>,
 }
@@ -597,7 +596,7 @@ pub enum KeyRef {
 }
 
 impl KeyRef {
-    /// Text where the bytes are text, else base64.
+    /// Uses text for valid UTF-8 and base64 otherwise.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
             Ok(text) => Self::Text(text.into()),
@@ -612,17 +611,17 @@ impl KeyRef {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MgetBody {
-    /// The keys, in any order, repeated if you like.
+    /// The keys, in any order. Duplicates are allowed.
     pub keys: Vec<KeyRef>,
 }
 
-/// A word of a command.
+/// The name or an argument of a Redis command.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Word {
     /// Text.
     Text(String),
-    /// A number, as it is written.
+    /// A JSON number.
     Number(serde_json::Number),
     /// Any bytes.
     Bytes {
@@ -632,7 +631,7 @@ pub enum Word {
 }
 
 impl Word {
-    /// These bytes.
+    /// Uses text for valid UTF-8 and base64 otherwise.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
             Ok(text) => Self::Text(text.to_owned()),
@@ -652,24 +651,23 @@ impl Word {
 pub enum CommandBody {
     /// One command.
     One(Vec<Word>),
-    /// Several that are one transaction.
+    /// Several commands, run as one transaction.
     Many(Vec<Vec<Word>>),
 }
 
-/// The reply to a multi-get: an entry for each key, in the order asked; those that do not exist
-/// are `null`. All are of one instant.
+/// The reply to a multi-get. All keys are read from one snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MgetReply {
-    /// As asked.
+    /// One entry per key, in request order. `null` for a key that does not exist.
     pub entries: Vec<Option<EntryBody>>,
 }
 
 /// A namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceBody {
-    /// Its name.
+    /// The namespace name.
     pub name: String,
-    /// Keys, estimated.
+    /// Estimated number of keys.
     pub approximate_keys: u64,
     /// Bytes in SSTables.
     pub disk_bytes: u64,
@@ -680,7 +678,7 @@ pub struct NamespaceBody {
 /// `GET /v1/ns`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespacesReply {
-    /// By name.
+    /// The namespaces, sorted by name.
     pub namespaces: Vec<NamespaceBody>,
 }
 
@@ -688,7 +686,7 @@ pub struct NamespacesReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CheckpointBody {
-    /// Letters, digits, `-`, `_` and `.`; absent: the time of the call.
+    /// The checkpoint name: letters, digits, `-`, `_` and `.`. Default: the time of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
@@ -696,14 +694,14 @@ pub struct CheckpointBody {
 /// The reply to a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointReply {
-    /// Where it is, on the server's disk.
+    /// The checkpoint's path on the server.
     pub path: String,
 }
 
 /// The reply to a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyReply {
-    /// Whether nothing is wrong.
+    /// Whether verification found no problems.
     pub clean: bool,
     /// Files read.
     pub files: u64,
@@ -714,29 +712,29 @@ pub struct VerifyReply {
     /// Operations in the log.
     #[serde(default)]
     pub log_operations: u64,
-    /// What is wrong.
+    /// The problems found.
     pub problems: Vec<VerifyProblem>,
 }
 
-/// Something that verification found.
+/// A problem found by verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyProblem {
-    /// In which file.
+    /// The path of the affected file.
     pub path: String,
-    /// Where in it.
+    /// The byte offset in the file.
     pub offset: Option<u64>,
-    /// What.
+    /// Description of the problem.
     pub detail: String,
 }
 
-/// A level of the tree.
+/// A level of the LSM tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LevelBody {
-    /// Its number.
+    /// The level number.
     pub level: u64,
-    /// SSTables.
+    /// Number of SSTables.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the SSTables in bytes.
     pub bytes: u64,
 }
 
@@ -751,38 +749,38 @@ pub struct StatsReply {
     pub connections: u64,
     /// The last sequence number.
     pub last_version: u64,
-    /// All files together.
+    /// Disk usage in bytes.
     pub disk_bytes: u64,
-    /// Bytes that compaction has yet to move.
+    /// Estimated bytes of pending compaction.
     pub compaction_debt_bytes: u64,
-    /// Snapshots held.
+    /// Number of open snapshots.
     pub snapshots: u64,
-    /// The oldest of them.
+    /// The version of the oldest open snapshot.
     pub oldest_snapshot_version: u64,
     /// Whether the disk is full.
     pub disk_full: bool,
-    /// Why writes are refused, if they are.
+    /// The error that caused writes to be rejected, if any.
     pub poisoned: Option<String>,
-    /// What keeps background work from going on, if something does.
+    /// The error that blocks background work, if any.
     pub background_error: Option<String>,
-    /// By part: `memtables`, `block_cache`, `tables`, and `budget`. In bytes.
+    /// Memory in bytes: `memtables`, `block_cache`, `tables` and `budget`.
     pub memory: BTreeMap<String, u64>,
-    /// `segments`, `disk_bytes`, `unsynced_bytes`.
+    /// WAL gauges: `segments`, `disk_bytes`, `unsynced_bytes`.
     pub log: BTreeMap<String, u64>,
-    /// `files`, `bytes`, `garbage_bytes`.
+    /// Blob file gauges: `files`, `bytes`, `garbage_bytes`.
     pub blobs: BTreeMap<String, u64>,
-    /// From L0 down.
+    /// The levels, starting with L0.
     pub levels: Vec<LevelBody>,
-    /// By name.
+    /// The namespaces, sorted by name.
     pub namespaces: Vec<NamespaceBody>,
-    /// Everything that only grows, since the start.
+    /// Cumulative counters since startup.
     pub counters: BTreeMap<String, u64>,
 }
 
-/// Bytes from a pair of members of which one is text and the other base64.
+/// Decodes the bytes from a pair of JSON members, `name` (text) and `name_b64` (base64).
 ///
 /// # Errors
-/// A sentence that names the member.
+/// Both members are present, or the base64 is invalid. The message names the member.
 pub fn bytes_member(
     name: &str,
     text: Option<&str>,

@@ -1,27 +1,27 @@
-//! JSON as the systems before read it: pulled piece by piece, so that a body costs no more memory
-//! than it has bytes, whatever it nests or repeats.
+//! A lenient pull parser for JSON, used by the dialects that emulate other key/value servers. Its memory use is bounded
+//! by the size of the body, however deeply the body nests or repeats values.
 //!
-//! A library will not do: these clients send strings that are not UTF-8, lone surrogates, text
-//! after the value and field names in any letter case, and each system took them in its own way.
-//! What differs is [`Utf8`] and what the caller does with names and with what follows the value.
+//! A JSON library does not fit: clients of those servers send invalid UTF-8, lone surrogates, trailing text and field
+//! names in any case, and each server handled them differently. [`Utf8`] selects the string handling. The caller
+//! decides how to treat field names and trailing text.
 
-/// What becomes of bytes in a string that are not UTF-8, and of lone surrogates.
+/// How to handle invalid UTF-8 and lone surrogates in strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Utf8 {
-    /// Each such byte is U+FFFD.
+    /// Replace each invalid byte with U+FFFD.
     EachByte,
-    /// Each longest beginning of a character is U+FFFD, as browsers do.
+    /// Replace each maximal invalid sequence with one U+FFFD, as browsers do.
     Longest,
-    /// They are an error.
+    /// Return an error.
     Refuse,
 }
 
-/// Where the text stops being JSON, and why.
+/// A JSON syntax error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Syntax {
-    /// Offset of the byte.
+    /// Byte offset of the error.
     pub at: usize,
-    /// What is wrong there.
+    /// Description of the error.
     pub what: &'static str,
 }
 
@@ -33,10 +33,10 @@ impl std::fmt::Display for Syntax {
 
 type Result<T> = std::result::Result<T, Syntax>;
 
-/// Objects and arrays inside of each other.
+/// Maximum nesting depth of objects and arrays.
 const DEPTH: u32 = 200;
 
-/// What comes next.
+/// The type of a JSON value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `null`
@@ -53,7 +53,7 @@ pub enum Kind {
     Object,
 }
 
-/// A reader at some place of the text.
+/// A pull parser at a position in a JSON text.
 #[derive(Debug)]
 pub struct Json<'a> {
     bytes: &'a [u8],
@@ -63,7 +63,7 @@ pub struct Json<'a> {
 }
 
 impl<'a> Json<'a> {
-    /// A reader at the beginning of `bytes`, behind the mark that some editors put there.
+    /// Creates a parser at the start of `bytes`, skipping a UTF-8 byte order mark.
     pub fn new(bytes: &'a [u8], utf8: Utf8) -> Self {
         Self {
             bytes,
@@ -93,10 +93,10 @@ impl<'a> Json<'a> {
         found
     }
 
-    /// What the next value is, by its first byte.
+    /// Returns the type of the next value, based on its first byte, without consuming the value.
     ///
     /// # Errors
-    /// The text is no JSON here.
+    /// No JSON value starts here.
     pub fn kind(&mut self) -> Result<Kind> {
         self.blank();
         Ok(match self.byte() {
@@ -111,10 +111,10 @@ impl<'a> Json<'a> {
         })
     }
 
-    /// Nothing but blanks may follow.
+    /// Checks that only whitespace remains.
     ///
     /// # Errors
-    /// Something follows.
+    /// Other text follows.
     pub fn end(&mut self) -> Result<()> {
         self.blank();
         match self.byte() {
@@ -123,10 +123,10 @@ impl<'a> Json<'a> {
         }
     }
 
-    /// Passes over a value, whatever it is.
+    /// Skips the next value, of any type.
     ///
     /// # Errors
-    /// The text is no JSON here.
+    /// The value is not valid JSON.
     pub fn skip(&mut self) -> Result<()> {
         match self.kind()? {
             Kind::Null => self.word(b"null"),
@@ -139,10 +139,10 @@ impl<'a> Json<'a> {
         }
     }
 
-    /// Passes over a value and returns its text as it stands there.
+    /// Skips the next value and returns its source text.
     ///
     /// # Errors
-    /// The text is no JSON here.
+    /// The value is not valid JSON.
     pub fn source(&mut self) -> Result<&'a [u8]> {
         self.blank();
         let from = self.at;
@@ -150,10 +150,10 @@ impl<'a> Json<'a> {
         Ok(&self.bytes[from..self.at])
     }
 
-    /// The next value if it is a string; passes over any other and says what it was.
+    /// Reads the next value if it is a string. Otherwise skips it and returns its type.
     ///
     /// # Errors
-    /// The text is no JSON here.
+    /// The value is not valid JSON.
     pub fn string_or_kind(&mut self) -> Result<std::result::Result<String, Kind>> {
         let kind = self.kind()?;
         if kind == Kind::String {
@@ -207,10 +207,10 @@ impl<'a> Json<'a> {
         Ok(())
     }
 
-    /// Gives each element of an array to `element`, which must take it.
+    /// Parses an array and calls `element` for each element. The callback must consume the element.
     ///
     /// # Errors
-    /// The text is something else here, or what the function says.
+    /// The next value is not a valid array, or the callback failed.
     pub fn array(&mut self, element: &mut dyn FnMut(&mut Self) -> Result<()>) -> Result<()> {
         if self.kind()? != Kind::Array {
             return self.wrong("an array was expected");
@@ -233,10 +233,10 @@ impl<'a> Json<'a> {
         Ok(())
     }
 
-    /// Gives each member's name to `member`, which must take the value.
+    /// Parses an object and calls `member` with each member's name. The callback must consume the value.
     ///
     /// # Errors
-    /// The text is something else here, or what the function says.
+    /// The next value is not a valid object, or the callback failed.
     pub fn object(
         &mut self,
         member: &mut dyn FnMut(&mut Self, String) -> Result<()>,
@@ -311,7 +311,7 @@ impl<'a> Json<'a> {
                 let what = "a string that is not UTF-8";
                 return Err(Syntax { at, what });
             }
-            // What was found valid just now is not checked again byte by byte.
+            // `good` is valid UTF-8, so the lossy conversion changes nothing.
             out.push_str(&String::from_utf8_lossy(good));
             out.push(char::REPLACEMENT_CHARACTER);
             let width = match self.utf8 {
@@ -349,7 +349,7 @@ impl<'a> Json<'a> {
         Ok(())
     }
 
-    /// The character that a surrogate begins, with the one that follows.
+    /// Decodes the surrogate `high` together with the low surrogate that should follow it.
     fn surrogate(&mut self, high: u32) -> Result<char> {
         let rest = &self.bytes[self.at..];
         if high < 0xdc00 && rest.starts_with(b"\\u") {
@@ -360,7 +360,7 @@ impl<'a> Json<'a> {
                 let c = 0x1_0000 + ((high - 0xd800) << 10) + (low - 0xdc00);
                 return Ok(char::from_u32(c).unwrap_or(char::REPLACEMENT_CHARACTER));
             }
-            // The second one stands for itself.
+            // The second escape is not a low surrogate, so parse it separately.
             self.at = back;
         }
         if self.utf8 == Utf8::Refuse {
@@ -402,7 +402,7 @@ mod tests {
             one(br#""a\n\u00e9\ud83d\ude00\/""#, Utf8::Refuse).unwrap(),
             "a\n\u{e9}\u{1f600}/"
         );
-        // The first three bytes of a character of four.
+        // The first three bytes of a four-byte character.
         let cut = b"\"\xf0\x9f\x98x\"";
         assert_eq!(
             one(cut, Utf8::EachByte).unwrap(),

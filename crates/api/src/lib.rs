@@ -1,18 +1,18 @@
-//! What FirnDB's clients and servers say to each other, known to both and knowing neither.
+//! Types and encodings shared by FirnDB's client and server. This crate depends on neither.
 //!
-//! | Module | Owns |
+//! | Module | Contents |
 //! |---|---|
-//! | [`code`] | the one table of error codes: HTTP status, RESP prefix, gRPC status, exit code, advice |
-//! | [`http`] | JSON bodies of the HTTP door, and `application/problem+json` |
-//! | [`copy`] | the files of a running store, for who backs it up |
-//! | [`history`] | the last hour of a server, as it remembers it |
-//! | [`json`] | JSON as the systems of the dialects wrote and read it, pulled piece by piece |
-//! | [`text`] | bytes as text: percent-encoding, base64, JSON strings |
-//! | [`cursor`] | the opaque token that continues a range |
-//! | [`duration`], [`size`] | `30s` and `512MiB`, read and printed |
-//! | [`limits`] | every limit of the service, its name and its default |
+//! | [`code`] | the table of error codes: HTTP status, RESP prefix, gRPC status, exit code, advice |
+//! | [`http`] | JSON bodies of the HTTP API, and `application/problem+json` |
+//! | [`copy`] | temporary checkpoints for backup clients |
+//! | [`history`] | a server's metrics and events of the last hour |
+//! | [`json`] | a lenient JSON pull parser for the dialects |
+//! | [`text`] | text encodings of bytes: percent-encoding, base64, JSON strings |
+//! | [`cursor`] | the pagination token of range scans |
+//! | [`duration`], [`size`] | parsing and formatting of values such as `30s` and `512MiB` |
+//! | [`limits`] | the service's limits and their defaults |
 //!
-//! Nothing here does I/O, and nothing here knows the engine.
+//! This crate does no I/O and does not depend on the engine.
 #![deny(missing_docs)]
 
 pub mod code;

@@ -1,54 +1,53 @@
-//! Every limit of the service: its name, its default, and why. A refusal always carries the limit's
-//! value and the actual one. Servers read them from `limits.*` of their configuration.
+//! The service's limits and their defaults. An error for an exceeded limit always reports both the limit and the actual
+//! value. Servers read the limits from their `limits.*` settings.
 
-/// Limits on what one request may carry or ask for.
+/// Limits on the size and rate of requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest key, in bytes. At most (and by default) 64 KiB, which is the engine's bound.
+    /// Maximum key size in bytes. The default, 64 KiB, is also the engine's upper bound.
     pub key_bytes: u64,
-    /// Largest value, in bytes. Default 64 MiB; the engine's bound is 256 MiB.
+    /// Maximum value size in bytes. Default 64 MiB; the engine's upper bound is 256 MiB.
     pub value_bytes: u64,
-    /// Largest JSON body of a batch or a multi-get, in bytes. Default 64 MiB.
+    /// Maximum size in bytes of the JSON body of a batch or multi-get. Default 64 MiB.
     pub body_bytes: u64,
-    /// Most operations in a batch. Default 100,000.
+    /// Maximum number of operations in a batch. Default 100,000.
     pub batch_ops: u64,
-    /// Most keys in a multi-get. Default 10,000.
+    /// Maximum number of keys in a multi-get. Default 10,000.
     pub mget_keys: u64,
-    /// Most entries in a page. Default 10,000. A larger `limit` is an error, not a smaller page.
+    /// Maximum number of entries in a page. Default 10,000. A larger `limit` is rejected rather than capped.
     pub page_entries: u64,
-    /// Most bytes of keys and values in a page. Default 16 MiB. A single larger entry still fits.
+    /// Maximum bytes of keys and values in a page. Default 16 MiB. A single larger entry is still returned.
     pub page_bytes: u64,
-    /// Bytes of request bodies, and of replies from 64 KiB on, held in memory at the same time, over
-    /// all connections. Beyond it requests are refused as overloaded. Default 256 MiB.
+    /// Maximum total memory, over all connections, for request bodies and for replies of 64 KiB or more. Beyond it,
+    /// requests are rejected as overloaded. Default 256 MiB.
     pub inflight_bytes: u64,
-    /// Open watches. Default 1,000.
+    /// Maximum number of open watches. Default 1,000.
     pub watches: u64,
-    /// Requests a second that one client may send; 0, the default: as many as it likes.
+    /// Maximum requests per second per client. Default 0, which means unlimited.
     pub rate: u64,
-    /// Requests that a client may send at once after a rest. Default 0: as many as in a second.
+    /// Maximum burst of requests per client. Default 0, which means the value of `rate`.
     pub rate_burst: u64,
-    /// Clients whose rate is remembered at the same time. Default 65,536.
+    /// Maximum number of clients that the rate limiter tracks. Default 65,536.
     pub rate_clients: u64,
 }
 
-/// Entries in a page whose request names no limit.
+/// Default number of entries in a page.
 pub const DEFAULT_PAGE_ENTRIES: u64 = 1_000;
-/// Bytes in a page whose request names no limit.
+/// Default size of a page in bytes.
 pub const DEFAULT_PAGE_BYTES: u64 = 1 << 20;
-/// The engine's bound on keys.
+/// The engine's maximum key size.
 pub const MAX_KEY_BYTES: u64 = 64 << 10;
-/// The engine's bound on values.
+/// The engine's maximum value size.
 pub const MAX_VALUE_BYTES: u64 = 256 << 20;
-/// The engine's bound on batches.
+/// The engine's maximum batch size.
 pub const MAX_BATCH_BYTES: u64 = 512 << 20;
-/// The engine's bound on the names of namespaces.
+/// The engine's maximum length of a namespace name.
 pub const MAX_NAMESPACE_BYTES: u64 = 255;
-/// Most requests a second, and at once, that a limit of the rate may name.
+/// Upper bound of [`Limits::rate`] and [`Limits::rate_burst`].
 pub const MAX_RATE: u64 = 100_000_000;
-/// Most clients whose rate may be remembered.
+/// Upper bound of [`Limits::rate_clients`].
 pub const MAX_RATE_CLIENTS: u64 = 16 << 20;
-/// The longest request target (path and query) that an HTTP server takes. Longer keys go through
-/// `/v1/batch` and `/v1/mget`.
+/// Maximum length of an HTTP request target (path and query). Longer keys must use `/v1/batch` and `/v1/mget`.
 pub const MAX_TARGET_BYTES: usize = 65_534;
 
 impl Default for Limits {

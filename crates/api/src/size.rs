@@ -1,4 +1,4 @@
-//! Sizes as people write them: `512MiB`, `64KB`; a plain number is bytes.
+//! Human-readable sizes such as `512MiB` and `64KB`. A plain number means bytes.
 
 const UNITS: [(&str, u64); 13] = [
     ("TiB", 1 << 40),
@@ -16,10 +16,10 @@ const UNITS: [(&str, u64); 13] = [
     ("K", 1 << 10),
 ];
 
-/// Reads a size in bytes. Units may be in any case; `M` alone is `MiB`.
+/// Parses a size into bytes. Units are case-insensitive, and `M` alone means `MiB`.
 ///
 /// # Errors
-/// A sentence that names the text and the forms that are understood.
+/// A message that quotes the input and lists the accepted forms.
 pub fn parse(text: &str) -> Result<u64, String> {
     let bad = || format!("{text:?} is not a size: write 64KiB, 512MiB, 2GiB or a number of bytes");
     let trimmed = text.trim();
@@ -36,7 +36,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
     scaled(number, *bytes).ok_or_else(bad)
 }
 
-/// Prints with the largest binary unit that leaves a whole number, so that [`parse`] gives it back.
+/// Formats a size in the largest binary unit that gives an integer, so that it round-trips through [`parse`].
 pub fn print(bytes: u64) -> String {
     let unit = UNITS[..4]
         .iter()
@@ -47,7 +47,8 @@ pub fn print(bytes: u64) -> String {
     }
 }
 
-/// `number` (digits with at most one point) times `unit`, exactly, or `None`.
+/// Multiplies the decimal `number` by `unit`. Returns `None` if `number` is malformed, or the product is not an integer
+/// or overflows.
 pub(crate) fn scaled(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.len() > 9 {

@@ -1,23 +1,23 @@
-//! Bytes as text: percent-encoding in paths and queries, base64 where a byte string is not text,
-//! and JSON strings written straight into a buffer.
+//! Text encodings of bytes: percent-encoding for paths and queries, base64 for binary data, and JSON strings written
+//! directly into a buffer.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
-/// How keys and values are shown in JSON lists.
+/// The encoding of keys and values in JSON replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Enc {
     /// Text where it is valid UTF-8, else base64 under `key_b64` or `value_b64`.
     #[default]
     Auto,
-    /// Text; what is not valid UTF-8 is an error.
+    /// Always text. Invalid UTF-8 is an error.
     Utf8,
-    /// Base64, always.
+    /// Always base64.
     Base64,
 }
 
 impl Enc {
-    /// Reads the parameter `enc`.
+    /// Parses the `enc` query parameter.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text {
             "auto" => Self::Auto,
@@ -28,15 +28,16 @@ impl Enc {
     }
 }
 
-/// The mark that some editors put before a text in UTF-8.
+/// The UTF-8 byte order mark (BOM).
 const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// A text without the mark that some editors put before it.
+/// Strips a leading UTF-8 byte order mark.
 pub fn without_mark(text: &[u8]) -> &[u8] {
     text.strip_prefix(MARK).unwrap_or(text)
 }
 
-/// The numbers of UTF-16, in the order of bytes that its mark shows; `None` if there is no such mark.
+/// Returns the decoder of UTF-16 code units that matches the text's byte order mark, or `None` if it has no UTF-16
+/// mark.
 pub fn utf16_order(text: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     match text {
         [0xff, 0xfe, ..] => Some(|[low, high]| u16::from(low) | u16::from(high) << 8),
@@ -45,15 +46,15 @@ pub fn utf16_order(text: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     }
 }
 
-/// Whether these bytes, which should be text in UTF-8, are UTF-16.
+/// Whether the text looks like UTF-16: it starts with a UTF-16 byte order mark, or one of its first two bytes is zero.
 pub fn is_utf16(text: &[u8]) -> bool {
     utf16_order(text).is_some() || matches!(text, [0, 1..=255, ..] | [1..=255, 0, ..])
 }
 
-/// A text as people save it: UTF-8 with or without a mark, or UTF-16 with one.
+/// Decodes a text file: UTF-8 with or without a byte order mark, or UTF-16 with one.
 ///
 /// # Errors
-/// A sentence that says what is wrong and what helps.
+/// A message that describes the encoding problem and how to fix it.
 pub fn decode_saved(text: &[u8]) -> Result<String, String> {
     let wrong = |what: &str| Err(format!("{what}: save it as UTF-8"));
     let Some(number) = utf16_order(text) else {
@@ -75,11 +76,10 @@ pub fn decode_saved(text: &[u8]) -> Result<String, String> {
     }
 }
 
-/// Undoes percent-encoding. Every byte that is not part of a `%XX` stands for itself, also `/` and
-/// `+`.
+/// Decodes percent-encoding. Every byte outside a `%XX` escape is kept unchanged, including `/` and `+`.
 ///
 /// # Errors
-/// A sentence with the offset of the broken escape.
+/// A message with the offset of the invalid escape.
 pub fn percent_decode(text: &str) -> Result<Vec<u8>, String> {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
@@ -102,7 +102,7 @@ pub fn percent_decode(text: &str) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// Percent-encodes every byte but the unreserved ones of RFC 3986 and, if asked, `/`.
+/// Percent-encodes all bytes except the unreserved characters of RFC 3986 and, with `keep_slash`, `/`.
 pub fn percent_encode(bytes: &[u8], keep_slash: bool) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(bytes.len());
@@ -119,10 +119,10 @@ pub fn percent_encode(bytes: &[u8], keep_slash: bool) -> String {
     out
 }
 
-/// Base64url, with or without padding.
+/// Decodes base64url, with or without padding.
 ///
 /// # Errors
-/// A sentence that says what is wrong.
+/// The text is not valid base64url.
 pub fn base64url_decode(text: &str) -> Result<Vec<u8>, String> {
     let bare = text.trim_end_matches('=');
     URL_SAFE_NO_PAD
@@ -130,22 +130,22 @@ pub fn base64url_decode(text: &str) -> Result<Vec<u8>, String> {
         .map_err(|e| format!("not base64url: {e}"))
 }
 
-/// Base64url without padding.
+/// Encodes base64url without padding.
 pub fn base64url_encode(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Base64 as JSON members ending in `_b64` carry it: standard alphabet, padded.
+/// Decodes standard padded base64, as used in JSON members that end in `_b64`.
 ///
 /// # Errors
-/// A sentence that says what is wrong.
+/// The text is not valid base64.
 pub fn base64_decode(text: &str) -> Result<Vec<u8>, String> {
     STANDARD
         .decode(text)
         .map_err(|e| format!("not base64: {e}"))
 }
 
-/// Base64 as JSON members ending in `_b64` carry it.
+/// Encodes standard padded base64, as used in JSON members that end in `_b64`.
 pub fn base64_encode(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
@@ -157,7 +157,7 @@ pub struct NotUtf8;
 /// Appends `"name":"text"` or `"name_b64":"..."` to a JSON object.
 ///
 /// # Errors
-/// [`NotUtf8`] if `enc` wants text and there is none; `out` is unchanged.
+/// [`NotUtf8`] if `enc` requires text and the bytes are not UTF-8. `out` is then unchanged.
 pub fn push_member(out: &mut Vec<u8>, name: &str, bytes: &[u8], enc: Enc) -> Result<(), NotUtf8> {
     let text = match enc {
         Enc::Base64 => None,
@@ -198,7 +198,7 @@ pub fn push_json_string(out: &mut Vec<u8>, text: &str) {
             b'\n' => out.extend_from_slice(b"\\n"),
             b'\r' => out.extend_from_slice(b"\\r"),
             b'\t' => out.extend_from_slice(b"\\t"),
-            // By hand: a value may be megabytes of such bytes.
+            // Avoid `format!`, because a value may contain megabytes of control bytes.
             _ => {
                 let (high, low) = (HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]);
                 out.extend_from_slice(&[b'\\', b'u', b'0', b'0', high, low]);
