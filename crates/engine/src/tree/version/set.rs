@@ -1,21 +1,20 @@
-//! The current version of every namespace, and the one way to change them: an edit, logged and
-//! synced to the manifest first, then published.
+//! The current version of every namespace. Versions change only through an edit, which is logged and synced to the
+//! manifest before it is published.
 //!
-//! The set also hands out the numbers of files and namespaces. A number that was handed out is never
-//! handed out again, not even after a crash: an edit records the next free number, recovery starts
-//! behind every number it sees, and files without an edit are removed before their number can be
-//! used again. (Blob files of a replicated database have numbers of another kind, see [`FileId::from_contents`].)
+//! The set also allocates file numbers and namespace IDs. Two files or namespaces never share a number, even after a
+//! crash: each edit records the next free number, recovery starts above every number that it sees, and files without an
+//! edit are removed before their number can be reused. (Blob files of a replicated database are numbered differently;
+//! see [`FileId::from_contents`].)
 //!
 //! # Failures
 //!
-//! When an append to the manifest fails, nobody knows whether the edit is durable. The set then
-//! keeps its old state, keeps the edit's new files (a restart may find the edit), and begins a new
-//! manifest, without the edit, before the next one is logged. Once the new manifest is in use the
-//! doubtful files are garbage and go. So a full disk is survived without a restart. The new files of an
-//! edit that fails before it is appended go at once.
+//! If a manifest append fails, the edit may or may not be durable. The set keeps its old state and the edit's new
+//! files, because a restart may find the edit. Before logging the next edit, it starts a new manifest without the
+//! failed one. Once that manifest is active, the in-doubt files are deleted. The database therefore survives a full
+//! disk without a restart. If an edit fails before it is appended, its new files are deleted immediately.
 //!
-//! A new manifest is also begun at each open (the tail of the old one may be torn) and when the
-//! edits have grown to several times the state that they describe.
+//! A new manifest is also started at each open, because the old one may have a torn tail, and when the edits have grown
+//! to several times the size of the initial snapshot.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,7 +38,7 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// A manifest shorter than this is not replaced.
 const ROLL_BYTES: u64 = 1 << 20;
-/// A manifest is replaced when it is this many times as long as the state it began with.
+/// A manifest is replaced when it is this many times as long as its initial snapshot.
 const ROLL_FACTOR: u64 = 4;
 
 struct NamespaceState<T, B> {
@@ -58,7 +57,7 @@ impl<T, B> Clone for NamespaceState<T, B> {
     }
 }
 
-/// What edits change beside the namespaces.
+/// Database-wide fields that edits change.
 #[derive(Clone, Default)]
 struct Numbers {
     next_namespace: NamespaceId,
@@ -67,7 +66,7 @@ struct Numbers {
     log_whole_from: Option<u64>,
     applied: Option<Applied>,
     applied_state: Option<Arc<[u8]>>,
-    /// `None` is the oldest: then no manifest says it.
+    /// `None` means the oldest format version, which the manifest does not record.
     format_level: Option<u16>,
 }
 
@@ -76,7 +75,7 @@ struct State<T, B> {
     namespaces: BTreeMap<NamespaceId, NamespaceState<T, B>>,
     names: BTreeMap<Arc<str>, NamespaceId>,
     numbers: Numbers,
-    /// All namespaces without files have this one.
+    /// The version shared by all namespaces without files.
     empty: Arc<Version<T, B>>,
 }
 
@@ -91,14 +90,14 @@ impl<T, B> Default for State<T, B> {
     }
 }
 
-/// What an edit makes of a state: only what it changes.
+/// An edit's changes, staged on top of an unmodified state.
 struct Staged<'s, T, B> {
     state: &'s State<T, B>,
     change: Change<T, B>,
 }
 
 struct Change<T, B> {
-    /// `None`: it is gone.
+    /// `None` means that the namespace is dropped.
     namespaces: BTreeMap<NamespaceId, Option<NamespaceState<T, B>>>,
     names: BTreeMap<Arc<str>, Option<NamespaceId>>,
     numbers: Numbers,
@@ -107,7 +106,7 @@ struct Change<T, B> {
 }
 
 impl<T, B> State<T, B> {
-    /// What `edit` changes. The error says what does not fit.
+    /// Computes the changes of `edit` without applying them. An error describes the inconsistency.
     fn stage(
         &self,
         edit: &VersionEdit,
@@ -148,7 +147,7 @@ impl<T, B> State<T, B> {
         Ok(staged.change)
     }
 
-    /// Puts a change into force. Returns the files that are gone by it.
+    /// Applies a staged change and returns the files that it removes.
     fn put(&mut self, change: Change<T, B>) -> Gone<T, B> {
         for (id, namespace) in change.namespaces {
             match namespace {
@@ -166,7 +165,7 @@ impl<T, B> State<T, B> {
         (change.removed, change.removed_blobs)
     }
 
-    /// An edit that makes this state out of nothing.
+    /// Returns an edit that recreates this state from an empty one.
     fn describe(&self, next_file: FileId) -> VersionEdit {
         let mut ops = Vec::new();
         for (&namespace, tree) in &self.namespaces {
@@ -206,11 +205,11 @@ impl<T, B> State<T, B> {
     }
 }
 
-/// SSTables and blob files.
+/// Removed SSTables and blob files.
 type Gone<T, B> = (Vec<Arc<LevelFile<T>>>, Vec<Arc<BlobFile<B>>>);
 
 impl<T, B> Staged<'_, T, B> {
-    /// A namespace as it is after the edit so far.
+    /// Returns a namespace with the changes staged so far.
     fn namespace(&self, id: NamespaceId) -> std::result::Result<&NamespaceState<T, B>, String> {
         let namespace = match self.change.namespaces.get(&id) {
             Some(changed) => changed.as_ref(),
@@ -235,7 +234,7 @@ impl<T, B> Staged<'_, T, B> {
         }
     }
 
-    /// The builder of a namespace's next version, begun if need be.
+    /// Returns the builder of a namespace's next version, creating it if needed.
     fn builder<'b>(
         &self,
         builders: &'b mut BTreeMap<NamespaceId, VersionBuilder<T, B>>,
@@ -316,24 +315,24 @@ impl<T, B> Staged<'_, T, B> {
 /// What the lock guards.
 struct Inner<T, B> {
     state: State<T, B>,
-    /// `None` if open for reading only, or until a new one is begun after a failure.
+    /// `None` in read-only mode, and after a failure until a new manifest is started.
     manifest: Option<ManifestWriter>,
-    /// The manifest in use as far as is known.
+    /// The active manifest, as far as is known.
     manifest_id: FileId,
-    /// Manifests that are not in use any more once a new one is.
+    /// Manifests to delete once a new one is active.
     old_manifests: Vec<FileId>,
-    /// New files of edits of which nobody knows whether they are durable.
+    /// New files of failed edits that may or may not be durable.
     doubtful: Vec<(FileId, FileClass)>,
 }
 
-/// See the module's page. `T` reads an SSTable, `B` a blob file.
+/// The current versions of all namespaces, and the manifest. `T` is the SSTable reader type, `B` the blob reader type.
 pub struct VersionSet<T = (), B = ()> {
     env: Env,
     dir: PathBuf,
     purger: Purger,
     read_only: bool,
     next_file: AtomicU64,
-    /// That of the state, for those who cannot wait for the lock.
+    /// Copy of the state's format version that can be read without the lock.
     format_level: AtomicU16,
     inner: Mutex<Inner<T, B>>,
 }
@@ -347,17 +346,17 @@ impl<T, B> std::fmt::Debug for VersionSet<T, B> {
 }
 
 impl<T, B> VersionSet<T, B> {
-    /// Reads the state that CURRENT leads to, or makes an empty one with the default namespace, and
-    /// begins a new manifest. `purger` is told of every file that nobody needs any more.
+    /// Recovers the state from the manifest that CURRENT names, or creates an empty state with the default namespace,
+    /// then starts a new manifest. `purger` is called for every file that is no longer needed.
     ///
-    /// Errors: damage, or there are data files but no CURRENT: they are not taken for garbage.
+    /// Errors: corruption, or data files without CURRENT. Such files are never treated as garbage.
     pub fn open(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
         let set = Self::open_without_manifest(env, dir, purger)?;
         set.begin_manifest(&mut set.inner.lock())?;
         Ok(set)
     }
 
-    /// The same for a disk that is full: if there is no space for the new manifest, the next edit begins it.
+    /// Like [`open`](Self::open), but if the disk has no space for the new manifest, the next edit starts it.
     pub fn open_on_full_disk(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
         let has_one = env.fs.exists(&dir.join(names::CURRENT))?;
         let set = Self::open_without_manifest(env, dir, purger)?;
@@ -387,7 +386,7 @@ impl<T, B> VersionSet<T, B> {
         })
     }
 
-    /// Reads the state that CURRENT leads to; writes nothing, now or later.
+    /// Recovers the state from the manifest that CURRENT names. The returned set never writes.
     pub fn recover_read_only(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
         Self::recover(env, dir, purger, true)
     }
@@ -420,7 +419,7 @@ impl<T, B> VersionSet<T, B> {
         }
     }
 
-    /// The same from manifest `id`, whatever CURRENT says.
+    /// Recovers the state from manifest `id` in read-only mode, ignoring CURRENT.
     pub fn recover_manifest(env: Env, dir: &Path, id: FileId, purger: Purger) -> Result<Self> {
         Self::recover_from(env, dir, id, purger, true)
     }
@@ -440,7 +439,7 @@ impl<T, B> VersionSet<T, B> {
         let path = dir.join(names::manifest_name(id));
         let mut state: State<T, B> = State::default();
         let mut next_file = id.next_counted();
-        // The description of the state may come in pieces of which only the whole fits together.
+        // The initial snapshot may span several edits, and is consistent only as a whole.
         let mut description = Some(VersionEdit::default());
         manifest::read(&*env.fs, dir, id, |offset, mut edit| {
             for op in &edit.ops {
@@ -481,12 +480,11 @@ impl<T, B> VersionSet<T, B> {
         Ok(Self::new(env, dir, purger, read_only, state, next_file, id))
     }
 
-    /// Makes an edit durable, then visible. Files that it removes go when their last user is gone.
+    /// Makes an edit durable, then visible. Files that it removes are deleted once they are unused.
     ///
-    /// Errors: the edit does not fit the state (a bug, or its namespace was dropped meanwhile):
-    /// nothing happened. The disk failed: the set is as before; the edit may be found by a restart
-    /// but by nothing else, and the next call starts on a new manifest. In any case its new files are
-    /// the set's to remove.
+    /// Errors: if the edit is inconsistent with the state (a bug, or its namespace was dropped concurrently), nothing
+    /// changes. After an I/O error the set is unchanged, only a restart can find the edit, and the next call starts a
+    /// new manifest. In both cases the set is responsible for deleting the edit's new files.
     pub fn apply(&self, edit: VersionEdit) -> Result<()> {
         let inner = &mut *self.inner.lock();
         self.apply_locked(inner, edit)
@@ -496,16 +494,17 @@ impl<T, B> VersionSet<T, B> {
         let mut is_logged = false;
         let result = self.log_and_apply(inner, &mut edit, &mut is_logged);
         if result.is_err() && !is_logged {
-            // No manifest names them, and whoever made them makes others. (What is live already is there by mistake.)
+            // No manifest lists the new files, and a retry writes fresh ones. Keep live files that the edit added by
+            // mistake.
             let live = inner.live_files();
             for (file, class) in new_files(&edit) {
                 if !live.contains(&file) {
-                    // Now, as no manifest says that the number is taken: after the next open it may be another file's.
+                    // Delete now: no manifest reserves the number, so after the next open it may name another file.
                     let path = match class {
                         FileClass::Sstable => names::sstable_path(&self.dir, file),
                         FileClass::Blob => names::blob_path(&self.dir, file),
                     };
-                    // Left over it costs space until that open removes it as an orphan.
+                    // If this fails, the next open removes the file as an orphan.
                     let _ = self.env.fs.remove_file(&path);
                 }
             }
@@ -549,7 +548,7 @@ impl<T, B> VersionSet<T, B> {
         Ok(())
     }
 
-    /// Begins a new manifest with the present state and puts it into use.
+    /// Writes a new manifest with the current state and makes it active.
     fn begin_manifest(&self, inner: &mut Inner<T, B>) -> Result<()> {
         if self.read_only {
             return Err(Error::Closed("the database is open for reading only"));
@@ -561,21 +560,21 @@ impl<T, B> VersionSet<T, B> {
         let writer = match ManifestWriter::create(fs, &self.dir, id, state) {
             Ok(writer) => writer,
             Err(error) => {
-                // Nothing names it yet.
+                // CURRENT does not name the new manifest yet.
                 let _ = fs.remove_file(&self.dir.join(names::manifest_name(id)));
                 return Err(error);
             }
         };
-        // From here on it may be the one in use, also after an error.
+        // From here on the new manifest may be active, even after an error.
         let old = std::mem::replace(&mut inner.manifest_id, id);
-        // A new database has none: files are numbered from 1.
+        // A new database has no old manifest: file numbers start at 1.
         if old != FileId(0) {
             inner.old_manifests.push(old);
         }
         manifest::set_current(fs, &self.dir, id)?;
         inner.manifest = Some(writer);
         for old in inner.old_manifests.drain(..) {
-            // Left over it does no harm; the next open tries again.
+            // A leftover manifest is harmless; the next open tries again.
             let _ = fs.remove_file(&self.dir.join(names::manifest_name(old)));
         }
         for (file, class) in inner.doubtful.drain(..) {
@@ -584,12 +583,12 @@ impl<T, B> VersionSet<T, B> {
         Ok(())
     }
 
-    /// Begins a new manifest, which says all that was found out about files since the last one began.
+    /// Starts a new manifest, which includes file metadata computed since the last one was started.
     pub fn renew_manifest(&self) -> Result<()> {
         self.begin_manifest(&mut self.inner.lock())
     }
 
-    /// A number for a new file.
+    /// Allocates a file number.
     pub fn next_file_id(&self) -> FileId {
         FileId(self.next_file.fetch_add(1, Ordering::Relaxed))
     }
@@ -605,7 +604,7 @@ impl<T, B> VersionSet<T, B> {
         Arc::clone(tree.map_or(&inner.state.empty, |tree| &tree.version))
     }
 
-    /// All namespaces, by number.
+    /// All namespaces, in ID order.
     pub fn namespaces(&self) -> Vec<(NamespaceId, String)> {
         let inner = self.inner.lock();
         inner
@@ -616,8 +615,8 @@ impl<T, B> VersionSet<T, B> {
             .collect()
     }
 
-    /// Adds an empty namespace; durable on return. Errors: there is one of this name, or the disk
-    /// failed (then a restart may find it).
+    /// Adds an empty namespace; durable on return. Fails if the name is taken, or on an I/O error, after which a
+    /// restart may still find the namespace.
     pub fn create_namespace(
         &self,
         name: &str,
@@ -639,30 +638,29 @@ impl<T, B> VersionSet<T, B> {
         }]);
         let result = self.apply_locked(inner, edit);
         if result.is_err() {
-            // The number may be in a manifest that a restart reads.
+            // Do not reuse the ID: it may be in a manifest that a restart reads.
             inner.state.numbers.next_namespace = next.max(NamespaceId(id.0.saturating_add(1)));
         }
         result?;
         Ok((id, Arc::clone(&inner.state.empty)))
     }
 
-    /// Removes a namespace and all its files; durable on return. `last` is the newest operation that
-    /// is durable in the log: with the namespace its need for the log goes, and no number may be
-    /// given out again.
+    /// Removes a namespace and all its files; durable on return. `last` is the newest sequence number that is durable
+    /// in the WAL. It is recorded because the namespace no longer retains the WAL, and sequence numbers must not be
+    /// reused.
     pub fn drop_namespace(&self, id: NamespaceId, last: SeqNo) -> Result<()> {
         let mut edit = VersionEdit::of(vec![Op::DropNamespace { id }]);
         edit.last_seqno = Some(last);
         self.apply(edit)
     }
 
-    /// Numbers of all SSTables and blob files of all current versions, and of those of which nobody
-    /// knows whether the manifest has them.
+    /// Numbers of all SSTables and blob files in the current versions, plus those of failed edits that may be durable.
     pub fn live_files(&self) -> Vec<FileId> {
         self.inner.lock().live_files()
     }
 
-    /// Checks that every file of the current versions is in the directory with its length. One
-    /// listing, no file is opened. Errors: the first that is not, as damage.
+    /// Checks that every file of the current versions exists with the right length, using one directory listing and
+    /// opening no file. Reports the first mismatch as corruption.
     pub fn check_files_exist(&self) -> Result<()> {
         let present: BTreeMap<String, u64> = self
             .env
@@ -706,18 +704,18 @@ impl<T, B> VersionSet<T, B> {
         Ok(())
     }
 
-    /// The number of the manifest in use.
+    /// The number of the active manifest.
     pub fn manifest_id(&self) -> FileId {
         self.inner.lock().manifest_id
     }
 
-    /// Whether a manifest is in use, or may be: after a failure that may be an older one.
+    /// Whether manifest `id` is or may be active. After a failure, an older manifest may still be active.
     pub fn needs_manifest(&self, id: FileId) -> bool {
         let inner = self.inner.lock();
         id == inner.manifest_id || inner.old_manifests.contains(&id)
     }
 
-    /// Up to here the SSTables of a namespace have all its operations.
+    /// The sequence number up to which all of a namespace's operations are in SSTables.
     pub fn flushed_seqno(&self, id: NamespaceId) -> SeqNo {
         self.inner
             .lock()
@@ -727,42 +725,42 @@ impl<T, B> VersionSet<T, B> {
             .map_or(SeqNo::ZERO, |tree| tree.flushed)
     }
 
-    /// No SSTable has a later operation.
+    /// Upper bound of the sequence numbers in all SSTables.
     pub fn last_seqno(&self) -> SeqNo {
         self.inner.lock().state.numbers.last_seqno
     }
 
-    /// The lowest log position that recovery needs; `None` if no edit said one yet.
+    /// The lowest WAL position that recovery needs; `None` if no edit has recorded one yet.
     pub fn log_start(&self) -> Option<Lsn> {
         self.inner.lock().state.numbers.log_start.map(Lsn)
     }
 
-    /// The log may have lost what was before this position, which SSTables have.
+    /// The WAL may have gaps before this position. The SSTables contain that data.
     pub fn log_whole_from(&self) -> Option<Lsn> {
         self.inner.lock().state.numbers.log_whole_from.map(Lsn)
     }
 
-    /// Namespaces from this number on were never made.
+    /// The next unused namespace ID.
     pub fn next_namespace(&self) -> NamespaceId {
         self.inner.lock().state.numbers.next_namespace
     }
 
-    /// The last replicated command that the SSTables have.
+    /// The last replicated command whose effect is in the SSTables.
     pub fn applied(&self) -> Option<Applied> {
         self.inner.lock().state.numbers.applied
     }
 
-    /// What goes with [`VersionSet::applied`]; see [`VersionEdit::applied_state`].
+    /// The replicated log's state as of [`VersionSet::applied`]; see [`VersionEdit::applied_state`].
     pub fn applied_state(&self) -> Option<Arc<[u8]>> {
         self.inner.lock().state.numbers.applied_state.clone()
     }
 
-    /// The level of formats, see [`crate::base::formats`].
+    /// The format version; see [`crate::base::formats`].
     pub fn format_level(&self) -> u16 {
         self.format_level.load(Ordering::Acquire)
     }
 
-    /// Raises the level of formats, or leaves it if it is there; durable on return.
+    /// Raises the format version to at least `level`; durable on return.
     pub fn raise_format_level(&self, level: u16) -> Result<()> {
         if self.format_level() >= level {
             return Ok(());
@@ -773,9 +771,9 @@ impl<T, B> VersionSet<T, B> {
         })
     }
 
-    /// Writes a manifest and CURRENT into another directory, with `edit` as the whole state; durable
-    /// on return, but for the names that other calls made there. The number of the next namespace
-    /// is this set's where the edit has none, and so is the level of formats.
+    /// Writes a manifest and CURRENT into another directory, with `edit` as the whole state. Both are durable on
+    /// return; directory entries created by other calls may not be. Uses this set's format version, and its next
+    /// namespace ID if the edit has none.
     pub fn write_copy(&self, dir: &Path, mut edit: VersionEdit) -> Result<()> {
         let id = self.next_file_id();
         edit.next_file = Some(FileId(id.0 + 1));
@@ -801,7 +799,7 @@ impl<T, B> Inner<T, B> {
     }
 }
 
-/// The files that an edit brings.
+/// The files that an edit adds, excluding moved files.
 fn new_files(edit: &VersionEdit) -> Vec<(FileId, FileClass)> {
     let moved = |id: FileId| {
         edit.ops
@@ -816,7 +814,7 @@ fn new_files(edit: &VersionEdit) -> Vec<(FileId, FileClass)> {
     added.filter(|&(id, _)| !moved(id)).collect()
 }
 
-/// Without CURRENT nothing but what a crash in the first moments left may be there.
+/// Checks that a directory without CURRENT holds at most the leftovers of a crash during creation.
 fn check_empty(env: &Env, dir: &Path) -> Result<()> {
     let missing = |what: &str| {
         let detail = format!("it is missing, but there is {what}: run repair");
@@ -826,7 +824,7 @@ fn check_empty(env: &Env, dir: &Path) -> Result<()> {
         if let Some(FileKind::Sstable(_) | FileKind::Blob(_)) = names::parse(&entry.name) {
             return missing(&entry.name);
         }
-        // The log is begun after CURRENT is durable.
+        // The WAL is created only after CURRENT is durable.
         if entry.name == names::WAL_DIR && !env.fs.list(&dir.join(names::WAL_DIR))?.is_empty() {
             return missing("a log");
         }
@@ -870,7 +868,7 @@ mod tests {
         }])
     }
 
-    /// A build that did not know such numbers may have counted on from one.
+    /// An older build that did not know content-derived file numbers may have continued counting from one.
     #[test]
     fn numbers_from_contents_are_not_counted_on() {
         let clock = Arc::new(ManualClock::new(7));
@@ -906,7 +904,7 @@ mod tests {
             clock,
         };
         fs.create_dir_all(Path::new("/db")).unwrap();
-        // The way of files that somebody may read still: in the background, after a close perhaps.
+        // Files that may still have readers go to the purger, which deletes them later, possibly after a close.
         let later = Arc::new(Mutex::new(Vec::new()));
         let purged = Arc::clone(&later);
         let purger: Purger = Arc::new(move |id, _| purged.lock().push(id));
@@ -924,7 +922,7 @@ mod tests {
         let refused = next();
         assert!(set.apply(add(9, refused)).is_err());
         assert!(!is_there(refused));
-        // What is in use stays, whoever brings it again.
+        // A live file is kept even if a failed edit adds it again.
         assert!(set.apply(add(0, kept)).is_err());
         assert!(is_there(kept));
 
