@@ -561,19 +561,21 @@ fn a_checkpoint_removes_a_half_made_one_and_nothing_else() {
     let db = Db::open(dir.path().join("db"), tiny()).unwrap();
     fill(&db, 3000);
     let (copy, partial) = (dir.path().join("copy"), dir.path().join("copy.partial"));
-    // An unrelated directory with the temporary name is left untouched.
-    let fs = OsFs::new();
-    fs.create_dir_all(&partial.join("theirs")).unwrap();
-    fs.open(&partial.join("file"), OpenMode::CreateNew).unwrap();
-    db.checkpoint(&copy).unwrap_err();
-    for left in ["file", "theirs"] {
-        assert!(fs.exists(&partial.join(left)).unwrap());
-    }
-    assert!(!fs.exists(&copy).unwrap());
-    // The remains of an interrupted checkpoint are removed.
-    fs.remove_dir(&partial.join("theirs")).unwrap();
+    // A foreign directory with the name of the scratch directory stays as it is.
+    let fs: std::sync::Arc<dyn firn_io::fs::Fs> = std::sync::Arc::new(OsFs::new());
+    fs.create_dir_all(&partial).unwrap();
+    let theirs = partial.join("000001.sst");
+    fs.open(&theirs, OpenMode::CreateNew).unwrap();
+    // The leftover of an interrupted checkpoint is removed.
+    let left = firn_io::fs::scratch::ScratchDir::create(&fs, &partial).unwrap();
+    let half_made = left.path().join("000001.sst");
+    fs.open(&half_made, OpenMode::CreateNew).unwrap();
+    drop(left);
     db.checkpoint(&copy).unwrap();
-    assert!(!fs.exists(&partial).unwrap());
+    let names = fs.list(dir.path()).unwrap().into_iter();
+    let names: Vec<_> = names.map(|entry| entry.name).collect();
+    assert_eq!(names, ["copy", "copy.partial", "db"]);
+    assert!(fs.exists(&theirs).unwrap());
     check(&copy);
 }
 
