@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_engine::batch::Savepoint;
 use firn_engine::key::SeqNo;
 use firn_engine::{
     Commit, Condition, Durability, Entry, Error as EngineError, Namespace, Scan, ScanOptions,
@@ -136,6 +137,17 @@ impl Batch {
     /// Empties it for the next use.
     pub fn clear(&mut self) {
         self.0.clear();
+    }
+
+    /// Marks the end of the writes added so far.
+    #[inline]
+    pub(crate) fn savepoint(&self) -> Savepoint {
+        self.0.savepoint()
+    }
+
+    /// Removes the writes added since the savepoint. Conditions stay.
+    pub(crate) fn rollback_to(&mut self, savepoint: Savepoint) {
+        self.0.rollback_to(savepoint);
     }
 
     /// Whether it writes nothing.

@@ -112,6 +112,17 @@ pub struct Lifetime {
     pub ms: u64,
 }
 
+/// A point in a [`WriteBatch`] that [`WriteBatch::rollback_to`] can return to.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct Savepoint {
+    encoded: usize,
+    count: u32,
+    namespaces: usize,
+    only_deletes: bool,
+    lifetimes: usize,
+}
+
 /// Operations that take effect together or not at all, across namespaces too. Of several operations
 /// on one key the last one wins.
 ///
@@ -368,6 +379,33 @@ impl WriteBatch {
         self.lifetimes.clear();
     }
 
+    /// Marks the end of the operations added so far. [`WriteBatch::clear`] invalidates the savepoint.
+    #[doc(hidden)]
+    #[inline]
+    pub fn savepoint(&self) -> Savepoint {
+        Savepoint {
+            encoded: self.encoded.len(),
+            count: self.count,
+            namespaces: self.namespaces.len(),
+            only_deletes: self.only_deletes,
+            lifetimes: self.lifetimes.len(),
+        }
+    }
+
+    /// Removes the operations added since a savepoint of this batch. Conditions stay, because the caller's decision
+    /// to roll back depends on what it read.
+    #[doc(hidden)]
+    pub fn rollback_to(&mut self, savepoint: Savepoint) {
+        if savepoint.count >= self.count {
+            return;
+        }
+        self.encoded.truncate(savepoint.encoded);
+        self.count = savepoint.count;
+        self.namespaces.truncate(savepoint.namespaces);
+        self.only_deletes = savepoint.only_deletes;
+        self.lifetimes.truncate(savepoint.lifetimes);
+    }
+
     /// Whether it can only free space, never take it (beyond the record itself).
     pub(crate) fn only_deletes(&self) -> bool {
         self.only_deletes
@@ -561,6 +599,25 @@ mod tests {
     use proptest::prelude::*;
 
     const NS: NamespaceId = NamespaceId(3);
+
+    #[test]
+    fn a_rollback_removes_operations_and_keeps_conditions() {
+        let mut batch = WriteBatch::new();
+        batch.delete(NS, b"kept").unwrap();
+        let (mut expected, savepoint) = (batch.clone(), batch.savepoint());
+        batch.require(NS, b"read", Condition::Absent).unwrap();
+        // Enough operations for the longer header.
+        for _ in 0..MANY {
+            batch
+                .put_living(NamespaceId(4), b"k", b"v", (1, 2))
+                .unwrap();
+        }
+        batch.rollback_to(savepoint);
+        assert_eq!(batch.seal(SeqNo(9)), expected.seal(SeqNo(9)));
+        assert_eq!(batch.namespaces(), [NS]);
+        assert!(batch.only_deletes() && batch.lifetimes().next().is_none());
+        assert_eq!(batch.requirements().len(), 1);
+    }
 
     #[test]
     fn golden_bytes() {

@@ -12,7 +12,11 @@
 //! **In a transaction** commands see and change an [`Overlay`], which becomes one batch at the end
 //! ([`crate::data::program`]).
 //!
+//! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
+//!
 //! As a database acknowledges in order, only the last ticket is kept. Replies wait for it.
+
+mod savepoint;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -165,6 +169,8 @@ pub struct Context {
     pub overlay: Option<Overlay>,
     /// Keys that the next transaction depends on.
     pub watched: Vec<Watched>,
+    /// Indexes in `watched` of the keys that the running command was the first to write.
+    newly_touched: Vec<usize>,
     /// Which key events somebody wants, by the flags of [`crate::data::event::notify`].
     pub wanted: u32,
     /// Whether this thread may wait.
@@ -230,6 +236,7 @@ impl Context {
             db: 0,
             overlay: None,
             watched: Vec::new(),
+            newly_touched: Vec::new(),
             wanted: 0,
             on_thread: false,
             replies: 0,
@@ -503,8 +510,11 @@ impl Context {
     }
 
     fn note_write(&mut self, key: &[u8]) {
-        for watched in &mut self.watched {
-            watched.touched |= watched.key == key && watched.ns.id() == self.ns.id();
+        for (at, watched) in self.watched.iter_mut().enumerate() {
+            if !watched.touched && watched.key == key && watched.ns.id() == self.ns.id() {
+                watched.touched = true;
+                self.newly_touched.push(at);
+            }
         }
     }
 
@@ -544,7 +554,12 @@ impl Context {
         }
         self.need_thread()?;
         for key in keys {
-            self.service.read_to_write(&self.ns, key)?;
+            // A key that is refused fails the command that names it, not the whole transaction.
+            if let Err(error) = self.service.read_to_write(&self.ns, key)
+                && error.code.http_status() >= 500
+            {
+                return Err(error.into());
+            }
         }
         Ok(())
     }
@@ -670,7 +685,8 @@ impl Context {
 
     // ---- decisions ------------------------------------------------------------------------------
 
-    /// Runs a command. (Within a transaction, or where its keys are locked.)
+    /// Runs a command, within a transaction or with its keys locked. If the command fails it has changed nothing, but
+    /// the keys that it read stay in the read set.
     #[inline]
     pub fn run<R>(&mut self, run: Run, command: &Command<R>, args: Args<'_>) -> Done {
         if self.ns.is_limited() {
@@ -680,7 +696,12 @@ impl Context {
             }
         }
         command.need_everywhere(self.service.caller())?;
+        let savepoint = self.savepoint();
         let done = run(self, args);
+        match done {
+            Ok(()) => self.release(savepoint),
+            Err(_) => self.rollback(savepoint),
+        }
         self.frozen = None;
         done
     }
@@ -688,21 +709,10 @@ impl Context {
     /// Runs a command of a transaction. Its errors are replies. Those of the server are no command's: they end all of
     /// it.
     pub(crate) fn run_queued(&mut self, command: &DataCommand, args: Args<'_>) -> Done {
-        let (before, events) = (self.out.bytes.len(), self.events.len());
-        // A script is all or nothing here, too.
-        let kept = match &self.overlay {
-            Some(overlay) if command.group == "scripting" => Some(overlay.clone()),
-            _ => None,
-        };
         match self.run(command.run, command, args) {
             Err(Stop::Hold(hold)) => Err(hold.into()),
             Err(Stop::Failed(error)) if error.code.http_status() >= 500 => Err(error.into()),
             Err(stop) => {
-                self.out.bytes.truncate(before);
-                self.events.truncate(events);
-                if kept.is_some() {
-                    self.overlay = kept;
-                }
                 self.write_stop(stop);
                 Ok(())
             }

@@ -2,6 +2,9 @@
 //!
 //! Its commands see what they wrote. What they read stays as they read it: the same again for the next command, and the
 //! condition of the batch at the end ([`crate::data::context`]).
+//!
+//! While a savepoint is open, each write adds a record to an undo log. A rollback therefore costs as much as the writes
+//! that it takes back, whatever the size of the transaction. Reads are never taken back.
 
 use std::collections::BTreeMap;
 
@@ -130,22 +133,91 @@ impl Space {
     }
 }
 
-/// See the module's page.
+/// How to take back one change of a [`Space`].
+#[derive(Clone, Debug)]
+enum Undo {
+    /// Give a key its previous slot; `None`: the transaction had not written the key.
+    Slot(Vec<u8>, Option<Slot>),
+    /// Forget the most recently deleted range.
+    Range,
+    /// Restore the writes that emptying the namespace discarded.
+    Empty {
+        was_emptied: bool,
+        slots: BTreeMap<Vec<u8>, Slot>,
+        gone: Vec<(Vec<u8>, Vec<u8>)>,
+    },
+}
+
+/// A state of an [`Overlay`] that it can return to.
+#[derive(Debug)]
+pub(crate) struct Savepoint {
+    undo_len: usize,
+    bytes: usize,
+}
+
+/// The write set of a transaction, and the values that it has read.
 #[derive(Clone, Debug, Default)]
 pub struct Overlay {
     pub(crate) spaces: Vec<Space>,
     /// Bytes that were written.
     pub(crate) bytes: usize,
+    /// Changes since the outermost open savepoint, oldest first, each with its index in `spaces`.
+    undo: Vec<(usize, Undo)>,
+    /// Open savepoints: one for a command, two for a command of a script inside `MULTI`.
+    savepoints: usize,
 }
 
 impl Overlay {
+    /// Opens a savepoint. Savepoints end in reverse order, by [`Overlay::release`] or [`Overlay::rollback`].
+    pub(crate) fn savepoint(&mut self) -> Savepoint {
+        self.savepoints += 1;
+        Savepoint {
+            undo_len: self.undo.len(),
+            bytes: self.bytes,
+        }
+    }
+
+    /// Ends a savepoint and keeps the writes since. An enclosing savepoint can still take them back.
+    pub(crate) fn release(&mut self, _: Savepoint) {
+        self.savepoints -= 1;
+        if self.savepoints == 0 {
+            self.undo.clear();
+        }
+    }
+
+    /// Ends a savepoint and takes back the writes since.
+    pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
+        for (at, undo) in self.undo.drain(savepoint.undo_len..).rev() {
+            let space = &mut self.spaces[at];
+            match undo {
+                Undo::Slot(key, Some(slot)) => drop(space.slots.insert(key, slot)),
+                Undo::Slot(key, None) => drop(space.slots.remove(&key)),
+                Undo::Range => drop(space.gone.pop()),
+                Undo::Empty {
+                    was_emptied,
+                    slots,
+                    gone,
+                } => (space.is_emptied, space.slots, space.gone) = (was_emptied, slots, gone),
+            }
+        }
+        self.bytes = savepoint.bytes;
+        self.release(savepoint);
+    }
+
+    fn record(&mut self, space: usize, undo: impl FnOnce() -> Undo) {
+        if self.savepoints > 0 {
+            self.undo.push((space, undo()));
+        }
+    }
+
     pub(crate) fn space(&self, id: u32) -> Option<&Space> {
         self.spaces.iter().find(|space| space.place.id() == id)
     }
 
-    fn space_of(&mut self, place: &Place) -> &mut Space {
+    /// The index of a namespace in `spaces`, to which it is added if necessary.
+    fn index_of(&mut self, place: &Place) -> usize {
         let known = self.spaces.iter().position(|s| s.place.id() == place.id());
-        let at = known.unwrap_or_else(|| {
+        known.unwrap_or_else(|| {
             self.spaces.push(Space {
                 place: place.clone(),
                 is_emptied: false,
@@ -154,8 +226,7 @@ impl Overlay {
                 read: BTreeMap::new(),
             });
             self.spaces.len() - 1
-        });
-        &mut self.spaces[at]
+        })
     }
 
     /// Whether the namespace was emptied.
@@ -182,8 +253,8 @@ impl Overlay {
 
     /// Notes what was read.
     pub(crate) fn note(&mut self, place: &Place, key: &[u8], found: &Option<Found>) {
-        let space = self.space_of(place);
-        space.read.insert(key.to_vec(), found.clone());
+        let at = self.index_of(place);
+        self.spaces[at].read.insert(key.to_vec(), found.clone());
     }
 
     /// What was written within a range, in order.
@@ -202,25 +273,33 @@ impl Overlay {
     /// Notes what was written.
     pub(crate) fn insert(&mut self, place: &Place, key: &[u8], slot: Slot) {
         self.bytes += key.len() + slot.value.as_ref().map_or(0, Vec::len);
-        self.space_of(place).slots.insert(key.to_vec(), slot);
+        let at = self.index_of(place);
+        let previous = self.spaces[at].slots.insert(key.to_vec(), slot);
+        self.record(at, || Undo::Slot(key.to_vec(), previous));
     }
 
     /// Notes that all was deleted.
     pub(crate) fn empty(&mut self, place: &Place) {
-        let space = self.space_of(place);
-        space.slots.clear();
-        space.gone.clear();
-        space.is_emptied = true;
+        let at = self.index_of(place);
+        let space = &mut self.spaces[at];
+        let undo = Undo::Empty {
+            was_emptied: std::mem::replace(&mut space.is_emptied, true),
+            slots: std::mem::take(&mut space.slots),
+            gone: std::mem::take(&mut space.gone),
+        };
+        self.record(at, || undo);
     }
 
     /// Notes that a range was deleted.
     pub(crate) fn remove_range(&mut self, place: &Place, start: Vec<u8>, end: Vec<u8>) {
-        let space = self.space_of(place);
-        let written = space.slots.range(start.clone()..end.clone());
+        let at = self.index_of(place);
+        let written = self.spaces[at].slots.range(start.clone()..end.clone());
         let written: Vec<Vec<u8>> = written.map(|(key, _)| key.clone()).collect();
         for key in written {
-            space.slots.remove(&key);
+            let previous = self.spaces[at].slots.remove(&key);
+            self.record(at, || Undo::Slot(key, previous));
         }
-        space.gone.push((start, end));
+        self.spaces[at].gone.push((start, end));
+        self.record(at, || Undo::Range);
     }
 }
