@@ -93,8 +93,7 @@ fn bits_between(args: Args<'_>, at: usize, bytes: usize) -> Result<Option<(u64, 
         return Ok(None);
     }
     let (start, end) = (from(args.get(at), 0)?, from(end, -1 + len)?.min(len - 1));
-    let last = (end + 1) * unit - 1;
-    Ok((start <= end).then_some(((start * unit) as u64, last as u64)))
+    Ok((start <= end).then(|| ((start * unit) as u64, ((end + 1) * unit - 1) as u64)))
 }
 
 pub(crate) fn bitcount(s: &mut Context, args: Args<'_>) -> Done {
@@ -166,30 +165,34 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> Done {
 
 pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> Done {
     let operation = args.get(1).to_ascii_lowercase();
-    let join: fn(u8, u8) -> u8 = match operation.as_slice() {
-        b"and" => |a, b| a & b,
-        b"or" => |a, b| a | b,
-        b"xor" => |a, b| a ^ b,
+    let join: fn(&mut [u8], &[u8]) = match operation.as_slice() {
+        b"and" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a &= b),
+        b"or" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a |= b),
+        b"xor" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a ^= b),
         b"not" if args.len() != 4 => {
             return Err(refuse(
                 "ERR BITOP NOT must be called with a single source key.",
             ));
         }
-        b"not" => |a, _| a,
+        b"not" => |_, _| {},
         _ => return Err(SYNTAX),
     };
-    let mut sources = Vec::new();
-    for key in args.from(3).iter() {
-        sources.push(bytes_of(s.fetch_string(key)?).0);
+    // One source at a time: a request can name a large value a million times.
+    let mut joined = bytes_of(s.fetch_string(args.get(3))?).0;
+    for key in args.from(4).iter() {
+        let found = s.fetch_string(key)?;
+        let source = found.as_ref().map_or(&[][..], |found| &found.value);
+        joined.resize(joined.len().max(source.len()), 0);
+        let (common, rest) = joined.split_at_mut(source.len());
+        join(common, source);
+        if operation == b"and" {
+            rest.fill(0);
+        }
     }
-    let len = sources.iter().map(Vec::len).max().unwrap_or(0);
-    let at = |source: &Vec<u8>, at: usize| source.get(at).copied().unwrap_or(0);
-    let joined = (0..len).map(|i| {
-        let all = sources.iter().map(|source| at(source, i)).reduce(join);
-        let all = all.unwrap_or(0);
-        if operation == b"not" { !all } else { all }
-    });
-    let joined: Vec<u8> = joined.collect();
+    if operation == b"not" {
+        joined.iter_mut().for_each(|byte| *byte = !*byte);
+    }
+    let len = joined.len();
     let target = args.get(2);
     let old = s.fetch(target)?;
     if let Some(old) = &old {

@@ -9,7 +9,7 @@
 //! What we write is the plain form only; what Redis writes is read in every form. The checksum is
 //! CRC-64 of Jones over everything before it.
 
-use crate::data::rdb::Object;
+use crate::data::rdb::{Budget, Object};
 
 /// The version of RDB that we write: Redis 5 and later read it.
 const VERSION: u16 = 9;
@@ -70,9 +70,14 @@ pub(crate) fn open(payload: &[u8]) -> Result<Reader<'_>, &'static str> {
 
 /// The value in a payload, whose strings have at most `most` bytes.
 pub fn restore(payload: &[u8], most: usize) -> Result<Object, &'static str> {
+    restore_within(payload, &mut Budget::new(most, usize::MAX))
+}
+
+/// The value in a payload, if it fits the budget.
+pub(crate) fn restore_within(payload: &[u8], budget: &mut Budget) -> Result<Object, &'static str> {
     let mut reader = open(payload)?;
     let kind = reader.byte().ok_or(BAD_DATA)?;
-    let value = Object::decode(kind, &mut reader, most).ok_or(BAD_DATA)?;
+    let value = Object::decode(kind, &mut reader, budget).ok_or(BAD_DATA)?;
     match reader.0.is_empty() {
         true => Ok(value),
         false => Err(BAD_DATA),

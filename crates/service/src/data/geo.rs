@@ -99,7 +99,9 @@ fn distance(a: Place, b: Place) -> f64 {
     if v == 0.0 {
         return RADIUS * (lat_b - lat_a).abs();
     }
-    2.0 * RADIUS * (u * u + lat_a.cos() * lat_b.cos() * v * v).sqrt().asin()
+    // Rounding can exceed 1 for antipodes, and the arcsine of that is NaN.
+    let haversine = (u * u + lat_a.cos() * lat_b.cos() * v * v).min(1.0);
+    2.0 * RADIUS * haversine.sqrt().asin()
 }
 
 /// A coordinate with 17 digits behind the point, less the zeros at the end.

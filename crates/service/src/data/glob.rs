@@ -3,66 +3,110 @@
 //! What matches is what Redis matches, byte by byte; so nothing matches beyond a thousand stars. A star is retried from
 //! one place only, so that no pattern takes more than the product of both lengths.
 
+use crate::data::stop::{Stop, refuse};
+
 /// Stars that a pattern may need.
 const MOST_STARS: usize = 1_000;
 
+/// Steps that a [`Matcher`] may take before it has seen any text: some ten milliseconds.
+const BASE_STEPS: usize = 1 << 22;
+/// Steps that each byte of a short text adds. No pattern of up to this length can use more.
+const STEPS_PER_BYTE: usize = 256;
+/// Bytes of a text beyond these add only [`STEPS_PER_LATE_BYTE`].
+const SHORT_TEXT_BYTES: usize = 64 << 10;
+const STEPS_PER_LATE_BYTE: usize = 32;
+
+/// Matches the names of one scan against a pattern, in time proportional to their total length. Without a limit a long
+/// pattern and a long name would occupy a thread for hours.
+#[derive(Debug)]
+pub(crate) struct Matcher<'a> {
+    pattern: &'a [u8],
+    steps_left: usize,
+}
+
+impl<'a> Matcher<'a> {
+    pub(crate) fn new(pattern: &'a [u8]) -> Self {
+        Self {
+            pattern,
+            steps_left: BASE_STEPS,
+        }
+    }
+
+    /// Whether the whole of `text` matches. Fails if the pattern takes too many steps.
+    pub(crate) fn matches(&mut self, text: &[u8]) -> Result<bool, Stop> {
+        let early = text.len().min(SHORT_TEXT_BYTES);
+        let earned = (early + 1) * STEPS_PER_BYTE + (text.len() - early) * STEPS_PER_LATE_BYTE;
+        self.steps_left = self.steps_left.saturating_add(earned);
+        matches_within(self.pattern, text, &mut self.steps_left).ok_or(refuse(
+            "ERR the pattern needs more than 256 steps for each byte that it is matched against: use a shorter pattern",
+        ))
+    }
+}
+
 /// Whether the whole of `text` matches `pattern`.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    matches_within(pattern, text, &mut { usize::MAX }) == Some(true)
+}
+
+/// Takes one of `steps_left` for each byte of the pattern that it examines. `None`: there are none left.
+fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut usize) -> Option<bool> {
     let (mut p, mut t) = (0, 0);
     // Where to go on when it does not match: behind the last star, and one byte later.
     let mut retry: Option<(usize, usize)> = None;
     let mut stars = 0;
     loop {
-        let step = if p < pattern.len() && pattern[p] == b'*' {
+        let (width, is_match) = if p < pattern.len() && pattern[p] == b'*' {
             while p < pattern.len() && pattern[p] == b'*' {
                 p += 1;
+                *steps_left = steps_left.checked_sub(1)?;
             }
             if p == pattern.len() {
-                return true;
+                return Some(true);
             }
             retry = Some((p, t));
             stars += 1;
             if stars > MOST_STARS {
-                return false;
+                return Some(false);
             }
             continue;
         } else if t == text.len() {
-            return p == pattern.len();
+            return Some(p == pattern.len());
         } else {
             one(&pattern[p..], text[t])
         };
-        match step {
-            Some(width) => {
+        *steps_left = steps_left.checked_sub(width)?;
+        match is_match {
+            true => {
                 p += width;
                 t += 1;
             }
-            None => {
+            false => {
                 let Some((after_star, from)) = retry else {
-                    return false;
+                    return Some(false);
                 };
                 (p, t) = (after_star, from + 1);
                 retry = Some((after_star, from + 1));
                 if t > text.len() {
-                    return false;
+                    return Some(false);
                 }
             }
         }
     }
 }
 
-/// How many bytes of the pattern the one byte took, if it matches.
-fn one(pattern: &[u8], byte: u8) -> Option<usize> {
+/// The length of the first token of the pattern, and whether it matches `byte`.
+fn one(pattern: &[u8], byte: u8) -> (usize, bool) {
     match pattern {
-        [] => None,
-        [b'?', ..] => Some(1),
+        [] => (0, false),
+        [b'?', ..] => (1, true),
         [b'[', ..] => class(pattern, byte),
-        [b'\\', escaped, ..] => (*escaped == byte).then_some(2),
-        [plain, ..] => (*plain == byte).then_some(1),
+        [b'\\', escaped, ..] => (2, *escaped == byte),
+        [plain, ..] => (1, *plain == byte),
     }
 }
 
 /// `[...]`, of which a missing end is forgiven.
-fn class(pattern: &[u8], byte: u8) -> Option<usize> {
+fn class(pattern: &[u8], byte: u8) -> (usize, bool) {
     let mut at = 1;
     let negated = pattern.get(at) == Some(&b'^');
     at += usize::from(negated);
@@ -89,7 +133,7 @@ fn class(pattern: &[u8], byte: u8) -> Option<usize> {
             }
         }
     }
-    (found != negated).then_some(at)
+    (at, found != negated)
 }
 
 /// The bytes that everything that matches begins with, and whether nothing else is asked for.

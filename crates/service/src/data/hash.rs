@@ -13,6 +13,7 @@ use crate::data::event::notify;
 use crate::data::number::Parsed;
 use crate::data::page::{PageOptions, write_page};
 use crate::data::rdb::{ExpiringField, Object};
+use crate::data::repeats::RepeatLimit;
 use crate::data::reply::Proto;
 use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::strings::int;
@@ -295,8 +296,10 @@ pub(crate) fn hmget(s: &mut Context, args: Args<'_>) -> Done {
     let hash = view(s, args.get(1))?;
     let fields = args.from(2);
     s.out.array(fields.len());
+    let mut limit = RepeatLimit::new(s, fields.iter());
     for field in fields.iter() {
         let value = get(s, hash.as_ref(), field)?;
+        limit.add(value.as_ref().map_or(0, Vec::len))?;
         s.out.bulk_or_null(value.as_deref());
     }
     Ok(())
@@ -356,15 +359,10 @@ pub(crate) fn hscan(s: &mut Context, args: Args<'_>) -> Done {
         Some(hash) => hash.page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = living(found, s.time_ms());
-    let found = found.iter().filter(|(field, _)| options.wants(field));
+    let found = options.matching(living(found, s.time_ms()))?;
     let with_values = !options.has_flag;
-    write_page(
-        s,
-        next,
-        found.clone().count() * if with_values { 2 } else { 1 },
-    );
-    for (field, value) in found {
+    write_page(s, next, found.len() * if with_values { 2 } else { 1 });
+    for (field, value) in &found {
         s.out.bulk(field);
         if with_values {
             s.out.bulk(value);

@@ -6,6 +6,7 @@ use crate::data::collection::fields::Fields;
 use crate::data::context::Context;
 use crate::data::event::notify;
 use crate::data::hash::{expiry_of, fetch, fetch_or_new, note_expiry, put, stored, value_of, view};
+use crate::data::repeats::RepeatLimit;
 use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::strings::{Unit, int};
 
@@ -350,10 +351,11 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> Done {
         fields.iter().for_each(|_| s.out.null());
         return Ok(());
     };
-    let mut is_changed = false;
+    let (mut is_changed, mut limit) = (false, RepeatLimit::new(s, fields.iter()));
     for field in fields.iter() {
         let found = hash.get(s, field)?;
         let value = found.as_deref().and_then(|stored| value_of(stored, now));
+        limit.add(value.map_or(0, <[u8]>::len))?;
         s.out.bulk_or_null(value);
         if let (Some(value), Some(fate)) = (value, options.fate) {
             decide(s, &mut hash, (field, value), fate)?;

@@ -415,8 +415,9 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> Done {
     let most = max_request(s.service().limits());
     let ns = s.ns.clone();
     let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut matcher = glob::Matcher::new(pattern);
     walk(s, &ns, bounds_of(&prefix), false, true, |met| {
-        if all || glob::matches(pattern, met.key) {
+        if all || matcher.matches(met.key)? {
             bytes += met.key.len() + 16;
             if bytes > most {
                 return Err(refuse_with(format!(
@@ -436,8 +437,9 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> Done {
 
 pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> Done {
     let options = PageOptions::read(args, 1, "type")?;
-    let (cursor, pattern) = (options.cursor, options.pattern);
-    let (prefix, all) = pattern.map_or((Vec::new(), true), glob::literal_prefix);
+    let (cursor, pattern) = (options.cursor, options.pattern.unwrap_or(b"*"));
+    let (prefix, all) = glob::literal_prefix(pattern);
+    let mut matcher = glob::Matcher::new(pattern);
     let mut bounds = bounds_of(&prefix);
     if cursor != 0 {
         let after = s.service().cursors().get(cursor).ok_or(INVALID_CURSOR)?;
@@ -462,7 +464,7 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> Done {
             return Ok(false);
         }
         seen += 1;
-        let is_wanted = all || pattern.is_none_or(|p| glob::matches(p, met.key));
+        let is_wanted = all || matcher.matches(met.key)?;
         if is_wanted && is_kind(&met) {
             bytes += met.key.len() + 16;
             found.push(met.key.to_vec());

@@ -3,7 +3,7 @@
 //! Those that wait for an element answer null here if there is none: the door waits, and runs them again.
 
 use crate::data::args::Args;
-use crate::data::collection::lists::{End, List};
+use crate::data::collection::lists::{End, List, range_of};
 use crate::data::collection::type_name;
 use crate::data::context::Context;
 use crate::data::event::notify;
@@ -29,21 +29,6 @@ fn end(text: &[u8]) -> Result<End, Stop> {
         b"right" => Ok(End::Right),
         _ => Err(SYNTAX),
     }
-}
-
-/// From start to stop, both included and there; negative ones count from the end. `None`: nothing is between them.
-pub(crate) fn range_of(start: i64, stop: i64, len: u64) -> Option<(u64, u64)> {
-    let len = i64::try_from(len).unwrap_or(i64::MAX);
-    let from = |at: i64| if at < 0 { at.saturating_add(len) } else { at };
-    let (start, stop) = (from(start).max(0), from(stop).min(len - 1));
-    (start <= stop).then_some((start as u64, stop as u64))
-}
-
-fn index_of(index: i64, len: u64) -> Option<u64> {
-    range_of(index, index, len).map(|(at, _)| at).filter(|_| {
-        let len = i64::try_from(len).unwrap_or(i64::MAX);
-        (-len..len).contains(&index)
-    })
 }
 
 /// Writes a list that has changed, and tells of its end.
@@ -116,15 +101,16 @@ pub(crate) fn linsert(s: &mut Context, args: Args<'_>) -> Done {
 
 pub(crate) fn lset(s: &mut Context, args: Args<'_>) -> Done {
     let mut list = List::fetch(s, args.get(1))?.ok_or(refuse("ERR no such key"))?;
-    let index = index_of(int(args.get(2))?, list.len()).ok_or(refuse("ERR index out of range"))?;
-    list.set(s, index, args.get(3))?;
+    if !list.set(s, int(args.get(2))?, args.get(3))? {
+        return Err(refuse("ERR index out of range"));
+    }
     s.out.ok();
     store(s, list, "lset")
 }
 
 // ---- pop ----------------------------------------------------------------------------------------
 
-/// Takes elements out; at least one is there.
+/// Pops up to `count` elements. Returns none only if a damaged list turns out to be empty.
 fn take(s: &mut Context, mut list: List, end: End, count: u64) -> Result<Vec<Vec<u8>>, Stop> {
     let mut taken = Vec::new();
     while (taken.len() as u64) < count {
@@ -184,11 +170,12 @@ fn pop_first(s: &mut Context, args: Args<'_>, end: End) -> Done {
     timeout(args.get(args.len() - 1))?;
     for at in 1..args.len() - 1 {
         let key = args.get(at);
-        if let Some(list) = List::fetch(s, key)? {
-            let taken = take(s, list, end, 1)?;
+        if let Some(list) = List::fetch(s, key)?
+            && let Some(element) = take(s, list, end, 1)?.first()
+        {
             s.out.array(2);
             s.out.bulk(key);
-            s.out.bulk_or_null(taken.first().map(Vec::as_slice));
+            s.out.bulk(element);
             return Ok(());
         }
     }
@@ -237,6 +224,9 @@ fn pop_many(s: &mut Context, args: Args<'_>, at: usize) -> Done {
     for key in keys.iter() {
         if let Some(list) = List::fetch(s, key)? {
             let taken = take(s, list, end, count)?;
+            if taken.is_empty() {
+                continue;
+            }
             s.out.array(2);
             s.out.bulk(key);
             s.out.bulks(&taken);
@@ -263,19 +253,27 @@ fn move_element(s: &mut Context, from: &[u8], to: &[u8], out: End, into: End) ->
     };
     let popped = name_of(out, "lpop", "rpop");
     let pushed = name_of(into, "lpush", "rpush");
-    if from == to {
-        let element = source.pop(s, out)?.unwrap_or_default();
-        source.push(s, into, &element)?;
-        s.event(notify::LIST, popped, from);
-        store(s, source, pushed)?;
-        s.out.bulk(&element);
-        return Ok(());
+    let target = match from == to {
+        true => None,
+        false => Some(List::fetch(s, to)?.unwrap_or_else(|| List::new(to))),
+    };
+    let Some(element) = source.pop(s, out)? else {
+        // A damaged list has turned out to be empty.
+        s.out.null();
+        return store(s, source, popped);
+    };
+    match target {
+        None => {
+            source.push(s, into, &element)?;
+            s.event(notify::LIST, popped, from);
+            store(s, source, pushed)?;
+        }
+        Some(mut target) => {
+            target.push(s, into, &element)?;
+            store(s, target, pushed)?;
+            store(s, source, popped)?;
+        }
     }
-    let mut target = List::fetch(s, to)?.unwrap_or_else(|| List::new(to));
-    let element = source.pop(s, out)?.unwrap_or_default();
-    target.push(s, into, &element)?;
-    store(s, target, pushed)?;
-    store(s, source, popped)?;
     s.out.bulk(&element);
     Ok(())
 }
@@ -335,12 +333,9 @@ pub(crate) fn lrem(s: &mut Context, args: Args<'_>) -> Done {
 pub(crate) fn ltrim(s: &mut Context, args: Args<'_>) -> Done {
     let (start, stop) = (int(args.get(2))?, int(args.get(3))?);
     if let Some(mut list) = List::fetch(s, args.get(1))? {
-        match range_of(start, stop, list.len()) {
-            Some((from, to)) => {
-                list.trim(s, from, to)?;
-                store(s, list, "ltrim")?;
-            }
-            None => {
+        match list.trim(s, start, stop)? {
+            true => store(s, list, "ltrim")?,
+            false => {
                 list.c.delete(s)?;
                 s.event(notify::LIST, "ltrim", args.get(1));
                 s.event(notify::GENERIC, "del", args.get(1));
@@ -363,10 +358,7 @@ pub(crate) fn lindex(s: &mut Context, args: Args<'_>) -> Done {
     let list = List::view(s, args.get(1))?;
     let index = int(args.get(2))?;
     let element = match &list {
-        Some(list) => match index_of(index, list.len()) {
-            Some(index) => list.get(s, index)?,
-            None => None,
-        },
+        Some(list) => list.get(s, index)?,
         None => None,
     };
     s.out.bulk_or_null(element.as_deref());
@@ -384,11 +376,21 @@ pub(crate) fn lrange(s: &mut Context, args: Args<'_>) -> Done {
         return Ok(());
     };
     let mut out = std::mem::take(&mut s.out);
-    out.array((to - from + 1) as usize);
+    let (header, expected, mut sent) = (out.bytes.len(), (to - from + 1) as usize, 0);
+    out.array(expected);
+    let body = out.bytes.len();
     let read = list.each(s, from, to, |element| {
         out.bulk(element);
+        sent += 1;
         Ok(true)
     });
+    if sent != expected && read.is_ok() {
+        // The list is damaged. A client would wait forever for the elements that are missing.
+        let elements = out.bytes.split_off(body);
+        out.bytes.truncate(header);
+        out.array(sent);
+        out.bytes.extend(elements);
+    }
     s.out = out;
     read
 }

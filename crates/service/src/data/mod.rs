@@ -13,6 +13,7 @@
 //! | [`context`] | what commands run on |
 //! | [`command`] | what a command is, and how it is found |
 //! | `page` | the options of scans |
+//! | `repeats` | the size limit of replies to requests that repeat a name |
 //! | [`overlay`] | what a transaction has written |
 //! | [`waiting`] | who waits for a key |
 //! | `sweep`, `fade` | collections whose head is gone; fields that have expired |
@@ -56,6 +57,7 @@ pub(crate) mod page;
 pub mod program;
 pub mod rdb;
 pub(crate) mod renew;
+pub(crate) mod repeats;
 pub mod reply;
 pub mod script;
 pub(crate) mod set;

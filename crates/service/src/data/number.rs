@@ -71,7 +71,10 @@ impl Parsed {
                 if plain.is_empty() || !plain.bytes().all(|b| b.is_ascii_digit()) {
                     return None;
                 }
-                scale += exponent.parse::<i64>().ok().filter(|e| e.abs() < 100_000)?;
+                scale += exponent
+                    .parse::<i64>()
+                    .ok()
+                    .filter(|e| e.unsigned_abs() < 100_000)?;
             }
             _ => return None,
         }

@@ -7,10 +7,10 @@ use crate::data::collection::fields::Fields;
 use crate::data::collection::lists::{End, List};
 use crate::data::collection::scored::{Scored, Span};
 use crate::data::collection::{Collection, Type, type_name};
-use crate::data::context::{Context, max_bulk};
+use crate::data::context::{Context, max_bulk, max_request};
 use crate::data::event::notify;
-use crate::data::rdb::Object;
-use crate::data::stop::{Done, SYNTAX, Stop, refuse};
+use crate::data::rdb::{Budget, Object};
+use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::stream::Stream;
 use crate::data::strings::int;
 use crate::data::table::COMMANDS;
@@ -169,6 +169,20 @@ pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
+/// Decodes the payload of `RESTORE`, and gives up early on a value that no transaction could write.
+fn decode(s: &Context, payload: &[u8]) -> Result<Object, Stop> {
+    let limits = s.service().limits();
+    let most = max_request(limits);
+    // The budget charges more for short elements than a transaction does.
+    let mut budget = Budget::new(max_bulk(limits), most.saturating_mul(3));
+    dump::restore_within(payload, &mut budget).map_err(|error| match budget.is_exceeded() {
+        true => refuse_with(format!(
+            "ERR the payload expands to more than the {most} bytes that a transaction may write: add the elements in several commands"
+        )),
+        false => refuse(error),
+    })
+}
+
 pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> Done {
     let (mut replace, mut absolute) = (false, false);
     let (mut idle, mut frequency) = (false, false);
@@ -205,7 +219,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> Done {
     if ttl < 0 {
         return Err(refuse("ERR Invalid TTL value, must be >= 0"));
     }
-    let object = dump::restore(args.get(3), max_bulk(s.service().limits())).map_err(refuse)?;
+    let object = decode(s, args.get(3))?;
     let now = s.time_ms();
     let expiry = match ttl {
         0 => None,

@@ -1,6 +1,7 @@
 //! The options of scans, and their replies.
 
 use crate::data::args::Args;
+use crate::data::collection::fields::Pair;
 use crate::data::context::Context;
 use crate::data::glob;
 use crate::data::stop::{SYNTAX, Stop, refuse};
@@ -71,10 +72,18 @@ impl<'a> PageOptions<'a> {
         Ok(options)
     }
 
-    /// Whether an element is wanted.
-    pub(crate) fn wants(&self, name: &[u8]) -> bool {
-        self.pattern
-            .is_none_or(|pattern| glob::matches(pattern, name))
+    /// The elements whose names match the pattern.
+    pub(crate) fn matching(&self, all: Vec<Pair>) -> Result<Vec<Pair>, Stop> {
+        let Some(mut matcher) = self.pattern.map(glob::Matcher::new) else {
+            return Ok(all);
+        };
+        let mut found = Vec::new();
+        for pair in all {
+            if matcher.matches(&pair.0)? {
+                found.push(pair);
+            }
+        }
+        Ok(found)
     }
 }
 

@@ -148,9 +148,9 @@ pub(crate) fn sscan(s: &mut Context, args: Args<'_>) -> Done {
         Some(set) => set.page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = found.iter().filter(|(member, _)| options.wants(member));
-    write_page(s, next, found.clone().count());
-    found.for_each(|(member, _)| s.out.bulk(member));
+    let found = options.matching(found)?;
+    write_page(s, next, found.len());
+    found.iter().for_each(|(member, _)| s.out.bulk(member));
     Ok(())
 }
 
@@ -232,9 +232,12 @@ enum Join {
 /// What sets come to, at most so many members of it.
 fn joined(s: &mut Context, keys: Args<'_>, join: Join, most: usize) -> Result<Vec<Vec<u8>>, Stop> {
     s.freeze()?;
-    let mut sets = Vec::with_capacity(keys.len());
-    for key in keys.iter() {
-        sets.push(view(s, key)?);
+    let (mut sets, mut seen) = (Vec::new(), BTreeSet::new());
+    for (nth, key) in keys.iter().enumerate() {
+        // A repeated key changes nothing, except that the first set of a difference can be subtracted from itself.
+        if nth == 0 || seen.insert(key) {
+            sets.push(view(s, key)?);
+        }
     }
     if join == Join::Union {
         let mut all = BTreeSet::new();

@@ -7,12 +7,15 @@ use crate::data::collection::fields::Fields;
 use crate::data::collection::lists::{End, List};
 use crate::data::collection::scored::{Scored, Span};
 use crate::data::collection::{Collection, Type};
-use crate::data::context::Context;
+use crate::data::context::{Context, max_request};
 use crate::data::event::notify;
 use crate::data::hash::field_of;
-use crate::data::stop::{Done, SYNTAX, Stop, WRONG_TYPE, refuse};
+use crate::data::stop::{Done, SYNTAX, Stop, WRONG_TYPE, refuse, refuse_with};
 use crate::data::strings::int;
 use crate::data::zset::float;
+
+/// Bytes that the shortest value takes in a reply.
+const REPLY_OVERHEAD_BYTES: usize = 6;
 
 #[derive(Clone, Debug, Default)]
 struct Options<'a> {
@@ -136,6 +139,17 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> Done {
     let is_sorted = options.by.is_none_or(|by| by.contains(&b'*'));
     s.freeze()?;
     let mut all = elements(s, args.get(1), &options, is_sorted)?;
+    // Patterns can name one large value for every element, and a request can have any number of them.
+    let (limit, mut bytes) = (max_request(s.service().limits()), 0);
+    let mut keep = |value: Option<Vec<u8>>| {
+        bytes += value.as_ref().map_or(0, Vec::len) + REPLY_OVERHEAD_BYTES;
+        match bytes > limit {
+            true => Err(refuse_with(format!(
+                "ERR the values that BY and GET look up exceed {limit} bytes: use LIMIT, or sort fewer elements"
+            ))),
+            false => Ok(value),
+        }
+    };
     if is_sorted {
         let mut weighed = Vec::with_capacity(all.len());
         for element in all {
@@ -156,6 +170,11 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> Done {
                     ))?
                 }
                 _ => 0.0,
+            };
+            let weight = match (options.alpha, options.by) {
+                (false, _) => None,
+                (true, None) => weight,
+                (true, Some(_)) => keep(weight)?,
             };
             weighed.push((number, weight, element));
         }
@@ -189,7 +208,7 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> Done {
             continue;
         }
         for pattern in &options.get {
-            out.push(look_up(s, pattern, &element)?);
+            out.push(keep(look_up(s, pattern, &element)?)?);
         }
     }
     let Some(target) = options.store else {

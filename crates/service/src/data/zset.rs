@@ -5,11 +5,12 @@ use std::ops::Bound;
 
 use crate::data::args::Args;
 use crate::data::collection::fields::Fields;
+use crate::data::collection::lists::range_of;
 use crate::data::collection::scored::{Scored, Span, read_score};
 use crate::data::collection::{Collection, Type};
 use crate::data::context::Context;
 use crate::data::event::notify;
-use crate::data::list::{count_of, counted_keys, range_of, timeout};
+use crate::data::list::{count_of, counted_keys, timeout};
 use crate::data::page::{PageOptions, write_page};
 use crate::data::reply::Proto;
 use crate::data::stop::{Done, SYNTAX, Stop, WRONG_TYPE, refuse, refuse_with};
@@ -292,11 +293,13 @@ pub(crate) fn zpopmax(s: &mut Context, args: Args<'_>) -> Done {
 fn pop_first(s: &mut Context, args: Args<'_>, is_max: bool) -> Done {
     timeout(args.get(args.len() - 1))?;
     for at in 1..args.len() - 1 {
-        if let Some(set) = Scored::fetch(s, args.get(at))? {
-            let found = pop_from(s, set, is_max, 1)?;
+        // A damaged sorted set may have a count and no members.
+        if let Some(set) = Scored::fetch(s, args.get(at))?
+            && let Some(member) = pop_from(s, set, is_max, 1)?.first()
+        {
             s.out.array(3);
             s.out.bulk(args.get(at));
-            found.iter().for_each(|one| write_member(s, one));
+            write_member(s, member);
             return Ok(());
         }
     }
@@ -448,7 +451,7 @@ impl Query {
                 return Ok(true);
             }
             found.push((member.to_vec(), score));
-            left -= 1;
+            left = left.saturating_sub(1);
             Ok(left != 0)
         })?;
         Ok(found)
@@ -669,9 +672,9 @@ pub(crate) fn zscan(s: &mut Context, args: Args<'_>) -> Done {
         Some(set) => Fields(set.0).page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = found.iter().filter(|(member, _)| options.wants(member));
-    write_page(s, next, 2 * found.clone().count());
-    for (member, score) in found {
+    let found = options.matching(found)?;
+    write_page(s, next, 2 * found.len());
+    for (member, score) in &found {
         s.out.bulk(member);
         s.out.double_bulk(read_score(score));
     }
@@ -799,19 +802,15 @@ fn joined(
         at += 1;
     }
     s.freeze()?;
-    let mut sets = Vec::with_capacity(keys.len());
-    for (key, weight) in keys.iter().zip(&weights) {
-        let mut set = members(s, key)?;
-        for score in set.iter_mut().flat_map(BTreeMap::values_mut) {
+    // One input at a time: a request can name a large set a million times.
+    let mut all = BTreeMap::new();
+    for (nth, (key, weight)) in keys.iter().zip(&weights).enumerate() {
+        let mut set = members(s, key)?.unwrap_or_default();
+        for score in set.values_mut() {
             *score = aggregate(b"sum", *score * weight, 0.0);
         }
-        sets.push(set);
-    }
-    let mut sets = sets.into_iter();
-    let mut all = sets.next().flatten().unwrap_or_default();
-    for set in sets {
-        let set = set.unwrap_or_default();
         match join {
+            _ if nth == 0 => all = set,
             Join::Diff => all.retain(|member, _| !set.contains_key(member)),
             Join::Inter => all.retain(|member, score| match set.get(member) {
                 Some(other) => {

@@ -258,13 +258,16 @@ impl Fields {
         let len = self.len();
         if count.saturating_mul(3) < len && self.0.apart().is_some() {
             let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
-            while (found.len() as u64) < count {
+            // Two of three draws find a new element, unless a damaged collection has fewer elements than its count.
+            for _ in 0..count.saturating_mul(4).saturating_add(32) {
+                if found.len() as u64 == count {
+                    return Ok(found);
+                }
                 let Some(one) = self.any(s)? else { break };
                 if seen.insert(one.0.clone()) {
                     found.push(one);
                 }
             }
-            return Ok(found);
         }
         let mut all = self.all(s)?;
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(all.len());

@@ -1,28 +1,39 @@
-//! Elements in an order of their own: lists.
+//! Storage of lists.
 //!
-//! Whole: a row for each, without a key. Apart: `'e' | position -> element`. A position is a number of eight bytes,
-//! most significant byte first; what is inserted between two elements has more bytes behind the number. The head's
-//! `meta` is
+//! A small list is a table in its head, with empty keys. A large list has a row for each element
+//! ([`position`](super::position)), and its head's `meta` is
 //!
 //! ```text
-//! first u64 | end u64 | uneven u8
+//! first u64 | end u64 | uneven u8 [ | verified u8, if uneven ]
 //! ```
 //!
-//! No element is before the position `first`, and none at or behind `end`. As long as a list is not uneven, each
-//! position between them is an element, so that the n-th is found without a walk.
+//! No element is before the position `first`, and none at or behind `end`. Until a list is *uneven*, each position
+//! between them has exactly one element, so that an index is found without a scan.
+//!
+//! **Repair.** Earlier releases could leave an uneven list with wrong bounds or a wrong count. They ignore the byte
+//! `verified` and drop it when they change a list. So an uneven list without that byte is counted whenever it is loaded.
+//! A read uses the result without writing, and the next write stores it. A write also counts a list again if it does not
+//! find a row that the head promises.
 
 use std::ops::Bound;
 
 use firn_io::codec::{Reader, put_u8, put_u64};
 
-use crate::data::collection::{Collection, Rows, Type, from_ordered, ordered};
-use crate::data::context::Context;
+use crate::data::collection::position::{
+    PLAIN_BYTES, TAG, between, position_of, row_at, spaced_row,
+};
+use crate::data::collection::{Collection, DAMAGED, Rows, Type, prefix_bounds};
+use crate::data::context::{Context, max_request};
 use crate::data::stop::{Done, Stop};
+use crate::range::Bounds;
 
 /// The position of the first element: there is room on both sides.
 const MIDDLE: u64 = 1 << 63;
 /// From so many rows on, they are deleted as a range.
 const RANGE: u64 = 64;
+/// Repeated inserts into one gap make row keys longer, by a byte for eight inserts. The gap is renumbered when the
+/// length reaches a multiple of this.
+const RENUMBER_BYTES: usize = 64;
 
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,41 +42,36 @@ pub(crate) enum End {
     Right,
 }
 
-/// See the module's page.
+/// A list that a command works on.
 #[derive(Clone, Debug)]
 pub(crate) struct List {
     pub(crate) c: Collection,
     first: u64,
     end: u64,
     is_uneven: bool,
+    /// Whether bounds and count can be used without a scan.
+    is_verified: bool,
 }
 
-/// An element and the position of its row.
+/// The key of a row, and its element.
 type Placed = (Vec<u8>, Vec<u8>);
 
-fn row_at(position: u64) -> Vec<u8> {
-    let mut row = vec![b'e'];
-    row.extend_from_slice(&ordered(position));
-    row
+/// Resolves an inclusive range of indexes, of which negative ones count from the end. `None`: it is empty.
+pub(crate) fn range_of(start: i64, stop: i64, len: u64) -> Option<(u64, u64)> {
+    let len = i64::try_from(len).unwrap_or(i64::MAX);
+    let from = |at: i64| if at < 0 { at.saturating_add(len) } else { at };
+    let (start, stop) = (from(start).max(0), from(stop).min(len - 1));
+    (start <= stop).then_some((start as u64, stop as u64))
 }
 
-/// A row between two others.
-fn between(a: &[u8], b: &[u8]) -> Vec<u8> {
-    let (mut row, mut is_free) = (Vec::new(), false);
-    for at in 0.. {
-        let low = a.get(at).map_or(0, |&byte| u32::from(byte));
-        let high = match b.get(at) {
-            Some(&byte) if !is_free => u32::from(byte),
-            _ => 256,
-        };
-        if high > low + 1 {
-            row.push(((low + high) / 2) as u8);
-            break;
-        }
-        row.push(low as u8);
-        is_free |= high > low;
-    }
-    row
+/// Resolves one index. `None`: it is out of range.
+fn index_of(index: i64, len: u64) -> Option<u64> {
+    range_of(index, index, len).map(|(at, _)| at)
+}
+
+/// The rows of the positions from `first` up to but not including `end`.
+fn rows_between(first: u64, end: u64) -> Bounds {
+    (Bound::Included(row_at(first)), Bound::Excluded(row_at(end)))
 }
 
 impl List {
@@ -73,11 +79,13 @@ impl List {
         let mut r = Reader::new(&c.meta);
         let (first, end) = (r.u64().unwrap_or(MIDDLE), r.u64().unwrap_or(MIDDLE));
         let is_uneven = r.u8() == Some(1);
+        let is_verified = !is_uneven || r.u8() == Some(1);
         Self {
             c,
             first,
             end,
             is_uneven,
+            is_verified,
         }
     }
 
@@ -85,12 +93,71 @@ impl List {
         Self::of(Collection::new(key, Type::List))
     }
 
+    /// Loads a list to change it, and stores its repair if it needs one.
     pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Self>, Stop> {
-        Ok(Collection::fetch(s, key, Type::List)?.map(Self::of))
+        let Some(mut list) = Collection::fetch(s, key, Type::List)?.map(Self::of) else {
+            return Ok(None);
+        };
+        if !list.is_verified {
+            list.repair(s)?;
+            list.store(s)?;
+        }
+        Ok(Some(list).filter(|list| list.len() > 0))
     }
 
+    /// Loads a list to read it. Writes nothing. The list has at least one element.
     pub(crate) fn view(s: &mut Context, key: &[u8]) -> Result<Option<Self>, Stop> {
-        Ok(Collection::view(s, key, Type::List)?.map(Self::of))
+        let Some(mut list) = Collection::view(s, key, Type::List)?.map(Self::of) else {
+            return Ok(None);
+        };
+        if !list.is_verified {
+            list.recount(s)?;
+        }
+        Ok(Some(list).filter(|list| list.len() > 0))
+    }
+
+    /// Takes count and bounds from the rows. Returns whether rows remain outside the bounds.
+    ///
+    /// Such rows are elements if the list is unverified and its count shows that elements are missing: then the bounds
+    /// were wrong. Otherwise a failed push or a trim left them behind, and they are not part of the list.
+    fn recount(&mut self, s: &mut Context) -> Result<bool, Stop> {
+        let (mut total, mut inside) = (0, 0);
+        let (mut lowest, mut highest) = (u64::MAX, 0);
+        self.c.walk_keys(s, prefix_bounds(&[TAG]), |row| {
+            let position = position_of(row);
+            total += 1;
+            inside += u64::from((self.first..self.end).contains(&position));
+            (lowest, highest) = (lowest.min(position), highest.max(position));
+        })?;
+        if !self.is_verified && inside != self.len() && total > 0 {
+            (self.first, self.end) = (lowest, highest.saturating_add(1));
+            inside = total;
+        }
+        self.c.set_count(inside);
+        (self.is_uneven, self.is_verified) = (true, true);
+        Ok(total > inside)
+    }
+
+    /// Counts the list and deletes the rows that are not part of it, so that a later push cannot expose them.
+    fn repair(&mut self, s: &mut Context) -> Done {
+        if self.recount(s)? {
+            self.c.delete_range(s, &[TAG], &row_at(self.first))?;
+            self.c.delete_range(s, &row_at(self.end), &[TAG + 1])?;
+        }
+        Ok(())
+    }
+
+    /// Runs a lookup that must succeed on an intact list. If it does not, repairs the list and runs it again.
+    fn or_repair<T>(
+        &mut self,
+        s: &mut Context,
+        look_up: impl Fn(&Self, &mut Context) -> Result<Option<T>, Stop>,
+    ) -> Result<Option<T>, Stop> {
+        if let Some(found) = look_up(self, s)? {
+            return Ok(Some(found));
+        }
+        self.repair(s)?;
+        look_up(self, s)
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -151,42 +218,63 @@ impl List {
             table.remove(at);
             return Ok(Some(element));
         }
-        let index = match end {
-            End::Left => 0,
-            End::Right => self.len().saturating_sub(1),
-        };
-        let Some((row, element)) = self.find(s, index)? else {
+        if self.len() == 0 {
+            return Ok(None);
+        }
+        let Some((row, element)) = self.or_repair(s, |list, s| list.nth(s, end, 0))? else {
             return Ok(None);
         };
         self.c.delete_row(s, &row)?;
         self.c.add_count(-1);
-        let number = row.get(1..).and_then(from_ordered).unwrap_or(MIDDLE);
         match (end, self.is_uneven) {
             (End::Left, false) => self.first += 1,
             (End::Right, false) => self.end -= 1,
-            // Others may have the same number.
-            (End::Left, true) => self.first = number,
-            (End::Right, true) => self.end = number + 1,
+            // Other rows may share the position.
+            (End::Left, true) => self.first = position_of(&row),
+            (End::Right, true) => self.end = position_of(&row) + 1,
         }
         Ok(Some(element))
     }
 
-    /// The element at an index, and its row.
-    fn find(&self, s: &mut Context, index: u64) -> Result<Option<Placed>, Stop> {
+    /// The element of a large list that has `skip` others between it and one end.
+    fn nth(&self, s: &mut Context, from: End, mut skip: u64) -> Result<Option<Placed>, Stop> {
         if !self.is_uneven {
-            let row = row_at(self.first + index);
+            let row = row_at(match from {
+                End::Left => self.first + skip,
+                End::Right => self.end - 1 - skip,
+            });
             let found = self.c.row(s, &row)?;
             return Ok(found.map(|element| (row, element.into_vec())));
         }
-        let mut found = None;
-        self.walk(s, index, index, |row, element| {
-            found = Some((row.to_vec(), element.to_vec()));
-            Ok(false)
+        let (bounds, mut found) = (rows_between(self.first, self.end), None);
+        let reverse = from == End::Right;
+        self.c.walk(s, bounds, reverse, skip + 1, |row, element| {
+            match skip {
+                0 => found = Some((row.to_vec(), element.to_vec())),
+                _ => skip -= 1,
+            }
+            Ok(found.is_none())
         })?;
         Ok(found)
     }
 
-    /// Walks over the rows of elements that are apart, from one index to another, both included.
+    /// The element of a large list at an index below its length, looked up from the nearer end.
+    fn find(&self, s: &mut Context, index: u64) -> Result<Option<Placed>, Stop> {
+        match self.len() - 1 - index {
+            behind if behind < index => self.nth(s, End::Right, behind),
+            _ => self.nth(s, End::Left, index),
+        }
+    }
+
+    /// The row at such an index. Reads nothing unless the list is uneven.
+    fn row_of(&self, s: &mut Context, index: u64) -> Result<Option<Vec<u8>>, Stop> {
+        match self.is_uneven {
+            true => Ok(self.find(s, index)?.map(|(row, _)| row)),
+            false => Ok(Some(row_at(self.first + index))),
+        }
+    }
+
+    /// Walks over the rows of a large list from one index to another, both included.
     fn walk(
         &self,
         s: &mut Context,
@@ -194,26 +282,25 @@ impl List {
         to: u64,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, Stop>,
     ) -> Done {
-        let (mut left, mut skip) = ((to - from).saturating_add(1), 0);
-        let (mut start, mut end) = (self.first, self.end);
-        if self.is_uneven {
-            skip = from;
-        } else {
-            (start, end) = (
-                self.first + from,
-                self.end
-                    .min(self.first.saturating_add(to).saturating_add(1)),
-            );
+        if from == to {
+            let found = self.find(s, from)?;
+            return found.map_or(Ok(()), |(row, element)| visit(&row, &element).map(drop));
         }
-        let len = self.len();
-        // From the nearer end, if it is one element.
-        let reverse = self.is_uneven && from == to && from > len / 2;
-        if reverse {
-            skip = len - 1 - from;
-        }
-        let bounds = (Bound::Included(row_at(start)), Bound::Excluded(row_at(end)));
+        let mut left = (to - from).saturating_add(1);
+        let (mut skip, bounds) = match self.is_uneven {
+            true => (from, rows_between(self.first, self.end)),
+            false => {
+                let first = self.first + from;
+                let end = self.end.min(first.saturating_add(left));
+                (0, rows_between(first, end))
+            }
+        };
         let most = skip.saturating_add(left);
-        self.c.walk(s, bounds, reverse, most, |row, element| {
+        self.c.walk(s, bounds, false, most, |row, element| {
+            // An earlier release kept the row of a failed `LINSERT`, without making the list uneven.
+            if !self.is_uneven && row.len() != PLAIN_BYTES {
+                return Ok(true);
+            }
             if skip > 0 {
                 skip -= 1;
                 return Ok(true);
@@ -223,12 +310,12 @@ impl List {
         })
     }
 
-    /// The element at an index.
-    pub(crate) fn get(&self, s: &mut Context, index: u64) -> Result<Option<Vec<u8>>, Stop> {
-        match &self.c.rows {
-            _ if index >= self.len() => Ok(None),
-            Rows::Whole(table) => Ok(Some(table.value(index as usize).to_vec())),
-            Rows::Apart(_) => Ok(self.find(s, index)?.map(|(_, element)| element)),
+    /// The element at an index, which counts from the end if it is negative.
+    pub(crate) fn get(&self, s: &mut Context, index: i64) -> Result<Option<Vec<u8>>, Stop> {
+        match (index_of(index, self.len()), &self.c.rows) {
+            (None, _) => Ok(None),
+            (Some(index), Rows::Whole(table)) => Ok(Some(table.value(index as usize).to_vec())),
+            (Some(index), Rows::Apart(_)) => Ok(self.find(s, index)?.map(|(_, element)| element)),
         }
     }
 
@@ -251,15 +338,27 @@ impl List {
         Ok(())
     }
 
-    /// Replaces the element at an index, which is there.
-    pub(crate) fn set(&mut self, s: &mut Context, index: u64, element: &[u8]) -> Done {
+    /// Replaces the element at an index, which counts from the end if it is negative. `false`: it is out of range.
+    pub(crate) fn set(
+        &mut self,
+        s: &mut Context,
+        index: i64,
+        element: &[u8],
+    ) -> Result<bool, Stop> {
+        let Some(at) = index_of(index, self.len()) else {
+            return Ok(false);
+        };
         if let Rows::Whole(table) = &mut self.c.rows {
-            table.set_value(index as usize, element);
-            return self.settle(s);
+            table.set_value(at as usize, element);
+            return self.settle(s).map(|()| true);
         }
-        match self.find(s, index)? {
-            Some((row, _)) => self.c.put_row(s, &row, element),
-            None => Ok(()),
+        let found = self.or_repair(s, |list, s| match index_of(index, list.len()) {
+            Some(at) => list.find(s, at),
+            None => Ok(None),
+        })?;
+        match found {
+            Some((row, _)) => self.c.put_row(s, &row, element).map(|()| true),
+            None => Ok(false),
         }
     }
 
@@ -299,13 +398,44 @@ impl List {
             (true, Some(before), Some(behind)) => {
                 self.is_uneven = true;
                 self.c.add_count(1);
-                let row = between(&before, &behind);
-                self.c.put_row(s, &row, element)?;
+                self.put_between(s, &before, &behind, element)?;
             }
             (true, None, _) => self.push_apart(s, End::Left, element)?,
             (true, _, None) => self.push_apart(s, End::Right, element)?,
         }
         Ok(true)
+    }
+
+    /// Writes an element between two neighbouring rows.
+    fn put_between(&self, s: &mut Context, before: &[u8], behind: &[u8], element: &[u8]) -> Done {
+        let row = between(before, behind);
+        // A long key is better than a renumbering that makes the transaction too large.
+        let budget = match &row {
+            Some(row) if row.len() % RENUMBER_BYTES != 0 => return self.c.put_row(s, row, element),
+            Some(_) => max_request(s.service().limits()) / 4,
+            None => usize::MAX,
+        };
+        let position = position_of(before);
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (bounds, prefix) = (rows_between(position, position + 1), self.c.prefix_len());
+        self.c.walk(s, bounds, false, u64::MAX, |row, value| {
+            // The old key is deleted and a new one written.
+            bytes += 2 * (prefix + row.len()) + value.len();
+            rows.push((row.to_vec(), value.to_vec()));
+            Ok(bytes <= budget)
+        })?;
+        if let Some(row) = row.filter(|_| bytes > budget) {
+            return self.c.put_row(s, &row, element);
+        }
+        for (row, _) in &rows {
+            self.c.delete_row(s, row)?;
+        }
+        let at = rows.partition_point(|(row, _)| row.as_slice() <= before);
+        rows.insert(at, (Vec::new(), element.to_vec()));
+        for (index, (_, value)) in rows.iter().enumerate() {
+            self.c.put_row(s, &spaced_row(position, index), value)?;
+        }
+        Ok(())
     }
 
     /// Removes elements that are equal to this, at most so many, from this end on; how many there were.
@@ -331,10 +461,7 @@ impl List {
             return Ok(found.len() as u64);
         }
         let mut found = Vec::new();
-        let bounds = (
-            Bound::Included(row_at(self.first)),
-            Bound::Excluded(row_at(self.end)),
-        );
+        let bounds = rows_between(self.first, self.end);
         let reverse = from == End::Right;
         self.c.walk(s, bounds, reverse, u64::MAX, |row, value| {
             if value == element {
@@ -350,77 +477,73 @@ impl List {
         Ok(found.len() as u64)
     }
 
-    /// Removes all but the elements from one index to another, both included and there.
-    pub(crate) fn trim(&mut self, s: &mut Context, from: u64, to: u64) -> Done {
+    /// Keeps only the elements in an inclusive range of indexes, of which negative ones count from the end. `false`:
+    /// the range is empty, and the caller must delete the list.
+    pub(crate) fn trim(&mut self, s: &mut Context, start: i64, stop: i64) -> Result<bool, Stop> {
+        let Some((from, to)) = range_of(start, stop, self.len()) else {
+            return Ok(false);
+        };
         if let Rows::Whole(table) = &mut self.c.rows {
             table.keep(from as usize, to as usize + 1);
-            return Ok(());
+            return Ok(true);
         }
-        let len = self.len();
-        for (end, count) in [(End::Left, from), (End::Right, len - 1 - to)] {
-            if count < RANGE {
-                for _ in 0..count {
-                    self.pop(s, end)?;
-                }
-                continue;
-            }
-            // The first that stays, or the first that goes.
-            let index = match end {
-                End::Left => count,
-                End::Right => self.len() - count,
-            };
-            let Some((row, _)) = self.find(s, index)? else {
-                continue;
-            };
-            let number = row.get(1..).and_then(from_ordered).unwrap_or(MIDDLE);
-            match end {
-                End::Left => {
-                    self.c.delete_range(s, &row_at(self.first), &row)?;
-                    self.first = number;
-                }
-                End::Right => {
-                    self.c.delete_range(s, &row, &row_at(self.end))?;
-                    self.end = number + u64::from(self.is_uneven);
-                }
-            }
-            self.c.add_count(-(count as i64));
-        }
-        Ok(())
+        let edges = self.or_repair(s, |list, s| match range_of(start, stop, list.len()) {
+            Some((from, to)) => Ok(list.row_of(s, from)?.zip(list.row_of(s, to)?)),
+            None => Ok(None),
+        })?;
+        // A repair changes the length.
+        let Some((from, to)) = range_of(start, stop, self.len()) else {
+            return Ok(false);
+        };
+        let (first, last) = edges.ok_or(DAMAGED)?;
+        let end = position_of(&last) + 1;
+        let behind_last = match self.is_uneven {
+            true => [&last[..], &[0]].concat(),
+            false => row_at(end),
+        };
+        self.cut(s, &row_at(self.first), &first, from)?;
+        self.cut(s, &behind_last, &row_at(self.end), self.len() - 1 - to)?;
+        (self.first, self.end) = (position_of(&first), end);
+        self.c.set_count(to - from + 1);
+        Ok(true)
     }
 
-    /// Writes what was changed.
+    /// Deletes the `count` rows from `start` up to but not including `end`.
+    fn cut(&self, s: &mut Context, start: &[u8], end: &[u8], count: u64) -> Done {
+        if count >= RANGE {
+            return self.c.delete_range(s, start, end);
+        }
+        let mut rows = Vec::new();
+        if !self.is_uneven {
+            rows.extend((position_of(start)..).take(count as usize).map(row_at));
+        } else if count > 0 {
+            let bounds = (
+                Bound::Included(start.to_vec()),
+                Bound::Excluded(end.to_vec()),
+            );
+            self.c.walk(s, bounds, false, count, |row, _| {
+                rows.push(row.to_vec());
+                Ok(true)
+            })?;
+        }
+        rows.iter().try_for_each(|row| self.c.delete_row(s, row))
+    }
+
+    /// Writes the head, or deletes the list if it is empty.
     pub(crate) fn store(&mut self, s: &mut Context) -> Done {
+        if self.is_uneven && self.len() == 0 {
+            // A count that is too low must not take the remaining elements with it.
+            self.repair(s)?;
+        }
         self.c.meta.clear();
         if self.c.apart().is_some() {
             put_u64(&mut self.c.meta, self.first);
             put_u64(&mut self.c.meta, self.end);
             put_u8(&mut self.c.meta, u8::from(self.is_uneven));
+            if self.is_uneven {
+                put_u8(&mut self.c.meta, u8::from(self.is_verified));
+            }
         }
         self.c.store(s, self.len() == 0)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn there_is_always_room_between() {
-        let (a, b) = (row_at(7), row_at(8));
-        for towards_a in [true, false] {
-            let (mut low, mut high) = (a.clone(), b.clone());
-            for _ in 0..200 {
-                let row = between(&low, &high);
-                assert!(low < row && row < high, "{low:?} {row:?} {high:?}");
-                assert_ne!(row.last(), Some(&0));
-                if towards_a {
-                    high = row;
-                } else {
-                    low = row;
-                }
-            }
-            assert!(low.len() + high.len() < 100);
-        }
-        assert!(between(&row_at(1), &row_at(9)).len() <= 9);
     }
 }

@@ -34,12 +34,14 @@ pub(crate) mod due;
 pub(crate) mod fields;
 pub(crate) mod lists;
 pub(crate) mod ordered;
+mod position;
 pub(crate) mod scored;
 pub(crate) mod table;
 
 use std::ops::Bound;
 
 use firn_engine::ScanOptions;
+use firn_engine::options::MAX_KEY_BYTES;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
 
 use crate::data::context::{Context, Found};
@@ -321,6 +323,18 @@ impl Collection {
         }
     }
 
+    /// Replaces the number of elements that are apart.
+    fn set_count(&mut self, count: u64) {
+        if let Rows::Apart(apart) = &mut self.rows {
+            apart.count = count;
+        }
+    }
+
+    /// Bytes that the stored key of each row has before the part that its type chooses.
+    fn prefix_len(&self) -> usize {
+        self.apart().map_or(0, |apart| apart.prefix.len())
+    }
+
     /// Puts the elements apart if they are many. The rows that were whole are returned then, for their type to write
     /// each as it keeps them.
     pub(crate) fn spread(&mut self, s: &mut Context) -> Result<Option<Table>, Stop> {
@@ -414,8 +428,28 @@ impl Collection {
     pub(crate) fn walk(
         &self,
         s: &mut Context,
-        (start, end): (Bound<Vec<u8>>, Bound<Vec<u8>>),
+        bounds: Bounds,
         reverse: bool,
+        most: u64,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<bool, Stop>,
+    ) -> Done {
+        self.scan(s, bounds, reverse, false, most, visit)
+    }
+
+    /// Visits all rows in a range without reading their values.
+    fn walk_keys(&self, s: &mut Context, bounds: Bounds, mut visit: impl FnMut(&[u8])) -> Done {
+        self.scan(s, bounds, false, true, u64::MAX, |row, _| {
+            visit(row);
+            Ok(true)
+        })
+    }
+
+    fn scan(
+        &self,
+        s: &mut Context,
+        (start, end): Bounds,
+        reverse: bool,
+        keys_only: bool,
         most: u64,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, Stop>,
     ) -> Done {
@@ -431,7 +465,7 @@ impl Collection {
             Bound::Unbounded => Bound::Unbounded,
         };
         let skip = apart.prefix.len();
-        s.walk_rows((whole(start), whole(end)), reverse, false, |row| {
+        s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
             let value = row.value.unwrap_or_default();
             visit(row.key.get(skip..).unwrap_or_default(), value)
         })
@@ -541,6 +575,13 @@ impl Context {
     }
 
     fn put_row(&mut self, key: &[u8], value: &[u8]) -> Done {
+        // The batch would refuse it only at the end of the transaction, and fail the other commands too.
+        if key.len() > MAX_KEY_BYTES {
+            return Err(refuse_with(format!(
+                "ERR the key and the name of the element need {} bytes together, the limit is {MAX_KEY_BYTES}: use shorter names",
+                key.len()
+            )));
+        }
         let place = match self.rows_place() {
             Some(place) => place,
             None => {

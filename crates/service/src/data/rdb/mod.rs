@@ -2,12 +2,14 @@
 //!
 //! We write the oldest form of each type that can hold it, and read all of them, up to Redis 7.2.
 
+mod budget;
 mod packed;
 pub mod stream;
 
 use crate::data::dump::{Reader, put_length, put_number, put_string};
 use crate::data::rdb::packed::{intset, listpack, ziplist};
 
+pub(crate) use crate::data::rdb::budget::Budget;
 pub use crate::data::rdb::stream::{GroupObject, PendingObject, StreamObject};
 
 /// A value that belongs to no store.
@@ -77,7 +79,7 @@ impl Object {
                 out.extend_from_slice(&first.to_le_bytes());
                 put_length(&mut out, all.len());
                 for (field, value, at) in all {
-                    put_number(&mut out, at.map_or(0, |at| at - first + 1));
+                    put_number(&mut out, at.map_or(0, |at| (at - first).saturating_add(1)));
                     put_string(&mut out, field);
                     put_string(&mut out, value);
                 }
@@ -98,14 +100,13 @@ impl Object {
         out
     }
 
-    /// Reads a value of this type; strings in it have at most `most` bytes. `None`: it is damaged, or of a type that
-    /// came later.
-    pub(crate) fn decode(kind: u8, r: &mut Reader<'_>, most: usize) -> Option<Self> {
+    /// Reads a value of this type. `None`: it is damaged, exceeds the budget, or has an unknown type.
+    pub(crate) fn decode(kind: u8, r: &mut Reader<'_>, budget: &mut Budget) -> Option<Self> {
         let count = |r: &mut Reader<'_>| r.len().filter(|len| *len <= r.0.len());
         Some(match kind {
-            0 => Self::Text(r.string(most)?),
+            0 => Self::Text(budget.element(r)?),
             1 | 2 => {
-                let all: Option<Vec<_>> = (0..count(r)?).map(|_| r.string(most)).collect();
+                let all: Option<Vec<_>> = (0..count(r)?).map(|_| budget.element(r)).collect();
                 if kind == 1 {
                     Self::List(all?)
                 } else {
@@ -114,13 +115,13 @@ impl Object {
             }
             4 => {
                 let count = r.len()?;
-                let pair = |_| Some((r.string(most)?, r.string(most)?));
+                let pair = |_| Some((budget.element(r)?, budget.element(r)?));
                 Self::Hash((0..count).map(pair).collect::<Option<_>>()?)
             }
             3 | 5 => {
                 let count = r.len()?;
                 let member = |_| {
-                    let member = r.string(most)?;
+                    let member = budget.element(r)?;
                     let score = if kind == 5 {
                         r.double()
                     } else {
@@ -130,26 +131,26 @@ impl Object {
                 };
                 Self::Scored((0..count).map(member).collect::<Option<_>>()?)
             }
-            10 => Self::List(ziplist(&r.string(most)?)?),
-            11 => Self::Set(intset(&r.string(most)?)?),
-            12 => Self::Scored(scored(pairs(ziplist(&r.string(most)?)?)?)?),
-            13 => Self::Hash(pairs(ziplist(&r.string(most)?)?)?),
+            10 => Self::List(ziplist(&budget.container(r)?, budget)?),
+            11 => Self::Set(intset(&budget.container(r)?, budget)?),
+            12 => Self::Scored(scored(pairs(ziplist(&budget.container(r)?, budget)?)?)?),
+            13 => Self::Hash(pairs(ziplist(&budget.container(r)?, budget)?)?),
             14 => {
                 let mut all = Vec::new();
                 for _ in 0..count(r)? {
-                    all.append(&mut ziplist(&r.string(most)?)?);
+                    all.append(&mut ziplist(&budget.container(r)?, budget)?);
                 }
                 Self::List(all)
             }
-            16 => Self::Hash(pairs(listpack(&r.string(most)?)?)?),
-            17 => Self::Scored(scored(pairs(listpack(&r.string(most)?)?)?)?),
+            16 => Self::Hash(pairs(listpack(&budget.container(r)?, budget)?)?),
+            17 => Self::Scored(scored(pairs(listpack(&budget.container(r)?, budget)?)?)?),
             18 => {
                 let mut all = Vec::new();
                 for _ in 0..count(r)? {
                     // A large element stands by itself.
                     match r.len()? {
-                        1 => all.push(r.string(most)?),
-                        _ => all.append(&mut listpack(&r.string(most)?)?),
+                        1 => all.push(budget.element(r)?),
+                        _ => all.append(&mut listpack(&budget.container(r)?, budget)?),
                     }
                 }
                 Self::List(all)
@@ -162,13 +163,13 @@ impl Object {
                     let at = after
                         .checked_sub(1)
                         .map(|after| first.saturating_add(after));
-                    Some((r.string(most)?, r.string(most)?, at))
+                    Some((budget.element(r)?, budget.element(r)?, at))
                 };
                 Self::Expiring((0..count).map(field).collect::<Option<_>>()?)
             }
             25 => {
                 r.take(8)?;
-                let all = listpack(&r.string(most)?)?;
+                let all = listpack(&budget.container(r)?, budget)?;
                 let fields = all.chunks(3).map(|field| match field {
                     [name, value, at] => {
                         let at: u64 = std::str::from_utf8(at).ok()?.parse().ok()?;
@@ -178,8 +179,8 @@ impl Object {
                 });
                 Self::Expiring(fields.collect::<Option<_>>()?)
             }
-            20 => Self::Set(listpack(&r.string(most)?)?),
-            15 | 19 | 21 => Self::Stream(Box::new(StreamObject::decode(kind, r, most)?)),
+            20 => Self::Set(listpack(&budget.container(r)?, budget)?),
+            15 | 19 | 21 => Self::Stream(Box::new(StreamObject::decode(kind, r, budget)?)),
             _ => return None,
         })
     }
@@ -207,11 +208,18 @@ mod tests {
         ] {
             let bytes = object.encode();
             let mut r = Reader(&bytes[1..]);
-            assert_eq!(Object::decode(bytes[0], &mut r, 1 << 20), Some(object));
+            assert_eq!(
+                Object::decode(bytes[0], &mut r, &mut Budget::new(1 << 20, usize::MAX)),
+                Some(object)
+            );
             assert!(r.0.is_empty());
             for cut in 1..bytes.len() {
                 assert_eq!(
-                    Object::decode(bytes[0], &mut Reader(&bytes[1..cut]), 1 << 20),
+                    Object::decode(
+                        bytes[0],
+                        &mut Reader(&bytes[1..cut]),
+                        &mut Budget::new(1 << 20, usize::MAX)
+                    ),
                     None
                 );
             }

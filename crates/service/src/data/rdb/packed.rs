@@ -1,7 +1,9 @@
 //! The forms in which Redis keeps small collections: listpacks, and ziplists and sets of numbers before them.
 
+use crate::data::rdb::budget::Budget;
+
 /// The elements of a listpack.
-pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> {
     let mut rest = bytes.get(6..)?;
     let mut all = Vec::new();
     loop {
@@ -36,7 +38,7 @@ pub(super) fn listpack(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
         };
         let len = head + text_len;
         let text = rest.get(head..len)?;
-        all.push(number.map_or_else(|| text.to_vec(), String::into_bytes));
+        all.push(budget.keep(number.map_or_else(|| text.to_vec(), String::into_bytes))?);
         rest = rest.get(len + back_len(len)..)?;
     }
 }
@@ -83,7 +85,7 @@ pub(super) fn to_listpack(all: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// The elements of a ziplist.
-pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> {
     let mut rest = bytes.get(10..)?;
     let mut all = Vec::new();
     loop {
@@ -129,13 +131,13 @@ pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
             _ => return None,
         };
         let text = rest.get(head..usize::checked_add(head, len)?)?;
-        all.push(value.unwrap_or_else(|| text.to_vec()));
+        all.push(budget.keep(value.unwrap_or_else(|| text.to_vec()))?);
         rest = &rest[head + len..];
     }
 }
 
 /// The members of a set of whole numbers.
-pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub(super) fn intset(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> {
     let (head, rest) = bytes.split_first_chunk::<8>()?;
     let width = usize::from(head[0]);
     if !matches!(width, 2 | 4 | 8) || rest.len() % width != 0 {
@@ -151,12 +153,17 @@ pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
             .to_string()
             .into_bytes()
     };
-    Some(rest.chunks(width).map(number).collect())
+    let numbers = rest.chunks(width).map(number);
+    numbers.map(|number| budget.keep(number)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn unlimited() -> Budget {
+        Budget::new(usize::MAX, usize::MAX)
+    }
 
     #[test]
     fn packed_forms_are_read() {
@@ -165,8 +172,11 @@ mod tests {
             .map(|len| vec![b'a'; *len])
             .collect();
         let packed = to_listpack(&all);
-        assert_eq!(listpack(&packed).unwrap(), all);
-        assert_eq!(listpack(&packed[..packed.len() - 1]), None);
+        assert_eq!(listpack(&packed, &mut unlimited()).unwrap(), all);
+        assert_eq!(
+            listpack(&packed[..packed.len() - 1], &mut unlimited()),
+            None
+        );
         // As Redis writes "1", -2, 300, "ab".
         let packed = b"\x12\0\0\0\x04\0\x01\x01\xdf\xfe\x02\xc1\x2c\x02\x82ab\x03\xff";
         let texts = |all: Option<Vec<Vec<u8>>>| {
@@ -174,10 +184,16 @@ mod tests {
             all.map(|one| String::from_utf8(one).unwrap())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(texts(listpack(packed)), ["1", "-2", "300", "ab"]);
+        assert_eq!(
+            texts(listpack(packed, &mut unlimited())),
+            ["1", "-2", "300", "ab"]
+        );
         let packed = b"\0\0\0\0\0\0\0\0\x03\0\0\xf2\x02\x02ab\x04\xfe\x80\xff";
-        assert_eq!(texts(ziplist(packed)), ["1", "ab", "-128"]);
+        assert_eq!(
+            texts(ziplist(packed, &mut unlimited())),
+            ["1", "ab", "-128"]
+        );
         let packed = b"\x02\0\0\0\x02\0\0\0\xff\xff\x05\0";
-        assert_eq!(texts(intset(packed)), ["-1", "5"]);
+        assert_eq!(texts(intset(packed, &mut unlimited())), ["-1", "5"]);
     }
 }

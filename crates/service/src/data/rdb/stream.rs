@@ -1,6 +1,9 @@
 //! Streams as an RDB file has them: listpacks of some entries each, then the groups.
 
+use std::collections::BTreeMap;
+
 use crate::data::dump::{Reader, put_length, put_string};
+use crate::data::rdb::budget::Budget;
 use crate::data::rdb::packed::{listpack, to_listpack};
 
 /// Entries in a listpack.
@@ -136,13 +139,18 @@ impl StreamObject {
         }
     }
 
-    fn entries_of(key: &[u8], packed: &[u8], into: &mut Vec<(Id, Vec<Vec<u8>>)>) -> Option<()> {
+    fn entries_of(
+        key: &[u8],
+        packed: &[u8],
+        budget: &mut Budget,
+        into: &mut Vec<(Id, Vec<Vec<u8>>)>,
+    ) -> Option<()> {
         const DELETED: u64 = 1;
         const SAME_FIELDS: u64 = 2;
         let master = id_of(key)?;
-        let all = listpack(packed)?;
+        let all = listpack(packed, budget)?;
         let mut all = all.into_iter();
-        let count = number(&all.next()?)? + number(&all.next()?)?;
+        let count = number(&all.next()?)?.checked_add(number(&all.next()?)?)?;
         let common = number(&all.next()?)?;
         let common: Vec<Vec<u8>> = (0..common).map_while(|_| all.next()).collect();
         all.next()?;
@@ -153,7 +161,7 @@ impl StreamObject {
             let mut fields = Vec::new();
             if flags & SAME_FIELDS != 0 {
                 for field in &common {
-                    fields.extend([field.clone(), all.next()?]);
+                    fields.extend([budget.keep(field.clone())?, all.next()?]);
                 }
             } else {
                 for _ in 0..number(&all.next()?)? {
@@ -180,11 +188,11 @@ impl StreamObject {
         }
     }
 
-    pub(super) fn decode(kind: u8, r: &mut Reader<'_>, most: usize) -> Option<Self> {
+    pub(super) fn decode(kind: u8, r: &mut Reader<'_>, budget: &mut Budget) -> Option<Self> {
         let mut stream = Self::default();
         for _ in 0..r.len()? {
-            let (key, packed) = (r.string(most)?, r.string(most)?);
-            Self::entries_of(&key, &packed, &mut stream.entries)?;
+            let (key, packed) = (budget.container(r)?, budget.container(r)?);
+            Self::entries_of(&key, &packed, budget, &mut stream.entries)?;
         }
         let len = r.number()?;
         stream.last = (r.number()?, r.number()?);
@@ -196,7 +204,7 @@ impl StreamObject {
         }
         for _ in 0..r.len()? {
             let mut group = GroupObject {
-                name: r.string(most)?,
+                name: budget.element(r)?,
                 last: (r.number()?, r.number()?),
                 ..GroupObject::default()
             };
@@ -212,8 +220,10 @@ impl StreamObject {
                     consumer: Vec::new(),
                 });
             }
+            let pending = group.pending.iter().enumerate();
+            let index: BTreeMap<Id, usize> = pending.map(|(at, one)| (one.id, at)).collect();
             for _ in 0..r.len()? {
-                let name = r.string(most)?;
+                let name = budget.element(r)?;
                 let seen_ms = u64::from_le_bytes(r.array()?);
                 let active_ms = match kind > 19 {
                     true => {
@@ -223,11 +233,7 @@ impl StreamObject {
                 };
                 for _ in 0..r.len()? {
                     let id = id_of(r.take(16)?)?;
-                    let mut pending = group.pending.iter_mut();
-                    pending
-                        .find(|pending| pending.id == id)?
-                        .consumer
-                        .clone_from(&name);
+                    group.pending[*index.get(&id)?].consumer = budget.keep(name.clone())?;
                 }
                 group.consumers.push((name, seen_ms, active_ms));
             }
@@ -266,7 +272,10 @@ mod tests {
         let mut bytes = Vec::new();
         stream.encode(&mut bytes);
         let mut r = Reader(&bytes);
-        assert_eq!(StreamObject::decode(19, &mut r, 1 << 20), Some(stream));
+        assert_eq!(
+            StreamObject::decode(19, &mut r, &mut Budget::new(1 << 20, usize::MAX)),
+            Some(stream)
+        );
         assert!(r.0.is_empty());
     }
 }

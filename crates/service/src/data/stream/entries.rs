@@ -3,9 +3,10 @@
 use crate::data::args::Args;
 use crate::data::context::Context;
 use crate::data::event::notify;
+use crate::data::repeats::RepeatLimit;
 use crate::data::stop::{Done, SYNTAX, Stop, refuse};
 use crate::data::stream::id::Id;
-use crate::data::stream::{Entry, Stream, write_entries};
+use crate::data::stream::{Entry, Stream, size_of_entries, write_entries};
 use crate::data::strings::int;
 
 /// How much of a stream is to stay.
@@ -71,7 +72,7 @@ impl Trim {
     fn run(self, s: &mut Context, stream: &mut Stream) -> Result<u64, Stop> {
         let node = s.service().encodings().stream_node().max(1);
         let most = match self.is_about {
-            true => self.most.unwrap_or(100 * node),
+            true => self.most.unwrap_or(node.saturating_mul(100)),
             false => u64::MAX,
         };
         let mut excess = match self.keep {
@@ -87,7 +88,7 @@ impl Trim {
         };
         if self.is_about {
             let gone = stream.added.saturating_sub(stream.len);
-            excess = ((gone + excess.min(most)) / node * node).saturating_sub(gone);
+            excess = (gone.saturating_add(excess.min(most)) / node * node).saturating_sub(gone);
         }
         stream.cut(s, excess)?;
         Ok(excess)
@@ -417,6 +418,7 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> Done {
     let options = ReadOptions::read(args, false)?;
     s.freeze()?;
     let mut found = Vec::new();
+    let mut limit = RepeatLimit::new(s, options.streams.iter().map(|(key, _)| key));
     for (key, after) in &options.streams {
         let stream = Stream::view(s, key)?;
         let after = match *after {
@@ -430,6 +432,7 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> Done {
         };
         if let Some(stream) = stream.filter(|stream| after < stream.last) {
             let entries = stream.range(s, (after.next(), Id::MAX), false, options.most)?;
+            limit.add(size_of_entries(&entries))?;
             if !entries.is_empty() {
                 found.push((*key, entries));
             }

@@ -5,11 +5,14 @@ use firn_io::codec::{Reader, put_bytes, put_u64, put_varint_u64};
 use crate::data::args::Args;
 use crate::data::context::Context;
 use crate::data::event::notify;
+use crate::data::repeats::RepeatLimit;
 use crate::data::reply::Proto;
 use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::stream::entries::{ReadOptions, write_streams};
 use crate::data::stream::id::Id;
-use crate::data::stream::{Entry, Stream, all_of, rows_of, write_entries};
+use crate::data::stream::{
+    Entry, Stream, all_of, rows_of, size_of_entries, size_of_fields, write_entries,
+};
 use crate::data::strings::int;
 
 /// A group.
@@ -81,7 +84,10 @@ impl Stream {
 
     pub(crate) fn put_group(&mut self, s: &mut Context, group: &Group) -> Done {
         let mut value = group.last.bytes().to_vec();
-        put_varint_u64(&mut value, group.read.map_or(0, |read| read + 1));
+        put_varint_u64(
+            &mut value,
+            group.read.map_or(0, |read| read.saturating_add(1)),
+        );
         self.rows.put(s, &rows_of(b'g', &[&group.name]), &value)
     }
 
@@ -120,7 +126,10 @@ impl Stream {
     ) -> Done {
         let mut value = Vec::new();
         put_u64(&mut value, consumer.seen_ms);
-        put_u64(&mut value, consumer.active_ms.map_or(0, |ms| ms + 1));
+        put_u64(
+            &mut value,
+            consumer.active_ms.map_or(0, |ms| ms.saturating_add(1)),
+        );
         self.rows.put(s, &rows_of(b'c', &[group, name]), &value)
     }
 
@@ -398,6 +407,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
         return Err(SYNTAX);
     };
     let mut found = Vec::new();
+    let mut limit = RepeatLimit::new(s, options.streams.iter().map(|(key, _)| key));
     for (key, after) in &options.streams {
         let extra = " in XREADGROUP with GROUP option";
         let (mut stream, mut group) = fetch(s, key, name, extra)?;
@@ -411,9 +421,11 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
             let from = Id::parse(after, 0)?;
             let ids = stream.own_pending(s, (name, consumer), from.next(), options.most)?;
             let mut entries: Vec<Entry> = Vec::new();
-            for id in ids {
+            // The successor of the greatest id is that id itself.
+            for id in ids.into_iter().filter(|id| *id > from) {
                 entries.push((id, stream.get(s, id)?.unwrap_or_default()));
             }
+            limit.add(size_of_entries(&entries))?;
             stream.note_consumer(s, name, consumer, false)?;
             stream.store(s)?;
             found.push((*key, entries));
@@ -430,7 +442,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
         let now = s.time_ms();
         for (id, _) in &entries {
             group.read = match group.read.filter(|_| !stream.has_gaps(*id)) {
-                Some(read) => Some(read + 1),
+                Some(read) => read.checked_add(1),
                 None => stream.read_up_to(*id),
             };
             group.last = *id;
@@ -627,15 +639,14 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> Done {
             2
         };
     }
-    let (mut found, mut gone) = (Vec::new(), 0);
-    for id in ids {
+    let (mut found, mut limit) = (Vec::new(), RepeatLimit::new(s, ids.iter()));
+    for &id in &ids {
         let fields = stream.get(s, id)?;
         let old = stream.pending(s, name, id)?;
         let Some(fields) = fields else {
             // It was deleted: nobody is waited for any more.
             if let Some(old) = old {
                 stream.remove_pending(s, name, id, &old.consumer)?;
-                gone += 1;
             }
             continue;
         };
@@ -649,9 +660,10 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> Done {
         let pending = Pending {
             consumer: consumer.to_vec(),
             delivered_ms: delivered,
-            times: times.unwrap_or(if only_ids { before } else { before + 1 }),
+            times: times.unwrap_or(before.saturating_add(u64::from(!only_ids))),
         };
         stream.put_pending(s, name, id, &pending)?;
+        limit.add(size_of_fields(&fields))?;
         found.push((id, fields));
     }
     if stream.note_consumer(s, name, consumer, !found.is_empty())? {
@@ -659,7 +671,6 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> Done {
     }
     stream.put_group(s, &group)?;
     stream.store(s)?;
-    let _ = gone;
     write_claimed(s, &found, only_ids);
     Ok(())
 }
@@ -718,7 +729,7 @@ pub(crate) fn xautoclaim(s: &mut Context, args: Args<'_>) -> Done {
         let pending = Pending {
             consumer: consumer.to_vec(),
             delivered_ms: now,
-            times: old.times + u64::from(!only_ids),
+            times: old.times.saturating_add(u64::from(!only_ids)),
         };
         stream.put_pending(s, name, id, &pending)?;
         found.push((id, fields));

@@ -113,7 +113,7 @@ impl Stream {
         if self.len == 0 {
             self.first = id;
         }
-        (self.last, self.len, self.added) = (id, self.len + 1, self.added + 1);
+        (self.last, self.len, self.added) = (id, self.len + 1, self.added.saturating_add(1));
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl Stream {
         let is_there = self.rows.get(s, &row)?.is_some();
         if is_there {
             self.rows.remove(s, &row)?;
-            self.len -= 1;
+            self.len = self.len.saturating_sub(1);
             self.max_deleted = self.max_deleted.max(id);
             if id == self.first {
                 self.first = self.next_id(s, id)?;
@@ -217,10 +217,11 @@ impl Stream {
                 self.rows.remove(s, &entry_row(*id))?;
             }
         } else {
-            let (start, end) = (entry_row(self.first), entry_row(last.next()));
+            // The greatest id has no successor, but its row has.
+            let (start, end) = (entry_row(self.first), [entry_row(last), vec![0]].concat());
             self.rows.remove_range(s, &start, &end)?;
         }
-        self.len -= count;
+        self.len = self.len.saturating_sub(count);
         self.first = ids.get(count as usize).copied().unwrap_or(last);
         Ok(())
     }
@@ -245,9 +246,10 @@ impl Stream {
             return (id == self.last).then_some(self.added);
         }
         let is_whole = self.max_deleted == Id::ZERO || self.max_deleted < self.first;
+        let trimmed = self.added.checked_sub(self.len)?;
         match id.cmp(&self.first) {
-            std::cmp::Ordering::Less if is_whole => Some(self.added - self.len),
-            std::cmp::Ordering::Equal if is_whole => Some(self.added - self.len + 1),
+            std::cmp::Ordering::Less if is_whole => Some(trimmed),
+            std::cmp::Ordering::Equal if is_whole => trimmed.checked_add(1),
             _ => None,
         }
     }
@@ -262,6 +264,21 @@ fn rows_of(kind: u8, names: &[&[u8]]) -> Vec<u8> {
 
 fn all_of(row: &[u8]) -> Bounds {
     crate::range::bounds_of(row)
+}
+
+/// About how many bytes of memory the fields of an entry take.
+fn size_of_fields(fields: &[Vec<u8>]) -> usize {
+    let sizes = fields
+        .iter()
+        .map(|field| field.len() + size_of::<Vec<u8>>());
+    size_of::<Entry>() + sizes.sum::<usize>()
+}
+
+fn size_of_entries(entries: &[Entry]) -> usize {
+    entries
+        .iter()
+        .map(|(_, fields)| size_of_fields(fields))
+        .sum()
 }
 
 fn write_entry(s: &mut Context, (id, fields): &Entry) {

@@ -2,7 +2,7 @@
 
 use crate::data::context::Context;
 use crate::data::rdb::{GroupObject, PendingObject, StreamObject};
-use crate::data::stop::{Done, Stop};
+use crate::data::stop::{Done, Stop, refuse};
 use crate::data::stream::Stream;
 use crate::data::stream::groups::{Consumer, Group, Pending};
 use crate::data::stream::id::Id;
@@ -60,6 +60,11 @@ impl Stream {
         object: &StreamObject,
         expiry: Option<Expiry>,
     ) -> Done {
+        // Repeated or unordered ids would give a length and bounds that disagree with the entries.
+        let ids = || object.entries.iter().map(|(id, _)| *id);
+        if !ids().is_sorted_by(|a, b| a < b) || ids().next_back() > Some(object.last) {
+            return Err(refuse("ERR Bad data format"));
+        }
         let mut stream = Self::new(key);
         stream.rows.0.expiry = expiry;
         for (at, fields) in &object.entries {
