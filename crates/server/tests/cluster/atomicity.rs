@@ -1,1 +1,42 @@
-//! A failed command changes nothing, also through a follower.
+//! Through a follower too, a failed command changes nothing and damaged lists are readable.
+
+#[allow(dead_code, reason = "the tests of a single server use all of it")]
+#[path = "../it/atomicity/checks/mod.rs"]
+mod checks;
+
+use checks::failures::{Mode, dumps, prepare, sweep};
+use checks::{damaged, run_all, samples};
+
+use crate::nodes::Cluster;
+use crate::resp_client::{Resp, ok};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_command_changes_nothing_on_any_node() {
+    let cluster = Cluster::configured(checks::set_limits, |_| {}).await;
+    let leader = cluster.leader().await;
+    let mut client = cluster.resp((leader + 1) % 3).await;
+    let mut witness = cluster.resp((leader + 2) % 3).await;
+    prepare(&mut client).await;
+    for mode in [Mode::Multi, Mode::Pcall] {
+        for line in [
+            "ZUNIONSTORE z2 2 z2 z1",
+            "RENAME h2 l2",
+            "SMOVE s2 s1 m135",
+            "XADD x2 MAXLEN 10 500-1 f v",
+        ] {
+            let shown = dumps(&samples::keys_of(line));
+            let state = async |_: &mut Resp| run_all(&mut witness, &shown).await;
+            assert!(sweep(&mut client, mode, line, state).await > 1, "{line}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_lists_are_readable_and_writable_through_a_follower() {
+    let cluster = Cluster::configured(|_| {}, damaged::install).await;
+    let mut client = cluster.resp((cluster.leader().await + 1) % 3).await;
+    damaged::check_reads(&mut client).await;
+    assert_eq!(client.line("READONLY").await, ok());
+    damaged::check_reads(&mut client).await;
+    damaged::check_writes(&mut client).await;
+}

@@ -168,6 +168,8 @@ pub(crate) struct Cluster {
     backups: Option<PathBuf>,
     /// Where connections of HTTP are served.
     home: Home,
+    /// Changes the configuration of every node.
+    configure: fn(&mut Config),
 }
 
 impl Cluster {
@@ -181,11 +183,12 @@ impl Cluster {
             resp: (0..nodes).map(|_| free_port()).collect(),
             running: (0..nodes).map(|_| None).collect(),
             backups: None,
+            configure: |_| {},
         }
     }
 
     fn config(&self, at: usize) -> Config {
-        Config {
+        let mut config = Config {
             data_dir: self.dir.path().join(format!("d{at}")),
             http: self.http[at].to_string(),
             resp: Some(self.resp[at].to_string()),
@@ -203,7 +206,9 @@ impl Cluster {
                 ..Backup::default()
             },
             ..Config::default()
-        }
+        };
+        (self.configure)(&mut config);
+        config
     }
 
     pub(crate) async fn start(&mut self, at: usize) {
@@ -246,15 +251,27 @@ impl Cluster {
         Self::of_three_at(Home::Runtime, Some(to.to_owned())).await
     }
 
+    /// Three nodes with a changed configuration. `prepare` gets the data directory of the first one before it starts.
+    pub(crate) async fn configured(configure: fn(&mut Config), prepare: fn(&Path)) -> Self {
+        let mut cluster = Self::new(3);
+        cluster.configure = configure;
+        prepare(&cluster.config(0).data_dir);
+        cluster.start_three().await
+    }
+
     async fn of_three_at(home: Home, backups: Option<PathBuf>) -> Self {
         let mut cluster = Self::new(3);
         cluster.home = home;
         cluster.backups = backups;
+        cluster.start_three().await
+    }
+
+    async fn start_three(mut self) -> Self {
         for at in 0..3 {
-            cluster.start(at).await;
+            self.start(at).await;
         }
-        cluster.ready(&[0, 1, 2]).await;
-        cluster
+        self.ready(&[0, 1, 2]).await;
+        self
     }
 
     fn node(&self, at: usize) -> &Arc<Member> {

@@ -1,0 +1,107 @@
+//! Makes a command fail at a chosen point, by leaving it only a few bytes of the transaction size limit.
+
+use super::{TRANSACTION_BYTES, VALUE_BYTES, Words, is_error, multi, run, run_all, samples, words};
+use crate::resp_client::{Reply, Resp};
+
+/// Where the failing command runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Multi,
+    Pcall,
+    /// Under `redis.pcall`, in a script inside `MULTI`.
+    Nested,
+}
+
+/// Runs the commands in `ARGV`, each preceded by its number of words, and returns their replies.
+const PCALL_ALL: &str = "local replies, at = {}, 1
+    while at <= #ARGV do
+        local last = at + ARGV[at]
+        replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, last))
+        at = last + 1
+    end
+    return replies";
+
+/// Bytes that are left for a command, in the order in which they are tried.
+const ROOMS: [usize; 11] = [
+    0, 30, 70, 150, 400, 1_200, 3_000, 6_000, 11_000, 18_000, 100_000,
+];
+
+/// Creates the samples, and the value with which [`padding`] fills a transaction.
+pub(crate) async fn prepare(client: &mut Resp) {
+    samples::create(client).await;
+    let source = vec![
+        b"SET".to_vec(),
+        b"padding".to_vec(),
+        vec![0; VALUE_BYTES - 1],
+    ];
+    assert!(!is_error(&run(client, source).await));
+}
+
+/// Commands that use all of the size limit but `room` bytes, and leave no key behind.
+pub(crate) fn padding(room: usize) -> Vec<Words> {
+    // The key `p` counts as one byte in each of these commands.
+    let bytes = TRANSACTION_BYTES - room - 2;
+    let mut commands = vec![words("COPY padding p REPLACE"); bytes / VALUE_BYTES];
+    commands.push(vec![
+        b"SET".to_vec(),
+        b"p".to_vec(),
+        vec![0; bytes % VALUE_BYTES],
+    ]);
+    commands.push(words("DEL p"));
+    commands
+}
+
+/// Runs commands as one transaction that goes on after an error, and returns their replies.
+async fn transaction(client: &mut Resp, mode: Mode, commands: &[Words]) -> Vec<Reply> {
+    let mut script = vec![b"EVAL".to_vec(), PCALL_ALL.into(), b"0".to_vec()];
+    for command in commands {
+        script.push(command.len().to_string().into());
+        script.extend(command.iter().cloned());
+    }
+    match mode {
+        Mode::Multi => multi(client, commands).await,
+        Mode::Pcall => run(client, script).await.items().to_vec(),
+        Mode::Nested => multi(client, &[script]).await[0].items().to_vec(),
+    }
+}
+
+/// Commands that show the value and the expiry of keys.
+pub(crate) fn dumps(keys: &[&str]) -> Vec<Words> {
+    let show = |key| [format!("DUMP {key}"), format!("PEXPIRETIME {key}")];
+    keys.iter()
+        .flat_map(show)
+        .map(|line| words(&line))
+        .collect()
+}
+
+/// Runs one of [`samples::WRITES`] with more and more room until it succeeds. After each failure, `state` must be as
+/// before and the room must be free again. Returns the number of failures.
+pub(crate) async fn sweep<S: PartialEq>(
+    client: &mut Resp,
+    mode: Mode,
+    line: &str,
+    mut state: impl AsyncFnMut(&mut Resp) -> S,
+) -> usize {
+    let command = samples::command(client, line).await;
+    let before = state(client).await;
+    for (failures, room) in ROOMS.into_iter().enumerate() {
+        let mut commands = padding(room);
+        let at = commands.len();
+        commands.push(command.clone());
+        if room > 0 {
+            commands.push(vec![b"SET".to_vec(), b"p".to_vec(), vec![0; room - 1]]);
+            commands.push(words("DEL p"));
+        }
+        let mut replies = transaction(client, mode, &commands).await;
+        let Reply::Error(error) = replies.remove(at) else {
+            samples::reset_keys_of(client, line).await;
+            run_all(client, &["SELECT 1", "DEL s2", "SELECT 0"].map(words)).await;
+            return failures;
+        };
+        let context = format!("{line}, {mode:?}, {room} bytes left");
+        assert!(error.contains("writes at most"), "{context}: {error}");
+        assert!(state(client).await == before, "{context}: data has changed");
+        assert!(!replies.iter().any(is_error), "{context}: {replies:?}");
+    }
+    panic!("{line} never succeeds");
+}

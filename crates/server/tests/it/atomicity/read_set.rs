@@ -1,0 +1,42 @@
+//! What a failed command has read stays in the read set of its transaction.
+
+use firn_engine::{WriteBatch, WriteOptions};
+use firn_service::Caller;
+use firn_service::data::args::Joined;
+use firn_service::data::context::Overlay;
+use firn_service::data::table::COMMANDS;
+use firn_service::data::{Context, Verdict};
+
+use super::start;
+use crate::resp_client::bulk;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_runs_again_if_the_cause_of_an_error_has_changed() {
+    let (server, mut client) = start().await;
+    for in_transaction in [false, true] {
+        client.line("SET counter text").await;
+        let mut context = Context::new(server.service.serve(Caller::ANYBODY), &COMMANDS);
+        let words: Joined = ["incr", "counter"].iter().collect();
+        let incr = &COMMANDS.rows[usize::from(COMMANDS.row_of(words.args()).unwrap())];
+        let verdict = context.decide(0, 0, |context| {
+            context.overlay = in_transaction.then(Overlay::default);
+            let failed = context.run(incr.run, incr, words.args()).is_err();
+            context.overlay = None;
+            if failed {
+                // Another client changes the key between the failed command and the commit.
+                let (db, mut batch) = (server.service.engine(), WriteBatch::new());
+                batch
+                    .put(&db.default_namespace(), b"counter", b"1")
+                    .unwrap();
+                db.write(batch, &WriteOptions::sync()).unwrap();
+            }
+            context.put(b"failed", failed.to_string().as_bytes(), None)
+        });
+        assert_eq!(verdict.unwrap(), Verdict::Done);
+        if let Some(ticket) = context.take_ticket() {
+            ticket.acked().await.unwrap();
+        }
+        assert_eq!(client.line("GET failed").await, bulk("false"));
+    }
+    server.stop().await;
+}
