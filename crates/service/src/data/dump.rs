@@ -152,6 +152,16 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// A string that is an element, charged to the budget.
+    pub(crate) fn element(&mut self, budget: &mut Budget) -> Option<Vec<u8>> {
+        budget.keep(self.string(budget.string_bytes)?)
+    }
+
+    /// A string that packs elements. They are charged when they are unpacked.
+    pub(crate) fn container(&mut self, budget: &Budget) -> Option<Vec<u8>> {
+        self.string(budget.string_bytes)
+    }
+
     /// A string of at most `most` bytes, in whatever form.
     pub(crate) fn string(&mut self, most: usize) -> Option<Vec<u8>> {
         let first = self.byte()?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use firn_io::rng::Rng;
+use firn_service::data::args::Joined;
 use firn_service::data::dump::seal;
 use firn_service::data::table::COMMANDS;
 
@@ -227,8 +228,13 @@ async fn probe_all(lines: &[&str]) {
         let open: Vec<usize> = (1..valid.len())
             .filter(|at| !is_fixed(&valid[*at]))
             .collect();
+        let joined: Joined = valid.iter().collect();
+        let row = COMMANDS.row_of(joined.args()).unwrap();
+        let writes = COMMANDS.rows[usize::from(row)].flags.writes;
         for &at in &open {
-            samples::reset_keys_of(&mut client, line).await;
+            if writes {
+                samples::reset_keys_of(&mut client, line).await;
+            }
             for extreme in EXTREMES {
                 let mut command = valid.clone();
                 command[at] = extreme.into();
@@ -253,13 +259,12 @@ async fn probe_all(lines: &[&str]) {
             }
         }
         client.line("SELECT 0").await;
-        match line.starts_with("FIRN.DEL") {
+        if line.starts_with("FIRN.DEL") {
             // These can delete the templates.
-            true => {
-                client.line("FLUSHDB").await;
-                samples::create(&mut client).await;
-            }
-            false => drop(multi(&mut client, &KEYS.map(samples::reset)).await),
+            client.line("FLUSHDB").await;
+            samples::create(&mut client).await;
+        } else if writes {
+            multi(&mut client, &KEYS.map(samples::reset)).await;
         }
     }
     server.stop().await;

@@ -11,9 +11,9 @@
 //! between them has exactly one element, so that an index is found without a scan.
 //!
 //! **Repair.** Earlier releases could leave an uneven list with wrong bounds or a wrong count. They ignore the byte
-//! `verified` and drop it when they change a list. So an uneven list without that byte is counted whenever it is loaded.
-//! A read uses the result without writing, and the next write stores it. A write also counts a list again if it does not
-//! find a row that the head promises.
+//! `verified` and drop it when they change a list. So an uneven list without that byte is counted whenever it is
+//! loaded. A read uses the result without writing, and the next write stores it. A write also counts a list again if it
+//! does not find a row that the head promises.
 
 use std::ops::Bound;
 

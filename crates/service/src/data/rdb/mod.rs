@@ -104,9 +104,9 @@ impl Object {
     pub(crate) fn decode(kind: u8, r: &mut Reader<'_>, budget: &mut Budget) -> Option<Self> {
         let count = |r: &mut Reader<'_>| r.len().filter(|len| *len <= r.0.len());
         Some(match kind {
-            0 => Self::Text(budget.element(r)?),
+            0 => Self::Text(r.element(budget)?),
             1 | 2 => {
-                let all: Option<Vec<_>> = (0..count(r)?).map(|_| budget.element(r)).collect();
+                let all: Option<Vec<_>> = (0..count(r)?).map(|_| r.element(budget)).collect();
                 if kind == 1 {
                     Self::List(all?)
                 } else {
@@ -115,13 +115,13 @@ impl Object {
             }
             4 => {
                 let count = r.len()?;
-                let pair = |_| Some((budget.element(r)?, budget.element(r)?));
+                let pair = |_| Some((r.element(budget)?, r.element(budget)?));
                 Self::Hash((0..count).map(pair).collect::<Option<_>>()?)
             }
             3 | 5 => {
                 let count = r.len()?;
                 let member = |_| {
-                    let member = budget.element(r)?;
+                    let member = r.element(budget)?;
                     let score = if kind == 5 {
                         r.double()
                     } else {
@@ -131,26 +131,26 @@ impl Object {
                 };
                 Self::Scored((0..count).map(member).collect::<Option<_>>()?)
             }
-            10 => Self::List(ziplist(&budget.container(r)?, budget)?),
-            11 => Self::Set(intset(&budget.container(r)?, budget)?),
-            12 => Self::Scored(scored(pairs(ziplist(&budget.container(r)?, budget)?)?)?),
-            13 => Self::Hash(pairs(ziplist(&budget.container(r)?, budget)?)?),
+            10 => Self::List(ziplist(&r.container(budget)?, budget)?),
+            11 => Self::Set(intset(&r.container(budget)?, budget)?),
+            12 => Self::Scored(scored(pairs(ziplist(&r.container(budget)?, budget)?)?)?),
+            13 => Self::Hash(pairs(ziplist(&r.container(budget)?, budget)?)?),
             14 => {
                 let mut all = Vec::new();
                 for _ in 0..count(r)? {
-                    all.append(&mut ziplist(&budget.container(r)?, budget)?);
+                    all.append(&mut ziplist(&r.container(budget)?, budget)?);
                 }
                 Self::List(all)
             }
-            16 => Self::Hash(pairs(listpack(&budget.container(r)?, budget)?)?),
-            17 => Self::Scored(scored(pairs(listpack(&budget.container(r)?, budget)?)?)?),
+            16 => Self::Hash(pairs(listpack(&r.container(budget)?, budget)?)?),
+            17 => Self::Scored(scored(pairs(listpack(&r.container(budget)?, budget)?)?)?),
             18 => {
                 let mut all = Vec::new();
                 for _ in 0..count(r)? {
                     // A large element stands by itself.
                     match r.len()? {
-                        1 => all.push(budget.element(r)?),
-                        _ => all.append(&mut listpack(&budget.container(r)?, budget)?),
+                        1 => all.push(r.element(budget)?),
+                        _ => all.append(&mut listpack(&r.container(budget)?, budget)?),
                     }
                 }
                 Self::List(all)
@@ -163,13 +163,13 @@ impl Object {
                     let at = after
                         .checked_sub(1)
                         .map(|after| first.saturating_add(after));
-                    Some((budget.element(r)?, budget.element(r)?, at))
+                    Some((r.element(budget)?, r.element(budget)?, at))
                 };
                 Self::Expiring((0..count).map(field).collect::<Option<_>>()?)
             }
             25 => {
                 r.take(8)?;
-                let all = listpack(&budget.container(r)?, budget)?;
+                let all = listpack(&r.container(budget)?, budget)?;
                 let fields = all.chunks(3).map(|field| match field {
                     [name, value, at] => {
                         let at: u64 = std::str::from_utf8(at).ok()?.parse().ok()?;
@@ -179,7 +179,7 @@ impl Object {
                 });
                 Self::Expiring(fields.collect::<Option<_>>()?)
             }
-            20 => Self::Set(listpack(&budget.container(r)?, budget)?),
+            20 => Self::Set(listpack(&r.container(budget)?, budget)?),
             15 | 19 | 21 => Self::Stream(Box::new(StreamObject::decode(kind, r, budget)?)),
             _ => return None,
         })

@@ -191,7 +191,7 @@ impl StreamObject {
     pub(super) fn decode(kind: u8, r: &mut Reader<'_>, budget: &mut Budget) -> Option<Self> {
         let mut stream = Self::default();
         for _ in 0..r.len()? {
-            let (key, packed) = (budget.container(r)?, budget.container(r)?);
+            let (key, packed) = (r.container(budget)?, r.container(budget)?);
             Self::entries_of(&key, &packed, budget, &mut stream.entries)?;
         }
         let len = r.number()?;
@@ -204,7 +204,7 @@ impl StreamObject {
         }
         for _ in 0..r.len()? {
             let mut group = GroupObject {
-                name: budget.element(r)?,
+                name: r.element(budget)?,
                 last: (r.number()?, r.number()?),
                 ..GroupObject::default()
             };
@@ -223,7 +223,7 @@ impl StreamObject {
             let pending = group.pending.iter().enumerate();
             let index: BTreeMap<Id, usize> = pending.map(|(at, one)| (one.id, at)).collect();
             for _ in 0..r.len()? {
-                let name = budget.element(r)?;
+                let name = r.element(budget)?;
                 let seen_ms = u64::from_le_bytes(r.array()?);
                 let active_ms = match kind > 19 {
                     true => {
