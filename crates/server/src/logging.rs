@@ -8,7 +8,10 @@
 //!
 //! Which level a line has is decided by what an operator has to do: `docs/operations.md` has the rule.
 
+mod text;
+
 use std::backtrace::{Backtrace, BacktraceStatus};
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
@@ -24,10 +27,13 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{Config, LogFormat};
+use crate::logging::text::{AUDIT, Text};
 use crate::pulse::Pulse;
 
 /// Bytes of lines that wait for whoever reads them.
 const MAX_WAITING_BYTES: usize = 1 << 20;
+/// Further bytes that only audit lines may use, so that a flood of other lines does not displace them.
+const AUDIT_RESERVE_BYTES: usize = 1 << 20;
 /// While lines are missing it is tried this often to say so.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 /// How long a non-blocking output that takes nothing is left alone.
@@ -79,16 +85,26 @@ impl Lines {
 
     /// Hands a line over. Waits for nobody.
     fn push(&self, line: &[u8]) {
+        self.push_line(line, false);
+    }
+
+    fn push_line(&self, line: &[u8], is_audit: bool) {
         let mut state = self.lock();
-        // Once one is dropped, so are those after it, until it is known where they are missing.
-        if state.dropped > 0 || state.bytes + line.len() > MAX_WAITING_BYTES {
+        let bytes = state.bytes + line.len();
+        let fits = match is_audit {
+            true => bytes <= MAX_WAITING_BYTES + AUDIT_RESERVE_BYTES,
+            // Once one is dropped, so are those after it, until it is known where they are missing.
+            false => state.dropped == 0 && bytes <= MAX_WAITING_BYTES,
+        };
+        if fits {
+            state.bytes = bytes;
+            state.waiting.push(line.to_vec());
+        } else {
             state.dropped += 1;
             self.lost.inc();
-            return;
         }
-        state.bytes += line.len();
-        state.waiting.push(line.to_vec());
         drop(state);
+        // Also after a drop: only the writing thread resets `dropped`.
         self.changed.notify_all();
     }
 
@@ -189,11 +205,33 @@ impl<W: Write> Output<W> {
 struct Pen(Arc<Lines>);
 
 /// Takes one line, which the library writes at once.
-struct Line<'a>(&'a Lines);
+struct Line<'a> {
+    lines: &'a Lines,
+    is_audit: bool,
+}
+
+/// JSON allows three line breaks of Unicode inside strings, and some readers split lines at them.
+fn escape_line_breaks(line: &[u8]) -> Cow<'_, [u8]> {
+    let mut text = String::from_utf8_lossy(line);
+    for (raw, escaped) in [
+        ('\u{85}', "\\u0085"),
+        ('\u{2028}', "\\u2028"),
+        ('\u{2029}', "\\u2029"),
+    ] {
+        if text.contains(raw) {
+            text = text.replace(raw, escaped).into();
+        }
+    }
+    match text {
+        Cow::Borrowed(_) => Cow::Borrowed(line),
+        Cow::Owned(text) => Cow::Owned(text.into_bytes()),
+    }
+}
 
 impl Write for Line<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.push(line);
+        self.lines
+            .push_line(&escape_line_breaks(line), self.is_audit);
         Ok(line.len())
     }
 
@@ -206,7 +244,17 @@ impl<'a> MakeWriter<'a> for Pen {
     type Writer = Line<'a>;
 
     fn make_writer(&'a self) -> Line<'a> {
-        Line(&self.0)
+        Line {
+            lines: &self.0,
+            is_audit: false,
+        }
+    }
+
+    fn make_writer_for(&'a self, event: &tracing::Metadata<'_>) -> Line<'a> {
+        Line {
+            lines: &self.0,
+            is_audit: event.target() == AUDIT,
+        }
     }
 }
 
@@ -231,11 +279,16 @@ impl Style {
             .with_default(self.level)
             .with_target("openraft", consensus);
         let format = tracing_subscriber::fmt()
-            .with_ansi(self.colours)
+            .with_ansi(false)
             .with_max_level(self.level)
             .with_writer(Pen(Arc::clone(lines)));
         match self.format {
-            LogFormat::Text => Box::new(format.with_target(false).finish().with(filter)),
+            LogFormat::Text => {
+                let format = format.event_format(Text {
+                    colours: self.colours,
+                });
+                Box::new(format.finish().with(filter))
+            }
             LogFormat::Json => {
                 let format = format.json().flatten_event(true);
                 Box::new(format.finish().with(filter))
@@ -437,6 +490,57 @@ mod tests {
         lines.push(b"again\n");
         lines.write_to(&mut out, 0, &notice);
         assert!(out.to.written.ends_with(b"4 missing\nagain\n"));
+    }
+
+    /// The lines that `log` produces in this format.
+    fn logged(format: LogFormat, log: impl FnOnce()) -> Vec<String> {
+        let style = Style {
+            format,
+            level: tracing::Level::INFO,
+            colours: false,
+        };
+        let lines = Lines::new(Counter::default());
+        tracing::subscriber::with_default(style.subscriber(&lines), log);
+        let text = String::from_utf8(lines.take(1).0.concat()).unwrap();
+        let breaks = ['\n', '\r', '\x0b', '\x0c', '\u{85}', '\u{2028}', '\u{2029}'];
+        text.split_terminator(breaks).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn only_audit_events_have_the_mark_and_each_event_is_one_line() {
+        for (format, mark) in [
+            (LogFormat::Text, "[audit]"),
+            (LogFormat::Json, r#""target":"audit""#),
+        ] {
+            let audit = || tracing::warn!(target: "audit", by = "ada", "changed user/bob");
+            let real = logged(format, audit).remove(0);
+            assert!(real.contains(mark), "{real}");
+            for prefix in [
+                "", "\n", "\r", "\x0b", "\u{85}", "\u{2028}", "\x1b[2K", "\",\"", "\\",
+            ] {
+                let text = format!("{prefix}{real}");
+                let lines = logged(format, || {
+                    tracing::warn!(target: "script", "{text}");
+                    tracing::warn!(quoted = text, plain = %text, "slow request");
+                });
+                assert_eq!(lines.len(), 2, "{lines:?}");
+                let is_clean = |line: &String| !line.contains(mark) && !line.contains('\x1b');
+                assert!(lines.iter().all(is_clean), "{lines:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_flood_of_other_lines_does_not_displace_audit_lines() {
+        let lines = logged(LogFormat::Text, || {
+            tracing::warn!(target: "script", "{}", "x".repeat(MAX_WAITING_BYTES));
+            tracing::warn!(target: "audit", "changed user/bob");
+        });
+        assert_eq!(lines.len(), 1);
+        assert!(
+            lines[0].ends_with(" WARN [audit] changed user/bob"),
+            "{lines:?}"
+        );
     }
 
     #[test]
