@@ -61,6 +61,8 @@ pub struct Activity {
     cut: AtomicBool,
     /// The request has a body whose end cannot be told from its bytes.
     sized: AtomicBool,
+    /// A request on this connection was authenticated.
+    is_authenticated: AtomicBool,
     peer: IpAddr,
     certified: Option<Arc<str>>,
 }
@@ -81,6 +83,7 @@ impl Activity {
             progress,
             cut: AtomicBool::new(false),
             sized: AtomicBool::new(false),
+            is_authenticated: AtomicBool::new(false),
             peer,
             certified,
         }
@@ -99,6 +102,11 @@ impl Activity {
     /// Whether a body of so many bytes follows the head.
     pub(crate) fn sized(&self, sized: bool) {
         self.sized.store(sized, Ordering::Relaxed);
+    }
+
+    /// Records that a request was authenticated. Until then nothing is read ahead on a server with users.
+    pub(crate) fn authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
     /// A request's head is complete.
@@ -150,6 +158,7 @@ impl Activity {
 #[derive(Debug)]
 pub struct Guarded {
     stream: Stream,
+    core: Core,
     activity: Arc<Activity>,
     pace: Pace,
     reading: Option<ReadTimer>,
@@ -238,7 +247,8 @@ impl Guarded {
             reading: None,
             writing: None,
             is_stuck: false,
-            ahead: ReadAhead::new(service),
+            ahead: ReadAhead::new(service.clone()),
+            core: service,
             closing: None,
             first: Vec::new(),
             last: [0; 4],
@@ -306,8 +316,11 @@ impl Guarded {
             (self.writing, self.is_stuck) = (None, false);
             return done;
         }
+        let is_trusted =
+            self.activity.is_authenticated.load(Ordering::Relaxed) || !self.core.access().is_on();
         loop {
             if self.is_stuck
+                && is_trusted
                 && !self.multiplexed
                 && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
             {

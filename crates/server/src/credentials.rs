@@ -10,7 +10,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use firn_service::access::secret::{Digest, new_token};
+use firn_service::access::secret::{Digest, new_token, without_value};
 use firn_service::access::{ADMIN, Book, Settings};
 
 use crate::config::{Config, ConfigError};
@@ -86,7 +86,15 @@ pub fn book(path: &Path) -> Result<Book, ConfigError> {
     let bytes =
         fs::read(path).map_err(|error| refuse("users_file", format!("{origin}: {error}")))?;
     let text = firn_api::text::decode_saved(&bytes).map_err(|error| refuse(&origin, error))?;
-    let book: Book = toml::from_str(&text).map_err(|error| refuse(&origin, error))?;
+    let book: Book = toml::from_str(&text).map_err(|error| {
+        // The full error quotes the line, which may hold a password.
+        let before = error.span().and_then(|span| text.get(..span.start));
+        let line = before.unwrap_or_default().matches('\n').count() + 1;
+        refuse(
+            &origin,
+            format!("line {line}: {}", without_value(error.message())),
+        )
+    })?;
     book.check().map_err(|what| refuse(&origin, what))?;
     Ok(book)
 }
@@ -190,12 +198,20 @@ mod tests {
         for (text, named) in [
             ("[user.ada]\nroles = [\"ap\"]", "no role \"ap\""),
             ("[user.ada]\ngrants = [\"eat\"]", "\"eat\" is no permission"),
-            ("[user.ada]\npassword = \"x\"", "unknown field"),
+            (
+                "[user.ada]\npassword = \"hunter2\"",
+                "line 2: unknown field",
+            ),
+            (
+                "[user.ada]\npasswords = \"hunter2\"",
+                "line 2: invalid type",
+            ),
+            ("[user.ada]\npasswords = [hunter2]", "line 2: "),
         ] {
             fs::write(&path, text).unwrap();
             let error = super::book(&path).unwrap_err().to_string();
             assert!(
-                error.contains(named) && error.contains("users.toml"),
+                error.contains(named) && error.contains("users.toml") && !error.contains("hunter2"),
                 "{error}"
             );
         }

@@ -8,11 +8,13 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use firn_service::Core;
+use socket2::SockRef;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 
@@ -22,6 +24,9 @@ use crate::net::stream::Stream;
 pub(crate) const AHEAD_AFTER: Duration = Duration::from_millis(10);
 /// What is read ahead is kept in pieces of this size.
 const PIECE_BYTES: usize = 256 << 10;
+
+/// Size of the first piece, which is not counted: a blocked client can send a `PING` however full the memory is.
+const FIRST_PIECE_BYTES: usize = 4 << 10;
 
 /// Where others have taken all the room there is, it is looked this often whether some is back.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -42,7 +47,20 @@ struct Piece {
     bytes: Vec<u8>,
     /// So many of them were taken.
     taken: usize,
-    _room: OwnedSemaphorePermit,
+    room: Option<OwnedSemaphorePermit>,
+}
+
+/// The state of a client, as [`ReadAhead::poll_peer`] finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Peer {
+    /// All input was read, and the connection is open.
+    Connected,
+    /// More input has just arrived. The task will be woken to read it.
+    Sending,
+    /// There is no memory for the remaining input, so a disconnect cannot be seen.
+    Overflowing,
+    /// The client has closed the connection or its sending half, or the connection failed.
+    Gone,
 }
 
 impl ReadAhead {
@@ -88,13 +106,23 @@ impl ReadAhead {
         let has_room = |piece: &Piece| piece.bytes.len() < piece.bytes.capacity();
         if !self.pieces.back().is_some_and(has_room) {
             let most = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
-            if self.pieces.len() * PIECE_BYTES >= most {
-                return None;
-            }
+            let (bytes, room) = match self.pieces.front() {
+                None => (FIRST_PIECE_BYTES, None),
+                Some(first) => {
+                    let counted = self.pieces.len() - usize::from(first.room.is_none());
+                    if counted * PIECE_BYTES >= most {
+                        return None;
+                    }
+                    (
+                        PIECE_BYTES,
+                        Some(self.service.reserve_body(PIECE_BYTES).ok()?),
+                    )
+                }
+            };
             self.pieces.push_back(Piece {
-                bytes: Vec::with_capacity(PIECE_BYTES),
+                bytes: Vec::with_capacity(bytes),
                 taken: 0,
-                _room: self.service.reserve_body(PIECE_BYTES).ok()?,
+                room,
             });
         }
         self.pieces.back_mut()
@@ -114,9 +142,27 @@ impl ReadAhead {
         }
     }
 
-    /// Whether the client sends nothing more, and all it sent was read.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.ended && self.pieces.is_empty()
+    /// Reads all that has arrived, to learn whether the client is still connected: the end of a stream is visible only
+    /// behind its last byte. Registers the task for further input.
+    pub(crate) fn poll_peer(&mut self, stream: &mut Stream, cx: &mut Context<'_>) -> Peer {
+        loop {
+            match self.poll_more(stream, cx) {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(_)) => return Peer::Gone,
+                Poll::Pending if self.ended => return Peer::Gone,
+                Poll::Pending => break,
+            }
+        }
+        // The runtime learns of readiness late, so ask the kernel.
+        match SockRef::from(stream.socket()).peek(&mut [MaybeUninit::uninit()]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Peer::Connected,
+            Ok(0) | Err(_) => Peer::Gone,
+            Ok(_) if self.room().is_none() => Peer::Overflowing,
+            Ok(_) => {
+                self.pieces.pop_back_if(|piece| piece.bytes.is_empty());
+                Peer::Sending
+            }
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

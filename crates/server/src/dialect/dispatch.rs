@@ -62,7 +62,8 @@ impl Speaker {
         let known = match &admitted {
             // Browsers ask without credentials whether they may send some.
             Ok(()) if !is_open && parts.method != http::Method::OPTIONS => {
-                door.identify(&parts.headers, &client).await
+                let known = door.identify(&parts.headers, &client).await;
+                known.inspect(|_| running.authenticated())
             }
             _ => Ok(None),
         };

@@ -11,7 +11,7 @@ use crate::http::Guest;
 pub(crate) async fn command(door: &Guest, asked: CommandRequest) -> Result<CommandResponse> {
     let words = asked.words.into_iter().map(Vec::from).collect();
     let namespace = kv::namespace(&asked.namespace);
-    let reply = door.service.command(namespace, &[words]).await?;
+    let reply = door.for_commands().command(namespace, &[words]).await?;
     Ok(CommandResponse {
         reply: reply.into_iter().next().map(value),
     })

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_service::Caller;
 use firn_service::access::Need;
 use firn_service::error::{Error, Result};
 use http::Response;
@@ -16,7 +17,7 @@ use crate::connection::Activity;
 use crate::grpc::table::{self, Method, Run, Size};
 use crate::grpc::unary::CallBody;
 use crate::grpc::{
-    Calling, FRAMING, GrpcBody, GrpcDoor, PacedRequest, Reply, SMALL, kv, status, timeout,
+    Calling, FRAMING, GrpcBody, GrpcDoor, OPEN, PacedRequest, Reply, SMALL, kv, status, timeout,
 };
 use crate::http::Guest;
 use crate::http::body::{Upload, receive};
@@ -103,6 +104,9 @@ impl GrpcDoor {
         }
         let limits = door.core.limits();
         let (code, name, limit) = match method.size {
+            _ if method.need == Need::Open => {
+                (Code::BodyTooLarge, "the size of such a request", OPEN)
+            }
             Size::Small => (Code::BodyTooLarge, "the size of such a request", SMALL),
             Size::Value => (
                 Code::ValueTooLarge,
@@ -111,9 +115,14 @@ impl GrpcDoor {
             ),
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
         };
-        let (core, pace) = (&door.core, door.body_timeout);
+        // The guest of a connection that is older than the first user is no longer valid, and open methods need none.
+        let stranger = (method.need == Need::Open).then(|| door.core.serve(Caller::stranger()));
+        let (service, pace) = (
+            stranger.as_ref().unwrap_or(&door.service),
+            door.body_timeout,
+        );
         let mut body = Upload::from(body);
-        let received = receive(core, &mut body, pace, code, name, limit).await;
+        let received = receive(service, &mut body, pace, code, name, limit).await;
         running.waited(body.waited());
         let received = received?;
         let reply = Self::answer(door, parts, received.bytes.clone(), method, running);

@@ -72,6 +72,8 @@ use crate::http::request::Request;
 const TIMEOUT: &str = "grpc-timeout";
 /// Largest request of methods without values.
 const SMALL: u64 = 256 << 10;
+/// Largest message of methods that need no credentials.
+const OPEN: u64 = 4 << 10;
 /// What a message may be longer than the key and the value in it.
 const FRAMING: u64 = 4 << 10;
 
@@ -112,7 +114,7 @@ macro_rules! reflection {
             .$build();
         // The descriptors are part of the program, and a test asks for them.
         built.ok().map(|server| -> Reflection {
-            let server = server.max_decoding_message_size(SMALL as usize);
+            let server = server.max_decoding_message_size(OPEN as usize);
             Box::new(move |call| {
                 let mut server = server.clone();
                 Box::pin(async move {

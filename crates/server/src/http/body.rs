@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use firn_api::code::Code;
 use firn_api::text::{self, Enc};
-use firn_service::Core;
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{Sink, Walk};
+use firn_service::{Core, Service};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -80,8 +80,11 @@ const DRAIN_BYTES: usize = 64 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// Reads a body of at most `limit` bytes. Each piece must arrive within `pace`.
+///
+/// A client can draw this out, so the request fails if its login has ended or its user has lost a permission since the
+/// head was authenticated.
 pub(crate) async fn receive(
-    service: &Core,
+    service: &Service,
     body: &mut Upload,
     pace: Duration,
     code: Code,
@@ -91,7 +94,14 @@ pub(crate) async fn receive(
     let begin = service.clock().monotonic();
     let received = receive_all(service, body, pace, code, name, limit).await;
     body.waited += service.clock().monotonic().saturating_sub(begin);
-    received
+    let received = received?;
+    match service.access().renewed(service.caller())? {
+        Some(now) if !now.covers(service.caller()) => Err(Error::denied(format!(
+            "the permissions of {} changed while the request was received; nothing was done: send it again",
+            now.name()
+        ))),
+        _ => Ok(received),
+    }
 }
 
 async fn receive_all(

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text::base64_decode;
-use firn_service::Caller;
 use firn_service::access::rate::Client;
 use firn_service::access::{Credentials, DEFAULT_USER};
 use firn_service::error::{Error, Result};
+use firn_service::{Caller, Service};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 
@@ -49,6 +49,12 @@ fn credentials(header: &HeaderValue) -> Result<Credentials> {
 }
 
 impl Guest {
+    /// The service for Redis commands, with the permissions that the caller has on the RESP port.
+    pub(crate) fn for_commands(&self) -> Service {
+        let caller = self.service.caller().clone();
+        self.core.serve(self.core.access().for_commands(caller))
+    }
+
     /// Who a request without credentials comes from: whom the client's certificate names, or the listener's user.
     fn uncredentialed(&self) -> Option<Caller> {
         let access = self.core.access();

@@ -30,7 +30,7 @@ pub(crate) async fn command(
         Ok((is_one, commands))
     };
     let ((is_one, commands), _room) = door.any_json_body(body, decode).await?;
-    let replies = door.service.command(ns, &commands).await?;
+    let replies = door.for_commands().command(ns, &commands).await?;
     let render = move || {
         let mut out = Vec::new();
         if is_one {

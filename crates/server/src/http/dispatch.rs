@@ -122,6 +122,7 @@ impl Guest {
             return self.dispatch(parts, body, running).await;
         }
         let known = self.identify(&parts.headers, client).await?;
+        running.authenticated();
         let guest = known.as_deref().unwrap_or(self);
         if let Some(need) = need {
             need.check(guest.service.caller())?;

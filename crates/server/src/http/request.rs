@@ -90,6 +90,11 @@ impl Request {
         outcome.worked = Some(took.saturating_sub(outcome.waited));
     }
 
+    /// Records that the sender of the request is known.
+    pub(crate) fn authenticated(&self) {
+        self.activity.authenticated();
+    }
+
     /// So much of the time until now was spent with waiting for the client.
     pub(crate) fn waited(&self, time: Duration) {
         self.lock().waited += time;

@@ -116,7 +116,11 @@ pub(crate) async fn answer(
 
 /// Makes or changes a user. What the body leaves out stays; a token that it asks for is answered, once.
 async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
-    let (asked, _room): (UserBody, _) = door.json_body(body, |_, asked| Ok(asked)).await?;
+    let parsed = door.json_body(body, |_, asked| Ok(asked)).await;
+    let (asked, _room): (UserBody, _) = parsed.map_err(|error| Error {
+        detail: secret::without_value(&error.detail),
+        ..error
+    })?;
     let grants = asked.grants.map(grants).transpose()?;
     let password = match asked.password {
         Some(password) if password.is_empty() => {
@@ -126,7 +130,9 @@ async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
         }
         // It takes a while.
         Some(password) => {
-            let hash = move || secret::hash(password.as_bytes());
+            let user = door.service.book().await?.user.remove(name);
+            let existing = user.map(|user| user.passwords).unwrap_or_default();
+            let hash = move || secret::reuse_or_hash(password.as_bytes(), &existing);
             Some(door.core.blocking(hash).await?)
         }
         None => None,

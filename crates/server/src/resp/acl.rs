@@ -3,18 +3,17 @@
 //! A rule for keys is a permission for what begins so, in every numbered database; a pattern that is not `PREFIX*` has
 //! no such meaning and is refused. Rules for commands hold over RESP. Elsewhere a user may read if every command of
 //! `@read` is allowed, but for those of `@dangerous`, and write likewise; whoever may run every command on all keys may
-//! do everything.
-
-use std::sync::Arc;
+//! do everything. Administrative commands need the permission `admin` besides a rule that allows them.
 
 use firn_service::access::{Grant, Right, User, secret};
+use firn_service::data::command::{CATEGORIES, How};
 use firn_service::data::{DATABASES, database_name, glob};
 use firn_service::error::Error;
 
-use crate::resp::command::{Allowed, Table, allowed_for};
+use crate::resp::command::{Allowed, Table};
+use crate::resp::entry::may_use_all;
 use crate::resp::parse::{Args, integer};
 use crate::resp::session::{SYNTAX, Session, Stop, refuse, refuse_with};
-use firn_service::data::command::CATEGORIES;
 
 type Done = Result<(), Stop>;
 
@@ -76,11 +75,18 @@ fn work_out(table: &Table, user: &mut User) -> Result<(), String> {
     Ok(())
 }
 
-/// Changes a user by a rule of `ACL SETUSER`.
-fn apply(user: &mut User, rule: &str) -> Result<(), String> {
+/// Changes a user by a rule of `ACL SETUSER`. `position` counts the rules from 1; `old_hashes` are the user's
+/// passwords before the command.
+fn apply(
+    user: &mut User,
+    rule: &str,
+    position: usize,
+    old_hashes: &[String],
+) -> Result<(), String> {
+    // The rule is not repeated: it may be a password, with or without its `>`.
     let wrong = |what: &str| {
         Err(format!(
-            "ERR Error in ACL SETUSER modifier '{rule}': {what}"
+            "ERR Error in ACL SETUSER modifier '(rule {position})': {what}"
         ))
     };
     match rule.to_ascii_lowercase().as_str() {
@@ -105,9 +111,12 @@ fn apply(user: &mut User, rule: &str) -> Result<(), String> {
         "clearselectors" => {}
         lower => match rule.chars().next() {
             Some('>') => {
-                user.passwords.push(
-                    secret::hash(&rule.as_bytes()[1..]).map_err(|e| format!("ERR {}", e.detail))?,
-                );
+                let existing = [old_hashes, &user.passwords].concat();
+                let hash = secret::reuse_or_hash(&rule.as_bytes()[1..], &existing)
+                    .map_err(|e| format!("ERR {}", e.detail))?;
+                if !user.passwords.contains(&hash) {
+                    user.passwords.push(hash);
+                }
                 user.nopass = false;
             }
             Some('<') => {
@@ -186,8 +195,17 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
     let (service, table) = (s.service().clone(), s.table);
     let mut problem = None;
     let change = |before: Option<User>| {
+        // The name was left out. Names are listed and logged, so the password must not become one.
+        if before.is_none() && name.starts_with('>') {
+            return Err(Error::invalid(
+                "the name of the user is missing before the password",
+            ));
+        }
         let mut user = before.unwrap_or_else(fresh);
-        let done = rules.iter().try_for_each(|rule| apply(&mut user, rule));
+        let old_hashes = user.passwords.clone();
+        let done = (1..)
+            .zip(&rules)
+            .try_for_each(|(at, rule)| apply(&mut user, rule, at, &old_hashes));
         match done.and_then(|()| work_out(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
             Err(what) => {
@@ -367,8 +385,8 @@ pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> Done {
 
 pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
     let name = text(args.get(2))?;
-    let access = Arc::clone(&s.shared);
-    let Some(caller) = access.core.access().known(name) else {
+    let access = s.shared.core.access();
+    let Some(caller) = access.known(name).map(|caller| access.for_commands(caller)) else {
         return Err(refuse_with(format!("ERR User '{name}' not found")));
     };
     let inner = args.from(3);
@@ -376,9 +394,13 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
         let command = String::from_utf8_lossy(inner.get(0)).into_owned();
         return Err(refuse_with(format!("ERR Command '{command}' not found")));
     };
-    let caller = access.core.access().over_resp(caller);
-    let command = &s.table.rows[usize::from(row)];
-    let is_allowed = allowed_for(s.table, &caller).is_none_or(|allowed| allowed.has(row));
+    let mut command = &s.table.rows[usize::from(row)];
+    if command.how == How::Container
+        && let Some(sub) = s.table.find_sub(command.name, inner.get(1))
+    {
+        command = &s.table.rows[usize::from(sub)];
+    }
+    let is_allowed = command.flags.is_open || command.is_allowed_to(&caller);
     let scope = caller.scope(s.ns.name());
     let mut uses = command.uses(inner);
     if !is_allowed {
@@ -390,6 +412,9 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
     } else if let Some((_, key)) = uses.find(|(right, key)| scope.need(*right, key).is_err()) {
         let key = String::from_utf8_lossy(key).into_owned();
         let answer = format!("User {name} has no permissions to access the '{key}' key");
+        s.out.bulk(answer.as_bytes());
+    } else if !may_use_all(&caller, command, inner) {
+        let answer = format!("User {name} has no permissions to access a channel");
         s.out.bulk(answer.as_bytes());
     } else {
         s.out.ok();
@@ -407,6 +432,8 @@ pub(crate) fn reload(s: &mut Session, _: Args<'_>) -> Done {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::resp::table::COMMANDS;
 
@@ -414,7 +441,7 @@ mod tests {
         let mut user = fresh();
         rules
             .split(' ')
-            .try_for_each(|rule| apply(&mut user, rule))?;
+            .try_for_each(|rule| apply(&mut user, rule, 1, &[]))?;
         work_out(&COMMANDS, &mut user)?;
         Ok(user)
     }
@@ -427,7 +454,9 @@ mod tests {
 
     fn may(rules: &str, command: &str) -> bool {
         let row = COMMANDS.find(command.as_bytes()).unwrap();
-        allowed_for(&COMMANDS, &caller(rules)).is_none_or(|allowed| allowed.has(row))
+        Allowed::by(&COMMANDS, &user(rules).unwrap().commands)
+            .unwrap()
+            .has(row)
     }
 
     #[test]
@@ -478,12 +507,12 @@ mod tests {
     fn passwords_are_added_and_removed() {
         let mut user = user("on >one >two").unwrap();
         assert_eq!(user.passwords.len(), 2);
-        apply(&mut user, "<one").unwrap();
-        assert!(apply(&mut user, "<one").is_err());
+        apply(&mut user, "<one", 1, &[]).unwrap();
+        assert!(apply(&mut user, "<one", 1, &[]).is_err());
         let digest = secret::Digest::of(b"x").to_string();
-        apply(&mut user, &format!("#{digest}")).unwrap();
+        apply(&mut user, &format!("#{digest}"), 1, &[]).unwrap();
         assert!(rules(&user).contains(&format!("#{digest}")));
-        apply(&mut user, &format!("!{digest}")).unwrap();
+        apply(&mut user, &format!("!{digest}"), 1, &[]).unwrap();
         assert_eq!(user.passwords.len(), 1);
     }
 }

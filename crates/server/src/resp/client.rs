@@ -157,7 +157,11 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
                 at += 1;
             }
             _ => {
-                let option = text(args.get(at));
+                // A misplaced word may be the password.
+                let option = match s.shared.core.access().is_on() {
+                    true => format!("(argument {at})"),
+                    false => text(args.get(at)),
+                };
                 return Err(refuse_with(format!(
                     "ERR Syntax error in HELLO option '{option}'"
                 )));
@@ -168,11 +172,7 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
     if let Some((user, password)) = credentials {
         log_in(s, user, password)?;
     }
-    if s.service()
-        .caller()
-        .user()
-        .is_some_and(|user| !user.enabled)
-    {
+    if s.service().caller().is_stranger() {
         return Err(refuse(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         ));

@@ -1,6 +1,6 @@
 //! What runs a command, and who may run it.
 
-use firn_service::access::{Need, Right};
+use firn_service::access::Need;
 use firn_service::data::args::Args;
 use firn_service::data::stop::Done;
 use firn_service::{Caller, data};
@@ -57,50 +57,29 @@ impl Allowed {
             .is_some_and(|bits| bits >> (row % 64) & 1 == 1)
     }
 
-    fn set(&mut self, row: usize, is_allowed: bool) {
-        if let Some(bits) = self.0.get_mut(row / 64) {
-            *bits = *bits & !(1 << (row % 64)) | u64::from(is_allowed) << (row % 64);
+    fn matching(table: &Table, is_allowed: impl Fn(&Command) -> bool) -> Self {
+        let mut allowed = Self::default();
+        for (bits, commands) in allowed.0.iter_mut().zip(table.rows.chunks(64)) {
+            for (bit, command) in commands.iter().enumerate() {
+                *bits |= u64::from(is_allowed(command)) << bit;
+            }
         }
-    }
-
-    fn set_where(
-        &mut self,
-        table: &Table,
-        is_allowed: bool,
-        of: impl Fn(&Command) -> bool,
-    ) -> bool {
-        let rows = table
-            .rows
-            .iter()
-            .enumerate()
-            .filter(|(_, command)| of(command));
-        rows.map(|(row, _)| self.set(row, is_allowed)).count() > 0
+        allowed
     }
 
     /// What rules come to, in their order.
+    ///
+    /// # Errors
+    /// A rule names no command or category.
     pub(crate) fn by(table: &Table, rules: &[String]) -> Result<Self, String> {
-        let mut allowed = Self::default();
-        for rule in rules {
-            let unknown = || {
-                format!(
-                    "Error in ACL SETUSER modifier '{rule}': Unknown command or category name in ACL"
-                )
-            };
-            let (sign, name) = rule.split_at_checked(1).ok_or_else(unknown)?;
-            let is_allowed = sign == "+";
-            let is_known = if let Some(category) = name.strip_prefix('@') {
-                allowed.set_where(table, is_allowed, |command| command.is_in(category))
-            } else {
-                let subs = format!("{name}|");
-                allowed.set_where(table, is_allowed, |command| {
-                    command.name == name || command.name.starts_with(&subs)
-                })
-            };
-            if !is_known {
-                return Err(unknown());
-            }
+        match unknown_rule(table, rules) {
+            Some(rule) => Err(format!(
+                "Error in ACL SETUSER modifier '{rule}': Unknown command or category name in ACL"
+            )),
+            None => Ok(Self::matching(table, |command| {
+                command.is_allowed_by(rules)
+            })),
         }
-        Ok(allowed)
     }
 
     /// Whether every command of a category that is not dangerous.
@@ -112,19 +91,28 @@ impl Allowed {
     }
 }
 
+/// The first rule that names no command or category.
+fn unknown_rule<'a>(table: &Table, rules: &'a [String]) -> Option<&'a String> {
+    rules.iter().find(|rule| {
+        let subject = rule.strip_prefix(['+', '-']).unwrap_or_default();
+        !table
+            .rows
+            .iter()
+            .any(|command| command.is_named_by(subject))
+    })
+}
+
 /// Which commands a caller may run; `None`: all of them.
 pub(crate) fn allowed_for(table: &Table, caller: &Caller) -> Option<Allowed> {
     let user = caller.user()?;
     if caller.is_free() && user.commands.is_empty() {
         return None;
     }
-    if user.commands.is_empty() {
-        // Whatever the permissions for keys allow, and nothing about the server.
-        let is_admin = caller.need_everywhere(Right::Admin).is_ok();
-        let mut allowed = Allowed::default();
-        allowed.set_where(table, true, |command| is_admin || !command.is("admin"));
-        return Some(allowed);
+    // A rule that this build does not know may be a mistyped prohibition, so nothing is allowed.
+    if caller.is_stranger() || unknown_rule(table, &user.commands).is_some() {
+        return Some(Allowed::default());
     }
-    // Rules that this build does not know were checked by another one: they allow nothing.
-    Some(Allowed::by(table, &user.commands).unwrap_or_default())
+    Some(Allowed::matching(table, |command| {
+        command.is_allowed_to(caller)
+    }))
 }

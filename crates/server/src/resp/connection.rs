@@ -5,6 +5,9 @@
 //! everything it has where that may be the disk. Replies leave when all that was received is run,
 //! or when [`OUT_BYTES`] of them wait: for a client that does not read nothing more is run, so nothing
 //! piles up for it but the replies to one command. What it sends meanwhile is read ahead, up to a limit.
+//!
+//! A command that waited runs again only after [`Socket::need_connected`], so that a client which has left takes no
+//! element. Messages are sent only after [`Session::check_login`].
 
 use std::future::{Future as _, poll_fn};
 use std::io;
@@ -22,7 +25,7 @@ use tokio::time::Sleep;
 
 use crate::net::listen::Place;
 use crate::net::stream::Stream;
-use crate::read_ahead::{AHEAD_AFTER, ReadAhead};
+use crate::read_ahead::{AHEAD_AFTER, Peer, ReadAhead};
 use crate::resp::blocked::Phase;
 use crate::resp::client::stop_listening;
 use crate::resp::mailbox::{Client, Mail};
@@ -33,6 +36,8 @@ use crate::resp::table::COMMANDS;
 
 /// Replies are sent when so many bytes wait, even if there is more to run.
 pub const OUT_BYTES: usize = 1 << 20;
+/// The same for a client that has not authenticated.
+const UNAUTHENTICATED_OUT_BYTES: usize = 4 << 10;
 /// What a buffer has room for at first, and what an idle one may keep.
 const SMALL_BUFFER: usize = 2 << 10;
 const KEPT_BUFFER: usize = 64 << 10;
@@ -79,7 +84,12 @@ impl Connection {
     fn run(&mut self) -> Next {
         self.session.client.note_input(self.buffer.len());
         loop {
-            if self.session.out.bytes.len() > OUT_BYTES {
+            self.parser.is_unauthenticated = self.session.is_unauthenticated();
+            let out_bytes = match self.parser.is_unauthenticated {
+                true => UNAUTHENTICATED_OUT_BYTES,
+                false => OUT_BYTES,
+            };
+            if self.session.out.bytes.len() > out_bytes {
                 return match self.session.flush_run() {
                     Ok(()) => Next::Flush,
                     Err(hold) => Next::Hold(hold),
@@ -250,7 +260,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                         tokio::task::yield_now().await;
                     }
                     if next == Next::Flush && !connection.session.closing {
-                        socket.write(&mut connection.session.out.bytes).await?;
+                        socket.write(&mut connection.session).await?;
                         next = connection.run();
                         continue;
                     }
@@ -267,7 +277,15 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                 Next::Hold(Hold::Outcome) => {
                     if let Some(call) = connection.session.take_call() {
                         let service = connection.session.service().clone();
-                        let outcome = service.call(call).await;
+                        let outcome = match connection.session.blocked.is_some() {
+                            // A call can wait for seconds, for example for a new leader.
+                            true => tokio::select! {
+                                biased;
+                                () = socket.disconnected() => return Ok(()),
+                                outcome = service.call(call) => outcome,
+                            },
+                            false => service.call(call).await,
+                        };
                         connection.session.called(outcome);
                     }
                 }
@@ -281,23 +299,27 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     // One that was woken and is paused has its turn after that.
                     if connection.session.blocked.is_some() && connection.session.paused.is_none() {
                         connection.session.acked();
-                        socket.write(&mut connection.session.out.bytes).await?;
-                        if !socket.wait_for_element(&mut connection.session).await? {
-                            return Ok(());
-                        }
+                        socket.write(&mut connection.session).await?;
+                        socket.wait_for_element(&mut connection.session).await?;
                     }
                     if let Some(pause) = connection.session.paused.take() {
                         connection.session.acked();
-                        socket.write(&mut connection.session.out.bytes).await?;
+                        socket.write(&mut connection.session).await?;
                         socket.client.note_paused(true);
-                        let waited = socket.wait(pause).await;
+                        let waited = socket.wait(pause, &mut connection.session).await;
                         socket.client.note_paused(false);
                         waited?;
+                        if connection
+                            .session
+                            .may_block(connection.parser.args(&connection.buffer))
+                        {
+                            socket.need_connected(&mut connection.session).await?;
+                        }
                     }
                     if let Some((delay, reply)) = connection.session.delay.take() {
                         connection.session.acked();
-                        socket.write(&mut connection.session.out.bytes).await?;
-                        socket.wait(delay).await?;
+                        socket.write(&mut connection.session).await?;
+                        socket.wait(delay, &mut connection.session).await?;
                         connection.session.delay_is_over(reply);
                         connection.has_request = false;
                     }
@@ -316,6 +338,9 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     continue;
                 }
             }
+            if connection.session.blocked.is_some() && !connection.session.is_waiting() {
+                socket.need_connected(&mut connection.session).await?;
+            }
             if connection.session.closing {
                 next = Next::Close;
                 continue;
@@ -329,7 +354,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
         let took = session.clock().saturating_sub(began);
         let shared = Arc::clone(&session.shared);
         shared.count(&mut session.counts, took);
-        socket.write(&mut session.out.bytes).await?;
+        socket.write(session).await?;
         if session.out.bytes.capacity() > KEPT_BUFFER {
             session.out.bytes = Vec::new();
         }
@@ -338,11 +363,14 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
         }
         if let Err(error) = connection.make_room() {
             connection.session.write_failure(&error);
-            socket.write(&mut connection.session.out.bytes).await?;
+            socket.write(&mut connection.session).await?;
             return socket.close().await;
         }
         let room = connection.buffer.capacity() - connection.buffer.len();
-        match socket.read(&mut connection.buffer).await? {
+        match socket
+            .read(&mut connection.buffer, &mut connection.session)
+            .await?
+        {
             0 => return Ok(()),
             // There may be more where this came from.
             read if read == room => connection.want = (connection.want * 2).min(KEPT_BUFFER),
@@ -394,6 +422,26 @@ fn killed() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "closed by order")
 }
 
+fn disconnected() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "the client left while its command waited",
+    )
+}
+
+/// The reply to a blocking command whose client sent more than can be read ahead.
+const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limits.body_bytes or \
+                        limits.inflight_bytes; nothing was taken. Connect again, and wait for its reply before \
+                        sending that much";
+
+/// Why a blocked client stopped waiting.
+enum Wakeup {
+    Phase(Phase),
+    UsersChanged,
+    /// The client is gone, or may be.
+    Input,
+}
+
 impl Socket {
     /// Looks into the mailbox, always: whoever wakes this task takes its waker out of there.
     fn poll_mail(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -408,6 +456,8 @@ impl Socket {
                         self.messages.push(message.into());
                     }
                 }
+                // It only wakes the task, which compares the generation of the users.
+                Some(Mail::CheckLogin) => {}
                 Some(Mail::Drain) => self.leaving = true,
                 Some(Mail::Unblock(with_error)) => self.unblock = Some(with_error),
                 Some(Mail::Close) | None => return Err(killed()),
@@ -417,10 +467,10 @@ impl Socket {
     }
 
     /// Reads what the client sent; sends it messages meanwhile. 0: the connection ends.
-    async fn read(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
+    async fn read(&mut self, buffer: &mut Vec<u8>, session: &mut Session) -> io::Result<usize> {
         let idle = self.pace.idle;
         let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
-        loop {
+        while session.check_login() {
             let read = poll_fn(|cx| {
                 self.poll_mail(cx)?;
                 if !self.messages.is_empty() {
@@ -439,6 +489,9 @@ impl Socket {
                 if self.leaving {
                     return Poll::Ready(Ok(Some(0)));
                 }
+                if session.is_login_outdated() {
+                    return Poll::Ready(Ok(None));
+                }
                 match poll_timer(&mut timer, cx) {
                     Poll::Ready(()) => Poll::Ready(Ok(Some(0))),
                     Poll::Pending => Poll::Pending,
@@ -446,29 +499,33 @@ impl Socket {
             });
             match read.await? {
                 Some(read) => return Ok(read),
-                None => self.send_messages().await?,
+                None => self.send_messages(session).await?,
             }
         }
+        Ok(0)
     }
 
-    /// Writes all of `bytes` and empties it; messages that arrived meanwhile follow.
-    async fn write(&mut self, bytes: &mut Vec<u8>) -> io::Result<()> {
-        self.write_bytes(bytes).await?;
-        bytes.clear();
-        self.send_messages().await
+    /// Writes all replies; messages that arrived meanwhile follow.
+    async fn write(&mut self, session: &mut Session) -> io::Result<()> {
+        let may_read_ahead = !session.is_unauthenticated();
+        self.write_bytes(&session.out.bytes, may_read_ahead).await?;
+        session.out.bytes.clear();
+        self.send_messages(session).await
     }
 
-    async fn send_messages(&mut self) -> io::Result<()> {
+    async fn send_messages(&mut self, session: &mut Session) -> io::Result<()> {
         while !self.messages.is_empty() {
-            let messages = std::mem::take(&mut self.messages);
-            let whole = messages.concat();
-            self.write_bytes(&whole).await?;
+            let whole = std::mem::take(&mut self.messages).concat();
+            if session.check_login() {
+                let may_read_ahead = !session.is_unauthenticated();
+                self.write_bytes(&whole, may_read_ahead).await?;
+            }
             self.client.took_bytes(whole.len());
         }
         Ok(())
     }
 
-    async fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+    async fn write_bytes(&mut self, bytes: &[u8], may_read_ahead: bool) -> io::Result<()> {
         let mut rest = bytes;
         let (mut timer, mut is_stuck) = (None, false);
         loop {
@@ -485,6 +542,7 @@ impl Socket {
                 self.poll_mail(cx)?;
                 loop {
                     if is_stuck
+                        && may_read_ahead
                         && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
                     {
                         read?;
@@ -516,11 +574,19 @@ impl Socket {
         }
     }
 
-    /// Waits, unless the connection has to end.
-    async fn wait(&mut self, time: Duration) -> io::Result<()> {
+    /// Waits for `time`. Fails if the client leaves, is killed, or its login ends.
+    async fn wait(&mut self, time: Duration, session: &mut Session) -> io::Result<()> {
         let mut timer = Some(Box::pin(tokio::time::sleep(time)));
         poll_fn(|cx| {
             self.poll_mail(cx)?;
+            if !session.check_login() {
+                return Poll::Ready(Err(killed()));
+            }
+            if !session.is_unauthenticated()
+                && self.ahead.poll_peer(&mut self.stream, cx) == Peer::Gone
+            {
+                return Poll::Ready(Err(disconnected()));
+            }
             if self.leaving {
                 return Poll::Ready(Ok(()));
             }
@@ -529,20 +595,69 @@ impl Socket {
         .await
     }
 
-    /// Waits until it is worth a look whether there is an element. `false`: the client has gone.
-    async fn wait_for_element(&mut self, session: &mut Session) -> io::Result<bool> {
-        let Some(blocked) = &mut session.blocked else {
-            return Ok(true);
+    /// Resolves when the client has left.
+    async fn disconnected(&mut self) {
+        poll_fn(|cx| match self.ahead.poll_peer(&mut self.stream, cx) {
+            Peer::Gone => Poll::Ready(()),
+            Peer::Connected | Peer::Sending | Peer::Overflowing => Poll::Pending,
+        })
+        .await;
+    }
+
+    /// Fails if the client has left. If that cannot be known, refuses the blocking command and closes the session.
+    async fn need_connected(&mut self, session: &mut Session) -> io::Result<()> {
+        let peer = poll_fn(|cx| match self.ahead.poll_peer(&mut self.stream, cx) {
+            Peer::Sending => Poll::Pending,
+            peer => Poll::Ready(peer),
+        });
+        match peer.await {
+            Peer::Gone => return Err(disconnected()),
+            Peer::Overflowing if !session.closing => {
+                session.out.error(OVERFLOW);
+                (session.closing, session.blocked) = (true, None);
+            }
+            Peer::Connected | Peer::Sending | Peer::Overflowing => {}
+        }
+        Ok(())
+    }
+
+    /// Waits until the blocked command should run again, or be refused.
+    async fn wait_for_element(&mut self, session: &mut Session) -> io::Result<()> {
+        if session
+            .blocked
+            .as_ref()
+            .is_some_and(|blocked| blocked.phase == Phase::Deaf)
+        {
+            // What came too late for the last wait is not for this one.
+            self.unblock = None;
+        }
+        while session.check_login() && !session.closing {
+            self.client.note_blocked(true);
+            let wakeup = self.next_wakeup(session).await;
+            self.client.note_blocked(false);
+            match wakeup? {
+                Wakeup::UsersChanged => {}
+                Wakeup::Input => self.need_connected(session).await?,
+                Wakeup::Phase(phase) => {
+                    if let Some(blocked) = &mut session.blocked {
+                        blocked.phase = phase;
+                    }
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn next_wakeup(&mut self, session: &Session) -> io::Result<Wakeup> {
+        let Some(blocked) = &session.blocked else {
+            return Ok(Wakeup::Phase(Phase::Over));
         };
         let mut timer = blocked
             .until
             .map(|until| Box::pin(tokio::time::sleep_until(until)));
         let waiting = &blocked.waiting;
         let is_deaf = blocked.phase == Phase::Deaf;
-        if is_deaf {
-            // What came too late for the last wait is not for this one.
-            self.unblock = None;
-        }
         let mut woken = pin!(async {
             match is_deaf {
                 true => {
@@ -556,35 +671,25 @@ impl Socket {
                 false => waiting.woken().await,
             }
         });
-        self.client.note_blocked(true);
-        let phase: io::Result<Option<Phase>> = poll_fn(|cx| {
+        poll_fn(|cx| {
             self.poll_mail(cx)?;
-            if let Some(with_error) = self.unblock.take() {
-                return Poll::Ready(Ok(Some(Phase::Ended(with_error))));
-            }
-            if woken.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(Ok(Some(Phase::Hears)));
-            }
-            if self.leaving || poll_timer(&mut timer, cx).is_ready() {
-                return Poll::Ready(Ok(Some(Phase::Over)));
-            }
-            while let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx) {
-                read?;
-            }
-            if self.ahead.has_ended() {
-                return Poll::Ready(Ok(None));
-            }
-            Poll::Pending
+            let wakeup = if let Some(with_error) = self.unblock.take() {
+                Wakeup::Phase(Phase::Ended(with_error))
+            } else if woken.as_mut().poll(cx).is_ready() {
+                Wakeup::Phase(Phase::Hears)
+            } else if self.leaving || poll_timer(&mut timer, cx).is_ready() {
+                Wakeup::Phase(Phase::Over)
+            } else if session.is_login_outdated() {
+                Wakeup::UsersChanged
+            } else {
+                match self.ahead.poll_peer(&mut self.stream, cx) {
+                    Peer::Gone | Peer::Overflowing => Wakeup::Input,
+                    Peer::Connected | Peer::Sending => return Poll::Pending,
+                }
+            };
+            Poll::Ready(Ok(wakeup))
         })
-        .await;
-        self.client.note_blocked(false);
-        match phase? {
-            Some(phase) => {
-                blocked.phase = phase;
-                Ok(true)
-            }
-            None => Ok(false),
-        }
+        .await
     }
 
     /// Says that nothing more comes, and gives the client a moment to read what did: closing with

@@ -3,18 +3,28 @@
 use firn_service::Caller;
 use firn_service::data::glob;
 
+use crate::resp::command::{Channels, Command, Run};
 use crate::resp::mailbox::Client;
+use crate::resp::parse::Args;
 use crate::resp::shared::Shared;
 
-/// Who a client is that shows no credentials: whom its certificate names, or whom all of them are.
-pub(crate) fn uncredentialed(shared: &Shared, client: &Client) -> Caller {
-    let access = shared.core.access();
-    let certified = client
-        .certified
-        .as_deref()
-        .and_then(|name| access.known(name));
-    let caller = certified.or_else(|| access.without_credentials(None));
-    caller.unwrap_or_else(Caller::stranger)
+/// The user that the client's certificate names.
+pub(crate) fn certified(shared: &Shared, client: &Client) -> Option<Caller> {
+    shared.core.access().known(client.certified.as_deref()?)
+}
+
+/// Whether a caller may use the channels among the arguments of a command.
+pub(crate) fn may_use_all(caller: &Caller, command: &Command, args: Args<'_>) -> bool {
+    let Run::Channels(channels, _) = command.run else {
+        return true;
+    };
+    let names = args.from(if command.container().is_some() { 2 } else { 1 });
+    let most = match channels {
+        Channels::Name => 1,
+        Channels::Names | Channels::Patterns => usize::MAX,
+    };
+    let mut names = names.iter().take(most);
+    names.all(|name| may_use(caller, name, channels == Channels::Patterns))
 }
 
 /// Whether a caller may use a channel, or listen to a pattern.

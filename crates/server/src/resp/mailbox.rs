@@ -28,6 +28,8 @@ pub enum Mail {
     Drain,
     /// Close at once.
     Close,
+    /// Users have changed: check the login and the subscriptions.
+    CheckLogin,
     /// Wait no longer for an element; whether that is an error.
     Unblock(bool),
 }

@@ -1,5 +1,7 @@
 //! `MONITOR`: clients that are shown every command which this door runs.
 
+pub(crate) mod redact;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -14,14 +16,6 @@ use crate::resp::mailbox::{Client, Mail};
 pub struct Monitors {
     count: AtomicUsize,
     clients: RwLock<BTreeMap<u64, Arc<Client>>>,
-}
-
-/// Whether credentials are among the arguments of this command.
-pub(crate) fn has_secrets(name: &[u8]) -> bool {
-    let commands = [&b"auth"[..], b"hello", b"acl"];
-    commands
-        .iter()
-        .any(|other| name.eq_ignore_ascii_case(other))
 }
 
 fn quote(line: &mut String, arg: &[u8]) {
@@ -44,15 +38,7 @@ fn quote(line: &mut String, arg: &[u8]) {
 fn line<'a>(at_ms: u64, db: usize, source: &str, args: impl Iterator<Item = &'a [u8]>) -> String {
     let (seconds, micros) = (at_ms / 1_000, at_ms % 1_000 * 1_000);
     let mut line = format!("+{seconds}.{micros:06} [{db} {source}]");
-    let mut hides = false;
-    for (nth, arg) in args.enumerate() {
-        if hides {
-            quote(&mut line, b"(redacted)");
-            break;
-        }
-        quote(&mut line, arg);
-        hides = nth == 0 && has_secrets(arg);
-    }
+    args.for_each(|arg| quote(&mut line, arg));
     line.push_str("\r\n");
     line
 }
@@ -64,7 +50,7 @@ impl Monitors {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Shows a command. `source`: the client's address, or `lua`.
+    /// Shows a command, whose arguments come from [`redact`]. `source`: the client's address, or `lua`.
     #[cold]
     pub(crate) fn show<'a>(
         &self,
@@ -77,11 +63,6 @@ impl Monitors {
         for client in self.clients.read().values() {
             client.tell(Mail::Message(line.clone()), line.len());
         }
-    }
-
-    /// Who looks on.
-    pub(crate) fn all(&self) -> Vec<Arc<Client>> {
-        self.clients.read().values().cloned().collect()
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u64, Arc<Client>>)) {
@@ -112,15 +93,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_one_line_without_secrets() {
+    fn commands_are_one_line() {
         let shown = |args: &[&[u8]]| line(1_700_000_000_042, 3, "lua", args.iter().copied());
         assert_eq!(
             shown(&[b"set", b"a \"b\"\\", b"\n\x00\xff"]),
             "+1700000000.042000 [3 lua] \"set\" \"a \\\"b\\\"\\\\\" \"\\n\\x00\\xff\"\r\n"
-        );
-        assert_eq!(
-            shown(&[b"AUTH", b"ann", b"secret"]),
-            "+1700000000.042000 [3 lua] \"AUTH\" \"(redacted)\"\r\n"
         );
     }
 }

@@ -18,6 +18,11 @@ pub const MAX_ARGS: i64 = 1 << 20;
 /// Longest inline request, and longest line with a number.
 pub const MAX_INLINE_BYTES: usize = 64 << 10;
 
+/// Most arguments in a request before the client has authenticated, as in Redis.
+const MAX_UNAUTHENTICATED_ARGS: i64 = 10;
+/// Longest argument before the client has authenticated, as in Redis.
+const MAX_UNAUTHENTICATED_BULK: usize = 16 << 10;
+
 /// How a client of TLS begins: a record of a handshake, version 3.
 const TLS: [u8; 2] = [22, 3];
 
@@ -36,6 +41,10 @@ pub enum ProtocolError {
     BadCount,
     /// A length that is none, or too large.
     BadLength,
+    /// Too many arguments from a client that has not authenticated.
+    UnauthenticatedCount,
+    /// Too long an argument from a client that has not authenticated.
+    UnauthenticatedLength,
     /// An argument that does not start with its length.
     NoDollar(u8),
     /// Quotes that do not end.
@@ -54,6 +63,12 @@ impl std::fmt::Display for ProtocolError {
             Self::BigLength => f.write_str("Protocol error: too big bulk count string"),
             Self::BadCount => f.write_str("Protocol error: invalid multibulk length"),
             Self::BadLength => f.write_str("Protocol error: invalid bulk length"),
+            Self::UnauthenticatedCount => {
+                f.write_str("Protocol error: unauthenticated multibulk length")
+            }
+            Self::UnauthenticatedLength => {
+                f.write_str("Protocol error: unauthenticated bulk length")
+            }
             Self::NoDollar(byte) => {
                 let shown = match byte {
                     b'\r' | b'\n' => ' ',
@@ -97,6 +112,8 @@ pub struct Parser {
     is_unquoted: bool,
     max_bulk: usize,
     max_request: usize,
+    /// Whether the small limits for clients that have not authenticated apply.
+    pub is_unauthenticated: bool,
 }
 
 /// Appends the keys of the `GET`s that `buffer` begins with to `keys`, until there are `most`. Ends at
@@ -147,6 +164,7 @@ impl Parser {
             is_unquoted: false,
             max_bulk,
             max_request: max_request.min(u32::MAX as usize / 2),
+            is_unauthenticated: false,
         }
     }
 
@@ -217,6 +235,9 @@ impl Parser {
                 let Some(count) = count.filter(|&count| count <= MAX_ARGS) else {
                     return Err(ProtocolError::BadCount);
                 };
+                if self.is_unauthenticated && count > MAX_UNAUTHENTICATED_ARGS {
+                    return Err(ProtocolError::UnauthenticatedCount);
+                }
                 if count > 0 {
                     self.missing = Some(count as u32);
                     break;
@@ -256,6 +277,9 @@ impl Parser {
                     .and_then(|length| usize::try_from(length).ok())
                     .filter(|&length| length <= self.max_bulk)
                     .ok_or(ProtocolError::BadLength)?;
+                if self.is_unauthenticated && length > MAX_UNAUTHENTICATED_BULK {
+                    return Err(ProtocolError::UnauthenticatedLength);
+                }
                 let whole = self.at - self.start + length;
                 if whole > self.max_request {
                     return Err(ProtocolError::BigRequest(self.max_request));

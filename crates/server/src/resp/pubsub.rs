@@ -3,20 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use firn_service::Caller;
-use firn_service::access::{ADMIN, Right};
 use firn_service::data::glob;
 use firn_service::message::Message;
 use parking_lot::RwLock;
 
-use crate::resp::command::allowed_for;
 use crate::resp::entry::may_use;
 use crate::resp::hub::{Hub, Names, Subscriptions, remove};
-use crate::resp::mailbox::{Client, Mail};
+use crate::resp::mailbox::Mail;
 use crate::resp::parse::Args;
 use crate::resp::session::{Session, Stop, bad_subcommand, refuse, refuse_with};
 use crate::resp::shared::Shared;
-use crate::resp::table::COMMANDS;
 
 type Done = Result<(), Stop>;
 
@@ -227,44 +223,10 @@ pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-fn may_monitor(caller: Caller) -> bool {
-    let allowed = allowed_for(&COMMANDS, &caller);
-    let row = COMMANDS.find(b"monitor");
-    allowed.is_none_or(|allowed| row.is_some_and(|row| allowed.has(row)))
-}
-
-/// Closes the connections of those who listen to what they may not any more.
+/// Wakes every connection after users have changed. A connection closes if its login has ended, or if it listens to
+/// something that its user may no longer see.
 pub(crate) fn close_forbidden(shared: &Shared) {
-    let access = shared.core.access();
-    if !access.is_on() {
-        return;
-    }
-    let may_all = |may: fn(Caller) -> bool, clients: Vec<Arc<Client>>| {
-        for client in clients.iter().filter(|client| client.user() != ADMIN) {
-            let caller = access.known(&client.user());
-            if !caller.is_some_and(|caller| may(access.over_resp(caller))) {
-                client.send(Mail::Close);
-            }
-        }
-    };
-    let reads_all = |caller: Caller| caller.need_everywhere(Right::Read).is_ok();
-    may_all(reads_all, shared.trackers.broadcasts());
-    may_all(may_monitor, shared.monitors.all());
-    for (names, is_pattern) in [
-        (&shared.hub.channels, false),
-        (&shared.hub.patterns, true),
-        (&shared.hub.shards, false),
-    ] {
-        for (name, listeners) in &*names.read() {
-            for client in listeners.values() {
-                if client.user() == ADMIN {
-                    continue;
-                }
-                let caller = access.known(&client.user());
-                if !caller.is_some_and(|caller| may_use(&caller, name, is_pattern)) {
-                    client.send(Mail::Close);
-                }
-            }
-        }
+    for client in shared.clients.lock().values() {
+        client.send(Mail::CheckLogin);
     }
 }

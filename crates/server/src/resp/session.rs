@@ -36,10 +36,10 @@ use firn_service::txn::Placed;
 use firn_service::{Caller, INLINE_WRITE_BYTES};
 
 use crate::resp::blocked::{self, Blocked};
-use crate::resp::command::{Allowed, Command, Run, Table, allowed_for};
-use crate::resp::entry::uncredentialed;
+use crate::resp::command::{Allowed, Command, Run, Table};
 use crate::resp::hub::Subscriptions;
 use crate::resp::mailbox::Client;
+use crate::resp::monitor::redact;
 use crate::resp::parse::{Args, gets_ahead};
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::shared::{Count, Shared};
@@ -122,6 +122,10 @@ pub struct Session {
     allowed: Option<Allowed>,
     /// Users changed so often when the caller was looked up.
     generation: u64,
+    /// The client presented neither credentials nor a certificate of a user.
+    is_anonymous: bool,
+    /// Set when the connection must close because users have changed: the error for its next command.
+    revoked: Option<&'static str>,
     /// What the client shows to say who it is, and what came of it.
     login: Option<Credentials>,
     logged_in: Option<Result<Caller, Error>>,
@@ -154,14 +158,10 @@ impl DerefMut for Session {
 impl Session {
     /// A connection that was just opened.
     pub fn new(shared: Arc<Shared>, client: Arc<Client>, table: &'static Table) -> Self {
-        let generation = shared.core.access().generation();
-        let caller = uncredentialed(&shared, &client);
-        let caller = shared.core.access().over_resp(caller);
-        let allowed = allowed_for(table, &caller);
-        let service = shared.core.serve(caller);
+        let service = shared.core.serve(Caller::stranger());
         let address = client.address.parse::<SocketAddr>();
         let rated_as = address.ok().map(|address| rate::Client::at(address.ip()));
-        Self {
+        let mut session = Self {
             clock: service.clock().monotonic(),
             context: Context::new(service, &COMMANDS),
             shared,
@@ -183,15 +183,19 @@ impl Session {
             written: None,
             waiting: None,
             counts: Vec::new(),
-            allowed,
-            generation,
+            allowed: None,
+            generation: 0,
+            is_anonymous: true,
+            revoked: None,
             login: None,
             logged_in: None,
             blocked: None,
             tracking: None,
             paused: None,
             delay: None,
-        }
+        };
+        session.forget_caller();
+        session
     }
 
     /// The wall clock.
@@ -217,10 +221,16 @@ impl Session {
     /// # Errors
     /// What must be waited for before this same command can be run.
     pub fn step(&mut self, args: Args<'_>) -> Result<(), Hold> {
-        // What a command waits for is its caller's who began it.
-        if self.generation != self.shared.core.access().generation() && self.waiting.is_none() {
+        if self.is_login_outdated() {
             self.flush_run()?;
             self.look_up_caller();
+        }
+        // The replies of a committed transaction are still due.
+        if let Some(reason) = self.revoked.filter(|_| self.executed.is_none()) {
+            (self.closing, self.blocked) = (true, None);
+            self.out.error(reason);
+            self.replies += 1;
+            return Ok(());
         }
         let row = self.table.find(args.get(0));
         // Subcommands have rows of their own, whose names nobody sends.
@@ -387,19 +397,23 @@ impl Session {
             for ran in std::mem::take(&mut self.ran) {
                 self.tally(Count { ran, ns: 0 });
             }
-            let is_run =
-                command.takes(args.len()) && (self.queue.is_none() || runs_in_multi(command));
-            if is_run && self.shared.monitors.any() {
-                self.show(command, args);
+            // Commands that were refused or only queued are not recorded. Nor are unknown ones, whose secrets cannot be
+            // told from their other arguments.
+            let is_run = || {
+                command.takes(args.len())
+                    && (self.queue.is_none() || runs_in_multi(command))
+                    && self.may_run(row)
+            };
+            if self.shared.monitors.any() && is_run() {
+                self.show(command, args, failed);
+            }
+            let slow_log = &self.shared.slow_log;
+            if took.as_micros() >= u128::from(slow_log.threshold()) && is_run() {
+                slow_log.add(&self.shared, &self.client, args, failed, took);
             }
             if self.tracking.is_some() {
                 self.end_exception(command);
             }
-        }
-        if took.as_micros() >= u128::from(self.shared.slow_log.threshold()) {
-            self.shared
-                .slow_log
-                .add(&self.shared, &self.client, args, took);
         }
     }
 
@@ -433,7 +447,7 @@ impl Session {
     fn dispatch(&mut self, row: &mut u16, args: Args<'_>, lock: bool) -> Result<(), Stop> {
         let Some(mut command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
-            return Err(unknown_command(args));
+            return Err(unknown_command(args, self.shared.core.access().is_on()));
         };
         if !command.takes(args.len()) {
             if command.name == "exec" {
@@ -597,8 +611,8 @@ impl Session {
     pub fn run_row(&mut self, command: &Command, args: Args<'_>) -> Done {
         match command.run {
             Run::Door(run) => run(self, args),
-            Run::Channels(channels, run) => {
-                self.need_channels(command, channels, args)?;
+            Run::Channels(_, run) => {
+                self.need_channels(command, args)?;
                 run(self, args)
             }
             Run::Data(_) => run_data(&mut self.context, command, args),
@@ -775,6 +789,12 @@ impl Session {
         Ok((answer.verdict, answer.ends))
     }
 
+    /// Whether `args` is a command that may wait for an element.
+    pub fn may_block(&self, args: Args<'_>) -> bool {
+        let row = self.table.find(args.get(0));
+        row.is_some_and(|row| self.table.rows[usize::from(row)].flags.blocks)
+    }
+
     /// Whether the service does something for this connection.
     pub fn is_waiting(&self) -> bool {
         self.waiting.is_some()
@@ -898,12 +918,13 @@ pub(crate) fn bad_subcommand(container: &str, args: Args<'_>) -> Stop {
     ))
 }
 
-fn unknown_command(args: Args<'_>) -> Stop {
+fn unknown_command(args: Args<'_>, has_users: bool) -> Stop {
     let shown = |bytes: &[u8], most: usize| {
         String::from_utf8_lossy(bytes.get(..most).unwrap_or(bytes)).into_owned()
     };
-    let mut list = String::new();
-    for arg in args.from(1).iter() {
+    let mut args = redact::of_unknown(args, has_users);
+    let (name, mut list) = (args.next().unwrap_or_default(), String::new());
+    for arg in args {
         if list.len() >= 128 {
             break;
         }
@@ -911,7 +932,7 @@ fn unknown_command(args: Args<'_>) -> Stop {
     }
     refuse_with(format!(
         "ERR unknown command '{}', with args beginning with: {list}",
-        shown(args.get(0), 128)
+        shown(name, 128)
     ))
 }
 

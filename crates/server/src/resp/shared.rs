@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use firn_io::rng::Entropy;
 use firn_service::Core;
+use firn_service::data::args::Joined;
 use firn_service::data::context::{Ran, max_bulk, max_request};
 use firn_service::data::event::{Event, notify};
 use firn_service::message::Message;
@@ -19,7 +20,7 @@ use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::resp::hub::Hub;
 use crate::resp::mailbox::Client;
-use crate::resp::monitor::{Monitors, has_secrets};
+use crate::resp::monitor::{Monitors, redact};
 use crate::resp::parse::Args;
 use crate::resp::pause::Pause;
 use crate::resp::tracking::table::Trackers;
@@ -418,7 +419,9 @@ impl Shared {
             }
             if let Some(args) = event.command() {
                 let now = self.core.clock().unix_ms();
-                self.monitors.show(now, event.db, "lua", args);
+                let args: Joined = args.collect();
+                self.monitors
+                    .show(now, event.db, "lua", redact::of_script(args.args()));
                 continue;
             }
             let tell = |channel: &[u8], text: &[u8]| {
@@ -510,7 +513,14 @@ impl SlowLog {
 
     /// Adds a command.
     #[cold]
-    pub fn add(&self, shared: &Shared, client: &Client, args: Args<'_>, took: Duration) {
+    pub fn add(
+        &self,
+        shared: &Shared,
+        client: &Client,
+        args: Args<'_>,
+        has_failed: bool,
+        took: Duration,
+    ) {
         let shortened = |arg: &[u8]| match arg.get(..SLOW_ARG_BYTES) {
             Some(head) if arg.len() > SLOW_ARG_BYTES => {
                 let more = format!("... ({} more bytes)", arg.len() - SLOW_ARG_BYTES);
@@ -518,14 +528,9 @@ impl SlowLog {
             }
             _ => arg.to_vec(),
         };
-        let name = args.get(0);
-        let has_secrets = has_secrets(name);
-        let mut kept: Vec<_> = args.iter().take(SLOW_ARGS).map(shortened).collect();
-        if has_secrets {
-            kept.truncate(1);
-            kept.push(b"(redacted)".to_vec());
-        }
-        if args.len() > SLOW_ARGS && !has_secrets {
+        let mut shown = redact::of_client(args, has_failed);
+        let mut kept: Vec<_> = shown.by_ref().take(SLOW_ARGS).map(shortened).collect();
+        if shown.next().is_some() {
             let more = args.len() - SLOW_ARGS + 1;
             kept[SLOW_ARGS - 1] = format!("... ({more} more arguments)").into_bytes();
         }

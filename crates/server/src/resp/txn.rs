@@ -140,7 +140,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
     }
     if s.shared.monitors.any() {
         for (row, args) in queue.program.rows() {
-            s.show(&s.table.rows[usize::from(row)], args);
+            s.show(&s.table.rows[usize::from(row)], args, false);
         }
     }
     if !has_own {

@@ -1,1 +1,114 @@
-//! A request gets the same access decision on every node.
+//! Logins and blocked clients on a follower.
+
+use std::time::Duration;
+
+use firn_service::access::secret::Digest;
+use tokio::time::{sleep, timeout};
+
+use crate::nodes::Cluster;
+use crate::resp_client::{Reply, Resp, bulk, ok};
+
+/// A cluster with users, the index of a follower, and an administrator's connection to the leader.
+async fn secured() -> (Cluster, usize, Resp) {
+    let cluster = Cluster::of_three().await;
+    let leader = cluster.leader().await;
+    let upgraded = cluster
+        .send(leader, "POST", "/v1/cluster/upgrade", &[], b"")
+        .await;
+    assert_eq!(upgraded.status, 200, "{}", upgraded.text());
+    let mut admin = cluster.resp(leader).await;
+    assert_eq!(
+        admin.line("ACL SETUSER boss on nopass ~* &* +@all").await,
+        ok()
+    );
+    assert_eq!(admin.line("AUTH boss any").await, ok());
+    (cluster, (leader + 1) % 3, admin)
+}
+
+async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !holds().await {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_secs(20), polling).await.unwrap();
+}
+
+/// Logs in as soon as the node knows the user.
+async fn log_in(cluster: &Cluster, node: usize, user: &str) -> Resp {
+    let mut resp = cluster.resp(node).await;
+    eventually(async || resp.run(&["AUTH", user, "pw"]).await == ok()).await;
+    resp
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_notices_a_revocation_that_was_undone_before_its_next_poll() {
+    let (cluster, follower, mut admin) = secured().await;
+    let create = |name: &str| format!("ACL SETUSER {name} on #{} ~* +@all", Digest::of(b"pw"));
+    let changes = [
+        ("deleted", "ACL DELUSER deleted"),
+        ("disabled", "ACL SETUSER disabled off"),
+        ("reset", "ACL SETUSER reset resetpass"),
+        ("kept", "ACL SETUSER kept >second &news"),
+    ];
+    let mut connections = Vec::new();
+    for (name, _) in changes {
+        assert_eq!(admin.line(&create(name)).await, ok());
+        connections.push(log_in(&cluster, follower, name).await);
+    }
+    let mut kept = connections.pop().unwrap();
+    for (name, change) in changes.iter().rev() {
+        admin.pipeline(&[change, &create(name)]).await;
+    }
+    for resp in &mut connections {
+        assert_eq!(resp.next().await, None);
+    }
+    assert_eq!(kept.line("ACL WHOAMI").await, bulk("kept"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_may_use_the_same_channels_on_every_node() {
+    let (cluster, follower, _admin) = secured().await;
+    let boss = format!("Basic {}", firn_api::text::base64_encode(b"boss:any"));
+    let user = br#"{"password":"pw","grants":["read","write"],"channels":["news"]}"#;
+    let (leader, head) = (cluster.leader().await, [("authorization", boss.as_str())]);
+    assert_eq!(
+        cluster
+            .send(leader, "PUT", "/v1/users/app", &head, user)
+            .await
+            .status,
+        204
+    );
+    for node in [leader, follower] {
+        let mut app = log_in(&cluster, node, "app").await;
+        let script = "return redis.call('publish', ARGV[1], 'x')";
+        assert_eq!(app.run(&["EVAL", script, "0", "news"]).await, Reply::Int(0));
+        assert!(
+            app.run(&["EVAL", script, "0", "other"])
+                .await
+                .error()
+                .contains("NOPERM")
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_client_that_left_a_follower_takes_nothing() {
+    let cluster = Cluster::of_three().await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let (mut producer, mut worker) = (cluster.resp(follower).await, cluster.resp(follower).await);
+    worker.send(b"BLPOP jobs 0\r\n").await;
+    eventually(async || {
+        producer
+            .line("CLIENT LIST")
+            .await
+            .text()
+            .contains("flags=b")
+    })
+    .await;
+    worker.send(b"PING\r\n").await;
+    drop(worker);
+    eventually(async || producer.line("CLIENT LIST").await.text().lines().count() == 1).await;
+    producer.line("RPUSH jobs x").await;
+    assert_eq!(producer.line("LLEN jobs").await, Reply::Int(1));
+}

@@ -404,7 +404,7 @@ async fn redis_manages_users_its_way() {
     assert_eq!(boss.line("ACL DELUSER eve").await, Reply::Int(1));
     while monitor.next().await.is_some() {}
     assert_eq!(boss.line("ACL DELUSER bob").await, Reply::Int(1));
-    assert!(bob.line("GET bob:1").await.error().starts_with("NOAUTH"));
+    assert_eq!(bob.next().await, None);
     assert_eq!(
         send(&server, &bob_there, "GET", "/v1/keys/bob:1", b"")
             .await
@@ -607,7 +607,7 @@ async fn nobody_is_locked_out_by_the_first_user() {
         send(&server, &admin, "GET", "/v1/users", b"").await.status,
         200
     );
-    let long = "x".repeat(100_000);
+    let long = "x".repeat(10_000);
     let mut resp = Resp::connect(server.resp.unwrap()).await;
     let refused = resp.run(&["AUTH", &long, "x"]).await;
     assert!(refused.error().starts_with("WRONGPASS"));

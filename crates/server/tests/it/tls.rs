@@ -29,7 +29,10 @@ const HTTP: &[&[u8]] = &[b"h2", b"http/1.1"];
 const HTTP1: &[&[u8]] = &[b"http/1.1"];
 
 /// A server whose certificate, for 127.0.0.1, this authority signed.
-async fn start(by: &Authority, change: impl FnOnce(&mut firn_server::config::Config)) -> Running {
+pub(crate) async fn start(
+    by: &Authority,
+    change: impl FnOnce(&mut firn_server::config::Config),
+) -> Running {
     let dir = tempfile::tempdir().unwrap();
     let files = issue(dir.path(), by, &[by], "127.0.0.1");
     Running::start_in(dir, |config| {
@@ -41,13 +44,17 @@ async fn start(by: &Authority, change: impl FnOnce(&mut firn_server::config::Con
 }
 
 /// The other end: it trusts this authority, and has a certificate of it for `name`.
-fn end(dir: &Path, trusted: &Authority, name: &str) -> (Arc<Tls>, TlsFiles) {
+pub(crate) fn end(dir: &Path, trusted: &Authority, name: &str) -> (Arc<Tls>, TlsFiles) {
     let files = issue(dir, trusted, &[trusted], name);
     (Tls::load(&Env::os(1), files.clone()).unwrap(), files)
 }
 
 /// Clients that know nothing of TLS are led through this to the server.
-async fn tunnel(to: SocketAddr, tls: &Arc<Tls>, alpn: &'static [&'static [u8]]) -> SocketAddr {
+pub(crate) async fn tunnel(
+    to: SocketAddr,
+    tls: &Arc<Tls>,
+    alpn: &'static [&'static [u8]],
+) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tls = Arc::clone(tls);

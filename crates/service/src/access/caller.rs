@@ -18,13 +18,23 @@ const NODE: &str = "node:";
 
 /// Somebody who sends requests, and what they may do. Cheap to clone.
 #[derive(Clone)]
-pub struct Caller(Option<Arc<Known>>);
+pub struct Caller(Option<Arc<Known>>, Option<Login>);
+
+/// Binds a caller to the credential that it presented.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Login {
+    /// Identifies the credential in this process. A credential that is removed and added again gets a new number.
+    pub(crate) credential: u64,
+    /// The generation of the users from which the caller's permissions were taken.
+    pub(crate) generation: u64,
+}
 
 struct Known {
     name: Arc<str>,
     user: Arc<User>,
     grants: Vec<Grant>,
     is_free: bool,
+    is_admin: bool,
     scopes: RwLock<Vec<(Box<str>, Scope)>>,
 }
 
@@ -36,7 +46,7 @@ impl fmt::Debug for Caller {
 
 impl Caller {
     /// Whoever connects, where nobody is asked who they are: they may do everything.
-    pub const ANYBODY: Self = Self(None);
+    pub const ANYBODY: Self = Self(None, None);
 
     /// Somebody who has not said yet who they are, and may do nothing.
     pub fn stranger() -> Self {
@@ -52,13 +62,30 @@ impl Caller {
     pub fn of(name: &str, user: Arc<User>, grants: Vec<Grant>) -> Self {
         let all = Right::ALL.map(Grant::everywhere);
         let is_free = all.iter().all(|grant| grants.contains(grant));
-        Self(Some(Arc::new(Known {
+        let known = Known {
+            is_admin: grants.contains(&Grant::everywhere(Right::Admin)),
             name: name.into(),
             user,
             grants,
             is_free,
             scopes: RwLock::default(),
-        })))
+        };
+        Self(Some(Arc::new(known)), None)
+    }
+
+    /// The same user, bound to a credential.
+    pub(crate) fn with_login(&self, login: Login) -> Self {
+        Self(self.0.clone(), Some(login))
+    }
+
+    /// `None` for callers that are not users of the store or of the users file.
+    pub(crate) fn login(&self) -> Option<Login> {
+        self.1
+    }
+
+    /// Whether the client still has to authenticate.
+    pub fn is_stranger(&self) -> bool {
+        self.user().is_some_and(|user| !user.enabled)
     }
 
     /// The name of the user; `default` where nobody is asked, as Redis calls it.
@@ -108,17 +135,23 @@ impl Caller {
         self.0.as_ref().map(|known| &*known.user)
     }
 
-    /// Whether both were made at once.
-    pub(crate) fn is(&self, other: &Self) -> bool {
-        match (&self.0, &other.0) {
-            (Some(a), Some(b)) => Arc::ptr_eq(a, b),
-            (a, b) => a.is_none() && b.is_none(),
-        }
+    /// Whether commands can depend on something that [`Caller::encode`] leaves out: command rules or channels.
+    pub(crate) fn has_rules(&self) -> bool {
+        self.user().is_some_and(|user| {
+            !user.commands.is_empty() || !user.channels.is_empty() && !self.is_free()
+        })
     }
 
-    /// Whether there are rules which commands the caller may run.
-    pub(crate) fn has_rules(&self) -> bool {
-        self.user().is_some_and(|user| !user.commands.is_empty())
+    /// Whether this caller has every grant of `other`, and the same command rules.
+    pub fn covers(&self, other: &Self) -> bool {
+        match (&self.0, &other.0) {
+            (None, _) => true,
+            (Some(this), None) => this.is_free && this.user.commands.is_empty(),
+            (Some(this), Some(other)) => {
+                let has = |grant| this.is_free || this.grants.contains(grant);
+                this.user.commands == other.user.commands && other.grants.iter().all(has)
+            }
+        }
     }
 
     /// Whether the caller may do everything everywhere.
@@ -130,6 +163,11 @@ impl Caller {
     pub(crate) fn has_anywhere(&self, right: Right) -> bool {
         let has = |known: &Arc<Known>| known.grants.iter().any(|grant| grant.right == right);
         self.0.as_ref().is_none_or(has)
+    }
+
+    /// Whether the caller has the permission `admin` everywhere.
+    pub fn is_admin(&self) -> bool {
+        self.0.as_ref().is_none_or(|known| known.is_admin)
     }
 
     /// What the caller may do in a namespace.

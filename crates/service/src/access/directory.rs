@@ -4,14 +4,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
+use firn_api::code::Code;
+use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
+use tokio::sync::{Notify, Semaphore};
 
-use crate::access::caller::Caller;
+use crate::access::caller::{Caller, Login};
+use crate::access::credential::{self, Credential, Markers};
 use crate::access::failures::Failures;
+use crate::access::queues::Queues;
+use crate::access::rate::Client;
 use crate::access::rights::{Grant, Right};
 use crate::access::secret::{Digest, Verified};
 use crate::access::user::{Book, User};
+use crate::error::{Error, Result};
 
 /// The administrator whose secret is in a file beside the data.
 pub const ADMIN: &str = "admin";
@@ -67,10 +72,20 @@ pub(crate) struct Directory {
     /// The callers over RESP, where they may do something else there.
     over_resp: BTreeMap<String, Caller>,
     tokens: HashMap<Digest, String>,
+    /// For the key of each valid credential: its number, and the version of its marker (0 without a marker).
+    credentials: HashMap<String, (u64, u64)>,
+    /// The user of each valid credential, by number.
+    owners: HashMap<u64, String>,
+    /// The highest number that a credential has had.
+    last_credential: u64,
+    generation: u64,
 }
 
 impl Directory {
-    fn new(book: Book) -> Self {
+    /// The successor of this directory. Credentials that were valid without interruption keep their numbers.
+    fn next(&self, book: Book, markers: &Markers, generation: u64) -> Self {
+        let (mut credentials, mut owners) = (HashMap::new(), HashMap::new());
+        let mut last_credential = self.last_credential;
         let (mut callers, mut over_resp) = (BTreeMap::new(), BTreeMap::new());
         let mut tokens = HashMap::new();
         for (name, user) in book.user.iter().filter(|(_, user)| user.enabled) {
@@ -88,13 +103,43 @@ impl Directory {
             }
             let digests = user.tokens.values().filter_map(|kept| Digest::parse(kept));
             tokens.extend(digests.map(|digest| (digest, name.clone())));
+            for key in credential::keys_of(name, &user) {
+                let marker = markers.get(&key).copied().unwrap_or(0);
+                let number = match self.credentials.get(&key) {
+                    Some(&(number, before)) if before == marker => number,
+                    _ => {
+                        last_credential += 1;
+                        last_credential
+                    }
+                };
+                credentials.insert(key, (number, marker));
+                owners.insert(number, name.clone());
+            }
         }
         Self {
             book,
             callers,
             over_resp,
             tokens,
+            credentials,
+            owners,
+            last_credential,
+            generation,
         }
+    }
+
+    /// The user as a caller that is bound to this credential. `None` unless the credential is valid.
+    pub(crate) fn log_in(&self, user: &str, credential: Credential<'_>) -> Option<Caller> {
+        let &(number, _) = self.credentials.get(&credential.key(user))?;
+        self.caller_of(number, &self.callers)
+    }
+
+    fn caller_of(&self, credential: u64, callers: &BTreeMap<String, Caller>) -> Option<Caller> {
+        let caller = callers.get(self.owners.get(&credential)?)?;
+        Some(caller.with_login(Login {
+            credential,
+            generation: self.generation,
+        }))
     }
 }
 
@@ -110,9 +155,22 @@ pub struct Access {
     /// The version of the stored users that are in force.
     pub(crate) loaded: AtomicU64,
     directory: RwLock<Arc<Directory>>,
+    /// Notified when the generation changes.
+    changed: Notify,
+    /// Passwords that were recently found to be right.
     pub(crate) verified: Verified,
+    /// Passwords that were recently found to be wrong.
+    pub(crate) rejected: Verified,
     pub(crate) failures: Failures,
+    /// Password checks, queued by address and user name.
+    pub(crate) name_queues: Queues<(Client, String)>,
+    /// Password checks that need a hashing permit, queued by address.
+    pub(crate) address_queues: Queues<Client>,
+    /// Logins that reload the users.
+    pub(crate) refresh_queue: Queues<()>,
     pub(crate) hashing: Semaphore,
+    /// Duration of the last Argon2 comparison, in microseconds; 0 before the first one.
+    pub(crate) hashing_micros: AtomicU64,
     /// Held while users are looked up.
     pub(crate) refreshing: Mutex<()>,
 }
@@ -130,8 +188,14 @@ impl Access {
             generation: AtomicU64::new(0),
             loaded: AtomicU64::new(UNKNOWN),
             directory: RwLock::default(),
+            changed: Notify::new(),
             verified: Verified::default(),
+            rejected: Verified::default(),
             failures: Failures::default(),
+            name_queues: Queues::default(),
+            address_queues: Queues::default(),
+            refresh_queue: Queues::default(),
+            hashing_micros: AtomicU64::new(0),
             hashing: Semaphore::new(HASHING_AT_ONCE),
             refreshing: Mutex::default(),
         };
@@ -161,14 +225,33 @@ impl Access {
         self.is_on.store(true, Ordering::Release);
         self.loaded.store(0, Ordering::Release);
         self.generation.fetch_add(1, Ordering::Release);
+        self.changed.notify_waiters();
     }
 
     /// From now on these are the users.
     pub fn set(&self, book: Book) {
+        self.set_with_markers(book, &Markers::new());
+    }
+
+    /// Replaces the users with those of the store, whose credentials have markers.
+    pub(crate) fn set_with_markers(&self, book: Book, markers: &Markers) {
         let is_on = self.settings.is_required || self.is_from_file() || !book.user.is_empty();
-        *self.directory.write() = Arc::new(Directory::new(book));
+        let current = self.directory.upgradable_read();
+        let next = current.next(book, markers, self.generation() + 1);
+        let mut current = RwLockUpgradableReadGuard::upgrade(current);
+        *current = Arc::new(next);
         self.is_on.store(is_on, Ordering::Release);
         self.generation.fetch_add(1, Ordering::Release);
+        drop(current);
+        self.changed.notify_waiters();
+    }
+
+    /// Resolves when the generation differs from `generation`.
+    pub async fn changed_since(&self, generation: u64) {
+        let changed = self.changed.notified();
+        if self.generation() == generation {
+            changed.await;
+        }
     }
 
     /// Whether callers have to say who they are.
@@ -199,46 +282,64 @@ impl Access {
             return Some(Caller::ANYBODY);
         }
         let directory = self.directory();
-        if let Some(caller) = user.and_then(|user| directory.callers.get(user)) {
-            return Some(caller.clone());
-        }
-        let is_open = directory
-            .book
-            .user
-            .get(DEFAULT_USER)
-            .is_some_and(|user| user.nopass);
-        directory
-            .callers
-            .get(DEFAULT_USER)
-            .filter(|_| is_open)
-            .cloned()
+        user.and_then(|user| directory.log_in(user, Credential::Name))
+            .or_else(|| directory.log_in(DEFAULT_USER, Credential::NoPassword))
     }
 
     /// The user of this name, who has shown to be that by other means, as by a certificate.
     pub fn known(&self, name: &str) -> Option<Caller> {
-        self.directory().callers.get(name).cloned()
+        self.directory().log_in(name, Credential::Name)
     }
 
-    /// The caller with what `ACL SETUSER` allows over RESP only.
-    pub fn over_resp(&self, caller: Caller) -> Caller {
-        let directory = self.directory();
-        let other = directory.over_resp.get(caller.name()).cloned();
-        other.filter(|_| caller.user().is_some()).unwrap_or(caller)
+    /// Whether a user of this name exists, enabled or not.
+    pub(crate) fn has_user(&self, name: &str) -> bool {
+        name == ADMIN || self.directory().book.user.contains_key(name)
     }
 
-    /// The same caller with the permissions of today; `None`: there is no such user any more.
+    /// The caller for Redis commands, in any protocol. It has all the keys that `ACL SETUSER` gave it, because the
+    /// command rules are checked too.
+    pub fn for_commands(&self, caller: Caller) -> Caller {
+        let for_commands = caller.login().and_then(|login| {
+            let directory = self.directory();
+            directory.caller_of(login.credential, &directory.over_resp)
+        });
+        for_commands.unwrap_or(caller)
+    }
+
+    /// The caller with its current permissions. `None` if its login has ended, or if it never logged in and now has to.
     pub fn again(&self, caller: &Caller) -> Option<Caller> {
         if !self.is_on() {
             return Some(Caller::ANYBODY);
         }
-        match caller.user() {
-            None => self.without_credentials(None),
-            Some(_) if caller.name().is_empty() => self.without_credentials(None),
-            Some(_) if Caller::is(caller, &self.administrator) || caller.is_node() => {
-                Some(caller.clone())
+        match caller.login() {
+            Some(login) => {
+                let directory = self.directory();
+                directory.caller_of(login.credential, &directory.callers)
             }
-            Some(_) => self.known(caller.name()),
+            None if caller.user().is_none() || caller.is_stranger() => {
+                self.without_credentials(None)
+            }
+            // The administrator's secret and the join token do not change while the server runs.
+            None => Some(caller.clone()),
         }
+    }
+
+    /// Like [`Access::again`], for a request in progress. `None` if the caller is up to date.
+    ///
+    /// # Errors
+    /// Unauthenticated: the login has ended.
+    pub fn renewed(&self, caller: &Caller) -> Result<Option<Caller>> {
+        let is_current = match caller.login() {
+            Some(login) => login.generation == self.generation(),
+            None => caller.user().is_some() || !self.is_on(),
+        };
+        if is_current {
+            return Ok(None);
+        }
+        let detail = "the login of this request has ended: its user was deleted or disabled, its password or token \
+                      was removed, or the server now requires credentials; log in again";
+        let ended = || Error::new(Code::Unauthenticated, detail);
+        self.again(caller).map(Some).ok_or_else(ended)
     }
 
     /// Who has this token.
@@ -255,10 +356,7 @@ impl Access {
             return Some(Caller::node());
         }
         let directory = self.directory();
-        directory
-            .callers
-            .get(directory.tokens.get(&digest)?)
-            .cloned()
+        directory.log_in(directory.tokens.get(&digest)?, Credential::Token(digest))
     }
 }
 
@@ -315,6 +413,22 @@ mod tests {
         };
         access.set(book(&[(DEFAULT_USER, disabled)]));
         assert!(access.without_credentials(None).is_none());
+    }
+
+    #[test]
+    fn a_credential_that_returns_does_not_revive_its_logins() {
+        let access = Access::new(Settings::default());
+        let users = || book(&[("ada", User::default()), ("bob", User::default())]);
+        access.set(users());
+        let (ada, bob) = (access.known("ada").unwrap(), access.known("bob").unwrap());
+        // A reloaded users file has no markers.
+        access.set(book(&[("bob", User::default())]));
+        access.set(users());
+        assert!(access.again(&ada).is_none() && access.again(&bob).is_some());
+        // A node that missed the deletion sees only the new marker.
+        let ada = access.known("ada").unwrap();
+        access.set_with_markers(users(), &[(Credential::Name.key("ada"), 7)].into());
+        assert!(access.again(&ada).is_none() && access.again(&bob).is_some());
     }
 
     #[test]

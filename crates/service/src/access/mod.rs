@@ -7,9 +7,11 @@
 //! none, nobody is asked, and everybody may do everything.
 
 pub mod caller;
+pub(crate) mod credential;
 pub mod directory;
 mod failures;
 pub mod need;
+pub(crate) mod queues;
 pub mod rate;
 pub mod rights;
 pub mod secret;

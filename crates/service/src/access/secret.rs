@@ -107,7 +107,35 @@ pub fn matches(password: &[u8], kept: &str) -> bool {
     kept.is_ok_and(|kept| Argon2::default().verify_password(password, &kept).is_ok())
 }
 
-/// Passwords that were found to match what is kept of them.
+/// Whether `text` has the form of a token.
+pub fn is_token(text: &[u8]) -> bool {
+    let is_base64url = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let random = text.strip_prefix(TOKEN_PREFIX.as_bytes());
+    random.is_some_and(|random| random.len() == 43 && random.iter().all(is_base64url))
+}
+
+/// The hash to store for `password`: the one among `existing` that it matches, or a new one. Logins are bound to the
+/// stored hash, so setting the same password again must not replace it. Takes a while.
+///
+/// # Errors
+/// The system gives no random numbers.
+pub fn reuse_or_hash(password: &[u8], existing: &[String]) -> Result<String> {
+    let found = existing.iter().find(|kept| matches(password, kept));
+    found.map_or_else(|| hash(password), |kept| Ok(kept.clone()))
+}
+
+/// Removes the value from a serde message such as `invalid type: string "x", expected a sequence`. In a user's record
+/// the value may be a password.
+pub fn without_value(message: &str) -> String {
+    let parts = message.split_once("invalid type: ");
+    let parts = parts.and_then(|(head, rest)| Some((head, rest.rsplit_once(", expected ")?.1)));
+    match parts {
+        Some((head, expected)) => format!("{head}invalid type, expected {expected}"),
+        None => message.to_owned(),
+    }
+}
+
+/// A bounded set of pairs of a stored hash and a password, kept as keyed digests.
 pub(crate) struct Verified {
     key: [u8; 32],
     known: Mutex<HashSet<Digest>>,

@@ -181,7 +181,7 @@ impl Service {
         if let Some(node) = self.inner.store.node()
             && !call.program.is_slow()
             && call.namespace.is_none()
-            // What commands a user may run is not sent along, and scripts ask for it.
+            // A forwarded call carries neither command rules nor channels, and scripts check both.
             && !(call.program.has_scripts() && self.caller().has_rules())
             && node.may_call_leader()
         {

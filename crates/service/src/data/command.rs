@@ -56,9 +56,19 @@ const ASKING: [&str; 9] = [
     "get", "ifeq", "ifne", "ifdeq", "ifdne", "incr", "ch", "gt", "lt",
 ];
 
-/// Commands that Redis calls dangerous though they are not about administration.
-const DANGEROUS: [&str; 8] = [
-    "flushall", "flushdb", "keys", "info", "role", "restore", "lastsave", "sort",
+/// Members of `@dangerous` besides the administrative commands: those of Redis, and FirnDB's range deletes, which can
+/// empty a database.
+const DANGEROUS: [&str; 10] = [
+    "flushall",
+    "flushdb",
+    "keys",
+    "info",
+    "role",
+    "restore",
+    "lastsave",
+    "sort",
+    "firn.delrange",
+    "firn.delprefix",
 ];
 
 /// The categories, without the `@`.
@@ -275,19 +285,35 @@ impl<R> Command<R> {
         }
     }
 
-    /// Whether a caller's rules allow it, if there are any.
-    pub(crate) fn is_allowed_to(&self, caller: &Caller) -> bool {
-        let Some(user) = caller.user().filter(|user| !user.commands.is_empty()) else {
+    /// Whether the caller may run this command, apart from its keys and channels. Every protocol and every script
+    /// decides by this: an administrative command needs the permission `admin`, and the rules must allow the command.
+    pub fn is_allowed_to(&self, caller: &Caller) -> bool {
+        let Some(user) = caller.user() else {
             return true;
         };
-        let means = |name: &str| match name.strip_prefix('@') {
-            Some(category) => self.is_in(category),
-            None => self.name == name || self.container() == Some(name),
-        };
-        let rules = user.commands.iter().rev();
-        let mut rules = rules.filter_map(|rule| rule.split_at_checked(1));
-        let last = rules.find(|(_, name)| means(name));
+        if !caller.is_admin() && self.is("admin") {
+            return false;
+        }
+        user.commands.is_empty() || self.is_allowed_by(&user.commands)
+    }
+
+    /// Whether the last of these rules that matches the command allows it.
+    pub fn is_allowed_by(&self, rules: &[String]) -> bool {
+        let mut rules = rules.iter().filter_map(|rule| rule.split_at_checked(1));
+        let last = rules.rfind(|&(sign, name)| match name.strip_prefix('@') {
+            // A category of a newer build may contain any command.
+            Some(category) if !CATEGORIES.contains(&category) => sign != "+",
+            _ => self.is_named_by(name),
+        });
         last.is_some_and(|(sign, _)| sign == "+")
+    }
+
+    /// Whether the subject of a rule is this command, its container, or one of its categories (`@read`).
+    pub fn is_named_by(&self, subject: &str) -> bool {
+        match subject.strip_prefix('@') {
+            Some(category) => self.is_in(category),
+            None => self.name == subject || self.container() == Some(subject),
+        }
     }
 
     /// Whether it changes or ends what others run.

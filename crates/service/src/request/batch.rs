@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Durability;
+use firn_engine::key::prefix_end;
 
+use crate::data::table::COMMANDS;
 use crate::error::{Error, Result};
 use crate::expiry::Expiry;
 use crate::limits;
@@ -82,6 +84,9 @@ impl Service {
                 Action::Put { value, .. } => value.len(),
                 _ => 0,
             };
+            if let Action::DeleteRange(range) = &op.action {
+                self.need_range_deletes(range).map_err(|e| e.at(index))?;
+            }
             bytes += op.key.len() + value;
             limits::key(self.limits(), &op.key)
                 .and_then(|()| limits::value(self.limits(), value as u64))
@@ -143,6 +148,28 @@ impl Service {
             versions,
             durability,
         })
+    }
+
+    /// Applies the user's command rules to a range delete, so that `-@dangerous` holds in every protocol.
+    fn need_range_deletes(&self, range: &Range) -> Result<()> {
+        let prefix = range.start.as_deref().unwrap_or_default();
+        if range.end == prefix_end(prefix) && self.need_command("firn.delprefix").is_ok() {
+            return Ok(());
+        }
+        self.need_command("firn.delrange")
+    }
+
+    /// Refuses unless the user's command rules allow the Redis command that does the same as this request.
+    pub(crate) fn need_command(&self, name: &str) -> Result<()> {
+        let (caller, row) = (self.caller(), COMMANDS.find(name.as_bytes()));
+        if row.is_some_and(|row| COMMANDS.rows[usize::from(row)].is_allowed_to(caller)) {
+            return Ok(());
+        }
+        Err(Error::denied(format!(
+            "this request does what the command {name} does, which the command rules of {user} do not allow; \
+             an administrator can allow it with ACL SETUSER {user} +{name}",
+            user = caller.name()
+        )))
     }
 
     /// Deletes every key of a range, at once.

@@ -98,6 +98,7 @@ impl Service {
     pub async fn drop_namespace(&self, name: &str) -> Result<()> {
         self.check_name(name)?;
         self.caller().scope(name).need_admin()?;
+        self.need_command("flushdb")?;
         if let Some(node) = self.inner.store.node() {
             return self.drop_namespace_replicated(&**node, name).await;
         }

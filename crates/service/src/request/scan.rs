@@ -17,7 +17,8 @@ use crate::data::objects::Shown;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::{EntryRef, Range, Steps};
-use crate::service::{Consistency, Service};
+use crate::request::permit::Permit;
+use crate::service::{Consistency, Core, Service};
 use crate::store::Place;
 
 /// What to walk.
@@ -65,6 +66,8 @@ pub struct Walk<S> {
     count: u64,
     last_key: Vec<u8>,
     next_cursor: Option<String>,
+    /// Set for the stream of a user: checked before each chunk.
+    permit: Option<(Core, Permit)>,
 }
 
 impl<S> std::fmt::Debug for Walk<S> {
@@ -100,6 +103,9 @@ impl<S: Sink> Walk<S> {
         let Some(steps) = &mut self.steps else {
             return Ok(());
         };
+        if let Some((core, permit)) = &mut self.permit {
+            permit.renew(core.access())?;
+        }
         while self.sink.waiting_bytes() < chunk_bytes {
             let Some(mut entry) = steps.next()? else {
                 self.steps = None;
@@ -181,8 +187,17 @@ impl Service {
     /// As [`Service::page`].
     pub async fn stream<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<Walk<S>> {
         self.inner.store.may_scan(query.consistency).await?;
+        let permit = self.caller().login().map(|_| {
+            let permit = Permit {
+                caller: self.caller().clone(),
+                namespace: Some(query.namespace.clone()),
+                range: query.range.clone(),
+            };
+            (Core::clone(self), permit)
+        });
         let service = self.clone();
-        self.blocking(move || service.walk(query, sink)).await
+        let walk = self.blocking(move || service.walk(query, sink)).await?;
+        Ok(Walk { permit, ..walk })
     }
 
     fn walk<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<Walk<S>> {
@@ -227,6 +242,7 @@ impl Service {
             count: 0,
             last_key: Vec::new(),
             next_cursor: None,
+            permit: None,
             query,
         })
     }

@@ -1,10 +1,12 @@
-//! Users and roles in the store, and who somebody is.
+//! Users and roles in the store.
 //!
 //! They are entries of a namespace that clients cannot name: `user/NAME`, `role/NAME`, and `changed`, which every
 //! change writes anew. A server looks at the version of `changed` twice a second ([`Core::refresh_access`]), so that a
 //! change is in force on every node soon, and at once on the node that took it. A change is one batch, on the
-//! condition that nobody changed the same user or role meanwhile.
+//! condition that nobody changed the same user or role meanwhile. The batch also updates the markers of the user's
+//! credentials (`access::credential`).
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,9 +16,9 @@ use firn_replica::Write;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::access::rate::Client;
+use crate::access::credential::{self, MARKER_PREFIX, Markers};
 use crate::access::user::{check_name, decode, encode};
-use crate::access::{ADMIN, Book, Caller, Credentials, Right, Role, Scope, USERS, User, secret};
+use crate::access::{ADMIN, Book, Right, Role, Scope, USERS, User};
 use crate::error::{Error, Result};
 use crate::service::{Consistency, Core, Service};
 use crate::store::{Place, read_error};
@@ -36,61 +38,7 @@ const TRIES: usize = 16;
 /// Whether users and roles were read anew.
 type IsNew = bool;
 
-fn wrong() -> Error {
-    Error::new(
-        Code::Unauthenticated,
-        "there is no such user, or the password or token is wrong",
-    )
-}
-
 impl Core {
-    /// Who shows these credentials, and comes from there. Whoever guesses has to wait.
-    ///
-    /// # Errors
-    /// Unauthenticated: the same whatever is wrong.
-    pub async fn login(&self, from: &Client, credentials: &Credentials) -> Result<Caller> {
-        let access = self.access();
-        if let Some(caller) = self.known_credentials(credentials) {
-            if caller.name() == ADMIN {
-                tracing::info!(target: "audit", %from, user = ADMIN, "login");
-            }
-            return Ok(caller);
-        }
-        let name = match credentials {
-            // What cannot be a name is not kept either.
-            Credentials::Password { user, .. } if check_name(user).is_err() => return Err(wrong()),
-            Credentials::Password { user, .. } => user.as_str(),
-            Credentials::Token(_) => "",
-        };
-        let tried = Client::Identity(name.into());
-        let who = match name {
-            "" => vec![from],
-            _ => vec![from, &tried],
-        };
-        let pause = access.failures.pause(&who, self.clock().monotonic());
-        // Tokens cannot be guessed.
-        if !pause.is_zero() && !name.is_empty() {
-            tokio::time::sleep(pause).await;
-        }
-        // The user may have been made on another node a moment ago.
-        let core = self.clone();
-        let refreshed = self.blocking(move || core.refresh_access()).await;
-        let mut caller = match refreshed {
-            Ok(true) => self.known_credentials(credentials),
-            _ => None,
-        };
-        if let (None, Credentials::Password { user, password }) = (&caller, credentials) {
-            caller = self.by_password(user, password).await?;
-        }
-        let Some(caller) = caller else {
-            access.failures.note(&who, self.clock().monotonic());
-            tracing::warn!(target: "audit", %from, user = name, "login refused");
-            return Err(wrong());
-        };
-        tracing::info!(target: "audit", %from, user = caller.name(), "login");
-        Ok(caller)
-    }
-
     /// Waits until it is known who may use the server, which a new node of a cluster learns from the others.
     ///
     /// # Errors
@@ -110,60 +58,8 @@ impl Core {
         Ok(())
     }
 
-    /// What can be told without a long computation.
-    fn known_credentials(&self, credentials: &Credentials) -> Option<Caller> {
-        let access = self.access();
-        match credentials {
-            Credentials::Token(token) => access.by_token(token),
-            Credentials::Password { user, password } => {
-                let directory = access.directory();
-                let kept = directory
-                    .book
-                    .user
-                    .get(user)
-                    .map(|user| &user.passwords[..]);
-                let mut kept = kept.unwrap_or_default().iter();
-                if kept.any(|kept| access.verified.has(kept, password)) {
-                    return access.known(user);
-                }
-                let owner = access.by_token(password);
-                owner.filter(|owner| owner.name() == user || user == crate::access::DEFAULT_USER)
-            }
-        }
-    }
-
-    async fn by_password(&self, user: &str, password: &[u8]) -> Result<Option<Caller>> {
-        let access = self.access();
-        let of_now = || access.directory().book.user.get(user).cloned();
-        let found = of_now();
-        if found.as_ref().is_some_and(|user| user.nopass) {
-            return Ok(access.known(user));
-        }
-        // Whoever does not exist takes as long.
-        let kept = found
-            .map(|user| user.passwords)
-            .filter(|kept| !kept.is_empty());
-        let kept = kept.unwrap_or_else(|| vec![NOBODY.to_owned()]);
-        // It is never closed.
-        let _turn = access.hashing.acquire().await;
-        if let Some(kept) = kept.iter().find(|kept| access.verified.has(kept, password)) {
-            // Another connection had the same a moment ago.
-            let is_his = of_now().is_some_and(|user| user.passwords.contains(kept));
-            return Ok(access.known(user).filter(|_| is_his));
-        }
-        let given = password.to_vec();
-        let compare = move || Ok(kept.into_iter().find(|kept| secret::matches(&given, kept)));
-        let Some(kept) = self.blocking(compare).await? else {
-            return Ok(None);
-        };
-        access.verified.note(&kept, password);
-        // The password may have been changed meanwhile.
-        let is_his = of_now().is_some_and(|user| user.passwords.contains(&kept));
-        Ok(access.known(user).filter(|_| is_his))
-    }
-
     /// The users of the store, as this server has them now.
-    fn stored_users(&self) -> Result<(u64, Book)> {
+    fn stored_users(&self) -> Result<(u64, Book, Markers)> {
         let db = self.engine();
         let namespace = match db.namespace(USERS) {
             Ok(namespace) => namespace,
@@ -171,7 +67,7 @@ impl Core {
             Err(error) => return Err(read_error(error)),
         };
         let changed = db.get_entry(&namespace, CHANGED).map_err(read_error)?;
-        let mut book = Book::default();
+        let (mut book, mut markers) = (Book::default(), Markers::new());
         let mut scan = db
             .scan(&namespace, ScanOptions::default())
             .map_err(read_error)?;
@@ -199,9 +95,11 @@ impl Core {
                     Ok(role) => drop(book.role.insert(name.to_owned(), role)),
                     Err(detail) => broken(detail),
                 }
+            } else if key.starts_with(MARKER_PREFIX) {
+                markers.insert(key, scan.version().0);
             }
         }
-        Ok((changed.map_or(0, |entry| entry.version.0), book))
+        Ok((changed.map_or(0, |entry| entry.version.0), book, markers))
     }
 
     /// Reads users and roles anew if they have changed. Blocks.
@@ -229,16 +127,12 @@ impl Core {
         if now == access.loaded.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let (version, book) = self.stored_users()?;
-        access.set(book);
+        let (version, book, markers) = self.stored_users()?;
+        access.set_with_markers(book, &markers);
         access.loaded.store(version, Ordering::Release);
         Ok(true)
     }
 }
-
-/// What nobody's password matches.
-const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5bm9ib2R5$\
-                      AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 impl Service {
     /// Users and roles by name. Hashes of secrets are among them: doors leave them out.
@@ -292,7 +186,9 @@ impl Service {
             self.need_admin_in(&book)?;
             Ok(after)
         };
-        self.change_record(&format!("{USER}{name}"), change).await
+        let markers = |user: &User| credential::keys_of(name, user);
+        self.change_record(&format!("{USER}{name}"), markers, change)
+            .await
     }
 
     /// The same for a role.
@@ -315,7 +211,8 @@ impl Service {
             self.need_admin_in(&book)?;
             Ok(after)
         };
-        self.change_record(&format!("{ROLE}{name}"), change).await
+        self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
+            .await
     }
 
     /// Refuses users of whom nobody could change users.
@@ -336,9 +233,11 @@ impl Service {
         )))
     }
 
+    /// `markers` returns the keys of the credential markers that belong to a record.
     async fn change_record<T: Serialize + DeserializeOwned>(
         &self,
         key: &str,
+        markers: impl Fn(&T) -> BTreeSet<String>,
         mut change: impl FnMut(Option<T>, Book) -> Result<Option<T>>,
     ) -> Result<()> {
         self.caller().need_everywhere(Right::Admin)?;
@@ -352,7 +251,7 @@ impl Service {
             self.inner.store.may_scan(Consistency::Linearizable).await?;
             let (core, at, owned) = (Core::clone(self), place.clone(), key.to_owned());
             let read = move || {
-                let (version, book) = core.stored_users()?;
+                let (version, book, _) = core.stored_users()?;
                 let (db, namespace) = core.inner.store.pinned(&at.namespace)?;
                 let found = db.get_entry(&namespace, owned.as_bytes());
                 Ok((version, book, found.map_err(read_error)?))
@@ -369,7 +268,10 @@ impl Service {
                 }
                 None => None,
             };
-            let after = change(before, book)?.map(|record| encode(&record));
+            let old_markers = before.as_ref().map(&markers).unwrap_or_default();
+            let after = change(before, book)?;
+            let new_markers = after.as_ref().map(&markers).unwrap_or_default();
+            let after = after.map(|record| encode(&record));
             let (at, owned) = (place.clone(), key.to_owned());
             let build = move || {
                 let mut batch = Batch::default();
@@ -384,18 +286,28 @@ impl Service {
                     Some(record) => batch.put(&at, owned.as_bytes(), record, None)?,
                     None => batch.delete(&at, owned.as_bytes())?,
                 }
+                for added in new_markers.difference(&old_markers) {
+                    batch.put(&at, added.as_bytes(), &[], None)?;
+                }
+                for removed in old_markers.difference(&new_markers) {
+                    batch.delete(&at, removed.as_bytes())?;
+                }
                 batch.put(&at, CHANGED, &[], None)?;
                 Ok(batch)
             };
-            match self.commit(0, true, Durability::Sync, build).await {
+            // A task of its own audits the change and puts it in force, even if the client cancels its request.
+            let (service, key) = (self.clone(), key.to_owned());
+            let apply = tokio::spawn(async move {
+                service.commit(0, true, Durability::Sync, build).await?;
+                tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
+                let store = &service.inner.store;
+                store.may_scan(Consistency::Linearizable).await?;
+                let core = Core::clone(&service);
+                service.blocking(move || core.refresh_access()).await
+            });
+            match apply.await.map_err(|_| Error::shutting_down())? {
                 Err(error) if error.code == Code::ConditionFailed => {}
-                Err(error) => return Err(error),
-                Ok(_) => {
-                    tracing::warn!(target: "audit", by = self.caller().name(), "changed {key}");
-                    self.inner.store.may_scan(Consistency::Linearizable).await?;
-                    let core = Core::clone(self);
-                    return self.blocking(move || core.refresh_access()).await.map(drop);
-                }
+                applied => return applied.map(drop),
             }
         }
         Err(Error::overloaded(

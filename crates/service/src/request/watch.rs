@@ -21,11 +21,12 @@ use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchOptions};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::access::{Access, Caller, Right, Scope};
+use crate::access::Scope;
 use crate::data::collection::type_name;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::Range;
+use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::{is_hidden, read_error};
 
@@ -122,38 +123,7 @@ pub struct Feed<S> {
     _place: OwnedSemaphorePermit,
 }
 
-/// Whose watch it is, and of what.
-#[derive(Debug)]
-struct Permit {
-    caller: Caller,
-    /// Of the users when the caller was last looked at.
-    generation: u64,
-    namespace: Option<String>,
-    range: Range,
-}
-
 impl Permit {
-    fn check(&self) -> Result<()> {
-        let Some(name) = &self.namespace else {
-            return self.caller.need_everywhere(Right::Read);
-        };
-        let (start, end) = (self.range.start.as_deref(), self.range.end.as_deref());
-        let scope = self.caller.scope(name);
-        scope.need_range(Right::Read, start.unwrap_or_default(), end)
-    }
-
-    /// Refuses to go on if users have changed, and the caller may not any more.
-    fn renew(&mut self, access: &Access) -> Result<()> {
-        let generation = access.generation();
-        if self.generation == generation {
-            return Ok(());
-        }
-        self.generation = generation;
-        let gone = || Error::new(Code::Unauthenticated, "the user of this watch is gone");
-        self.caller = access.again(&self.caller).ok_or_else(gone)?;
-        self.check()
-    }
-
     /// What a caller who may see some keys only is told of a deleted range.
     fn clipped<'a>(&'a self, change: Change<'a>) -> Change<'a> {
         match (change, &self.namespace) {
@@ -292,6 +262,7 @@ pub async fn tell<S: Story>(
                 (false, true)
             }
         };
+        let generation = core.access().generation();
         if let Err(refused) = feed.permit.renew(core.access()) {
             while feed.sink.take().is_some() {}
             feed.sink.failed(refused);
@@ -321,6 +292,7 @@ pub async fn tell<S: Story>(
                     tokio::time::sleep_until(looked + rest).await;
                 }
             }
+            () = core.access().changed_since(generation) => {}
             () = chunks.closed() => return,
             () = core.draining() => {
                 feed.sink.end(feed.progress);
@@ -364,7 +336,6 @@ impl Service {
         }
         let permit = Permit {
             caller: self.caller().clone(),
-            generation: self.access().generation(),
             namespace: query.namespace.clone(),
             range: query.range.clone(),
         };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_engine::SeqNo;
 
 use crate::resp::command::Command;
+use crate::resp::monitor::redact;
 use crate::resp::parse::Args;
 use crate::resp::session::{Done, Hold, Session};
 use crate::resp::tracking::wish::Wish;
@@ -37,7 +38,7 @@ impl Session {
     pub(super) fn pause_before(&self, row: u16, args: Args<'_>) -> Option<Duration> {
         let command = &self.table.rows[usize::from(row)];
         let has_begun = self.waiting.is_some() || self.executed.is_some();
-        let is_refused = || !command.takes(args.len()) || self.need_command(row).is_err();
+        let is_refused = || !command.takes(args.len()) || !self.may_run(row);
         // Nobody could end it without `CLIENT`.
         if has_begun || command.name == "client" || is_refused() {
             return None;
@@ -56,10 +57,12 @@ impl Session {
 
     /// Shows a command to those who look on. Those about administration are nobody's business.
     #[cold]
-    pub(crate) fn show(&self, command: &Command, args: Args<'_>) {
+    pub(crate) fn show(&self, command: &Command, args: Args<'_>, has_failed: bool) {
         if !command.is("admin") {
             let (now, db, address) = (self.now_ms(), self.db, &self.client.address);
-            self.shared.monitors.show(now, db, address, args.iter());
+            self.shared
+                .monitors
+                .show(now, db, address, redact::of_client(args, has_failed));
         }
     }
 

@@ -2,13 +2,19 @@
 
 use firn_api::code::Code;
 use firn_service::Caller;
-use firn_service::access::{Credentials, rate};
+use firn_service::access::{Credentials, Right, rate};
 use firn_service::error::Error;
 
-use crate::resp::command::{Channels, Command, allowed_for};
-use crate::resp::entry::{may_use, uncredentialed};
+use crate::resp::command::{Command, allowed_for};
+use crate::resp::entry::{certified, may_use, may_use_all};
 use crate::resp::parse::Args;
 use crate::resp::session::{Hold, Session, Stop, refuse, refuse_with};
+use crate::resp::tracking::wish::Keys;
+
+const LOGIN_ENDED: &str = "NOAUTH The login of this connection has ended: its user was deleted or disabled, or its \
+                           credential was removed. Connect and authenticate again.";
+const MAY_NOT_LISTEN: &str = "NOPERM The user of this connection may not see what the connection subscribes to, \
+                              monitors or tracks. Connect again.";
 
 impl Session {
     /// Goes on when the credentials turned out to be right.
@@ -21,7 +27,17 @@ impl Session {
             return Err(Hold::Door.into());
         };
         match outcome {
-            Ok(caller) => self.become_caller(caller),
+            Ok(caller) => {
+                self.is_anonymous = false;
+                let service = self.shared.core.serve(caller);
+                self.serve(service);
+                // Users may have changed while the password was checked, and subscriptions were made as another user.
+                self.look_up_caller();
+                if let Some(reason) = self.revoked {
+                    self.closing = true;
+                    return Err(refuse(reason));
+                }
+            }
             Err(error) if error.code == Code::Unauthenticated => {
                 return Err(refuse(
                     "WRONGPASS invalid username-password pair or user is disabled.",
@@ -45,75 +61,145 @@ impl Session {
         self.logged_in = Some(outcome);
     }
 
-    /// The client is who it was when it connected.
+    /// The client is who it is without `AUTH`: the user of its certificate, `default`, or a stranger.
     pub fn forget_caller(&mut self) {
-        let caller = uncredentialed(&self.shared, &self.client);
-        self.become_caller(caller);
+        let access = self.shared.core.access();
+        self.generation = access.generation();
+        let certified = certified(&self.shared, &self.client);
+        self.is_anonymous = certified.is_none();
+        let caller = certified.or_else(|| access.without_credentials(None));
+        self.become_caller(caller.unwrap_or_else(Caller::stranger));
     }
 
     /// From now on the connection is this caller's.
-    pub fn become_caller(&mut self, caller: Caller) {
-        let caller = self.shared.core.access().over_resp(caller);
+    fn become_caller(&mut self, caller: Caller) {
+        let caller = self.shared.core.access().for_commands(caller);
         self.allowed = allowed_for(self.table, &caller);
         self.client.names.lock().user = caller.name().to_owned();
         let service = self.shared.core.serve(caller);
         self.serve(service);
     }
 
-    /// Users have changed: what may the client do now?
+    /// Whether users have changed since the login was checked. A command that has begun ends as its original caller.
+    #[inline]
+    pub fn is_login_outdated(&self) -> bool {
+        self.generation != self.shared.core.access().generation()
+            && self.waiting.is_none()
+            && self.executed.is_none()
+    }
+
+    /// Applies changes of users. Returns `false` if the connection must close. No plain writes may be pending.
+    pub fn check_login(&mut self) -> bool {
+        if self.is_login_outdated() {
+            self.look_up_caller();
+        }
+        self.revoked.is_none()
+    }
+
+    /// Whether the client still has to authenticate.
+    #[inline]
+    pub fn is_unauthenticated(&mut self) -> bool {
+        // A stranger has no pending writes.
+        self.service().caller().is_stranger() && {
+            self.check_login();
+            self.service().caller().is_stranger()
+        }
+    }
+
+    /// Takes over the current permissions of the user, or revokes the connection.
     #[cold]
     pub(super) fn look_up_caller(&mut self) {
-        let access = self.shared.core.access();
+        let (access, before) = (self.shared.core.access(), self.context.service().caller());
         self.generation = access.generation();
-        let caller = access.again(self.service().caller());
-        self.become_caller(caller.unwrap_or_else(Caller::stranger));
+        let now = access.again(before);
+        let has_ended = now.is_none() && !before.is_stranger();
+        // A client that presented nothing can go on like a new connection, unless it has work in progress.
+        let has_state = self.queue.is_some() || self.blocked.is_some() || self.is_listening();
+        match now {
+            None if has_ended && (has_state || !self.is_anonymous) => {
+                self.revoked = Some(LOGIN_ENDED);
+                return self.become_caller(Caller::stranger());
+            }
+            Some(caller) if !self.is_anonymous && caller.user().is_some() => {
+                self.become_caller(caller)
+            }
+            _ => self.forget_caller(),
+        }
+        if !self.may_keep_listening() {
+            self.revoked = Some(MAY_NOT_LISTEN);
+        }
+    }
+
+    fn is_listening(&self) -> bool {
+        self.subscriptions.any() || self.client.is_monitor() || self.tracking.is_some()
+    }
+
+    /// Whether the user may see everything that the connection subscribes to, monitors or tracks.
+    fn may_keep_listening(&self) -> bool {
+        let (caller, own) = (self.service().caller(), &self.subscriptions);
+        let may_monitor = || {
+            self.table
+                .find(b"monitor")
+                .is_some_and(|row| self.may_run(row))
+        };
+        let tracked = self.tracking.as_ref().map(|tracking| &tracking.keys);
+        let is_broadcast = matches!(tracked, Some(Keys::Prefixes(_)));
+        own.channels
+            .iter()
+            .chain(&own.shards)
+            .all(|name| may_use(caller, name, false))
+            && own
+                .patterns
+                .iter()
+                .all(|pattern| may_use(caller, pattern, true))
+            && (!self.client.is_monitor() || may_monitor())
+            && (!is_broadcast || caller.need_everywhere(Right::Read).is_ok())
+    }
+
+    /// Whether the client may run a command, apart from its keys and channels.
+    #[inline]
+    pub(super) fn may_run(&self, row: u16) -> bool {
+        self.allowed.as_ref().is_none_or(|allowed| {
+            allowed.has(row) || self.table.rows[usize::from(row)].flags.is_open
+        })
     }
 
     /// Refuses a command that the client may not run.
     #[inline]
     pub fn need_command(&self, row: u16) -> Result<(), Stop> {
-        let Some(allowed) = &self.allowed else {
-            return Ok(());
-        };
-        let user = self.service().caller().user();
-        let is_known = user.is_none_or(|user| user.enabled);
-        if is_known && allowed.has(row) || self.table.rows[usize::from(row)].flags.is_open {
-            return Ok(());
+        match self.may_run(row) {
+            true => Ok(()),
+            false => Err(self.refuse_command(row)),
         }
-        Err(self.refuse_command(is_known, row))
     }
 
     #[cold]
-    fn refuse_command(&self, is_known: bool, row: u16) -> Stop {
-        let command = &self.table.rows[usize::from(row)];
-        if !is_known {
+    fn refuse_command(&self, row: u16) -> Stop {
+        let (command, caller) = (&self.table.rows[usize::from(row)], self.service().caller());
+        if caller.is_stranger() {
             return refuse("NOAUTH Authentication required.");
         }
-        let name = self.service().caller().name();
+        let lacks_admin = command.is("admin") && !caller.is_admin();
+        let hint = if lacks_admin {
+            ", which needs the permission admin"
+        } else {
+            ""
+        };
+        let name = caller.name();
         tracing::warn!(target: "audit", user = name, command = command.name, "refused");
         refuse_with(format!(
-            "NOPERM User {name} has no permissions to run the '{}' command",
+            "NOPERM User {name} has no permissions to run the '{}' command{hint}",
             command.name
         ))
     }
 
     /// Refuses channels that the client may not use.
-    pub(super) fn need_channels(
-        &self,
-        command: &Command,
-        channels: Channels,
-        args: Args<'_>,
-    ) -> Result<(), Stop> {
-        let names = args.from(if command.container().is_some() { 2 } else { 1 });
-        let most = match channels {
-            Channels::Name => 1,
-            Channels::Names | Channels::Patterns => usize::MAX,
-        };
-        let (caller, is_pattern) = (self.service().caller(), channels == Channels::Patterns);
-        let mut names = names.iter().take(most);
-        if names.all(|name| may_use(caller, name, is_pattern)) {
+    pub(super) fn need_channels(&self, command: &Command, args: Args<'_>) -> Result<(), Stop> {
+        let caller = self.service().caller();
+        if may_use_all(caller, command, args) {
             return Ok(());
         }
+        tracing::warn!(target: "audit", user = caller.name(), command = command.name, "refused");
         Err(refuse("NOPERM No permissions to access a channel"))
     }
 }

@@ -158,14 +158,6 @@ impl Trackers {
         }
     }
 
-    /// The clients that are told of more than they have read.
-    pub(crate) fn broadcasts(&self) -> Vec<Arc<Client>> {
-        let state = self.state.lock();
-        let trackers = state.trackers.values();
-        let all = trackers.filter(|tracker| matches!(tracker.wish.keys, Keys::Prefixes(_)));
-        all.map(|tracker| Arc::clone(&tracker.client)).collect()
-    }
-
     /// From which version on changes are to be followed. `None`: nobody wants to know, and they need not be.
     pub(super) fn from(&self) -> Option<u64> {
         let state = &mut *self.state.lock();

@@ -1,0 +1,57 @@
+//! Hides passwords and tokens in the commands that `MONITOR`, `SLOWLOG` and error messages repeat.
+
+use firn_service::access::secret::is_token;
+use firn_service::data::table::COMMANDS;
+
+use crate::resp::parse::Args;
+
+/// Shown in place of a secret.
+pub(crate) const REDACTED: &[u8] = b"(redacted)";
+
+fn is_any(arg: &[u8], words: &[&str]) -> bool {
+    let mut words = words.iter();
+    words.any(|word| arg.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// The first `shown` arguments without tokens, and one placeholder for all the others.
+fn cut(args: Args<'_>, shown: usize) -> impl Iterator<Item = &[u8]> {
+    let head = args.iter().take(shown);
+    head.map(|arg| if is_token(arg) { REDACTED } else { arg })
+        .chain((shown < args.len()).then_some(REDACTED))
+}
+
+/// The number of arguments up to and including the first keyword that a password follows.
+fn until_keyword(args: Args<'_>) -> usize {
+    let keywords = ["auth", "auth2", "setuser", "requirepass", "masterauth"];
+    let keyword = args.iter().position(|arg| is_any(arg, &keywords));
+    keyword.map_or(args.len(), |at| at + 1)
+}
+
+/// The arguments of a command that a client ran.
+pub(crate) fn of_client(args: Args<'_>, has_failed: bool) -> impl Iterator<Item = &[u8]> {
+    let name = args.get(0);
+    let shown = match () {
+        () if is_any(name, &["auth", "hello", "acl"]) => 1,
+        // No parameter here is a secret, but a refused one may be a password of Redis, however it is spelled.
+        () if has_failed && is_any(name, &["config"]) => 1,
+        // `COMMAND GETKEYS` carries another command.
+        () if is_any(name, &["command"]) => until_keyword(args),
+        () => args.len(),
+    };
+    cut(args, shown)
+}
+
+/// The arguments of a command that a script called. Scripts also report commands that they may not run.
+pub(crate) fn of_script(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
+    let is_runnable = COMMANDS.row_of(args).is_some()
+        || is_any(
+            args.get(0),
+            &["ping", "echo", "time", "publish", "spublish"],
+        );
+    cut(args, if is_runnable { args.len() } else { 1 })
+}
+
+/// The arguments of an unknown command. If the server has users, any of them may belong to a mistyped `AUTH`.
+pub(crate) fn of_unknown(args: Args<'_>, has_users: bool) -> impl Iterator<Item = &[u8]> {
+    cut(args, if has_users { 1 } else { until_keyword(args) })
+}

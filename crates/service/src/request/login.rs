@@ -1,0 +1,277 @@
+//! Checks the credentials that a client presents.
+//!
+//! Checking a password takes about 20 ms of CPU time and 19 MiB, so wrong passwords must not queue up in front of other
+//! users' logins:
+//!
+//! * Tokens, and passwords that were checked recently for the same address, need no hashing and enter no queue.
+//! * Attempts for one name from one address run one at a time. They are delayed if the name had many failures.
+//! * One address uses at most one of the hashing permits. A name without a password uses none.
+//! * An address with many failures gets its refusals late. Its successful logins are not delayed.
+
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_api::code::Code;
+
+use crate::access::credential::Credential;
+use crate::access::queues::Turn;
+use crate::access::rate::Client;
+use crate::access::user::check_name;
+use crate::access::{ADMIN, Caller, Credentials, DEFAULT_USER, secret};
+use crate::error::{Error, Result};
+use crate::service::Core;
+
+/// Longest wait behind failed attempts for the same name from the same address.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A hash that no password matches.
+const UNMATCHABLE_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5bm9ib2R5$\
+                                AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+fn wrong() -> Error {
+    Error::new(
+        Code::Unauthenticated,
+        "there is no such user, or the password or token is wrong",
+    )
+}
+
+/// A name and a password, and the address that sent them.
+#[derive(Clone)]
+struct Attempt {
+    from: Client,
+    user: String,
+    password: Vec<u8>,
+}
+
+impl Attempt {
+    /// The key under which the failures of the name are counted.
+    fn identity(&self) -> Client {
+        Client::Identity(self.user.as_str().into())
+    }
+
+    /// Cache key of an outcome for this address. A cache hit is not delayed, so a key without the address would let
+    /// other hosts test guesses at any rate.
+    fn cache_key(&self, stored: &str) -> String {
+        format!("{} {} {stored}", self.from, self.user)
+    }
+}
+
+impl Core {
+    /// Authenticates a client at the address `from`.
+    ///
+    /// # Errors
+    /// Unauthenticated, with the same text for every cause. Rate limited, if too many failed attempts for the same name
+    /// from the same address are waiting.
+    pub async fn login(&self, from: &Client, credentials: &Credentials) -> Result<Caller> {
+        let attempt = match credentials {
+            Credentials::Password { user, .. } if check_name(user).is_err() => return Err(wrong()),
+            Credentials::Password { user, password } => Some(Attempt {
+                from: from.clone(),
+                user: user.clone(),
+                password: password.clone(),
+            }),
+            Credentials::Token(_) => None,
+        };
+        let without_hashing = || {
+            let by_token = self.by_token(credentials);
+            by_token.or_else(|| self.by_cached_password(attempt.as_ref()?))
+        };
+        if let Some(caller) = without_hashing() {
+            if caller.name() == ADMIN {
+                tracing::info!(target: "audit", %from, user = ADMIN, "login");
+            }
+            return Ok(caller);
+        }
+        let begun = self.clock().monotonic();
+        self.refresh_for_login().await;
+        let caller = match (without_hashing(), &attempt) {
+            (None, Some(attempt)) => self.by_password(attempt).await?,
+            (caller, _) => caller,
+        };
+        if let Some(caller) = caller {
+            tracing::info!(target: "audit", %from, user = caller.name(), "login");
+            return Ok(caller);
+        }
+        let (access, now) = (self.access(), self.clock().monotonic());
+        let pause = access.failures.pause(&[from], now);
+        access.failures.note(&[from], now);
+        // A name that no user has may be a password or a token in the wrong field.
+        let user = match &attempt {
+            Some(Attempt { user, .. }) if access.has_user(user) => user,
+            Some(_) => "(unknown user)",
+            None => "(token)",
+        };
+        tracing::warn!(target: "audit", %from, user, "login refused");
+        // Tokens cannot be guessed.
+        if attempt.is_some() && !pause.is_zero() {
+            tokio::time::sleep(pause.saturating_sub(now.saturating_sub(begun))).await;
+        }
+        Err(wrong())
+    }
+
+    /// Picks up a user that was just created on another node. All logins together use one blocking thread for this.
+    async fn refresh_for_login(&self) {
+        let turn = self.access().refresh_queue.enter(()).await;
+        let core = self.clone();
+        let refresh = move || {
+            let _turn = turn;
+            core.refresh_access()
+        };
+        // After an error the users that were loaded last stay in force.
+        let _ = self.blocking(refresh).await;
+    }
+
+    /// A token may also be given as the password of its user, or of `default`.
+    fn by_token(&self, credentials: &Credentials) -> Option<Caller> {
+        match credentials {
+            Credentials::Token(token) => self.access().by_token(token),
+            Credentials::Password { user, password } => {
+                let owner = self.access().by_token(password);
+                owner.filter(|owner| owner.name() == user || user == DEFAULT_USER)
+            }
+        }
+    }
+
+    fn by_cached_password(&self, attempt: &Attempt) -> Option<Caller> {
+        let (access, user) = (self.access(), &attempt.user);
+        let directory = access.directory();
+        let mut hashes = directory.book.user.get(user)?.passwords.iter();
+        let is_cached = |hash: &&String| {
+            let key = attempt.cache_key(hash);
+            access.verified.has(&key, &attempt.password)
+        };
+        directory.log_in(user, Credential::Password(hashes.find(is_cached)?))
+    }
+
+    /// The stored password hashes of an enabled user.
+    fn hashes_of(&self, user: &str) -> Vec<String> {
+        let directory = self.access().directory();
+        let user = directory.book.user.get(user).filter(|user| user.enabled);
+        user.map_or_else(Vec::new, |user| user.passwords.clone())
+    }
+
+    async fn by_password(&self, attempt: &Attempt) -> Result<Option<Caller>> {
+        let (access, user) = (self.access(), &attempt.user);
+        if let Some(caller) = access.directory().log_in(user, Credential::NoPassword) {
+            return Ok(Some(caller));
+        }
+        let was_rejected = || {
+            let key = attempt.cache_key(&self.hashes_of(user).join(" "));
+            access.rejected.has(&key, &attempt.password)
+        };
+        if was_rejected() {
+            return Ok(None);
+        }
+        let turn = self.wait_for_turn(attempt).await?;
+        // The connections of a pool present the same password at the same time.
+        let cached = self.by_cached_password(attempt);
+        if cached.is_some() || was_rejected() {
+            return Ok(cached);
+        }
+        let pause = self.pause_of_name(attempt);
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+        // A task of its own holds the permits and counts the failure, even if the client cancels its request.
+        let (core, attempt) = (self.clone(), attempt.clone());
+        let check = tokio::spawn(async move {
+            let _turn = turn;
+            core.check_password(&attempt).await
+        });
+        check.await.map_err(|_| Error::shutting_down())?
+    }
+
+    fn pause_of_name(&self, attempt: &Attempt) -> Duration {
+        let now = self.clock().monotonic();
+        self.access().failures.pause(&[&attempt.identity()], now)
+    }
+
+    async fn wait_for_turn(&self, attempt: &Attempt) -> Result<Turn<(Client, String)>> {
+        let key = (attempt.from.clone(), attempt.user.clone());
+        let mut turn = pin!(self.access().name_queues.enter(key));
+        loop {
+            tokio::select! {
+                biased;
+                turn = &mut turn => return Ok(turn),
+                () = self.draining() => return Err(Error::shutting_down()),
+                () = tokio::time::sleep(QUEUE_TIMEOUT) => {}
+            }
+            // Without failures the server is only busy, and the login goes on waiting.
+            if !self.pause_of_name(attempt).is_zero() {
+                let detail = "too many failed logins with this user name from this address; the password was not \
+                              checked: try again later, or use a token";
+                return Err(Error {
+                    retry_after_ms: Some(1_000),
+                    ..Error::new(Code::RateLimited, detail)
+                });
+            }
+        }
+    }
+
+    /// Compares the password with the stored hashes, and records the outcome.
+    async fn check_password(&self, attempt: &Attempt) -> Result<Option<Caller>> {
+        let (access, password) = (self.access(), &attempt.password);
+        let hashes = self.hashes_of(&attempt.user);
+        let cached = hashes
+            .iter()
+            .find(|hash| access.verified.has(hash, password));
+        let matching = match cached {
+            Some(hash) => Some(hash.clone()),
+            None => self.find_hash(attempt, hashes.clone()).await?,
+        };
+        let Some(hash) = matching else {
+            let key = attempt.cache_key(&hashes.join(" "));
+            access.rejected.note(&key, password);
+            let now = self.clock().monotonic();
+            access.failures.note(&[&attempt.identity()], now);
+            return Ok(None);
+        };
+        access.verified.note(&hash, password);
+        access.verified.note(&attempt.cache_key(&hash), password);
+        // `None` if the password was removed in the meantime.
+        let credential = Credential::Password(&hash);
+        Ok(access.directory().log_in(&attempt.user, credential))
+    }
+
+    /// The hash that the password matches. Without hashes it takes as long as one comparison, so that the time does
+    /// not show whether the user exists.
+    async fn find_hash(&self, attempt: &Attempt, hashes: Vec<String>) -> Result<Option<String>> {
+        let access = self.access();
+        let simulated_micros = || {
+            let micros = access.hashing_micros.load(Ordering::Relaxed);
+            (hashes.is_empty() && micros > 0).then_some(micros)
+        };
+        if simulated_micros().is_none() {
+            let _turn = access.address_queues.enter(attempt.from.clone()).await;
+            if simulated_micros().is_none() {
+                // The semaphore is never closed.
+                let _permit = access.hashing.acquire().await;
+                let (core, password) = (self.clone(), attempt.password.clone());
+                return self
+                    .blocking(move || Ok(core.compare(&password, hashes)))
+                    .await;
+            }
+        }
+        let micros = simulated_micros().unwrap_or_default();
+        tokio::time::sleep(Duration::from_micros(micros)).await;
+        Ok(None)
+    }
+
+    /// Blocks for the hashing, and measures how long one Argon2 comparison takes.
+    fn compare(&self, password: &[u8], mut hashes: Vec<String>) -> Option<String> {
+        if hashes.is_empty() {
+            hashes.push(UNMATCHABLE_HASH.to_owned());
+        }
+        hashes.into_iter().find(|hash| {
+            let begun = self.clock().monotonic();
+            let matches = secret::matches(password, hash);
+            if hash.starts_with("$argon2") {
+                let took = self.clock().monotonic().saturating_sub(begun);
+                let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+                let measured = &self.access().hashing_micros;
+                measured.store(micros.max(1), Ordering::Relaxed);
+            }
+            matches
+        })
+    }
+}
