@@ -493,6 +493,7 @@ fn new_data_directories_are_private_and_existing_ones_keep_their_mode() {
         &format!("checkpoint monday --server {}", server.address),
     )
     .ok();
+    let _guarded = Server::start(&place.path("guarded"), &["--access-control"]);
     let mut node = Node::new(&place, "node");
     node.flags(&["--init-cluster"]);
     node.start();
@@ -502,6 +503,7 @@ fn new_data_directories_are_private_and_existing_ones_keep_their_mode() {
         "copy",
         "restored",
         "served",
+        "guarded",
         "served.checkpoints/monday",
         "node",
     ] {

@@ -10,6 +10,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use firn_io::fs::Fs as _;
+use firn_io::fs::os::OsFs;
 use firn_service::access::secret::{Digest, new_token, without_value};
 use firn_service::access::{ADMIN, Book, Settings};
 
@@ -50,7 +52,9 @@ pub(crate) fn administrator(dir: &Path) -> Result<Digest, String> {
     }
     let secret = new_token().map_err(|error| error.detail)?;
     let write = || {
-        fs::create_dir_all(dir)?;
+        OsFs::new()
+            .create_private_dir_durable(dir)
+            .map_err(io::Error::other)?;
         let mut options = fs::OpenOptions::new();
         let mut file = options
             .write(true)

@@ -630,6 +630,7 @@ async fn identify(
         Some(known) => known,
         None => {
             check_place(env, dir)?;
+            Identity::check_claim(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
             let joined = if config.join.is_empty() {
                 None
             } else {

@@ -54,7 +54,6 @@ mod txn;
 mod watchdog;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use firn_io::rng::Entropy;
 use firn_peer::Tls;
@@ -182,12 +181,11 @@ impl Door {
 
 /// Who listens runs no commands, and so does not notice that users have changed.
 async fn look_after_listeners(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
-    const LOOK: Duration = Duration::from_millis(500);
     let mut generation = shared.core.access().generation();
     loop {
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(LOOK) => {}
+            () = shared.core.access().changed_since(generation) => {}
         }
         let now = shared.core.access().generation();
         if std::mem::replace(&mut generation, now) != now {

@@ -364,7 +364,7 @@ fn struct_library(lua: &Lua) -> mlua::Result<Table> {
     Ok(library)
 }
 
-/// Logs a message of a script as one line. Control characters are escaped, so that it cannot imitate another line.
+/// Logs a message of a script. The log formatter escapes it, so that it cannot imitate another line.
 fn log(lua: &Lua, state: &State, level: i64, parts: MultiValue) -> Results {
     if !(0..=3).contains(&level) {
         return Err("Invalid log level.".to_owned());
@@ -386,13 +386,7 @@ fn log(lua: &Lua, state: &State, level: i64, parts: MultiValue) -> Results {
             bytes.extend(part.as_bytes().iter().chain(b" ").take(room));
         }
     }
-    let mut message = String::new();
-    for letter in String::from_utf8_lossy(bytes.trim_ascii_end()).chars() {
-        match letter.is_control() {
-            true => message.extend(letter.escape_default()),
-            false => message.push(letter),
-        }
-    }
+    let message = String::from_utf8_lossy(bytes.trim_ascii_end());
     match level {
         0 | 1 => tracing::debug!(target: "script", "{message}"),
         2 => tracing::info!(target: "script", "{message}"),
