@@ -1,43 +1,42 @@
-//! `GET`s of a pipeline, looked up together.
+//! Prefetching for pipelined `GET`s.
 //!
-//! A lookup waits for memory some ten times, one after the other; many of them wait side by side. So
-//! before the first of several `GET`s that were received together runs, the keys of those that follow
-//! it are read with its own, and each takes its answer when it is its turn.
+//! One lookup stalls on memory about ten times in a row, while batched lookups overlap their stalls. So the keys of
+//! consecutive `GET`s are read together before the first one runs, and each `GET` then takes its own result.
 
 use firn_engine::Entry;
 
 use crate::service::Service;
 use crate::store::Place;
 
-/// Fewer are not worth it.
-const FEWEST: usize = 4;
-/// What they hold until it is their turn is bounded.
+/// Minimum number of keys for which prefetching pays off.
+const MIN_KEYS: usize = 4;
+/// Maximum number of keys per prefetch. Bounds the memory held by unconsumed results.
 pub const MOST: usize = 32;
 
-/// What was found, in the order in which it was asked for.
+/// Prefetched entries, in request order.
 #[derive(Debug, Default)]
 pub(crate) struct Ahead {
-    /// The keys, one behind the other.
+    /// The keys, concatenated.
     keys: Vec<u8>,
-    /// Where each key ends, and what was found.
+    /// End offset of each key in `keys`, and its entry.
     found: Vec<(usize, Option<Entry>)>,
     next: usize,
 }
 
 impl Ahead {
-    /// Whether nothing is left of what was read.
+    /// Whether no prefetched entry is left.
     pub(crate) fn is_empty(&self) -> bool {
         self.found.is_empty()
     }
 
-    /// Reads keys, if they are many.
+    /// Prefetches `keys`, unless there are too few or one is too long.
     pub(crate) fn look(&mut self, service: &Service, ns: &Place, keys: &[&[u8]]) {
-        let most = service.limits().key_bytes;
-        let is_sound = |key: &&[u8]| key.len() as u64 <= most;
-        if keys.len() < FEWEST || !keys.iter().all(is_sound) {
+        let max_key_bytes = service.limits().key_bytes;
+        let is_valid = |key: &&[u8]| key.len() as u64 <= max_key_bytes;
+        if keys.len() < MIN_KEYS || !keys.iter().all(is_valid) {
             return;
         }
-        // If it fails each finds out for itself.
+        // On failure, each `GET` does its own read and reports its own error.
         if let Ok(found) = service.read_many(ns, keys) {
             for (key, entry) in keys.iter().zip(found) {
                 self.keys.extend_from_slice(key);
@@ -46,7 +45,7 @@ impl Ahead {
         }
     }
 
-    /// What was read is of no use, or no longer true.
+    /// Discards the prefetched entries, which are stale or no longer needed.
     #[inline]
     pub(crate) fn forget(&mut self) {
         if !self.found.is_empty() {
@@ -56,7 +55,7 @@ impl Ahead {
         }
     }
 
-    /// What was found for `key`, whose turn it is; `None` if it was not read.
+    /// Takes the next result if it belongs to `key`. Returns `None` if `key` was not prefetched.
     pub(crate) fn take(&mut self, key: &[u8]) -> Option<Option<Entry>> {
         let start = match self.next.checked_sub(1) {
             Some(before) => self.found.get(before)?.0,

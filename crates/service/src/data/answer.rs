@@ -1,4 +1,4 @@
-//! Commands for doors that do not speak the protocol of Redis, and their replies as values.
+//! Runs Redis commands for front ends other than RESP, and returns the replies as values.
 
 use std::sync::Arc;
 
@@ -15,31 +15,31 @@ use crate::data::table::COMMANDS;
 use crate::error::{Error, Result};
 use crate::service::Service;
 
-/// A reply.
+/// A decoded command reply.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// There is nothing.
+    /// A null reply.
     Null,
-    /// That something was done: `OK`.
+    /// A status such as `OK`.
     Status(String),
-    /// A command of a transaction was refused, or a script says so.
+    /// An error from a command inside a transaction, or from a script.
     Error(String),
-    /// A whole number.
+    /// An integer.
     Integer(i64),
-    /// A number.
+    /// A floating-point number.
     Double(f64),
-    /// True or false.
+    /// A boolean.
     Boolean(bool),
-    /// Bytes.
+    /// A byte string.
     Bytes(Vec<u8>),
-    /// Several, in their order or, if they are members of a set, in any.
+    /// An array, or the members of a set in any order.
     List(Vec<Self>),
-    /// Names and what they stand for.
+    /// Key/value pairs.
     Map(Vec<(Self, Self)>),
 }
 
 impl Reply {
-    /// Reads a reply of RESP3 from `at` on.
+    /// Decodes the RESP3 reply at offset `at` and advances `at` past it.
     fn read(bytes: &[u8], at: &mut usize) -> Option<Self> {
         let kind = *bytes.get(*at)?;
         let rest = bytes.get(*at + 1..)?;
@@ -59,7 +59,7 @@ impl Reply {
             b'$' | b'=' => {
                 let text = bytes.get(*at..*at + len()?)?;
                 *at += text.len() + 2;
-                // The first one says which kind of text it is.
+                // A verbatim string starts with its format, such as `txt:`.
                 let skipped = if kind == b'=' { 4 } else { 0 };
                 Self::Bytes(text.get(skipped..)?.to_vec())
             }
@@ -76,12 +76,14 @@ impl Reply {
     }
 }
 
-/// What a refusal means for those who know codes.
+/// Converts a command error to an API error with a code.
 fn error_of(stop: Stop) -> Error {
     let text = match stop {
         Stop::Failed(error) => return *error,
         Stop::Error(text) => text,
-        Stop::Hold(_) | Stop::Lock => return Error::new(Code::Internal, "a command waits"),
+        Stop::Hold(_) | Stop::Lock => {
+            return Error::new(Code::Internal, "unexpected wait in a command");
+        }
     };
     let (prefix, detail) = text.split_once(' ').unwrap_or(("", &text));
     let code = match prefix {
@@ -96,15 +98,15 @@ fn error_of(stop: Stop) -> Error {
 }
 
 impl Service {
-    /// Runs commands of Redis on data in a namespace: one, or several as one transaction. What is refused of a
-    /// transaction is a reply. Nothing is waited for.
+    /// Runs Redis data commands in a namespace: one command, or several as a transaction. Inside a transaction, a
+    /// command's error becomes its reply. Blocking commands do not block.
     ///
     /// # Errors
-    /// No such command, or one about the connection or the server; what the only one was refused for; what keeps the
-    /// store from reading or writing.
+    /// A command is unknown, is a connection or server command, has the wrong arity or is not permitted; a single
+    /// command fails; or the store cannot read or write.
     pub async fn command(&self, namespace: &str, commands: &[Vec<Vec<u8>>]) -> Result<Vec<Reply>> {
         let mut program = Program::default();
-        // Where there is only one, it is clear which.
+        // An error needs a command index only if there are several commands.
         let at = |error: Error, index: usize| match commands.len() {
             1 => error,
             _ => error.at(index),
@@ -123,7 +125,7 @@ impl Service {
             let name = words.first().map_or(&[][..], Vec::as_slice);
             let name = name.get(..64).unwrap_or(name).escape_ascii().to_string();
             let row = row.ok_or_else(|| {
-                let detail = format!("{name:?} is no command on data");
+                let detail = format!("{name:?} is not a data command");
                 at(Error::invalid(detail), index)
             })?;
             let command = &COMMANDS.rows[usize::from(row)];
@@ -139,7 +141,7 @@ impl Service {
                 return Err(at(Error::invalid(detail), index));
             }
             if !command.is_allowed_to(self.caller()) {
-                let detail = format!("the user may not run {name}");
+                let detail = format!("the user has no permission to run {name}");
                 return Err(at(Error::denied(detail), index));
             }
             program.push(row, args);
@@ -159,7 +161,7 @@ impl Service {
         while replies.len() < commands.len() {
             let reply = Reply::read(&answer.reply, &mut at);
             let reply =
-                reply.ok_or_else(|| Error::new(Code::Internal, "a reply cannot be read"))?;
+                reply.ok_or_else(|| Error::new(Code::Internal, "cannot decode a command reply"))?;
             replies.push(reply);
         }
         Ok(replies)

@@ -1,9 +1,9 @@
 //! The arguments of a command.
 
-/// Where an argument is: from, to.
+/// Start and end offset of an argument.
 pub type Span = (u32, u32);
 
-/// Arguments that did not come from a parser.
+/// An owned argument list, for commands that do not come from the RESP parser.
 #[derive(Clone, Debug, Default)]
 pub struct Joined {
     bytes: Vec<u8>,
@@ -11,14 +11,14 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Adds one.
+    /// Appends an argument.
     pub fn push(&mut self, word: &[u8]) {
         let from = self.bytes.len() as u32;
         self.bytes.extend_from_slice(word);
         self.spans.push((from, self.bytes.len() as u32));
     }
 
-    /// All of them.
+    /// Borrows the arguments.
     pub fn args(&self) -> Args<'_> {
         Args::new(&self.bytes, &self.spans)
     }
@@ -42,22 +42,22 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// Arguments that lie in `bytes` at `spans`, which are within them.
+    /// Creates a view of the arguments at `spans`, which must lie within `bytes`.
     pub fn new(bytes: &'a [u8], spans: &'a [Span]) -> Self {
         Self { bytes, spans }
     }
 
-    /// How many, the command's name included.
+    /// Number of arguments, including the command name.
     pub fn len(self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no arguments.
     pub fn is_empty(self) -> bool {
         self.spans.is_empty()
     }
 
-    /// The argument at `index`; nothing beyond the last.
+    /// The argument at `index`, or an empty slice if `index` is out of range.
     #[inline]
     pub fn get(self, index: usize) -> &'a [u8] {
         match self.spans.get(index) {
@@ -84,7 +84,7 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// How many bytes they take where they are.
+    /// Bytes from the start of the first argument to the end of the last, including any framing between them.
     #[inline]
     pub fn size(self) -> usize {
         match (self.spans.first(), self.spans.last()) {
@@ -93,7 +93,7 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// One after the other.
+    /// Iterates over the arguments.
     pub fn iter(self) -> impl Iterator<Item = &'a [u8]> + Clone {
         let bytes = self.bytes;
         self.spans
@@ -102,7 +102,7 @@ impl<'a> Args<'a> {
     }
 }
 
-/// A whole number as Redis reads one: no sign of plus, no leading zeros, no spaces.
+/// Parses an integer as Redis does: no plus sign, leading zeros or spaces.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
@@ -119,7 +119,7 @@ pub fn integer(text: &[u8]) -> Option<i64> {
         if !digit.is_ascii_digit() {
             return None;
         }
-        // 19 digits fit.
+        // 19 digits cannot overflow a `u64`.
         value = value * 10 + u64::from(digit - b'0');
     }
     if negative {

@@ -1,4 +1,4 @@
-//! Commands on the bits of strings. Bit 0 is the most significant one of the first byte.
+//! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
 use crate::data::args::Args;
 use crate::data::context::{Context, Found, max_bulk};
@@ -11,7 +11,7 @@ const BAD_TYPE: Stop = refuse(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
 );
 
-/// Reads the place of a bit. `width`: `#n` stands for the n-th field of so many bits.
+/// Parses a bit offset. If `width` is given, `#n` means `n * width`.
 fn offset(s: &Context, text: &[u8], width: Option<u64>) -> Result<u64, Stop> {
     let (text, unit) = match (text, width) {
         ([b'#', rest @ ..], Some(width)) => (rest, width),
@@ -19,8 +19,8 @@ fn offset(s: &Context, text: &[u8], width: Option<u64>) -> Result<u64, Stop> {
     };
     let at = int(text).map_err(|_| BAD_OFFSET)?;
     let at = u64::try_from(at).ok().and_then(|at| at.checked_mul(unit));
-    let most = max_bulk(s.service().limits()) as u64 * 8;
-    at.filter(|at| *at < most).ok_or(BAD_OFFSET)
+    let max = max_bulk(s.service().limits()) as u64 * 8;
+    at.filter(|at| *at < max).ok_or(BAD_OFFSET)
 }
 
 fn bit_of(value: &[u8], at: u64) -> bool {
@@ -50,9 +50,9 @@ pub(crate) fn setbit(s: &mut Context, args: Args<'_>) -> Done {
         _ => return Err(refuse("ERR bit is not an integer or out of range")),
     };
     let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
-    let (old, needs) = (bit_of(&value, at), (at / 8) as usize + 1);
-    if old != bit || value.len() < needs {
-        value.resize(value.len().max(needs), 0);
+    let (old, needed_bytes) = (bit_of(&value, at), (at / 8) as usize + 1);
+    if old != bit || value.len() < needed_bytes {
+        value.resize(value.len().max(needed_bytes), 0);
         set_bit(&mut value, at, bit);
         s.put(args.get(1), &value, expiry)?;
         s.event(notify::STRING, "setbit", args.get(1));
@@ -69,7 +69,7 @@ pub(crate) fn getbit(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// From which bit to which, both included; `None`: there is none between them.
+/// Parses a range into inclusive bit offsets. Returns `None` if the range is empty.
 fn bits_between(args: Args<'_>, at: usize, bytes: usize) -> Result<Option<(u64, u64)>, Stop> {
     let unit = match args.get(at + 2).to_ascii_lowercase().as_slice() {
         b"bit" => 1,
@@ -131,7 +131,7 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> Done {
         return Err(SYNTAX);
     }
     let Some(found) = s.view_string(args.get(1))? else {
-        // As if there were zeros without end.
+        // A missing key counts as an endless run of zeros.
         bits_between(args, 3, 0).ok();
         s.out.int(if wanted { -1 } else { 0 });
         return Ok(());
@@ -147,16 +147,16 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> Done {
     };
     let (mut at, whole) = (first, if wanted { 0 } else { 0xff });
     while at <= last && bit_of(value, at) != wanted {
-        // Bytes without it are passed over.
+        // Skip whole bytes that do not contain the wanted bit.
         at += match at % 8 == 0 && value[(at / 8) as usize] == whole {
             true => 8,
             false => 1,
         };
     }
-    let is_there = at <= last;
-    match is_there {
+    let is_found = at <= last;
+    match is_found {
         true => s.out.number(at),
-        // Behind the last byte there are zeros, if no end was given.
+        // Without an explicit end, the string counts as padded with zeros.
         false if !wanted && args.len() < 5 => s.out.count(value.len() * 8),
         false => s.out.int(-1),
     }
@@ -210,7 +210,7 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- fields -------------------------------------------------------------------------------------
 
-/// A whole number of some bits.
+/// An integer field of `BITFIELD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Field {
     signed: bool,
@@ -241,9 +241,9 @@ impl Field {
             _ => return Err(BAD_TYPE),
         };
         let bits = int(bits).ok().and_then(|bits| u32::try_from(bits).ok());
-        let most = if signed { 64 } else { 63 };
+        let max = if signed { 64 } else { 63 };
         let bits = bits
-            .filter(|bits| (1..=most).contains(bits))
+            .filter(|bits| (1..=max).contains(bits))
             .ok_or(BAD_TYPE)?;
         let at = offset(s, at, Some(u64::from(bits)))?;
         Ok(Self { signed, bits, at })
@@ -259,9 +259,9 @@ impl Field {
     }
 
     fn set(self, value: &mut Vec<u8>, number: i64) {
-        let needs = ((self.at + u64::from(self.bits)).div_ceil(8)) as usize;
-        if value.len() < needs {
-            value.resize(needs, 0);
+        let needed_bytes = ((self.at + u64::from(self.bits)).div_ceil(8)) as usize;
+        if value.len() < needed_bytes {
+            value.resize(needed_bytes, 0);
         }
         for i in 0..self.bits {
             let bit = number as u64 >> (self.bits - 1 - i) & 1 == 1;
@@ -269,21 +269,21 @@ impl Field {
         }
     }
 
-    /// A number as it fits; `None`: it does not, and that is an error.
+    /// Applies the overflow mode to `number`. Returns `None` on overflow in mode `FAIL`.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
-        let (least, most) = match self.signed {
+        let (min, max) = match self.signed {
             true => (
                 -(1_i128 << (self.bits - 1)),
                 (1_i128 << (self.bits - 1)) - 1,
             ),
             false => (0, (1_i128 << self.bits) - 1),
         };
-        if (least..=most).contains(&number) {
+        if (min..=max).contains(&number) {
             return Some(number as i64);
         }
         match overflow {
             Overflow::Fail => None,
-            Overflow::Saturate => Some(number.clamp(least, most) as i64),
+            Overflow::Saturate => Some(number.clamp(min, max) as i64),
             Overflow::Wrap => {
                 let wrapped = (number as u64) << (64 - self.bits);
                 Some(match self.signed {

@@ -1,20 +1,20 @@
-//! What commands run on: a client's database, what it wrote, and the replies.
+//! Execution context of commands: a client's selected database, pending writes and replies.
 //!
-//! **Reads** see what the client wrote before, acknowledged or not.
+//! **Reads** see the client's own earlier writes, acknowledged or not.
 //!
-//! **Plain writes** (`SET` without conditions, `MSET`) are collected: one batch for as many as follow each other.
-//! Whoever runs commands submits it before anything else runs.
+//! **Plain writes** (`SET` without conditions, `MSET`) that follow each other are collected in one batch. The caller
+//! submits that batch before it runs any other command.
 //!
-//! **Commands that decide** read with [`Context::fetch`] and write with [`Context::put`] and [`Context::delete`]. They
-//! make a batch that depends on everything they read. If that has changed they run again ([`Context::decide`]). So a
-//! command may run several times, and only what it wrote into the context at last counts.
+//! **Read-modify-write commands** are optimistic transactions. They read with [`Context::fetch`] and write with
+//! [`Context::put`] and [`Context::delete`], which builds a batch that is conditional on the read set. On a conflict
+//! the command is retried ([`Context::decide`]), so it may run several times, and only its last attempt counts.
 //!
-//! **In a transaction** commands see and change an [`Overlay`], which becomes one batch at the end
+//! **In a transaction**, commands read and write an [`Overlay`], which becomes one batch at the end
 //! ([`crate::data::program`]).
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
 //!
-//! As a database acknowledges in order, only the last ticket is kept. Replies wait for it.
+//! The engine acknowledges writes in order, so only the last ticket is kept. Replies wait for that ticket.
 
 mod savepoint;
 
@@ -46,94 +46,94 @@ use crate::service::{Core, Service};
 use crate::store::Place;
 use crate::txn::{Batch, Frozen, Ticket};
 
-/// A command whose condition fails so often in a row waits a moment.
+/// Consecutive conflicts after which a command backs off.
 pub(crate) const TRIES: usize = 32;
 
-/// Bytes that the scripts of a command or a transaction tell others, by `PUBLISH` and to who looks on.
-const MOST_TOLD: usize = 16 << 20;
+/// Maximum bytes that the scripts of one command or transaction may queue for `PUBLISH`, and separately for `MONITOR`.
+const MAX_SCRIPT_EVENT_BYTES: usize = 16 << 20;
 
-/// What became of commands that read, decide and write.
+/// Outcome of an optimistic transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// They did what they decided.
+    /// The writes were submitted.
     Done,
-    /// One of the first conditions, which must hold, did not: nothing was done.
+    /// A mandatory condition, such as a watched key's version, failed. Nothing was written.
     Changed,
 }
 
 /// A watched key.
 #[derive(Clone, Debug)]
 pub struct Watched {
-    /// Where it is.
+    /// The key's namespace.
     pub ns: Place,
     /// The key.
     pub key: Vec<u8>,
     /// Its version when it was watched.
     pub version: Option<SeqNo>,
-    /// This client wrote it since, though it may be as it was.
+    /// Whether this client has written the key since `WATCH`, even if the key is back in its old state.
     pub touched: bool,
 }
 
-/// Plain writes that were answered and not yet submitted.
+/// Plain writes whose replies are buffered and whose batch is not submitted yet.
 #[derive(Debug, Default)]
 struct PlainWrites {
     batch: Batch,
     stripes: u64,
-    /// Where their replies begin, and how many came before.
+    /// Buffer offset of their first reply, and the number of replies before it.
     from: (usize, u64),
     commands: usize,
 }
 
-/// Longest argument.
+/// Maximum length of an argument, in bytes.
 pub fn max_bulk(limits: &Limits) -> usize {
     usize::try_from(limits.value_bytes.max(limits.key_bytes)).unwrap_or(usize::MAX)
 }
 
-/// Largest request, and largest reply. A batch of the engine has at most 512 MiB, which bounds the rest.
+/// Maximum size of a request or reply, in bytes. Capped to fit the engine's batch limit of 512 MiB.
 pub fn max_request(limits: &Limits) -> usize {
-    let most = limits.body_bytes.max(limits.value_bytes) + (1 << 20);
-    usize::try_from(most).unwrap_or(usize::MAX).min(500 << 20)
+    let limit = limits.body_bytes.max(limits.value_bytes) + (1 << 20);
+    usize::try_from(limit).unwrap_or(usize::MAX).min(500 << 20)
 }
 
-/// How often the commands of a row were run by scripts.
+/// Call counts of one command, as run by scripts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ran {
-    /// The row.
+    /// Index in the command table.
     pub row: u16,
-    /// How often that went well.
+    /// Calls that succeeded.
     pub ok: u32,
-    /// How often it did not.
+    /// Calls that failed.
     pub bad: u32,
-    /// How often it was refused before.
+    /// Calls that were rejected before they ran.
     pub refused: u32,
 }
 
-/// How a command of a script ended.
+/// Outcome of a command that a script called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
     Well,
     Badly,
-    /// It did not begin.
+    /// Rejected before it ran.
     Refused,
 }
 
-/// Errors that scripts were answered, by their codes, and the last one whole.
+/// Statistics of the errors that commands returned to scripts.
 #[derive(Clone, Debug, Default)]
 pub struct Errors {
-    /// How many of each code.
+    /// Count per error code.
     pub codes: BTreeMap<String, u64>,
-    /// The last one.
+    /// Text of the last error.
     pub last: String,
 }
 
-/// What a script finds the same when it runs again.
+/// Time and random seed of a script, which stay the same across retries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     pub(crate) time_ms: u64,
     pub(crate) seed: u64,
 }
 
-/// The next number of a series (SplitMix64).
+/// Advances `seed` and returns the next random number (SplitMix64).
 pub(crate) fn next_random(seed: &mut u64) -> u64 {
     *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *seed;
@@ -142,7 +142,7 @@ pub(crate) fn next_random(seed: &mut u64) -> u64 {
     z ^ z >> 31
 }
 
-/// What a command about strings makes of a key.
+/// Fails with `WRONGTYPE` if the value is a collection.
 #[inline]
 fn string(found: Option<Found>) -> Result<Option<Found>, Stop> {
     match found {
@@ -151,81 +151,81 @@ fn string(found: Option<Found>) -> Result<Option<Found>, Stop> {
     }
 }
 
-/// See the module's page.
+/// Per-client state on which commands run.
 #[derive(Debug)]
 pub struct Context {
     service: Service,
-    /// The commands on data, for scripts.
+    /// The table of data commands, for scripts.
     pub(crate) commands: &'static Table<Run>,
-    /// The replies.
+    /// The reply buffer.
     pub out: Out,
-    /// The number of the database.
+    /// Index of the selected database.
     pub db: usize,
-    /// Its namespace.
+    /// Namespace of the selected database.
     pub ns: Place,
-    /// When writes are acknowledged.
+    /// Durability that a write must reach before it is acknowledged.
     pub durability: Durability,
-    /// Within a transaction.
+    /// The write set. `Some` only inside a transaction.
     pub overlay: Option<Overlay>,
     /// Keys that the next transaction depends on.
     pub watched: Vec<Watched>,
     /// Indexes in `watched` of the keys that the running command was the first to write.
     newly_touched: Vec<usize>,
-    /// Which key events somebody wants, by the flags of [`crate::data::event::notify`].
+    /// Classes of keyspace notifications to emit, as flags of [`crate::data::event::notify`].
     pub wanted: u32,
-    /// Whether this thread may wait.
+    /// Whether the command runs on a thread that may block.
     pub on_thread: bool,
-    /// Replies so far.
+    /// Number of replies so far.
     pub replies: u64,
-    /// What scripts have run.
+    /// Call counts of the commands that scripts have run.
     pub ran: Vec<Ran>,
-    /// And what went wrong.
+    /// Errors that those commands returned to scripts.
     pub errors: Errors,
-    /// Bytes of what they tell others: commands, messages.
-    told: [usize; 2],
-    /// Where it is noted which versions this client writes, if somebody wants to know.
+    /// Bytes that scripts have queued for `MONITOR` and for `PUBLISH`.
+    script_event_bytes: [usize; 2],
+    /// Records the versions that this client writes, if the front end needs them.
     pub wrote: Option<Arc<Wrote>>,
     /// Events of writes that are not acknowledged yet.
     pub(crate) events: Vec<Event>,
-    /// Writes and conditions of the command that runs.
+    /// Writes and conditions of the running command.
     pub(crate) batch: Batch,
-    /// Keys that it has looked at, and whether they were there; only if somebody is told of new ones.
-    looked: Vec<(u32, Vec<u8>, bool)>,
-    /// Whether that command holds the locks of its keys.
+    /// Keys that the command has read, and whether they existed. Kept only for `new` notifications.
+    known_keys: Vec<(u32, Vec<u8>, bool)>,
+    /// Whether the running command is inside a transaction attempt, so that it may read and then write.
     locked: bool,
-    /// Whether what it answers tells of values that it changes.
+    /// Whether the running command's reply reveals values that it changes, which requires read permission.
     shows_values: bool,
-    /// What a command reads from that reads more than a key.
+    /// Snapshot for a command that reads more than one entry.
     pub(crate) frozen: Option<Frozen>,
-    /// When the scripts of this command or transaction run, however often they do.
+    /// Time and seed for the scripts of this command or transaction, fixed across retries.
     pub(crate) moment: Option<Moment>,
-    /// Where the random numbers of a script come from.
+    /// State of the running script's random number generator.
     pub(crate) seed: Option<u64>,
-    /// Whether others wait for keys while a command runs.
+    /// Whether the running command holds key latches, so that other clients may be waiting for it.
     pub(crate) holds_locks: bool,
-    /// Whether the store may have collections.
+    /// Caches that the store's format version allows collections.
     has_typed: bool,
-    /// The database whose rows were looked for last, and where they are.
+    /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
     pub(crate) rows: Option<(u32, Place)>,
-    /// A bug on purpose: nothing depends on what is read.
+    /// Planted bug for tests: reads are not added to the read set.
     pub(crate) forgets: bool,
-    /// Its reply is the version that it writes.
+    /// Whether the running command replies with the version that it writes.
     answer_version: bool,
-    /// It has read rows of a large collection, which are as its head says only if that is unchanged.
+    /// Whether the command has read subkeys, which match the metadata only if the metadata is unchanged.
     pub(crate) reads_rows: bool,
-    /// What it writes that somebody waits for: namespaces and keys.
+    /// Namespaces and keys of written collections on which clients may be blocked.
     awaited: Vec<(String, Vec<u8>)>,
     plain: PlainWrites,
     ahead: Ahead,
     ticket: Option<Ticket>,
-    /// What it makes of the database when it is acknowledged.
+    /// Sequence number of the client's last unacknowledged write. Its reads must see that write.
     last: SeqNo,
-    /// Where the first reply is that waits for the ticket, and how many came before.
+    /// Buffer offset of the first reply that waits for the ticket, and the number of replies before it.
     unacked: (usize, u64),
 }
 
 impl Context {
-    /// That of a client who has just come.
+    /// Creates the context of a new client.
     pub fn new(service: Service, commands: &'static Table<Run>) -> Self {
         Self {
             ns: service.default_place(),
@@ -242,11 +242,11 @@ impl Context {
             replies: 0,
             ran: Vec::new(),
             errors: Errors::default(),
-            told: [0; 2],
+            script_event_bytes: [0; 2],
             wrote: None,
             events: Vec::new(),
             batch: Batch::default(),
-            looked: Vec::new(),
+            known_keys: Vec::new(),
             locked: false,
             shows_values: false,
             frozen: None,
@@ -267,20 +267,20 @@ impl Context {
         }
     }
 
-    /// The service, as this client may use it.
+    /// The service, with this client's permissions.
     #[inline]
     pub fn service(&self) -> &Service {
         &self.service
     }
 
-    /// From now on it is another caller's.
+    /// Switches to another caller's service handle and permissions.
     pub fn serve(&mut self, service: Service) {
         self.service = service;
         self.ns = self.service.enter(&self.ns);
         self.forget_ahead();
     }
 
-    /// The time by which values expire.
+    /// Current time for expiry, in Unix milliseconds. Fixed while a script runs.
     #[inline]
     pub fn time_ms(&self) -> u64 {
         match self.moment {
@@ -289,12 +289,12 @@ impl Context {
         }
     }
 
-    /// The namespace of a database, if it is there.
+    /// The namespace of a database, if it exists.
     pub fn database(&self, index: usize) -> Option<Place> {
         self.service.place(&database_name(index)).ok()
     }
 
-    /// Goes over to a database. `false`: it was never used.
+    /// Selects a database. Returns `false` if its namespace does not exist yet.
     pub fn choose(&mut self, index: usize) -> bool {
         let Some(ns) = self.database(index) else {
             return false;
@@ -303,32 +303,32 @@ impl Context {
         true
     }
 
-    /// Goes over to a namespace that is no database.
+    /// Selects a namespace by name, for namespaces that are not numbered databases.
     pub(crate) fn choose_namespace(&mut self, name: &str) -> Done {
         self.ns = self.service.place(name)?;
         Ok(())
     }
 
-    /// The databases that are there.
+    /// The namespaces of all databases that exist.
     pub fn databases(&self) -> impl Iterator<Item = Place> {
         (0..DATABASES).filter_map(|index| self.database(index))
     }
 
-    /// The handle may be of a database that a snapshot replaced, or the namespace was made anew.
+    /// Refreshes the namespace handle, which is stale after a snapshot was installed or the namespace was recreated.
     pub fn look_up_namespace(&mut self) {
         if let Some(ns) = self.service.replaced(&self.ns) {
             self.ns = ns;
         }
     }
 
-    // ---- needs ----------------------------------------------------------------------------------
+    // ---- preconditions --------------------------------------------------------------------------
 
-    /// Goes on only with the keys locked.
+    /// Stops the command, to be rerun with its keys latched, unless they already are.
     pub fn need_lock(&self) -> Done {
         if self.locked { Ok(()) } else { Err(Stop::Lock) }
     }
 
-    /// Goes on only on a thread that may wait.
+    /// Stops the command, to be rerun on the blocking pool, unless this thread may block.
     pub fn need_thread(&self) -> Done {
         match self.on_thread {
             true => Ok(()),
@@ -336,7 +336,7 @@ impl Context {
         }
     }
 
-    /// Goes on only when everything that was written is acknowledged.
+    /// Stops the command, to be rerun later, unless all of the client's writes are acknowledged.
     pub fn need_settled(&self) -> Done {
         match &self.ticket {
             None => Ok(()),
@@ -346,7 +346,7 @@ impl Context {
 
     // ---- data -----------------------------------------------------------------------------------
 
-    /// Reads a key for an answer, whatever it holds.
+    /// Reads a key of any type for a read-only command.
     #[inline]
     pub fn view(&mut self, key: &[u8]) -> Result<Option<Found>, Stop> {
         if self.overlay.is_some() {
@@ -360,23 +360,23 @@ impl Context {
         Ok(entry.map(Found::from))
     }
 
-    /// The same for a string.
+    /// Reads a string for a read-only command.
     #[inline]
     pub fn view_string(&mut self, key: &[u8]) -> Result<Option<Found>, Stop> {
         self.view(key).and_then(string)
     }
 
-    /// Reads a string to decide; what is written depends on it from now on.
+    /// Reads a string and adds its key to the read set.
     pub fn fetch_string(&mut self, key: &[u8]) -> Result<Option<Found>, Stop> {
         self.fetch(key).and_then(string)
     }
 
-    /// The same, whatever the key holds.
+    /// Reads a key of any type and adds it to the read set.
     pub fn fetch(&mut self, key: &[u8]) -> Result<Option<Found>, Stop> {
         let found = self.look(key)?;
         if self.wanted & notify::NEW != 0 {
             let id = self.ns.id();
-            self.looked.push((id, key.to_vec(), found.is_some()));
+            self.known_keys.push((id, key.to_vec(), found.is_some()));
         }
         Ok(found)
     }
@@ -406,18 +406,18 @@ impl Context {
         Ok(found)
     }
 
-    /// Tells of a key that was not there, if somebody wants to know.
+    /// Emits the `new` notification if `key` did not exist.
     fn note_new(&mut self, key: &[u8]) -> Done {
         let id = self.ns.id();
-        let is_it = |(ns, looked, _): &&(u32, Vec<u8>, bool)| *ns == id && looked == key;
-        let exists = match self.looked.iter().rfind(is_it) {
+        let is_it = |(ns, known, _): &&(u32, Vec<u8>, bool)| *ns == id && known == key;
+        let exists = match self.known_keys.iter().rfind(is_it) {
             Some((_, _, exists)) => *exists,
             None => self.look(key)?.is_some(),
         };
         if !exists {
             self.event(notify::NEW, "new", key);
         }
-        self.looked.push((id, key.to_vec(), true));
+        self.known_keys.push((id, key.to_vec(), true));
         Ok(())
     }
 
@@ -461,18 +461,18 @@ impl Context {
         Ok(())
     }
 
-    /// Refuses a transaction that writes too much.
+    /// Fails if the transaction's write set exceeds the size limit.
     pub(crate) fn check_overlay(&self) -> Done {
-        let most = max_request(self.service.limits());
+        let limit = max_request(self.service.limits());
         match &self.overlay {
-            Some(overlay) if overlay.bytes > most => Err(refuse_with(format!(
-                "ERR a transaction writes at most {most} bytes"
+            Some(overlay) if overlay.bytes > limit => Err(refuse_with(format!(
+                "ERR a transaction writes at most {limit} bytes: split it into smaller ones"
             ))),
             _ => Ok(()),
         }
     }
 
-    /// Goes on only if collections may be stored.
+    /// Requires a format version that supports collections.
     fn need_typed(&mut self) -> Done {
         if !self.has_typed {
             if self.service.engine().format_level() < formats::TYPED {
@@ -487,7 +487,7 @@ impl Context {
     /// Deletes a key.
     pub fn delete(&mut self, key: &[u8]) -> Done {
         if self.wanted & notify::NEW != 0 {
-            self.looked.push((self.ns.id(), key.to_vec(), false));
+            self.known_keys.push((self.ns.id(), key.to_vec(), false));
         }
         if let Some(overlay) = &mut self.overlay {
             overlay.insert(&self.ns, key, Slot::DELETED);
@@ -518,12 +518,12 @@ impl Context {
         }
     }
 
-    /// Refuses a key or a value that is too large.
+    /// Fails if the key or the value is too large.
     pub fn check_size(&self, key: &[u8], value_len: usize) -> Done {
         Ok(self.service.check_size(key, value_len)?)
     }
 
-    /// Tells those who listen to key events, once the write is acknowledged.
+    /// Queues a keyspace notification, which is sent once the write is acknowledged.
     #[inline]
     pub fn event(&mut self, class: u32, name: &'static str, key: &[u8]) {
         if self.wanted & class != 0 {
@@ -536,18 +536,18 @@ impl Context {
         }
     }
 
-    /// The reply of the running command is the version that it writes.
+    /// Whether the running command replies with the version that it writes.
     pub(crate) fn answers_version(&self) -> bool {
         self.answer_version
     }
 
-    /// The reply is the version that the write gets.
+    /// Makes the version of this write the command's reply.
     pub fn answer_version(&mut self) {
         self.answer_version = true;
     }
 
-    /// Where reads go to disk, reads keys once before they are locked, so that nobody has to wait for the disk with
-    /// them.
+    /// If reads may go to disk, loads keys into the cache before they are latched, so that no latch is held during disk
+    /// I/O.
     pub fn warm<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) -> Done {
         if self.service.reads_are_cheap() {
             return Ok(());
@@ -567,13 +567,13 @@ impl Context {
     /// A random number.
     pub(crate) fn chance(&mut self) -> u64 {
         match &mut self.seed {
-            // A script that runs again draws the same.
+            // A retried script must get the same numbers.
             Some(seed) => next_random(seed),
             None => self.service.chance(),
         }
     }
 
-    /// Runs a command that reads what it wrote: as a transaction, if it is not within one.
+    /// Runs a command that reads its own writes, in an implicit transaction unless one is open.
     pub(crate) fn whole(&mut self, run: impl FnOnce(&mut Self) -> Done) -> Done {
         if self.overlay.is_some() {
             return run(self);
@@ -589,9 +589,9 @@ impl Context {
         }
     }
 
-    // ---- reading ahead --------------------------------------------------------------------------
+    // ---- prefetching ----------------------------------------------------------------------------
 
-    /// Whether nothing is on its way that reading ahead would have to wait for or miss.
+    /// Whether a prefetch may start: no transaction, pending write or prefetched entry is outstanding.
     pub fn may_look_ahead(&self) -> bool {
         self.overlay.is_none()
             && self.ticket.is_none()
@@ -599,18 +599,18 @@ impl Context {
             && self.ahead.is_empty()
     }
 
-    /// Reads the keys of `GET`s that were received together. Each may be answered with what is true now.
+    /// Prefetches the keys of `GET`s that were received together. The current values are valid replies for all of them.
     pub fn look_ahead(&mut self, keys: &[&[u8]]) {
         self.ahead.look(&self.service, &self.ns, keys);
     }
 
-    /// Something else is next: what was read ahead is of no use, or no longer true.
+    /// Discards prefetched entries. Call before any other command runs, because it may make them stale.
     #[inline]
     pub fn forget_ahead(&mut self) {
         self.ahead.forget();
     }
 
-    /// What [`Context::look_ahead`] found for the `GET` that runs.
+    /// Takes the entry that [`Context::look_ahead`] prefetched for the running `GET`.
     #[inline]
     pub(crate) fn found_ahead(&mut self, key: &[u8]) -> Option<Option<Found>> {
         Some(self.ahead.take(key)?.map(Found::from))
@@ -618,13 +618,14 @@ impl Context {
 
     // ---- plain writes ---------------------------------------------------------------------------
 
-    /// Adds a plain write, or one of the transaction. The command calls [`Context::joined_run`] after its last one.
+    /// Writes a string without reading it, as a plain write if possible. Call [`Context::joined_run`] after the last
+    /// one.
     pub fn blind_put(&mut self, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> Done {
         if self.overlay.is_some() || self.locked {
             return self.put(key, value, expiry);
         }
         if self.wanted & notify::NEW != 0 {
-            // Whether it is new has to be found out.
+            // The `new` notification requires reading the key.
             return self.need_lock();
         }
         self.check_size(key, value.len())?;
@@ -634,7 +635,7 @@ impl Context {
         Ok(())
     }
 
-    /// The command's writes are all there; call before its reply is written.
+    /// Ends a command's plain writes. Call before writing its reply.
     pub fn joined_run(&mut self) {
         if self.overlay.is_some() || self.locked {
             return;
@@ -645,7 +646,7 @@ impl Context {
         self.plain.commands += 1;
     }
 
-    /// Bytes of plain writes that wait; `None`: there is none.
+    /// Size in bytes of the pending plain writes, or `None` if there are none.
     #[inline]
     pub fn plain_bytes(&self) -> Option<usize> {
         (self.plain.commands > 0).then(|| self.plain.batch.encoded_len())
@@ -654,7 +655,7 @@ impl Context {
     /// Submits the plain writes.
     ///
     /// # Errors
-    /// Nothing was submitted, and they are kept.
+    /// The batch was not submitted. The writes stay pending.
     pub fn submit_plain(&mut self) -> Result<(), Error> {
         let core = Core::clone(&self.service);
         let ticket = {
@@ -667,7 +668,7 @@ impl Context {
         Ok(())
     }
 
-    /// Drops the plain writes: their replies become this error.
+    /// Discards the pending plain writes and replaces their replies with `error`.
     pub fn refuse_plain(&mut self, error: &Error) {
         let (from, before) = self.plain.from;
         self.out.bytes.truncate(from);
@@ -683,7 +684,7 @@ impl Context {
         (self.plain.stripes, self.plain.commands) = (0, 0);
     }
 
-    // ---- decisions ------------------------------------------------------------------------------
+    // ---- optimistic transactions ----------------------------------------------------------------
 
     /// Runs a command, within a transaction or with its keys locked. If the command fails it has changed nothing, but
     /// the keys that it read stay in the read set.
@@ -706,8 +707,7 @@ impl Context {
         done
     }
 
-    /// Runs a command of a transaction. Its errors are replies. Those of the server are no command's: they end all of
-    /// it.
+    /// Runs a command of a transaction. A command error becomes its reply; a server error aborts the transaction.
     pub(crate) fn run_queued(&mut self, command: &DataCommand, args: Args<'_>) -> Done {
         match self.run(command.run, command, args) {
             Err(Stop::Hold(hold)) => Err(hold.into()),
@@ -723,11 +723,11 @@ impl Context {
     /// Runs `decide` once, with a new batch.
     pub(crate) fn attempt(&mut self, mut decide: impl FnMut(&mut Self) -> Done) -> Done {
         self.batch.clear();
-        self.looked.clear();
+        self.known_keys.clear();
         self.answer_version = false;
         self.awaited.clear();
         self.ran.clear();
-        self.told = [0; 2];
+        self.script_event_bytes = [0; 2];
         if !self.errors.codes.is_empty() {
             self.errors = Errors::default();
         }
@@ -738,16 +738,17 @@ impl Context {
         decided
     }
 
-    /// On a server by itself: runs `decide` with stripes locked and submits what it wrote, on the condition of what it
-    /// read; again if that has changed meanwhile. The first `musts` conditions are not tried again.
+    /// Runs an optimistic transaction on a standalone server: runs `decide` with `stripes` latched and submits its
+    /// writes, conditional on its read set. Retries on a conflict, unless one of the first `mandatory` conditions
+    /// failed.
     pub fn decide(
         &mut self,
         stripes: u64,
-        musts: usize,
+        mandatory: usize,
         decide: impl FnMut(&mut Self) -> Done,
     ) -> Result<Verdict, Stop> {
         self.holds_locks = true;
-        let verdict = self.decide_locked(stripes, musts, decide);
+        let verdict = self.decide_locked(stripes, mandatory, decide);
         self.holds_locks = false;
         self.moment = None;
         verdict
@@ -756,7 +757,7 @@ impl Context {
     fn decide_locked(
         &mut self,
         stripes: u64,
-        musts: usize,
+        mandatory: usize,
         mut decide: impl FnMut(&mut Self) -> Done,
     ) -> Result<Verdict, Stop> {
         let core = Core::clone(&self.service);
@@ -766,7 +767,7 @@ impl Context {
             if let Err(stop) = self.attempt(&mut decide) {
                 self.events.truncate(events);
                 if matches!(stop, Stop::Error(_)) {
-                    // An error, too, may rest on what is not acknowledged yet.
+                    // An error reply may also depend on unacknowledged writes, so it must wait for them.
                     self.batch.clear();
                     self.submit_batch(before)?;
                 }
@@ -780,11 +781,14 @@ impl Context {
             if error.code != Code::ConditionFailed {
                 return Err(error.into());
             }
-            if error.index.is_some_and(|index| (index as usize) < musts) {
+            if error
+                .index
+                .is_some_and(|index| (index as usize) < mandatory)
+            {
                 return Ok(Verdict::Changed);
             }
         }
-        Err(Error::overloaded("the keys are changed all the time", 1).into())
+        Err(Error::overloaded("too many write conflicts", 1).into())
     }
 
     fn submit_batch(&mut self, reply_at: usize) -> Result<(), Error> {
@@ -797,21 +801,21 @@ impl Context {
         Ok(())
     }
 
-    /// Wakes who waits for what was just written. The changefeed does so, too, but only when it is on the disk.
+    /// Wakes clients blocked on the keys just written. The changefeed also does, but only once the write is on disk.
     pub(crate) fn wake_others(&mut self) {
         if !self.awaited.is_empty() {
             self.service.wake(&std::mem::take(&mut self.awaited));
         }
     }
 
-    /// The reply of a command that asked for it.
+    /// Writes `version` as the reply if the command called [`Context::answer_version`].
     pub(crate) fn write_version(&mut self, version: SeqNo) {
         if self.answer_version {
             self.out.int(i64::try_from(version.0).unwrap_or(i64::MAX));
         }
     }
 
-    /// What was watched must be as it was.
+    /// Adds conditions that the watched keys are unchanged.
     pub(crate) fn require(&mut self, watched: &[Watched]) -> Done {
         for w in watched {
             let condition = w
@@ -822,15 +826,15 @@ impl Context {
         Ok(())
     }
 
-    /// The end of a transaction: what it wrote becomes the batch.
+    /// Ends a transaction: moves its write set into the batch.
     pub(crate) fn collect(&mut self) -> Done {
         let mut overlay = self.overlay.take().unwrap_or_default();
-        // Who sees a collection before it is published must see its rows.
+        // Subkeys go first: a reader that sees the metadata before the batch is published must also see the subkeys.
         overlay.spaces.sort_by_key(|space| !space.place.is_hidden());
         for space in overlay.spaces.iter().filter(|space| space.is_emptied) {
             self.batch.delete_range(&space.place, &[], None)?;
         }
-        let mut most = match planted::is(Bug::HalfTransaction) {
+        let mut limit = match planted::is(Bug::HalfTransaction) {
             true => 1,
             false => usize::MAX,
         };
@@ -839,7 +843,7 @@ impl Context {
             for (start, end) in &space.gone {
                 self.batch.delete_range(ns, start, Some(end))?;
             }
-            for (key, slot) in space.slots.iter().take(most) {
+            for (key, slot) in space.slots.iter().take(limit) {
                 match &slot.value {
                     Some(value) if slot.is_typed => {
                         self.batch.put_typed(ns, key, value, slot.expiry)?;
@@ -851,14 +855,14 @@ impl Context {
                     None => self.batch.delete(ns, key)?,
                 }
             }
-            most = most.saturating_sub(space.slots.len());
+            limit = limit.saturating_sub(space.slots.len());
         }
         Ok(())
     }
 
     // ---- acknowledgements -----------------------------------------------------------------------
 
-    /// Notes that a script has run a command of this row.
+    /// Counts a script's call of the command at index `row` of the command table.
     pub(crate) fn note_run(&mut self, row: u16, ended: Ended) {
         let at = self.ran.iter().position(|ran| ran.row == row);
         let at = at.unwrap_or_else(|| {
@@ -876,14 +880,14 @@ impl Context {
         }
     }
 
-    /// Whether a script may tell others so much more: by a message, or as a command that somebody looks at.
+    /// Charges `bytes` to the scripts' budget for `PUBLISH` (`is_message`) or `MONITOR`. Returns whether they fit.
     pub(crate) fn may_tell(&mut self, bytes: usize, is_message: bool) -> bool {
-        let told = &mut self.told[usize::from(is_message)];
-        *told = told.saturating_add(bytes + size_of::<Event>());
-        *told <= MOST_TOLD
+        let total = &mut self.script_event_bytes[usize::from(is_message)];
+        *total = total.saturating_add(bytes + size_of::<Event>());
+        *total <= MAX_SCRIPT_EVENT_BYTES
     }
 
-    /// Notes an error that a script was answered.
+    /// Records an error that a command returned to a script.
     pub(crate) fn note_error(&mut self, text: &str) {
         let code = text.split(' ').next().unwrap_or_default();
         *self.errors.codes.entry(code.to_owned()).or_default() += 1;
@@ -895,7 +899,7 @@ impl Context {
             wrote.note(commit);
         }
         if ticket.is_acked() {
-            // And so is everything before it.
+            // Acknowledgements are in order, so all earlier writes are acknowledged too.
             self.take_ticket();
             return;
         }
@@ -906,24 +910,24 @@ impl Context {
         self.ticket = Some(ticket);
     }
 
-    /// The ticket that replies wait for.
+    /// Takes the ticket that the buffered replies wait for.
     pub fn take_ticket(&mut self) -> Option<Ticket> {
         self.last = SeqNo::ZERO;
         self.ticket.take()
     }
 
-    /// Whether replies wait for a ticket.
+    /// Whether all of the client's writes are acknowledged.
     #[inline]
     pub fn is_settled(&self) -> bool {
         self.ticket.is_none()
     }
 
-    /// The events of what was written; whoever takes them has seen it acknowledged.
+    /// Takes the queued events. Call only after their writes are acknowledged.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// Events of commands that ran elsewhere.
+    /// Queues the events of commands that ran in another context, such as on the leader.
     pub fn add_events(&mut self, events: Vec<Event>) {
         self.events.extend(events);
     }
@@ -934,13 +938,13 @@ impl Context {
         !self.events.is_empty()
     }
 
-    /// Nothing is said of what was not acknowledged.
+    /// Drops the queued events and the replies that depend on unacknowledged writes.
     pub fn forget_unacked(&mut self) {
         self.out.bytes.truncate(self.unacked.0);
         self.events.clear();
     }
 
-    /// The log failed: replies that rest on it become errors.
+    /// Handles a WAL failure: replaces the replies that wait for the ticket with `error`.
     pub fn ack_failed(&mut self, error: &Error) {
         let (from, before) = self.unacked;
         self.out.bytes.truncate(from);
@@ -952,17 +956,17 @@ impl Context {
 
     // ---- errors ---------------------------------------------------------------------------------
 
-    /// Writes why a command did not write its reply.
+    /// Writes the error reply of a failed command.
     pub fn write_stop(&mut self, stop: Stop) {
         match stop {
             Stop::Error(text) => self.out.error(&text),
             Stop::Failed(error) => self.write_failure(&error),
-            // Neither comes this far.
+            // Callers handle these two by rerunning the command.
             Stop::Lock | Stop::Hold(_) => self.out.error("ERR internal"),
         }
     }
 
-    /// Writes a refusal of the service.
+    /// Writes a service error as an error reply.
     pub fn write_failure(&mut self, error: &Error) {
         error.log("command failed");
         self.out

@@ -2,7 +2,7 @@
 
 use crate::service::DEFAULT_NAMESPACE;
 
-/// How many there are.
+/// Number of databases.
 pub const DATABASES: usize = 16;
 
 /// The name of the namespace of a database.

@@ -1,4 +1,4 @@
-//! The form of `DUMP` and `RESTORE`: a string of an RDB file with a foot.
+//! Payload format of `DUMP` and `RESTORE`: an RDB value followed by a footer.
 //!
 //! ```text
 //! payload := type u8 (0: string) | string | version u16 | crc64 u64        (little-endian)
@@ -6,15 +6,15 @@
 //! length  := 00xxxxxx | 01xxxxxx x | 0x80 u32 (big-endian) | 0x81 u64 (big-endian)
 //! ```
 //!
-//! What we write is the plain form only; what Redis writes is read in every form. The checksum is
-//! CRC-64 of Jones over everything before it.
+//! FirnDB writes strings only in the plain encoding, and reads every encoding that Redis writes. The checksum is
+//! CRC-64/Jones over all preceding bytes.
 
 use crate::data::rdb::{Budget, Object};
 
-/// The version of RDB that we write: Redis 5 and later read it.
+/// The RDB version that FirnDB writes. Redis 5 and later can read it.
 const VERSION: u16 = 9;
 
-const BAD_FOOT: &str = "ERR DUMP payload version or checksum are wrong";
+const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const BAD_DATA: &str = "ERR Bad data format";
 
 /// Writes a length.
@@ -29,7 +29,7 @@ pub(crate) fn put_length(out: &mut Vec<u8>, len: usize) {
     }
 }
 
-/// Writes a number in the form of a length.
+/// Writes an integer in the length encoding.
 pub(crate) fn put_number(out: &mut Vec<u8>, number: u64) {
     match u32::try_from(number) {
         Ok(len) => put_length(out, len as usize),
@@ -40,13 +40,13 @@ pub(crate) fn put_number(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Writes a string in its plain form.
+/// Writes a string in the plain encoding.
 pub(crate) fn put_string(out: &mut Vec<u8>, value: &[u8]) {
     put_length(out, value.len());
     out.extend_from_slice(value);
 }
 
-/// Adds the foot.
+/// Appends the footer: RDB version and checksum.
 pub fn seal(mut out: Vec<u8>) -> Vec<u8> {
     out.extend_from_slice(&VERSION.to_le_bytes());
     let crc = crc64(0, &out);
@@ -54,26 +54,26 @@ pub fn seal(mut out: Vec<u8>) -> Vec<u8> {
     out
 }
 
-/// What is before the foot, if that is sound.
+/// Verifies the checksum and returns a reader for the bytes before the footer.
 pub(crate) fn open(payload: &[u8]) -> Result<Reader<'_>, &'static str> {
     let Some((summed, crc)) = payload.split_last_chunk::<8>() else {
-        return Err(BAD_FOOT);
+        return Err(BAD_FOOTER);
     };
     let Some((body, _version)) = summed.split_last_chunk::<2>() else {
-        return Err(BAD_FOOT);
+        return Err(BAD_FOOTER);
     };
     match u64::from_le_bytes(*crc) == crc64(0, summed) {
         true => Ok(Reader(body)),
-        false => Err(BAD_FOOT),
+        false => Err(BAD_FOOTER),
     }
 }
 
-/// The value in a payload, whose strings have at most `most` bytes.
-pub fn restore(payload: &[u8], most: usize) -> Result<Object, &'static str> {
-    restore_within(payload, &mut Budget::new(most, usize::MAX))
+/// Decodes a payload whose strings have at most `max_bytes` bytes each.
+pub fn restore(payload: &[u8], max_bytes: usize) -> Result<Object, &'static str> {
+    restore_within(payload, &mut Budget::new(max_bytes, usize::MAX))
 }
 
-/// The value in a payload, if it fits the budget.
+/// Decodes a payload within a memory budget.
 pub(crate) fn restore_within(payload: &[u8], budget: &mut Budget) -> Result<Object, &'static str> {
     let mut reader = open(payload)?;
     let kind = reader.byte().ok_or(BAD_DATA)?;
@@ -84,7 +84,7 @@ pub(crate) fn restore_within(payload: &[u8], budget: &mut Budget) -> Result<Obje
     }
 }
 
-/// Reads what an RDB file is made of.
+/// Reads the primitive encodings of RDB.
 #[derive(Debug)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
         self.take(N)?.try_into().ok()
     }
 
-    /// A length whose first byte is known.
+    /// Reads the rest of a length that starts with the byte `first`.
     fn length(&mut self, first: u8) -> Option<usize> {
         let len = match first >> 6 {
             0 => u64::from(first & 0x3f),
@@ -124,13 +124,13 @@ impl<'a> Reader<'a> {
         usize::try_from(len).ok()
     }
 
-    /// A length.
+    /// Reads a length.
     pub(crate) fn len(&mut self) -> Option<usize> {
         let first = self.byte()?;
         self.length(first)
     }
 
-    /// A number that is written as a length.
+    /// Reads an integer in the length encoding.
     pub(crate) fn number(&mut self) -> Option<u64> {
         self.len().map(|len| len as u64)
     }
@@ -139,7 +139,7 @@ impl<'a> Reader<'a> {
         self.array().map(f64::from_le_bytes)
     }
 
-    /// A number as text with its length before it.
+    /// Reads a double in the old encoding: length-prefixed text.
     pub(crate) fn old_double(&mut self) -> Option<f64> {
         match self.byte()? {
             253 => Some(f64::NAN),
@@ -162,8 +162,8 @@ impl<'a> Reader<'a> {
         self.string(budget.string_bytes)
     }
 
-    /// A string of at most `most` bytes, in whatever form.
-    pub(crate) fn string(&mut self, most: usize) -> Option<Vec<u8>> {
+    /// Reads a string of at most `max_bytes` bytes, in any encoding.
+    pub(crate) fn string(&mut self, max_bytes: usize) -> Option<Vec<u8>> {
         let first = self.byte()?;
         let number = match first {
             0xc0 => i32::from(i8::from_le_bytes(self.array()?)),
@@ -173,11 +173,11 @@ impl<'a> Reader<'a> {
                 let first = self.byte()?;
                 let packed = self.length(first)?;
                 let first = self.byte()?;
-                let len = self.length(first).filter(|&len| len <= most)?;
+                let len = self.length(first).filter(|&len| len <= max_bytes)?;
                 return unpack(self.take(packed)?, len);
             }
             _ => {
-                let len = self.length(first).filter(|&len| len <= most)?;
+                let len = self.length(first).filter(|&len| len <= max_bytes)?;
                 return self.take(len).map(<[u8]>::to_vec);
             }
         };
@@ -185,9 +185,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Undoes LZF: runs of bytes, and references to what came before.
+/// Decompresses LZF data. Returns `None` unless the result has exactly `len` bytes.
 pub fn unpack(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
-    // No more than the packed bytes can make: a reference of three bytes makes 264.
+    // Bound the allocation by what the input can expand to: a 3-byte back-reference yields at most 264 bytes.
     let mut out: Vec<u8> = Vec::with_capacity(len.min(packed.len().saturating_mul(100)));
     while let Some((&control, rest)) = packed.split_first() {
         packed = rest;
@@ -218,7 +218,7 @@ pub fn unpack(mut packed: &[u8], len: usize) -> Option<Vec<u8>> {
     (out.len() == len).then_some(out)
 }
 
-/// The checksum of more bytes, behind those whose checksum is `crc`; that of none is 0.
+/// Extends the CRC-64 `crc` over `bytes`. The initial value is 0.
 pub fn crc64(crc: u64, bytes: &[u8]) -> u64 {
     const fn table() -> [u64; 256] {
         let mut table = [0; 256];
@@ -277,12 +277,15 @@ mod tests {
                 assert_eq!(restored, Ok(Object::Text(value.as_bytes().to_vec())));
             }
         }
-        // "aa", then nine bytes from one before: eleven in all.
+        // The literal "aa", then a back-reference of nine bytes at distance one.
         let packed = foot(b"\0\xc3\x06\x0b\x01aa\xe0\x00\x00".to_vec());
         assert_eq!(restore(&packed, 1_000), Ok(Object::Text(vec![b'a'; 11])));
         assert_eq!(restore(&packed, 10), Err(BAD_DATA));
-        assert_eq!(restore(b"\0\x01a\0\0\x01\0\0\0\0\0\0\0", 10), Err(BAD_FOOT));
-        assert_eq!(restore(b"", 10), Err(BAD_FOOT));
+        assert_eq!(
+            restore(b"\0\x01a\0\0\x01\0\0\0\0\0\0\0", 10),
+            Err(BAD_FOOTER)
+        );
+        assert_eq!(restore(b"", 10), Err(BAD_FOOTER));
     }
 
     proptest! {

@@ -1,5 +1,5 @@
-//! `OBJECT ENCODING`: how Redis 7.0 would keep a value. FirnDB keeps it otherwise; programs that ask get the answer
-//! that they know, by limits that `CONFIG SET` changes.
+//! `OBJECT ENCODING`: reports the encoding that Redis 7.0 would use. FirnDB stores values differently, but clients get
+//! the reply that they expect, based on thresholds that `CONFIG SET` can change.
 
 use crate::data::args::integer;
 use crate::data::collection::fields::Fields;
@@ -17,7 +17,7 @@ fn string(value: &[u8]) -> &'static str {
     }
 }
 
-/// Looks at as many elements as a compact form may have.
+/// Whether a collection fits a compact encoding. `limits` is the maximum number of elements and bytes per element.
 fn is_compact(
     s: &mut Context,
     limits: (u64, u64),
@@ -35,7 +35,7 @@ fn is_compact(
     Ok(fits)
 }
 
-/// The encoding of what is under a key.
+/// The encoding of the value at `key`.
 pub(crate) fn of(s: &mut Context, key: &[u8]) -> Result<Option<&'static str>, Stop> {
     let Some(found) = s.view(key)? else {
         return Ok(None);
@@ -54,7 +54,7 @@ pub(crate) fn of(s: &mut Context, key: &[u8]) -> Result<Option<&'static str>, St
         Type::Hash => {
             let hash = Fields(found);
             let (limits, count) = ((limit(0), limit(1)), hash.len());
-            // A value has a byte before it.
+            // Skip the tag byte of the stored value.
             let fits = is_compact(s, limits, count, |s, visit| {
                 hash.each(s, |name, value| {
                     Ok(visit(name, value.get(1..).unwrap_or_default()))

@@ -1,4 +1,4 @@
-//! Key events: what subscribers are told about writes.
+//! Keyspace notifications, and the messages and `MONITOR` entries that scripts emit.
 
 use std::borrow::Cow;
 
@@ -7,21 +7,21 @@ use firn_io::codec::{Reader, put_bytes};
 use crate::data::args::Args;
 use crate::message::{Message, SHARDED};
 
-/// A write that subscribers may be told of.
+/// A keyspace notification, or a script's message or command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The number of the database.
     pub db: usize,
-    /// Which flag of `notify-keyspace-events` asks for it.
+    /// The `notify-keyspace-events` flag that enables the event.
     pub class: u32,
-    /// What happened.
+    /// The event name, such as `del`.
     pub name: Cow<'static, str>,
-    /// To which key.
+    /// The affected key, or the encoded message or command.
     pub key: Vec<u8>,
 }
 
 impl Event {
-    /// A message of a script, for those who listen to a channel.
+    /// Wraps a message that a script published.
     pub(crate) fn of_message(message: Message<'_>) -> Self {
         let mut key = Vec::new();
         put_bytes(&mut key, message.channel);
@@ -34,7 +34,7 @@ impl Event {
         }
     }
 
-    /// The message, if it is one.
+    /// The published message, if this event carries one.
     pub fn message(&self) -> Option<Message<'_>> {
         let mut r = Reader::new(&self.key);
         let channel = r.bytes().filter(|_| self.class == notify::MESSAGE)?;
@@ -45,7 +45,7 @@ impl Event {
         })
     }
 
-    /// A command that a script runs, for those who look on.
+    /// Wraps a command that a script ran, for `MONITOR`.
     pub(crate) fn of_command(db: usize, args: Args<'_>) -> Self {
         let mut key = Vec::new();
         args.iter().for_each(|arg| put_bytes(&mut key, arg));
@@ -57,41 +57,41 @@ impl Event {
         }
     }
 
-    /// The arguments of that command, if it is one.
+    /// The arguments of a script's command, if this event carries one.
     pub fn command(&self) -> Option<impl Iterator<Item = &[u8]>> {
         let mut r = Reader::new(&self.key);
         (self.class == notify::COMMAND).then(|| std::iter::from_fn(move || r.bytes()))
     }
 }
 
-/// The flags that we have events for.
+/// The supported flags of `notify-keyspace-events`.
 pub mod notify {
-    /// Under the name of the key.
+    /// Publish on `__keyspace@<db>__:<key>`.
     pub const KEYSPACE: u32 = 1;
-    /// Under the name of the event.
+    /// Publish on `__keyevent@<db>__:<event>`.
     pub const KEYEVENT: u32 = 2;
     /// `del`, `expire`, `rename_from` and the like.
     pub const GENERIC: u32 = 4;
-    /// Of strings.
+    /// String commands.
     pub const STRING: u32 = 8;
-    /// Of lists.
+    /// List commands.
     pub const LIST: u32 = 16;
-    /// Of sets.
+    /// Set commands.
     pub const SET: u32 = 32;
-    /// Of hashes.
+    /// Hash commands.
     pub const HASH: u32 = 64;
-    /// Of sorted sets.
+    /// Sorted set commands.
     pub const SORTED_SET: u32 = 128;
-    /// No event: a message that a script has published.
+    /// Internal: a message that a script published.
     pub const MESSAGE: u32 = 1 << 31;
-    /// No event: a command that a script has run.
+    /// Internal: a command that a script ran.
     pub const COMMAND: u32 = 1 << 30;
     /// `expired`.
     pub const EXPIRED: u32 = 1 << 8;
-    /// Of streams.
+    /// Stream commands.
     pub const STREAM: u32 = 1 << 10;
-    /// A key that was not there.
+    /// Creation of a key.
     pub const NEW: u32 = 1 << 13;
-    /// What the letter `A` stands for: everything but `K`, `E`, `m` and `n`.
+    /// The alias `A`: every flag but `K`, `E`, `m` and `n`.
     pub const ALL: u32 = 0xffc & !(1 << 12);
 }

@@ -1,9 +1,8 @@
-//! Deletes fields of hashes that have expired.
+//! Background deletion of expired hash fields.
 //!
-//! Nobody is answered with them from the moment on at which they expire. But the hash counts them until they are
-//! deleted, and their space is taken. So every second it is looked which are due
-//! ([`crate::data::collection::due`]); in a cluster the node that leads does this. A crash between the deletion of a
-//! field and that of its row does no harm: it is looked at once more.
+//! Reads never return an expired field, but it counts towards the hash's length and takes space until it is deleted. So
+//! the TTL index ([`crate::data::collection::due`]) is scanned every second, in a cluster by the leader. A crash
+//! between deleting a field and deleting its index entry is harmless: the field is checked again.
 
 use std::collections::BTreeMap;
 
@@ -17,28 +16,28 @@ use crate::service::Core;
 use crate::store::Place;
 use crate::txn::{Batch, namespace_of_rows};
 
-/// Fields that are deleted at a time.
-const TOGETHER: usize = 5_000;
-/// Hashes that are written at a time.
-const HASHES: usize = 200;
-/// The clocks of two leaders differ by less.
-const LATER_MS: u64 = 1_000;
+/// Maximum index entries per namespace in one pass.
+const BATCH_SIZE: usize = 5_000;
+/// Maximum hashes per transaction.
+const HASHES_PER_TXN: usize = 200;
+/// Delay after expiry before a field is deleted. Must exceed the clock skew between two leaders.
+const MAX_CLOCK_SKEW_MS: u64 = 1_000;
 
-/// What is due in a namespace.
+/// The expired fields of one namespace.
 struct Due {
     rows: Place,
     namespace: String,
-    /// The rows that say so.
+    /// Keys of the index entries.
     keys: Vec<Vec<u8>>,
-    /// Fields by the keys of their hashes.
+    /// Expired fields, grouped by the key of their hash.
     fields: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
 }
 
 impl Core {
-    /// Deletes fields whose time has come; whether there may be more.
+    /// Deletes a batch of expired fields. Returns whether more may remain.
     ///
     /// # Errors
-    /// What keeps the store from reading or writing.
+    /// The store cannot read or write.
     pub async fn fade(&self) -> Result<bool> {
         if self.inner.store.node().is_some_and(|node| !node.leads()) {
             return Ok(false);
@@ -47,18 +46,18 @@ impl Core {
         let all = self.blocking(move || core.due()).await?;
         let mut is_full = false;
         for due in all {
-            is_full |= due.keys.len() == TOGETHER;
+            is_full |= due.keys.len() == BATCH_SIZE;
             let purge = due.fields.into_iter().map(|(key, mut fields)| {
                 let mut words = vec![b"firn.hpurge".to_vec(), key];
                 words.append(&mut fields);
                 words
             });
             let all: Vec<_> = purge.collect();
-            // Each is one write, however many hashes.
-            for some in all.chunks(HASHES) {
+            // Each chunk is one transaction.
+            for some in all.chunks(HASHES_PER_TXN) {
                 let service = self.serve(Caller::ANYBODY);
                 let purged = service.command(&due.namespace, some).await;
-                // There may be something else under a key by now.
+                // Ignore client errors: a key may hold another type by now.
                 if let Err(error) = purged
                     && error.code.http_status() >= 500
                 {
@@ -80,7 +79,7 @@ impl Core {
     }
 
     fn due(&self) -> Result<Vec<Due>> {
-        let (start, end) = due::before(self.time_ms().saturating_sub(LATER_MS));
+        let (start, end) = due::before(self.time_ms().saturating_sub(MAX_CLOCK_SKEW_MS));
         let db = self.engine();
         let (namespaces, mut all) = (db.namespaces(), Vec::new());
         for rows in &namespaces {
@@ -97,7 +96,7 @@ impl Core {
                     ..ScanOptions::all()
                 },
             )?;
-            while keys.len() < TOGETHER && scan.next()? {
+            while keys.len() < BATCH_SIZE && scan.next()? {
                 if let Some((key, field)) = due::read(scan.key(), scan.value()) {
                     fields.entry(key.to_vec()).or_default().push(field.to_vec());
                 }

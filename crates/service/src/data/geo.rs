@@ -1,7 +1,7 @@
-//! Places on Earth: sorted sets whose scores are places.
+//! Geospatial commands. A geospatial index is a sorted set whose scores are geohashes.
 //!
-//! A score has 52 bits, those of latitude and longitude in turn, so that near places are often near in order. What lies
-//! within a circle or a box is looked for in the few cells that cover it.
+//! A score interleaves 26 bits each of longitude and latitude, so nearby points usually have nearby scores. A search by
+//! circle or box scans the few geohash cells that cover the shape.
 
 use std::ops::Bound;
 
@@ -12,16 +12,16 @@ use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::strings::int;
 use crate::data::zset::{AddOptions, add, float, replace};
 
-/// Bits of each coordinate.
+/// Bits per coordinate.
 const BITS: u32 = 26;
 const LONGITUDES: (f64, f64) = (-180.0, 180.0);
 const LATITUDES: (f64, f64) = (-85.051_128_78, 85.051_128_78);
-/// In meters, as Redis has it.
+/// The Earth's radius in meters, as Redis defines it.
 const RADIUS: f64 = 6_372_797.560_856;
-/// The same, by a map whose meridians are parallel.
+/// Half the length of the equator in the Mercator projection, in meters.
 const HALF_EQUATOR: f64 = 20_037_726.37;
-/// A cell and those around it, to the east and to the north, in the order in which a search looks into them.
-const AROUND: [(i64, i64); 9] = [
+/// Offsets (east, north) of a cell and its eight neighbors, in search order.
+const NEIGHBORS: [(i64, i64); 9] = [
     (0, 0),
     (0, 1),
     (0, -1),
@@ -34,15 +34,15 @@ const AROUND: [(i64, i64); 9] = [
 ];
 
 /// Longitude and latitude.
-type Place = (f64, f64);
+type Point = (f64, f64);
 
-fn part(value: f64, (least, most): (f64, f64), bits: u32) -> u64 {
+fn part(value: f64, (min, max): (f64, f64), bits: u32) -> u64 {
     let cells = (1_u64 << bits) as f64;
-    let at = (value - least) / (most - least) * cells;
+    let at = (value - min) / (max - min) * cells;
     (at.max(0.0) as u64).min((1 << bits) - 1)
 }
 
-/// Every second bit, from the lowest on.
+/// Spreads the low 32 bits to the even bit positions.
 fn spread(mut bits: u64) -> u64 {
     for (shift, mask) in [
         (16, 0x0000_ffff_0000_ffff),
@@ -70,7 +70,7 @@ fn gather(mut bits: u64) -> u64 {
     bits
 }
 
-fn score_of((longitude, latitude): Place) -> f64 {
+fn score_of((longitude, latitude): Point) -> f64 {
     let (x, y) = (
         part(longitude, LONGITUDES, BITS),
         part(latitude, LATITUDES, BITS),
@@ -78,13 +78,13 @@ fn score_of((longitude, latitude): Place) -> f64 {
     (spread(x) << 1 | spread(y)) as f64
 }
 
-fn place_of(score: f64) -> Place {
+fn point_of(score: f64) -> Point {
     let bits = score as u64;
-    let middle = |cell: u64, (least, most): (f64, f64)| {
+    let middle = |cell: u64, (min, max): (f64, f64)| {
         let cells = (1_u64 << BITS) as f64;
-        let from = least + cell as f64 / cells * (most - least);
-        let to = least + (cell + 1) as f64 / cells * (most - least);
-        ((from + to) / 2.0).clamp(least, most)
+        let from = min + cell as f64 / cells * (max - min);
+        let to = min + (cell + 1) as f64 / cells * (max - min);
+        ((from + to) / 2.0).clamp(min, max)
     };
     (
         middle(gather(bits >> 1), LONGITUDES),
@@ -92,7 +92,7 @@ fn place_of(score: f64) -> Place {
     )
 }
 
-fn distance(a: Place, b: Place) -> f64 {
+fn distance(a: Point, b: Point) -> f64 {
     let (lat_a, lat_b) = (a.1.to_radians(), b.1.to_radians());
     let u = ((lat_b - lat_a) / 2.0).sin();
     let v = ((b.0.to_radians() - a.0.to_radians()) / 2.0).sin();
@@ -104,17 +104,17 @@ fn distance(a: Place, b: Place) -> f64 {
     2.0 * RADIUS * haversine.sqrt().asin()
 }
 
-/// A coordinate with 17 digits behind the point, less the zeros at the end.
+/// Writes a coordinate with 17 decimal places, without trailing zeros.
 fn write_coordinate(s: &mut Context, value: f64) {
     let text = format!("{value:.17}");
     let text = text.trim_end_matches('0').trim_end_matches('.');
     s.out.double_of(text);
 }
 
-fn write_place(s: &mut Context, place: Place) {
+fn write_point(s: &mut Context, point: Point) {
     s.out.array(2);
-    write_coordinate(s, place.0);
-    write_coordinate(s, place.1);
+    write_coordinate(s, point.0);
+    write_coordinate(s, point.1);
 }
 
 fn unit(text: &[u8]) -> Result<f64, Stop> {
@@ -129,15 +129,15 @@ fn unit(text: &[u8]) -> Result<f64, Stop> {
     }
 }
 
-fn place(args: Args<'_>, at: usize) -> Result<Place, Stop> {
+fn point(args: Args<'_>, at: usize) -> Result<Point, Stop> {
     let number = |at| float(args.get(at)).ok_or(refuse("ERR value is not a valid float"));
-    let place = (number(at)?, number(at + 1)?);
-    let is_within = |value: f64, (least, most): (f64, f64)| (least..=most).contains(&value);
-    match is_within(place.0, LONGITUDES) && is_within(place.1, LATITUDES) {
-        true => Ok(place),
+    let point = (number(at)?, number(at + 1)?);
+    let is_within = |value: f64, (min, max): (f64, f64)| (min..=max).contains(&value);
+    match is_within(point.0, LONGITUDES) && is_within(point.1, LATITUDES) {
+        true => Ok(point),
         false => Err(refuse_with(format!(
             "ERR invalid longitude,latitude pair {:.6},{:.6}",
-            place.0, place.1
+            point.0, point.1
         ))),
     }
 }
@@ -159,14 +159,18 @@ pub(crate) fn geoadd(s: &mut Context, args: Args<'_>) -> Done {
     }
     let mut members = Vec::new();
     for at in (0..triples.len()).step_by(3) {
-        members.push((score_of(place(triples, at)?), triples.get(at + 2)));
+        members.push((score_of(point(triples, at)?), triples.get(at + 2)));
     }
     add(s, args.get(1), &members, options)
 }
 
-fn where_is(s: &mut Context, set: Option<&Scored>, member: &[u8]) -> Result<Option<Place>, Stop> {
+fn position_of(
+    s: &mut Context,
+    set: Option<&Scored>,
+    member: &[u8],
+) -> Result<Option<Point>, Stop> {
     match set {
-        Some(set) => Ok(set.score(s, member)?.map(place_of)),
+        Some(set) => Ok(set.score(s, member)?.map(point_of)),
         None => Ok(None),
     }
 }
@@ -176,8 +180,8 @@ pub(crate) fn geopos(s: &mut Context, args: Args<'_>) -> Done {
     let members = args.from(2);
     s.out.array(members.len());
     for member in members.iter() {
-        match where_is(s, set.as_ref(), member)? {
-            Some(place) => write_place(s, place),
+        match position_of(s, set.as_ref(), member)? {
+            Some(point) => write_point(s, point),
             None => s.out.null_array(),
         }
     }
@@ -190,18 +194,18 @@ pub(crate) fn geohash(s: &mut Context, args: Args<'_>) -> Done {
     let members = args.from(2);
     s.out.array(members.len());
     for member in members.iter() {
-        let Some((longitude, latitude)) = where_is(s, set.as_ref(), member)? else {
+        let Some((longitude, latitude)) = position_of(s, set.as_ref(), member)? else {
             s.out.null();
             continue;
         };
-        // The usual one has all latitudes.
+        // A standard geohash covers latitudes from -90 to 90, unlike a score.
         let (x, y) = (
             part(longitude, LONGITUDES, BITS),
             part(latitude, (-90.0, 90.0), BITS),
         );
         let bits = spread(x) << 1 | spread(y);
         let letter = |i: u32| match i {
-            // There are 52 bits, and 55 in the text.
+            // Eleven characters hold 55 bits, but a score has only 52.
             10 => 0,
             i => (bits >> (52 - (i + 1) * 5) & 31) as usize,
         };
@@ -218,8 +222,8 @@ pub(crate) fn geodist(s: &mut Context, args: Args<'_>) -> Done {
         _ => return Err(SYNTAX),
     };
     let set = Scored::view(s, args.get(1))?;
-    let from = where_is(s, set.as_ref(), args.get(2))?;
-    let to = where_is(s, set.as_ref(), args.get(3))?;
+    let from = position_of(s, set.as_ref(), args.get(2))?;
+    let to = position_of(s, set.as_ref(), args.get(3))?;
     match from.zip(to) {
         Some((from, to)) => write_distance(s, distance(from, to) / unit),
         None => s.out.null(),
@@ -242,7 +246,7 @@ enum Shape {
 
 #[derive(Clone, Debug)]
 struct Search<'a> {
-    center: Option<Place>,
+    center: Option<Point>,
     shape: Option<Shape>,
     unit: f64,
     with_dist: bool,
@@ -250,14 +254,14 @@ struct Search<'a> {
     with_coord: bool,
     count: u64,
     any: bool,
-    /// Whether the nearest come first, or last.
+    /// `Some(true)` for `ASC`, `Some(false)` for `DESC`.
     nearest_first: Option<bool>,
     store: Option<&'a [u8]>,
     store_dist: bool,
 }
 
 impl Shape {
-    /// How far north and east it goes from its center, in meters.
+    /// Extent from the center to the north and to the east, in meters.
     fn half(self) -> (f64, f64) {
         match self {
             Self::Circle(radius) => (radius, radius),
@@ -265,21 +269,21 @@ impl Shape {
         }
     }
 
-    /// How far a place is from the center, if it is inside.
-    fn has(self, center: Place, place: Place) -> Option<f64> {
-        let far = distance(center, place);
+    /// Distance in meters from `center` to the point, if the point is inside the shape.
+    fn has(self, center: Point, point: Point) -> Option<f64> {
+        let far = distance(center, point);
         let is_inside = match self {
             Self::Circle(radius) => far <= radius,
             Self::Box(width, height) => {
-                let north = distance((center.0, place.1), center);
-                let east = distance((center.0, place.1), place);
+                let north = distance((center.0, point.1), center);
+                let east = distance((center.0, point.1), point);
                 north <= height / 2.0 && east <= width / 2.0
             }
         };
         is_inside.then_some(far)
     }
 
-    /// Bits of cells that are about as large as it is. Redis chooses the same, so what is found has the same order.
+    /// Bits per coordinate for cells about the size of the shape. Matches Redis, so unsorted results have its order.
     fn bits(self, latitude: f64) -> u32 {
         let mut size = match self {
             Self::Circle(radius) => radius,
@@ -293,7 +297,7 @@ impl Shape {
             size *= 2.0;
             bits += 1;
         }
-        // They are narrow near the poles.
+        // Cells get narrower near the poles.
         bits -= match latitude.abs() {
             80.0.. => 2,
             66.0.. => 1,
@@ -302,12 +306,12 @@ impl Shape {
         bits.clamp(1, BITS as i32) as u32
     }
 
-    /// The cells that cover it, as scores from and to: the one of the center, and those around that it reaches into.
-    fn cells(self, center: Place) -> Vec<(f64, f64)> {
+    /// Score ranges of the cells that cover the shape: the center's cell and the neighbors that the shape overlaps.
+    fn cells(self, center: Point) -> Vec<(f64, f64)> {
         let (north, east) = self.half();
         let degrees = (north / RADIUS).to_degrees();
         let (south, north) = (center.1 - degrees, center.1 + degrees);
-        // Longitudes are nearest to each other where it is farthest from the equator.
+        // The shape spans the most degrees of longitude at the latitude farthest from the equator.
         let farthest = south.abs().max(north.abs()).min(89.9).to_radians();
         let degrees = (east / RADIUS / farthest.cos()).to_degrees();
         let has_pole = north >= 89.9 || south <= -89.9;
@@ -333,14 +337,14 @@ impl Shape {
             let mut cells = Vec::new();
             for y in rows.clone().take(4) {
                 for x in (first..first + columns.min(4)).map(|x| x % side) {
-                    let turn = AROUND.iter().position(|(east, north)| {
+                    let turn = NEIGHBORS.iter().position(|(east, north)| {
                         own.0.wrapping_add_signed(*east) % side == x
                             && own.1.checked_add_signed(*north) == Some(y)
                     });
                     cells.push((turn, spread(x) << 1 | spread(y)));
                 }
             }
-            // Larger ones if it goes beyond those around.
+            // Use larger cells if the shape extends beyond the eight neighbors.
             if bits > 1 && cells.iter().any(|(turn, _)| turn.is_none()) {
                 bits -= 1;
                 continue;
@@ -379,7 +383,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Reads options from `at` on. `is_old`: those of `GEORADIUS`, which has said center and radius before.
+    /// Parses options from `at` on. `is_old` selects the syntax of `GEORADIUS`, where center and radius come earlier.
     fn read(
         mut self,
         s: &mut Context,
@@ -416,14 +420,14 @@ impl<'a> Search<'a> {
                 b"storedist" if !is_old && may_store => self.store_dist = true,
                 b"frommember" if !is_old && left > 1 && self.center.is_none() => {
                     at += 1;
-                    self.center = where_is(s, set, args.get(at))?;
+                    self.center = position_of(s, set, args.get(at))?;
                     if self.center.is_none() && set.is_some() {
                         return Err(refuse("ERR could not decode requested zset member"));
                     }
                     self.center.get_or_insert((0.0, 0.0));
                 }
                 b"fromlonlat" if !is_old && left > 2 && self.center.is_none() => {
-                    self.center = Some(place(args, at + 1)?);
+                    self.center = Some(point(args, at + 1)?);
                     at += 2;
                 }
                 b"byradius" if !is_old && left > 2 && self.shape.is_none() => {
@@ -462,7 +466,7 @@ impl<'a> Search<'a> {
         for (from, to) in shape.cells(center) {
             let span = Span::Scores(Bound::Included(from), Bound::Excluded(to));
             set.each(s, &span, false, u64::MAX, |member, score| {
-                if let Some(far) = shape.has(center, place_of(score)) {
+                if let Some(far) = shape.has(center, point_of(score)) {
                     found.push((far, member.to_vec(), score));
                 }
                 Ok(!self.any || (found.len() as u64) < self.count)
@@ -521,7 +525,7 @@ impl<'a> Search<'a> {
                 s.out.int(*score as i64);
             }
             if self.with_coord {
-                write_place(s, place_of(*score));
+                write_point(s, point_of(*score));
             }
         }
         Ok(())
@@ -533,12 +537,12 @@ fn radius_search(s: &mut Context, args: Args<'_>, by_member: bool, may_store: bo
     let mut search = Search::new();
     let at = if by_member { 3 } else { 4 };
     if by_member {
-        search.center = where_is(s, set.as_ref(), args.get(2))?;
+        search.center = position_of(s, set.as_ref(), args.get(2))?;
         if search.center.is_none() && set.is_some() {
             return Err(refuse("ERR could not decode requested zset member"));
         }
     } else {
-        search.center = Some(place(args, 2)?);
+        search.center = Some(point(args, 2)?);
     }
     let radius = size(args.get(at), "radius")?;
     search.unit = unit(args.get(at + 1))?;
@@ -603,7 +607,7 @@ mod tests {
     fn places_come_back_and_cells_cover_what_is_near() {
         let palermo = (13.361_389, 38.115_556);
         assert_eq!(score_of(palermo), 3_479_099_956_230_698.0);
-        let back = place_of(score_of(palermo));
+        let back = point_of(score_of(palermo));
         assert!(distance(back, palermo) < 1.0);
         assert!((distance(palermo, (15.087_269, 37.502_669)) - 166_274.15).abs() < 1.0);
         for center in [
@@ -615,22 +619,22 @@ mod tests {
         ] {
             for radius in [10.0, 1e3, 1e5, 1e6, 3e7] {
                 let cells = Shape::Circle(radius).cells(center);
-                assert!(cells.len() <= AROUND.len());
+                assert!(cells.len() <= NEIGHBORS.len());
                 for angle in 0..36 {
                     let angle = f64::from(angle) * 10.0_f64.to_radians();
                     let far = (radius * 0.99 / RADIUS).to_degrees();
                     let latitude = center.1 + far * angle.sin();
                     let mut longitude = center.0 + far * angle.cos() / latitude.to_radians().cos();
                     longitude = (longitude + 540.0).rem_euclid(360.0) - 180.0;
-                    let place = (longitude, latitude);
+                    let point = (longitude, latitude);
                     if !(LATITUDES.0..LATITUDES.1).contains(&latitude)
-                        || distance(center, place) > radius
+                        || distance(center, point) > radius
                     {
                         continue;
                     }
-                    let score = score_of(place);
+                    let score = score_of(point);
                     let is_covered = cells.iter().any(|(from, to)| *from <= score && score < *to);
-                    assert!(is_covered, "{center:?} {radius} {place:?}");
+                    assert!(is_covered, "{center:?} {radius} {point:?}");
                 }
             }
         }

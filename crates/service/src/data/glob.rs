@@ -1,18 +1,18 @@
-//! Patterns of `KEYS`, `SCAN`, `PSUBSCRIBE` and `CONFIG GET`: `*`, `?`, `[a-z]`, `[^a]`, `\`.
+//! Glob patterns of `KEYS`, `SCAN`, `PSUBSCRIBE` and `CONFIG GET`: `*`, `?`, `[a-z]`, `[^a]`, `\`.
 //!
-//! What matches is what Redis matches, byte by byte; so nothing matches beyond a thousand stars. A star is retried from
-//! one place only, so that no pattern takes more than the product of both lengths.
+//! Matching is bytewise and follows Redis, including its limit of 1,000 stars. Only the last star is backtracked, so
+//! the cost is at most the product of the pattern length and the text length.
 
 use crate::data::stop::{Stop, refuse};
 
-/// Stars that a pattern may need.
-const MOST_STARS: usize = 1_000;
+/// A pattern that needs more stars matches nothing.
+const MAX_STARS: usize = 1_000;
 
-/// Steps that a [`Matcher`] may take before it has seen any text: some ten milliseconds.
+/// Initial step budget of a [`Matcher`]: about 10 ms of work.
 const BASE_STEPS: usize = 1 << 22;
-/// Steps that each byte of a short text adds. No pattern of up to this length can use more.
+/// Steps added to the budget per byte of text. No pattern of up to this length can use more.
 const STEPS_PER_BYTE: usize = 256;
-/// Bytes of a text beyond these add only [`STEPS_PER_LATE_BYTE`].
+/// Each byte of a text beyond this length adds only [`STEPS_PER_LATE_BYTE`].
 const SHORT_TEXT_BYTES: usize = 64 << 10;
 const STEPS_PER_LATE_BYTE: usize = 32;
 
@@ -48,10 +48,10 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_within(pattern, text, &mut { usize::MAX }) == Some(true)
 }
 
-/// Takes one of `steps_left` for each byte of the pattern that it examines. `None`: there are none left.
+/// Matches `text`, spending one of `steps_left` per pattern byte examined. Returns `None` if the steps run out.
 fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut usize) -> Option<bool> {
     let (mut p, mut t) = (0, 0);
-    // Where to go on when it does not match: behind the last star, and one byte later.
+    // Where to resume after a mismatch: the pattern offset after the last star, and the text offset last tried there.
     let mut retry: Option<(usize, usize)> = None;
     let mut stars = 0;
     loop {
@@ -65,7 +65,7 @@ fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut usize) -> Option
             }
             retry = Some((p, t));
             stars += 1;
-            if stars > MOST_STARS {
+            if stars > MAX_STARS {
                 return Some(false);
             }
             continue;
@@ -105,7 +105,7 @@ fn one(pattern: &[u8], byte: u8) -> (usize, bool) {
     }
 }
 
-/// `[...]`, of which a missing end is forgiven.
+/// Matches a character class `[...]`. The closing bracket may be missing.
 fn class(pattern: &[u8], byte: u8) -> (usize, bool) {
     let mut at = 1;
     let negated = pattern.get(at) == Some(&b'^');
@@ -136,7 +136,7 @@ fn class(pattern: &[u8], byte: u8) -> (usize, bool) {
     (at, found != negated)
 }
 
-/// The bytes that everything that matches begins with, and whether nothing else is asked for.
+/// Returns the literal prefix that all matches share, and whether the pattern is exactly that prefix and a `*`.
 pub fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
     let mut prefix = Vec::new();
     let mut rest = pattern;
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn there_is_a_limit_to_stars() {
         let matches_with = |stars: usize| matches("*?".repeat(stars).as_bytes(), &[b'a'; 5_000]);
-        assert!(matches_with(MOST_STARS) && !matches_with(MOST_STARS + 1));
+        assert!(matches_with(MAX_STARS) && !matches_with(MAX_STARS + 1));
     }
 
     #[test]

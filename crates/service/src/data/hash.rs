@@ -1,7 +1,7 @@
-//! Commands on hashes.
+//! Hash commands.
 //!
-//! The value of a field begins with a byte: 0, or 1 and when the field expires (u64, Unix milliseconds). Then there is
-//! a row that has it deleted ([`due`]), and the hash has a 1 as its meta.
+//! A stored field value starts with a tag byte: 0, or 1 followed by the expiry time (u64, Unix milliseconds). A field
+//! that expires also has an entry in the TTL index ([`due`]), and its hash's `meta` is the byte 1.
 
 use firn_io::codec::{get_u64, put_u8, put_u64};
 
@@ -19,10 +19,10 @@ use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::strings::int;
 use crate::store::Place;
 
-/// How often a field is drawn until there is one that has not expired.
-const DRAWS: usize = 100;
+/// Maximum attempts of `HRANDFIELD` to pick a field that has not expired.
+const MAX_RANDOM_ATTEMPTS: usize = 100;
 
-/// The value in what is stored of a field, if the field has not expired.
+/// Decodes a stored field value. Returns `None` if the field has expired.
 pub(crate) fn value_of(stored: &[u8], now_ms: u64) -> Option<&[u8]> {
     match stored.split_first()? {
         (0, value) => Some(value),
@@ -33,7 +33,7 @@ pub(crate) fn value_of(stored: &[u8], now_ms: u64) -> Option<&[u8]> {
     }
 }
 
-/// When the field expires.
+/// The expiry time in a stored field value, in Unix milliseconds.
 pub(crate) fn expiry_of(stored: &[u8]) -> Option<u64> {
     match stored.split_first()? {
         (1, rest) => get_u64(rest, 0),
@@ -63,7 +63,7 @@ pub(crate) fn view(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, Stop> 
     Fields::view(s, key, Type::Hash)
 }
 
-/// A field of a hash, if both are there.
+/// A field's value, if the hash and the field exist and the field has not expired.
 fn get(s: &mut Context, hash: Option<&Fields>, field: &[u8]) -> Result<Option<Vec<u8>>, Stop> {
     let Some(hash) = hash else {
         return Ok(None);
@@ -72,7 +72,7 @@ fn get(s: &mut Context, hash: Option<&Fields>, field: &[u8]) -> Result<Option<Ve
     Ok(found.and_then(|stored| value_of(&stored, now).map(<[u8]>::to_vec)))
 }
 
-/// The same, of a key that may hold something else.
+/// A field's value in the hash at `key`. Returns `None` instead of failing if the key has another type.
 pub(crate) fn field_of(s: &mut Context, key: &[u8], field: &[u8]) -> Result<Option<Vec<u8>>, Stop> {
     match view(s, key) {
         Ok(hash) => get(s, hash.as_ref(), field),
@@ -91,7 +91,7 @@ pub(crate) fn put(
     hash.put(s, field, &stored(value, None))
 }
 
-/// The field is about to be written without an expiry, or deleted.
+/// Removes a field's TTL index entry. Call before deleting the field or overwriting it without an expiry.
 fn forget_expiry(s: &mut Context, hash: &Fields, field: &[u8]) -> Done {
     if hash.0.meta.is_empty() {
         return Ok(());
@@ -102,7 +102,7 @@ fn forget_expiry(s: &mut Context, hash: &Fields, field: &[u8]) -> Done {
     }
 }
 
-/// A field that may expire.
+/// Writes a field with an optional expiry, unless it has already expired.
 pub(crate) fn put_expiring(
     s: &mut Context,
     hash: &mut Fields,
@@ -129,7 +129,7 @@ pub(crate) fn note_expiry(
     due::note(s, (&hash.0.key, field), old, at)
 }
 
-/// A hash has another key by now, or a copy: its fields expire there, too. `ns`: where it can be read.
+/// Indexes the expiring fields of a renamed or copied hash under its new key `to`. `hash` is read from `ns`.
 pub(crate) fn note_all(s: &mut Context, hash: Collection, ns: &Place, to: &[u8]) -> Done {
     if hash.kind != Type::Hash || hash.meta.is_empty() {
         return Ok(());
@@ -145,19 +145,19 @@ pub(crate) fn note_all(s: &mut Context, hash: Collection, ns: &Place, to: &[u8])
     Ok(())
 }
 
-/// Writes a field, which keeps its expiry.
+/// Writes a field and keeps its expiry.
 fn put_keeping(s: &mut Context, hash: &mut Fields, field: &[u8], value: &[u8]) -> Done {
     let (old, now) = (hash.get(s, field)?, s.time_ms());
     let expires_at = old.as_deref().and_then(expiry_of).filter(|at| *at > now);
     hash.put(s, field, &stored(value, expires_at)).map(drop)
 }
 
-/// All of it as `DUMP` writes it.
+/// Reads the whole hash for `DUMP`.
 pub(crate) fn object(s: &mut Context, hash: &Fields) -> Result<Object, Stop> {
     let all = hash.all(s)?;
     let now = s.time_ms();
     if all.iter().all(|(_, stored)| expiry_of(stored).is_none()) {
-        return Ok(Object::Hash(living(all, now)));
+        return Ok(Object::Hash(unexpired(all, now)));
     }
     let fields = all.into_iter().filter_map(|(field, stored)| {
         let value = value_of(&stored, now)?.to_vec();
@@ -170,10 +170,10 @@ pub(crate) fn all(s: &mut Context, hash: Option<&Fields>) -> Result<Vec<Pair>, S
     let Some(hash) = hash else {
         return Ok(Vec::new());
     };
-    Ok(living(hash.all(s)?, s.time_ms()))
+    Ok(unexpired(hash.all(s)?, s.time_ms()))
 }
 
-fn living(all: Vec<(Vec<u8>, Vec<u8>)>, now: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn unexpired(all: Vec<(Vec<u8>, Vec<u8>)>, now: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
     let value = |(field, stored): (Vec<u8>, Vec<u8>)| {
         value_of(&stored, now).map(|value| (field, value.to_vec()))
     };
@@ -359,7 +359,7 @@ pub(crate) fn hscan(s: &mut Context, args: Args<'_>) -> Done {
         Some(hash) => hash.page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = options.matching(living(found, s.time_ms()))?;
+    let found = options.matching(unexpired(found, s.time_ms()))?;
     let with_values = !options.has_flag;
     write_page(s, next, found.len() * if with_values { 2 } else { 1 });
     for (field, value) in &found {
@@ -376,11 +376,11 @@ pub(crate) fn hrandfield(s: &mut Context, args: Args<'_>) -> Done {
     if args.len() == 2 {
         let (now, mut found) = (s.time_ms(), None);
         if let Some(hash) = &hash {
-            // Those that have expired are deleted soon.
-            for _ in 0..DRAWS {
+            // Skip expired fields that are not deleted yet.
+            for _ in 0..MAX_RANDOM_ATTEMPTS {
                 found = hash.any(s)?;
-                let is_living = |(_, stored): &Pair| value_of(stored, now).is_some();
-                if found.as_ref().is_none_or(is_living) {
+                let is_unexpired = |(_, stored): &Pair| value_of(stored, now).is_some();
+                if found.as_ref().is_none_or(is_unexpired) {
                     break;
                 }
                 found = None;
@@ -404,7 +404,7 @@ pub(crate) fn hrandfield(s: &mut Context, args: Args<'_>) -> Done {
         Some(hash) => hash.often(s, count.unsigned_abs())?,
         None => Vec::new(),
     };
-    let found = living(found, s.time_ms());
+    let found = unexpired(found, s.time_ms());
     let is_nested = with_values && s.out.proto == Proto::V3;
     let each = if with_values && !is_nested { 2 } else { 1 };
     s.out.array(found.len() * each);

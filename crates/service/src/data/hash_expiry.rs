@@ -1,4 +1,4 @@
-//! Commands on fields of hashes that expire.
+//! Commands for the expiry of hash fields.
 
 use crate::data::args::Args;
 use crate::data::collection::due;
@@ -10,10 +10,10 @@ use crate::data::repeats::RepeatLimit;
 use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::strings::{Unit, int};
 
-/// No field expires later.
-const LATEST_MS: u64 = 1 << 46;
+/// Exclusive upper bound of a field's expiry time, in Unix milliseconds.
+const MAX_EXPIRY_MS: u64 = 1 << 46;
 
-/// The fields behind `FIELDS count`.
+/// Parses `FIELDS count` at `at` and returns the fields that follow.
 fn listed<'a>(args: Args<'a>, at: usize) -> Result<Args<'a>, Stop> {
     if !args.get(at).eq_ignore_ascii_case(b"fields") {
         return Err(refuse(
@@ -31,7 +31,7 @@ fn listed<'a>(args: Args<'a>, at: usize) -> Result<Args<'a>, Stop> {
     }
 }
 
-/// What was wanted of the expiry that a field has.
+/// Whether the option `NX`, `XX`, `GT` or `LT` allows changing the expiry from `old` to `new`.
 fn allows(condition: &[u8], old: Option<u64>, new: u64) -> bool {
     match condition {
         b"nx" => old.is_none(),
@@ -52,7 +52,7 @@ fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> Done {
     let at = given.checked_mul(ms);
     let at = at.and_then(|at| at.checked_add(if is_relative { now as i64 } else { 0 }));
     let at = at
-        .filter(|at| *at < LATEST_MS as i64)
+        .filter(|at| *at < MAX_EXPIRY_MS as i64)
         .ok_or(refuse("ERR invalid expire time"))? as u64;
     let condition = args.get(3).to_ascii_lowercase();
     let has_condition = matches!(condition.as_slice(), b"nx" | b"xx" | b"gt" | b"lt");
@@ -112,7 +112,7 @@ pub(crate) fn hpexpireat(s: &mut Context, args: Args<'_>) -> Done {
     expire(s, args, 1, false)
 }
 
-/// Deletes the fields among these that have expired.
+/// Deletes those of the given fields that have expired.
 pub(crate) fn purge(s: &mut Context, args: Args<'_>) -> Done {
     let (now, mut purged) = (s.time_ms(), 0);
     if let Some(mut hash) = fetch(s, args.get(1))? {
@@ -161,7 +161,7 @@ pub(crate) fn hpersist(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-fn tell_expiry(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) -> Done {
+fn write_expiry(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) -> Done {
     let (fields, now) = (listed(args, 2)?, s.time_ms());
     let hash = view(s, args.get(1))?;
     s.out.array(fields.len());
@@ -181,49 +181,49 @@ fn tell_expiry(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) 
 }
 
 pub(crate) fn httl(s: &mut Context, args: Args<'_>) -> Done {
-    tell_expiry(s, args, |at, now| at.saturating_sub(now).div_ceil(1_000))
+    write_expiry(s, args, |at, now| at.saturating_sub(now).div_ceil(1_000))
 }
 
 pub(crate) fn hpttl(s: &mut Context, args: Args<'_>) -> Done {
-    tell_expiry(s, args, |at, now| at.saturating_sub(now))
+    write_expiry(s, args, |at, now| at.saturating_sub(now))
 }
 
 pub(crate) fn hexpiretime(s: &mut Context, args: Args<'_>) -> Done {
-    tell_expiry(s, args, |at, _| at.div_ceil(1_000))
+    write_expiry(s, args, |at, _| at.div_ceil(1_000))
 }
 
 pub(crate) fn hpexpiretime(s: &mut Context, args: Args<'_>) -> Done {
-    tell_expiry(s, args, |at, _| at)
+    write_expiry(s, args, |at, _| at)
 }
 
-// ---- with reading and writing -------------------------------------------------------------------
+// ---- HSETEX, HGETEX, HGETDEL --------------------------------------------------------------------
 
-/// What becomes of the expiry of a field.
+/// A change to a field's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    /// It stays as it is.
+enum ExpiryChange {
+    /// Keep the current expiry.
     Keep,
-    /// It is taken away.
+    /// Remove the expiry.
     Persist,
-    /// It is this moment.
+    /// Expire at this time, in Unix milliseconds.
     At(u64),
 }
 
 /// The options before `FIELDS`.
 #[derive(Debug)]
 struct Options {
-    fate: Option<Fate>,
-    /// Whether the key must exist or must not.
+    change: Option<ExpiryChange>,
+    /// Whether the key must exist (`XX`) or must not (`NX`).
     key: Option<bool>,
-    /// The same of all fields.
+    /// Whether all fields must exist (`FXX`) or none may (`FNX`).
     fields: Option<bool>,
-    /// Where `FIELDS` stands.
+    /// Index of the argument `FIELDS`.
     at: usize,
 }
 
 impl Options {
     fn read(s: &Context, args: Args<'_>, command: &str) -> Result<Self, Stop> {
-        let (mut fate, mut key, mut fields, mut at) = (None, None, None, 2);
+        let (mut change, mut key, mut fields, mut at) = (None, None, None, 2);
         let writes = command == "hsetex";
         let set = |place: &mut Option<bool>, wanted| match place.replace(wanted) {
             None => Ok(()),
@@ -249,8 +249,8 @@ impl Options {
                     set(&mut fields, true)?;
                     None
                 }
-                b"keepttl" if writes => Some(Fate::Keep),
-                b"persist" if !writes => Some(Fate::Persist),
+                b"keepttl" if writes => Some(ExpiryChange::Keep),
+                b"persist" if !writes => Some(ExpiryChange::Persist),
                 _ => {
                     let unit = Unit::of(&option).filter(|_| at + 1 < args.len());
                     let unit = unit.ok_or(SYNTAX)?;
@@ -260,17 +260,17 @@ impl Options {
                     let value = int(args.get(at))?;
                     let moment = unit.moment(value, s.time_ms()).filter(|_| value >= 0);
                     let at = moment.map(|moment| moment.at_ms);
-                    let at = at.filter(|at| *at < LATEST_MS).ok_or_else(invalid)?;
-                    Some(Fate::At(at))
+                    let at = at.filter(|at| *at < MAX_EXPIRY_MS).ok_or_else(invalid)?;
+                    Some(ExpiryChange::At(at))
                 }
             };
-            if new.is_some() && std::mem::replace(&mut fate, new).is_some() {
+            if new.is_some() && std::mem::replace(&mut change, new).is_some() {
                 return Err(SYNTAX);
             }
             at += 1;
         }
         Ok(Self {
-            fate,
+            change,
             key,
             fields,
             at,
@@ -278,7 +278,7 @@ impl Options {
     }
 }
 
-/// The arguments behind `FIELDS count`, of which each field has so many.
+/// Returns the arguments after `FIELDS count`. Each field takes `each` arguments.
 fn counted(args: Args<'_>, at: usize, each: usize) -> Result<Args<'_>, Stop> {
     let (count, fields) = (int(args.get(at + 1))?, args.from(at + 2));
     match count > 0 && fields.len() as i64 == count.saturating_mul(each as i64) {
@@ -289,24 +289,29 @@ fn counted(args: Args<'_>, at: usize, each: usize) -> Result<Args<'_>, Stop> {
     }
 }
 
-/// Writes a field with another expiry, or removes it if that is over.
-fn decide(s: &mut Context, hash: &mut Fields, (field, value): (&[u8], &[u8]), fate: Fate) -> Done {
+/// Writes a field and updates its expiry. Removes the field if that expiry has passed.
+fn write_field(
+    s: &mut Context,
+    hash: &mut Fields,
+    (field, value): (&[u8], &[u8]),
+    change: ExpiryChange,
+) -> Done {
     let old = hash.get(s, field)?.as_deref().and_then(expiry_of);
-    let at = match fate {
-        Fate::At(at) => Some(at),
-        Fate::Keep => old,
-        Fate::Persist => None,
+    let at = match change {
+        ExpiryChange::At(at) => Some(at),
+        ExpiryChange::Keep => old,
+        ExpiryChange::Persist => None,
     };
     if at.is_some_and(|at| at <= s.time_ms()) {
         hash.remove(s, field)?;
         return Ok(());
     }
     hash.put(s, field, &stored(value, at))?;
-    match (fate, old) {
-        (Fate::At(_), _) => note_expiry(s, hash, field, old, at),
-        (Fate::Persist, Some(old)) => due::forget(s, (&hash.0.key, field), old),
-        // It was noted before.
-        (Fate::Keep | Fate::Persist, _) => Ok(()),
+    match (change, old) {
+        (ExpiryChange::At(_), _) => note_expiry(s, hash, field, old, at),
+        (ExpiryChange::Persist, Some(old)) => due::forget(s, (&hash.0.key, field), old),
+        // The TTL index is already up to date.
+        (ExpiryChange::Keep | ExpiryChange::Persist, _) => Ok(()),
     }
 }
 
@@ -323,18 +328,18 @@ pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> Done {
         s.check_size(&[], pairs.get(at + 1).len())?;
         if let Some(wanted) = options.fields {
             let found = hash.get(s, pairs.get(at))?;
-            let is_there = found.is_some_and(|stored| value_of(&stored, now).is_some());
-            is_refused |= is_there != wanted;
+            let exists = found.is_some_and(|stored| value_of(&stored, now).is_some());
+            is_refused |= exists != wanted;
         }
     }
     if !is_refused {
-        let fate = options.fate.unwrap_or(Fate::Persist);
+        let change = options.change.unwrap_or(ExpiryChange::Persist);
         for at in (0..pairs.len()).step_by(2) {
-            decide(s, &mut hash, (pairs.get(at), pairs.get(at + 1)), fate)?;
+            write_field(s, &mut hash, (pairs.get(at), pairs.get(at + 1)), change)?;
         }
         hash.store(s)?;
         s.event(notify::HASH, "hset", args.get(1));
-        if matches!(fate, Fate::At(_)) {
+        if matches!(change, ExpiryChange::At(_)) {
             s.event(notify::HASH, "hexpire", args.get(1));
         }
     }
@@ -357,14 +362,14 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> Done {
         let value = found.as_deref().and_then(|stored| value_of(stored, now));
         limit.add(value.map_or(0, <[u8]>::len))?;
         s.out.bulk_or_null(value);
-        if let (Some(value), Some(fate)) = (value, options.fate) {
-            decide(s, &mut hash, (field, value), fate)?;
+        if let (Some(value), Some(change)) = (value, options.change) {
+            write_field(s, &mut hash, (field, value), change)?;
             is_changed = true;
         }
     }
     if is_changed {
         hash.store(s)?;
-        let is_taken = options.fate == Some(Fate::Persist);
+        let is_taken = options.change == Some(ExpiryChange::Persist);
         let name = if is_taken { "hpersist" } else { "hexpire" };
         s.event(notify::HASH, name, args.get(1));
     }

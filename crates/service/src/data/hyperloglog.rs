@@ -1,7 +1,7 @@
-//! `PFADD`, `PFCOUNT`, `PFMERGE`: about how many different elements there were.
+//! HyperLogLog commands (`PFADD`, `PFCOUNT`, `PFMERGE`), which estimate the number of distinct elements.
 //!
-//! The value is a string in Redis's form, so that it can be taken over from there and back: 16 bytes of head (`HYLL`,
-//! the encoding, the last count), then 16,384 registers of 6 bits (dense) or their runs (sparse).
+//! The value is a string in Redis's format, so it can be moved to and from Redis: a 16-byte header (`HYLL`, the
+//! encoding, the cached count), then 16,384 registers, as 6 bits each (dense) or run-length encoded (sparse).
 
 use crate::data::args::Args;
 use crate::data::context::{Context, Found};
@@ -9,23 +9,23 @@ use crate::data::event::notify;
 use crate::data::stop::{Done, Stop, refuse};
 
 const REGISTERS: usize = 1 << 14;
-/// Bits of the hash that are left for a register.
+/// Hash bits that remain after the register index.
 const Q: usize = 50;
-const HEAD: usize = 16;
-const DENSE_BYTES: usize = HEAD + REGISTERS * 6 / 8;
-/// A longer sparse form is not worth it.
-const SPARSE_BYTES: usize = 3_000;
-/// In the place of a count that is not known.
+const HEADER_BYTES: usize = 16;
+const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
+/// Maximum size of the sparse encoding. A larger sketch is stored dense.
+const MAX_SPARSE_BYTES: usize = 3_000;
+/// Marks the cached count as invalid.
 const NO_COUNT: u64 = 1 << 63;
 
-const NOT_ONE: Stop = refuse("WRONGTYPE Key is not a valid HyperLogLog string value.");
+const NOT_A_SKETCH: Stop = refuse("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPT: Stop = refuse("INVALIDOBJ Corrupted HLL object detected");
 
-/// What has been seen.
+/// The registers, one per byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sketch(Vec<u8>);
 
-/// MurmurHash64A, by which Redis counts.
+/// MurmurHash64A with Redis's seed.
 fn hash(key: &[u8]) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
     let mut h = 0xadc8_3b19 ^ (key.len() as u64).wrapping_mul(M);
@@ -52,11 +52,11 @@ impl Sketch {
     }
 
     fn read(value: &[u8]) -> Result<Self, Stop> {
-        let is_one = value.len() >= HEAD && value.starts_with(b"HYLL") && value[4] <= 1;
-        if !is_one || value[4] == 0 && value.len() != DENSE_BYTES {
-            return Err(NOT_ONE);
+        let is_sketch = value.len() >= HEADER_BYTES && value.starts_with(b"HYLL") && value[4] <= 1;
+        if !is_sketch || value[4] == 0 && value.len() != DENSE_BYTES {
+            return Err(NOT_A_SKETCH);
         }
-        let body = &value[HEAD..];
+        let body = &value[HEADER_BYTES..];
         let mut registers = Vec::with_capacity(REGISTERS);
         if value[4] == 0 {
             for at in 0..REGISTERS {
@@ -111,7 +111,7 @@ impl Sketch {
                 }
             }
         }
-        (out.len() <= SPARSE_BYTES).then_some(out)
+        (out.len() <= MAX_SPARSE_BYTES).then_some(out)
     }
 
     fn dense(&self) -> Vec<u8> {
@@ -126,12 +126,12 @@ impl Sketch {
         out
     }
 
-    /// As it is stored, with the count in the head.
+    /// Encodes the sketch, with its count cached in the header.
     fn write(&self) -> Vec<u8> {
         self.write_with(self.sparse(), self.count())
     }
 
-    /// The same in place of `old`: dense stays dense, and the count is left to whoever wants to know it.
+    /// Encodes the sketch to replace `old`. A dense value stays dense, and the cached count is marked invalid.
     fn replace(&self, old: &[u8]) -> Vec<u8> {
         let is_dense = old.get(4) == Some(&0);
         self.write_with(self.sparse().filter(|_| !is_dense), NO_COUNT)
@@ -145,7 +145,7 @@ impl Sketch {
         out
     }
 
-    /// Adds an element; whether that changed anything.
+    /// Adds an element. Returns whether a register changed.
     fn add(&mut self, element: &[u8]) -> bool {
         let hash = hash(element);
         let register = &mut self.0[hash as usize % REGISTERS];
@@ -162,7 +162,7 @@ impl Sketch {
         }
     }
 
-    /// The estimate of Otmar Ertl, as Redis has it.
+    /// Estimates the cardinality with Otmar Ertl's method, as Redis does.
     fn count(&self) -> u64 {
         let m = REGISTERS as f64;
         let mut histogram = [0_u32; 64];
@@ -283,7 +283,7 @@ pub(crate) fn pfdebug(s: &mut Context, args: Args<'_>) -> Done {
         b"todense" => {
             let is_sparse = found.value[4] == 1;
             if is_sparse {
-                let mut dense = found.value[..HEAD].to_vec();
+                let mut dense = found.value[..HEADER_BYTES].to_vec();
                 dense[4] = 0;
                 dense.append(&mut sketch.dense());
                 s.put(key, &dense, found.expiry)?;
@@ -303,7 +303,7 @@ pub(crate) fn pfselftest(s: &mut Context, _: Args<'_>) -> Done {
             let error = (sketch.count() as f64 / f64::from(count) - 1.0).abs();
             if error > 0.05 || Sketch::read(&sketch.write())? != sketch {
                 return Err(refuse(
-                    "ERR TESTFAILED the count is too far from what was counted",
+                    "ERR TESTFAILED the estimate or the encoding is wrong",
                 ));
             }
         }

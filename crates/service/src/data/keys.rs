@@ -1,4 +1,4 @@
-//! Commands on keys, whatever their values: existence, expiry, names, walks, the whole database.
+//! Generic commands for keys of any type: existence, expiry, renaming, scans and whole-database operations.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -19,10 +19,10 @@ use crate::range::{Bounds, EntryRef, Steps, bounds_of};
 use crate::store::Place;
 
 const NO_SUCH_KEY: Stop = refuse("ERR no such key");
-/// `RANDOMKEY` picks one of so many that follow each other.
-const NEAR: usize = 64;
-/// `DBSIZE` counts exactly where there are about this many keys or fewer.
-const EXACT_COUNT: u64 = 1_000_000;
+/// `RANDOMKEY` picks one of this many consecutive keys.
+const SAMPLE_WINDOW: usize = 64;
+/// `DBSIZE` counts exactly if the estimated number of keys is at most this.
+const MAX_EXACT_COUNT: u64 = 1_000_000;
 
 // ---- existence ----------------------------------------------------------------------------------
 
@@ -61,7 +61,7 @@ pub(crate) fn type_of(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- expiry -------------------------------------------------------------------------------------
 
-/// The conditions of `EXPIRE` and its kin.
+/// The conditions of `EXPIRE` and its variants.
 #[derive(Clone, Copy, Debug, Default)]
 struct ExpireOptions {
     nx: bool,
@@ -98,7 +98,7 @@ impl ExpireOptions {
         Ok(options)
     }
 
-    /// A key without an expiry counts as one that expires after all others.
+    /// Whether the conditions allow the change. A key without an expiry counts as having an infinite TTL.
     fn allow(self, old: Option<Expiry>, new: Expiry) -> bool {
         match old {
             None => !self.xx && !self.gt,
@@ -227,13 +227,13 @@ pub(crate) fn persist(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- names --------------------------------------------------------------------------------------
 
-/// Moves a value; `None` if there is none, else whether it was moved.
+/// Renames a key. Returns `false` if the target exists and `replace` is not set. Fails if the source is missing.
 fn move_value(s: &mut Context, from: &[u8], to: &[u8], replace: bool) -> Result<bool, Stop> {
     let found = s.fetch(from)?.ok_or(NO_SUCH_KEY)?;
     if from == to {
         return Ok(replace);
     }
-    if !make_room(s, to, replace)? {
+    if !prepare_target(s, to, replace)? {
         return Ok(false);
     }
     match found.is_typed {
@@ -304,7 +304,7 @@ fn database_or_new(s: &Context, db: usize) -> Result<Place, Stop> {
     Ok(s.service().place_or_create(&database_name(db))?)
 }
 
-/// Does something in another database; it is given the client's own one.
+/// Calls `run` with another database selected, and passes it the client's own namespace.
 fn within<T>(
     s: &mut Context,
     (ns, db): (Place, usize),
@@ -341,8 +341,8 @@ pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// Whether a key may be written: it is free, or what was there is gone now.
-fn make_room(s: &mut Context, key: &[u8], replace: bool) -> Result<bool, Stop> {
+/// Prepares `key` to be overwritten by deleting any collection there. Returns `false` if it exists and not `replace`.
+fn prepare_target(s: &mut Context, key: &[u8], replace: bool) -> Result<bool, Stop> {
     match s.fetch(key)? {
         Some(_) if !replace => return Ok(false),
         Some(found) if found.is_typed => s.delete_found(key, &found)?,
@@ -358,14 +358,14 @@ fn copy_into(
     found: &Found,
     replace: bool,
 ) -> Result<bool, Stop> {
-    if !make_room(s, to, replace)? {
+    if !prepare_target(s, to, replace)? {
         return Ok(false);
     }
     match found.is_typed {
         true => {
             let original = Collection::of(from, found)?;
             original.copied(s, own, to)?.store(s, false)?;
-            // The rows of the copy cannot be read yet.
+            // Read the original, because the subkeys of the copy are not visible yet.
             hash::note_all(s, original, own, to)?;
         }
         false => s.put(to, &found.value, found.expiry)?,
@@ -373,10 +373,9 @@ fn copy_into(
     Ok(true)
 }
 
-// ---- walks --------------------------------------------------------------------------------------
+// ---- scans --------------------------------------------------------------------------------------
 
-/// Walks over a range, in order, until `visit` says no. Within a transaction what it wrote is
-/// there too.
+/// Visits the keys in a range until `visit` returns `false`. Inside a transaction, includes its own writes.
 pub(crate) fn walk(
     s: &Context,
     ns: &Place,
@@ -412,16 +411,16 @@ pub(crate) fn walk(
 pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> Done {
     let pattern = args.get(1);
     let (prefix, all) = glob::literal_prefix(pattern);
-    let most = max_request(s.service().limits());
+    let max_bytes = max_request(s.service().limits());
     let ns = s.ns.clone();
     let (mut found, mut bytes) = (Vec::new(), 0);
     let mut matcher = glob::Matcher::new(pattern);
     walk(s, &ns, bounds_of(&prefix), false, true, |met| {
         if all || matcher.matches(met.key)? {
             bytes += met.key.len() + 16;
-            if bytes > most {
+            if bytes > max_bytes {
                 return Err(refuse_with(format!(
-                    "ERR a reply of KEYS has at most {most} bytes: use SCAN"
+                    "ERR the reply of KEYS exceeds {max_bytes} bytes: use SCAN"
                 )));
             }
             found.push(met.key.to_vec());
@@ -447,7 +446,7 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> Done {
             bounds.0 = Bound::Excluded(after.to_vec());
         }
     }
-    let most = usize::try_from(s.service().limits().page_bytes).unwrap_or(usize::MAX);
+    let max_bytes = usize::try_from(s.service().limits().page_bytes).unwrap_or(usize::MAX);
     let ns = s.ns.clone();
     let (mut found, mut bytes, mut seen, mut last) = (Vec::new(), 0, 0, None);
     let mut more = false;
@@ -469,8 +468,8 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> Done {
             bytes += met.key.len() + 16;
             found.push(met.key.to_vec());
         }
-        if seen == options.count || bytes > most {
-            // Where the next page goes on, if there is anything left.
+        if seen == options.count || bytes > max_bytes {
+            // The next page, if there is one, starts after this key.
             last = Some(met.key.to_vec());
         }
         Ok(true)
@@ -500,8 +499,8 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> Done {
         s.out.null();
         return Ok(());
     };
-    // A point between the first and the last key, and a few steps from there: keys that stand
-    // close are found as often as those that stand alone, more or less.
+    // Seek to a random point between the first and the last key, then pick among the next few keys. This roughly evens
+    // out the odds of clustered and isolated keys.
     let common = first.iter().zip(&last).take_while(|(a, b)| a == b).count();
     let number = |key: &[u8]| {
         let bytes = key[common..].iter().copied().chain(std::iter::repeat(0));
@@ -515,12 +514,12 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> Done {
     let point = low + (u128::from(chance) % span) as u64;
     let mut from = first[..common].to_vec();
     from.extend((0..8).rev().map(|i| (point >> (8 * i)) as u8));
-    // A few keys from there on, and from the first one again if these are fewer.
+    // Collect candidates from that point on, wrapping around to the first key if there are too few.
     let mut near: Vec<Vec<u8>> = Vec::new();
     for start in [Bound::Included(from.clone()), Bound::Unbounded] {
         let is_second = start == Bound::Unbounded;
         walk(s, &ns, (start, Bound::Unbounded), false, true, |met| {
-            if near.len() == NEAR || is_second && met.key >= from.as_slice() {
+            if near.len() == SAMPLE_WINDOW || is_second && met.key >= from.as_slice() {
                 return Ok(false);
             }
             near.push(met.key.to_vec());
@@ -538,7 +537,7 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> Done {
     let ns = s.ns.clone();
     let about = s.service().approximate_count(&ns)?;
     let mut count = 0;
-    if about > EXACT_COUNT {
+    if about > MAX_EXACT_COUNT {
         count = about;
     } else {
         walk(
@@ -583,9 +582,9 @@ pub(crate) fn flushall(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-// ---- how a value is kept ------------------------------------------------------------------------
+// ---- OBJECT and MEMORY --------------------------------------------------------------------------
 
-/// Answers about a value, or null if there is none.
+/// Replies through `answer` if the key exists, and with null otherwise.
 fn about(
     s: &mut Context,
     args: Args<'_>,
@@ -637,14 +636,14 @@ pub(crate) fn memory_usage(s: &mut Context, args: Args<'_>) -> Done {
         return Err(SYNTAX);
     }
     match s.view(args.get(2))? {
-        // Key, value, and about what an entry takes beside them.
+        // Key, value, and the approximate overhead per entry.
         Some(found) => s.out.count(args.get(2).len() + found.value.len() + 24),
         None => s.out.null(),
     }
     Ok(())
 }
 
-/// Reads the number of a database.
+/// Parses a database index.
 pub(crate) fn database_index(text: &[u8]) -> Result<usize, Stop> {
     let index = integer(text).ok_or(NOT_AN_INTEGER)?;
     if i32::try_from(index).is_err() {

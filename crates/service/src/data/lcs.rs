@@ -6,22 +6,23 @@ use crate::data::stop::{Done, SYNTAX, refuse};
 use crate::data::strings::int;
 
 pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> Done {
-    let (mut wants_len, mut wants_places, mut with_len, mut least) = (false, false, false, 0);
+    let (mut wants_len, mut wants_indexes, mut with_len, mut min_match_len) =
+        (false, false, false, 0);
     let mut at = 3;
     while at < args.len() {
         match args.get(at).to_ascii_lowercase().as_slice() {
             b"len" => wants_len = true,
-            b"idx" => wants_places = true,
+            b"idx" => wants_indexes = true,
             b"withmatchlen" => with_len = true,
             b"minmatchlen" if at + 1 < args.len() => {
                 at += 1;
-                least = usize::try_from(int(args.get(at))?).unwrap_or(0);
+                min_match_len = usize::try_from(int(args.get(at))?).unwrap_or(0);
             }
             _ => return Err(SYNTAX),
         }
         at += 1;
     }
-    if wants_len && wants_places {
+    if wants_len && wants_indexes {
         return Err(refuse(
             "ERR If you want both the length and indexes, please just use IDX.",
         ));
@@ -37,8 +38,8 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> Done {
     }
     let (a, b) = (&both[0], &both[1]);
     let cells = (a.len() + 1).checked_mul(b.len() + 1);
-    let most = max_bulk(s.service().limits());
-    if cells.is_none_or(|cells| cells > most / 4) {
+    let max_bytes = max_bulk(s.service().limits());
+    if cells.is_none_or(|cells| cells > max_bytes / 4) {
         return Err(refuse(
             "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len",
         ));
@@ -61,7 +62,7 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> Done {
         s.out.count(len);
         return Ok(());
     }
-    // Backwards; each run is its end in both strings and its length.
+    // Backtrack through the table. Each run is (end in `a`, end in `b`, length).
     let (mut i, mut j) = (a.len(), b.len());
     let (mut text, mut runs) = (Vec::with_capacity(len), Vec::<(usize, usize, usize)>::new());
     while i > 0 && j > 0 {
@@ -78,12 +79,12 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> Done {
             j -= 1;
         }
     }
-    if !wants_places {
+    if !wants_indexes {
         text.reverse();
         s.out.bulk(&text);
         return Ok(());
     }
-    runs.retain(|(_, _, run)| *run >= least);
+    runs.retain(|(_, _, run)| *run >= min_match_len);
     s.out.map(2);
     s.out.bulk(b"matches");
     s.out.array(runs.len());

@@ -1,6 +1,6 @@
-//! Commands on lists.
+//! List commands.
 //!
-//! Those that wait for an element answer null here if there is none: the door waits, and runs them again.
+//! Blocking commands reply null here if there is no element. The front end then blocks the client and reruns them.
 
 use crate::data::args::Args;
 use crate::data::collection::lists::{End, List, range_of};
@@ -10,7 +10,7 @@ use crate::data::event::notify;
 use crate::data::stop::{Done, SYNTAX, Stop, refuse, refuse_with};
 use crate::data::strings::int;
 
-/// Reads for how long to wait: seconds, 0 for ever.
+/// Parses the timeout of a blocking command, in seconds. 0 means no timeout.
 pub(crate) fn timeout(text: &[u8]) -> Result<f64, Stop> {
     let bad = refuse("ERR timeout is not a float or out of range");
     let parsed = std::str::from_utf8(text)
@@ -31,7 +31,7 @@ fn end(text: &[u8]) -> Result<End, Stop> {
     }
 }
 
-/// Writes a list that has changed, and tells of its end.
+/// Stores a changed list and emits `event`, followed by `del` if the list is now empty.
 fn store(s: &mut Context, mut list: List, event: &'static str) -> Done {
     list.store(s)?;
     s.event(notify::LIST, event, &list.c.key);
@@ -50,9 +50,9 @@ fn name_of(end: End, left: &'static str, right: &'static str) -> &'static str {
 
 // ---- push ---------------------------------------------------------------------------------------
 
-fn push(s: &mut Context, args: Args<'_>, end: End, only_there: bool) -> Done {
+fn push(s: &mut Context, args: Args<'_>, end: End, must_exist: bool) -> Done {
     let list = List::fetch(s, args.get(1))?;
-    if list.is_none() && only_there {
+    if list.is_none() && must_exist {
         s.out.int(0);
         return Ok(());
     }
@@ -123,7 +123,7 @@ fn take(s: &mut Context, mut list: List, end: End, count: u64) -> Result<Vec<Vec
     Ok(taken)
 }
 
-/// Reads how many elements are wanted.
+/// Parses a non-negative count.
 pub(crate) fn count_of(text: &[u8]) -> Result<u64, Stop> {
     const NEGATIVE: Stop = refuse("ERR value is out of range, must be positive");
     let count = int(text).map_err(|_| NEGATIVE)?;
@@ -191,7 +191,7 @@ pub(crate) fn brpop(s: &mut Context, args: Args<'_>) -> Done {
     pop_first(s, args, End::Right)
 }
 
-/// The keys behind their number, and what follows them. `too_many`: what is said if there are fewer.
+/// Parses `numkeys` at `at`. Returns the keys and the remaining arguments, or `too_many` if keys are missing.
 pub(crate) fn counted_keys<'a>(
     args: Args<'a>,
     at: usize,
@@ -279,10 +279,10 @@ fn move_element(s: &mut Context, from: &[u8], to: &[u8], out: End, into: End) ->
 }
 
 impl Context {
-    /// Whether there is a value of such a type under a key.
+    /// Whether `key` holds a value of the type `name`, as `TYPE` spells it.
     ///
     /// # Errors
-    /// Those of a read.
+    /// The key cannot be read.
     pub fn holds(&mut self, key: &[u8], name: &str) -> Result<bool, Stop> {
         let found = self.view(key)?;
         Ok(found.is_some_and(|found| type_name(&found.value, found.is_typed) == name))
@@ -308,7 +308,7 @@ pub(crate) fn blmove(s: &mut Context, args: Args<'_>) -> Done {
     lmove(s, args)
 }
 
-// ---- cut ----------------------------------------------------------------------------------------
+// ---- remove -------------------------------------------------------------------------------------
 
 pub(crate) fn lrem(s: &mut Context, args: Args<'_>) -> Done {
     let count = int(args.get(2))?;
@@ -316,13 +316,13 @@ pub(crate) fn lrem(s: &mut Context, args: Args<'_>) -> Done {
         s.out.int(0);
         return Ok(());
     };
-    let most = if count == 0 {
+    let limit = if count == 0 {
         u64::MAX
     } else {
         count.unsigned_abs()
     };
     let from = if count < 0 { End::Right } else { End::Left };
-    let removed = list.remove(s, args.get(3), most, from)?;
+    let removed = list.remove(s, args.get(3), limit, from)?;
     s.out.number(removed);
     match removed {
         0 => Ok(()),
@@ -396,7 +396,7 @@ pub(crate) fn lrange(s: &mut Context, args: Args<'_>) -> Done {
 }
 
 pub(crate) fn lpos(s: &mut Context, args: Args<'_>) -> Done {
-    let (mut rank, mut count, mut most) = (1, None, 0);
+    let (mut rank, mut count, mut limit) = (1, None, 0);
     let options = args.from(3);
     for at in (0..options.len()).step_by(2) {
         if at + 1 == options.len() {
@@ -418,7 +418,7 @@ pub(crate) fn lpos(s: &mut Context, args: Args<'_>) -> Done {
             b"count" if value < 0 => return Err(refuse("ERR COUNT can't be negative")),
             b"count" => count = Some(value),
             b"maxlen" if value < 0 => return Err(refuse("ERR MAXLEN can't be negative")),
-            b"maxlen" => most = value as u64,
+            b"maxlen" => limit = value as u64,
             _ => return Err(SYNTAX),
         }
     }
@@ -430,11 +430,11 @@ pub(crate) fn lpos(s: &mut Context, args: Args<'_>) -> Done {
     let mut found = Vec::new();
     if let Some(list) = List::view(s, args.get(1))? {
         let (len, reverse) = (list.len(), rank < 0);
-        let most = if most == 0 { len } else { most.min(len) };
+        let limit = if limit == 0 { len } else { limit.min(len) };
         let (from, to) = if reverse {
-            (len - most, len - 1)
+            (len - limit, len - 1)
         } else {
-            (0, most - 1)
+            (0, limit - 1)
         };
         let mut all = Vec::new();
         let mut at = from;

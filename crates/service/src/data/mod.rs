@@ -1,32 +1,31 @@
-//! What the commands of Redis mean: on which values they work, what they answer, what is atomic.
+//! Semantics of the Redis commands: the data types, the replies, and atomicity.
 //!
-//! A door parses arguments and sends replies. A [`DataCommand`] runs on a [`Context`]; several of them that are one
-//! transaction are a [`Program`]. On a node of a cluster, commands that read and decide run where the cluster is led: a
-//! [`Call`] carries them there.
+//! A front end parses arguments and sends replies. A [`DataCommand`] runs on a [`Context`], and the commands of one
+//! transaction form a [`Program`]. In a cluster, read-modify-write commands are forwarded to the leader as a [`Call`].
 //!
-//! | Module | Owns |
+//! | Module | Contents |
 //! |---|---|
-//! | [`args`], [`reply`], [`stop`], [`event`] | what a command takes, answers, waits for, and tells others |
-//! | [`glob`], [`number`] | patterns, decimal fractions |
-//! | [`dump`], [`rdb`], `objects` | the form of `DUMP`, values of all types in it, and between it and the store |
-//! | [`databases`], [`ahead`] | numbered databases; `GET`s looked up together |
-//! | [`context`] | what commands run on |
-//! | [`command`] | what a command is, and how it is found |
+//! | [`args`], [`reply`], [`stop`], [`event`] | arguments, replies, errors and waits, keyspace notifications |
+//! | [`glob`], [`number`] | glob patterns, floating-point numbers |
+//! | [`dump`], [`rdb`], `objects` | the `DUMP` payload, RDB encodings, conversion to and from stored values |
+//! | [`databases`], [`ahead`] | numbered databases; prefetching for pipelined `GET`s |
+//! | [`context`] | the execution context of commands |
+//! | [`command`] | command specifications and lookup |
 //! | `page` | the options of scans |
 //! | `repeats` | the size limit of replies to requests that repeat a name |
-//! | [`overlay`] | what a transaction has written |
-//! | [`waiting`] | who waits for a key |
-//! | `sweep`, `fade` | collections whose head is gone; fields that have expired |
-//! | `renew` | a store that was made from a backup |
-//! | [`wrote`] | the versions of what one client wrote |
-//! | `encoding` | how Redis would keep a value |
-//! | `collection` | values that are no strings: where their elements are |
-//! | `strings`, `bits`, `hyperloglog`, `lcs`, `keys`, `own` | the commands on strings and on keys of all types |
-//! | `hash`, `hash_expiry`, `list`, `set`, `zset`, `geo`, `stream`, `sort` | those on collections |
-//! | [`table`] | the one table of them |
-//! | [`script`] | scripts in Lua |
-//! | [`program`], [`call`] | transactions, and where they run |
-//! | [`answer`] | commands for doors that do not speak the protocol of Redis |
+//! | [`overlay`] | the write set of a transaction |
+//! | [`waiting`] | clients blocked on keys |
+//! | `sweep`, `fade` | garbage collection of orphaned subkeys; deletion of expired hash fields |
+//! | `renew` | fix-ups after a restore from backup |
+//! | [`wrote`] | the versions that one client wrote |
+//! | `encoding` | `OBJECT ENCODING` |
+//! | `collection` | storage of collections |
+//! | `strings`, `bits`, `hyperloglog`, `lcs`, `keys`, `own` | string, generic and `FIRN.*` commands |
+//! | `hash`, `hash_expiry`, `list`, `set`, `zset`, `geo`, `stream`, `sort` | collection commands |
+//! | [`table`] | the command table |
+//! | [`script`] | Lua scripts |
+//! | [`program`], [`call`] | transactions, and forwarding to the leader |
+//! | [`answer`] | commands for front ends other than RESP |
 
 pub mod ahead;
 pub mod answer;

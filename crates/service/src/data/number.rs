@@ -1,16 +1,15 @@
-//! Decimal fractions as `INCRBYFLOAT` counts them.
+//! Extended-precision arithmetic for `INCRBYFLOAT` and `HINCRBYFLOAT`.
 //!
-//! Redis adds in the 80-bit format of x86 (64 bits of mantissa) and prints with at most 17 digits
-//! behind the point, without the zeros at the end; clients compare such texts. Rust has no such
-//! type, so [`Float`] holds a mantissa and an exponent and computes through whole numbers of any
-//! length, rounding to even where the hardware would. It is slow (microseconds) and used for this one
-//! command.
+//! Redis adds in the 80-bit format of x86 (a 64-bit mantissa) and prints up to 17 decimal places without trailing
+//! zeros. Clients compare that text. Rust has no such type, so [`Float`] holds a mantissa and an exponent and computes
+//! with big integers, rounding to even as the hardware does. An operation takes microseconds, so no other command uses
+//! it.
 
-/// Longest text that is read as a number.
+/// Text of this length or longer is not parsed as a number.
 const MAX_TEXT: usize = 5 * 1024;
-/// Digits behind the point in print.
+/// Decimal places in the output.
 const DIGITS: u32 = 17;
-/// Beyond this power of two there is only infinity.
+/// Magnitudes from this power of two on overflow to infinity.
 const MAX_EXPONENT: i64 = 16_384;
 
 /// A number: `mantissa * 2^exponent`. A mantissa that is not 0 has its highest bit set.
@@ -21,17 +20,17 @@ pub struct Float {
     exponent: i64,
 }
 
-/// What text may stand for.
+/// A parsed number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed {
-    /// A number.
+    /// A finite number.
     Finite(Float),
     /// Plus or minus infinity.
     Infinite,
 }
 
 impl Parsed {
-    /// Reads a decimal number. `None`: it is none, or out of range.
+    /// Parses a decimal number. Returns `None` if the text is invalid or out of range.
     pub fn read(text: &[u8]) -> Option<Self> {
         if text.len() >= MAX_TEXT {
             return None;
@@ -105,7 +104,7 @@ impl Parsed {
 }
 
 impl Float {
-    /// `whole * 2^exponent` and a little more if `sticky`, rounded to 64 bits.
+    /// Rounds `whole * 2^exponent` to a 64-bit mantissa. `sticky` means that nonzero lower bits were dropped.
     fn rounded(negative: bool, whole: &Big, exponent: i64, sticky: bool) -> Self {
         let bits = whole.bits();
         if bits == 0 {
@@ -175,7 +174,7 @@ impl Float {
         sum.is_finite().then_some(sum)
     }
 
-    /// Up to 17 digits behind the point, and none that say nothing.
+    /// Formats the number with up to 17 decimal places, without trailing zeros.
     pub fn print(self) -> String {
         let mut whole = Big::from(self.mantissa);
         let mut digits = if self.exponent >= 0 {
@@ -209,7 +208,7 @@ impl Float {
     }
 }
 
-/// A whole number of any length, the lowest 32 bits first, without zeros at the top.
+/// An unsigned big integer: 32-bit words, least significant first, without leading zero words.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Big(Vec<u32>);
 
@@ -309,7 +308,7 @@ impl Big {
         sum
     }
 
-    /// The difference to a smaller number.
+    /// Returns `self - smaller`, which must not be negative.
     fn minus(&self, smaller: &Self) -> Self {
         let mut difference = self.clone();
         difference.subtract(smaller);
@@ -330,10 +329,10 @@ impl Big {
         }
     }
 
-    /// Quotient and remainder. The time goes with the length of the quotient.
+    /// Returns quotient and remainder. Takes one step per bit of the quotient.
     fn divide(&self, divisor: &Self) -> (Self, Self) {
         let steps = (self.bits() + 1).saturating_sub(divisor.bits());
-        // What is left above has fewer bits than the divisor.
+        // The bits above `steps` are fewer than the divisor has, so they add nothing to the quotient.
         let mut rest = self.shifted_right(steps);
         let mut quotient = vec![0_u32; steps.div_ceil(32)];
         for at in (0..steps).rev() {

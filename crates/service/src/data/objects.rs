@@ -1,4 +1,4 @@
-//! Whole values, out of the store and into it: `DUMP`, `RESTORE`.
+//! `DUMP` and `RESTORE`: conversion between stored values and in-memory objects.
 
 use firn_api::code::Code;
 
@@ -21,7 +21,7 @@ use crate::service::Service;
 use crate::store::Place;
 use crate::txn::Frozen;
 
-/// What is under a key.
+/// Loads the whole value at `key`.
 pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, Stop> {
     let Some(found) = s.view(key)? else {
         return Ok(None);
@@ -65,7 +65,7 @@ pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, Stop> 
     }))
 }
 
-/// Writes a value under a key that is free.
+/// Stores a value at `key`, which must not exist.
 pub(crate) fn write(s: &mut Context, key: &[u8], object: &Object, expiry: Option<Expiry>) -> Done {
     match object {
         Object::Text(value) => s.put(key, value, expiry),
@@ -117,12 +117,12 @@ pub(crate) fn write(s: &mut Context, key: &[u8], object: &Object, expiry: Option
     }
 }
 
-/// Reads the collections of a namespace as they were at one instant, in the form of `DUMP`.
+/// Reads the collections of a namespace from a snapshot, as `DUMP` payloads.
 #[derive(Debug)]
 pub(crate) struct Shown(Box<Context>);
 
 impl Shown {
-    /// Those of `place` then.
+    /// Creates a reader for the namespace `place` at the snapshot `frozen`.
     pub(crate) fn then(service: &Service, place: &Place, frozen: Frozen) -> Self {
         let mut context = Context::new(service.clone(), &COMMANDS);
         context.ns = place.clone();
@@ -131,7 +131,7 @@ impl Shown {
         Self(Box::new(context))
     }
 
-    /// What is under a key.
+    /// The `DUMP` payload of `key`.
     pub(crate) fn of(&mut self, key: &[u8]) -> Result<Vec<u8>, Error> {
         let object = read(&mut self.0, key).map_err(|stop| match stop {
             Stop::Failed(error) => *error,
@@ -144,10 +144,10 @@ impl Shown {
 }
 
 impl Service {
-    /// What is under a key that holds no string: what it is, and what `DUMP` returns.
+    /// The type name and `DUMP` payload of the collection at `key`. `None` if the key is missing or holds a string.
     ///
     /// # Errors
-    /// The engine's.
+    /// The engine cannot read the collection.
     pub fn dumped(
         &self,
         place: &Place,
@@ -172,12 +172,12 @@ pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> Done {
 /// Decodes the payload of `RESTORE`, and gives up early on a value that no transaction could write.
 fn decode(s: &Context, payload: &[u8]) -> Result<Object, Stop> {
     let limits = s.service().limits();
-    let most = max_request(limits);
+    let max_bytes = max_request(limits);
     // The budget charges more for short elements than a transaction does.
-    let mut budget = Budget::new(max_bulk(limits), most.saturating_mul(3));
+    let mut budget = Budget::new(max_bulk(limits), max_bytes.saturating_mul(3));
     dump::restore_within(payload, &mut budget).map_err(|error| match budget.is_exceeded() {
         true => refuse_with(format!(
-            "ERR the payload expands to more than the {most} bytes that a transaction may write: add the elements in several commands"
+            "ERR the payload expands to more than the {max_bytes} bytes that a transaction may write: add the elements in several commands"
         )),
         false => refuse(error),
     })
@@ -191,7 +191,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> Done {
         match args.get(at).to_ascii_lowercase().as_slice() {
             b"replace" => replace = true,
             b"absttl" => absolute = true,
-            // Redis keeps one of them, by its policy.
+            // `IDLETIME` and `FREQ` exclude each other, as in Redis. Both are validated and ignored.
             b"idletime" if at + 1 < args.len() && !frequency => {
                 idle = true;
                 at += 1;

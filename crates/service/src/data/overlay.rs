@@ -1,10 +1,10 @@
-//! What a transaction has read and written so far.
+//! The write set and read cache of a transaction.
 //!
-//! Its commands see what they wrote. What they read stays as they read it: the same again for the next command, and the
-//! condition of the batch at the end ([`crate::data::context`]).
+//! Commands see the transaction's own writes. Reads are repeatable: a later command gets the same value, and the final
+//! batch is conditional on it ([`crate::data::context`]).
 //!
 //! While a savepoint is open, each write adds a record to an undo log. A rollback therefore costs as much as the writes
-//! that it takes back, whatever the size of the transaction. Reads are never taken back.
+//! that it undoes, whatever the size of the transaction. Reads are never undone.
 
 use std::collections::BTreeMap;
 
@@ -25,12 +25,12 @@ pub(crate) struct Slot {
     pub(crate) expiry: Option<Expiry>,
 }
 
-/// A key as it is.
+/// The entry that a read found under a key.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// Its value.
     pub value: Bytes,
-    /// Whether it is a collection and no string.
+    /// Whether the value is a collection rather than a string.
     pub is_typed: bool,
     /// When it expires.
     pub expiry: Option<Expiry>,
@@ -41,9 +41,9 @@ pub struct Found {
 /// A value from the engine, or from a transaction.
 #[derive(Clone, Debug)]
 pub enum Bytes {
-    /// As the engine gave it.
+    /// Read from the engine.
     Stored(Value),
-    /// As the transaction wrote it.
+    /// Written by the transaction.
     Written(Vec<u8>),
 }
 
@@ -60,7 +60,7 @@ impl std::ops::Deref for Bytes {
 }
 
 impl Bytes {
-    /// The bytes, copied if they must be.
+    /// Converts to a `Vec`, copying only if necessary.
     pub fn into_vec(self) -> Vec<u8> {
         match self {
             Self::Stored(value) => value.into_vec(),
@@ -88,12 +88,12 @@ impl Slot {
         expiry: None,
     };
 
-    fn is_there(&self, now_ms: u64) -> bool {
+    fn is_live(&self, now_ms: u64) -> bool {
         self.value.is_some() && self.expiry.is_none_or(|expiry| expiry.at_ms > now_ms)
     }
 
     fn entry<'s>(&'s self, key: &'s [u8], now_ms: u64) -> Option<EntryRef<'s>> {
-        self.is_there(now_ms).then_some(EntryRef {
+        self.is_live(now_ms).then_some(EntryRef {
             key,
             value: self.value.as_deref(),
             is_typed: self.is_typed,
@@ -104,7 +104,7 @@ impl Slot {
     }
 
     fn found(&self, now_ms: u64) -> Option<Found> {
-        let value = self.value.as_ref().filter(|_| self.is_there(now_ms))?;
+        let value = self.value.as_ref().filter(|_| self.is_live(now_ms))?;
         Some(Found {
             value: Bytes::Written(value.clone()),
             is_typed: self.is_typed,
@@ -114,14 +114,14 @@ impl Slot {
     }
 }
 
-/// A namespace in a transaction.
+/// A transaction's reads and writes in one namespace.
 #[derive(Clone, Debug)]
 pub(crate) struct Space {
     pub(crate) place: Place,
-    /// It was emptied, before what is in `slots`.
+    /// Whether the namespace was flushed before the writes in `slots`.
     pub(crate) is_emptied: bool,
     pub(crate) slots: BTreeMap<Vec<u8>, Slot>,
-    /// Ranges that were deleted, before what is in `slots`.
+    /// Ranges that were deleted before the writes in `slots`.
     pub(crate) gone: Vec<(Vec<u8>, Vec<u8>)>,
     read: BTreeMap<Vec<u8>, Option<Found>>,
 }
@@ -133,7 +133,7 @@ impl Space {
     }
 }
 
-/// How to take back one change of a [`Space`].
+/// Undo record for one change of a [`Space`].
 #[derive(Clone, Debug)]
 enum Undo {
     /// Give a key its previous slot; `None`: the transaction had not written the key.
@@ -177,7 +177,7 @@ impl Overlay {
         }
     }
 
-    /// Ends a savepoint and keeps the writes since. An enclosing savepoint can still take them back.
+    /// Ends a savepoint and keeps its writes. An enclosing savepoint can still undo them.
     pub(crate) fn release(&mut self, _: Savepoint) {
         self.savepoints -= 1;
         if self.savepoints == 0 {
@@ -185,7 +185,7 @@ impl Overlay {
         }
     }
 
-    /// Ends a savepoint and takes back the writes since.
+    /// Ends a savepoint and undoes its writes.
     pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
         for (at, undo) in self.undo.drain(savepoint.undo_len..).rev() {
             let space = &mut self.spaces[at];
@@ -234,7 +234,7 @@ impl Overlay {
         self.space(id).is_some_and(|space| space.is_emptied)
     }
 
-    /// What the transaction knows of a key: whether it is there, and as what. `None`: nothing yet.
+    /// Looks up a key. `Some(None)` means that it is absent, `None` that the caller must read it from the store.
     pub(crate) fn known(&self, id: u32, key: &[u8], now_ms: u64) -> Option<Option<Found>> {
         let space = self.space(id)?;
         if let Some(slot) = space.slots.get(key) {
@@ -246,18 +246,18 @@ impl Overlay {
         space.read.get(key).cloned()
     }
 
-    /// Whether what is stored under a key was deleted with others.
+    /// Whether a range delete of the transaction covers `key`.
     pub(crate) fn is_gone(&self, id: u32, key: &[u8]) -> bool {
         self.space(id).is_some_and(|space| space.is_gone(key))
     }
 
-    /// Notes what was read.
+    /// Caches the result of a read.
     pub(crate) fn note(&mut self, place: &Place, key: &[u8], found: &Option<Found>) {
         let at = self.index_of(place);
         self.spaces[at].read.insert(key.to_vec(), found.clone());
     }
 
-    /// What was written within a range, in order.
+    /// The transaction's writes within a range, in key order.
     pub(crate) fn within(&self, id: u32, range: &Bounds, now_ms: u64) -> Vec<Own<'_>> {
         let Some(space) = self.space(id) else {
             return Vec::new();
@@ -270,7 +270,7 @@ impl Overlay {
             .collect()
     }
 
-    /// Notes what was written.
+    /// Records a write.
     pub(crate) fn insert(&mut self, place: &Place, key: &[u8], slot: Slot) {
         self.bytes += key.len() + slot.value.as_ref().map_or(0, Vec::len);
         let at = self.index_of(place);
@@ -278,7 +278,7 @@ impl Overlay {
         self.record(at, || Undo::Slot(key.to_vec(), previous));
     }
 
-    /// Notes that all was deleted.
+    /// Records that all keys of a namespace were deleted.
     pub(crate) fn empty(&mut self, place: &Place) {
         let at = self.index_of(place);
         let space = &mut self.spaces[at];
@@ -290,7 +290,7 @@ impl Overlay {
         self.record(at, || undo);
     }
 
-    /// Notes that a range was deleted.
+    /// Records a range delete.
     pub(crate) fn remove_range(&mut self, place: &Place, start: Vec<u8>, end: Vec<u8>) {
         let at = self.index_of(place);
         let written = self.spaces[at].slots.range(start.clone()..end.clone());

@@ -1,4 +1,4 @@
-//! The commands that Redis does not have: ranges in order, deletes of ranges, versions.
+//! The `FIRN.*` commands, which Redis lacks: ordered range scans, range deletes and versioned access.
 
 use std::ops::Bound;
 
@@ -13,26 +13,27 @@ use crate::data::strings::Unit;
 use crate::range::{self, Bounds, bounds_of};
 use crate::service::durability_name;
 
-const NOT_IN_MULTI: Stop = refuse("ERR not in a transaction: WATCH and EXEC do this");
+const NOT_IN_MULTI: Stop =
+    refuse("ERR not allowed inside a transaction or script: run the command on its own");
 
-/// Reads a bound as those of `ZRANGEBYLEX` are written.
+/// Parses a bound in the syntax of `ZRANGEBYLEX`.
 fn bound(text: &[u8]) -> Result<Bound<Vec<u8>>, Stop> {
     match text {
         b"-" | b"+" => Ok(Bound::Unbounded),
         [b'[', key @ ..] => Ok(Bound::Included(key.to_vec())),
         [b'(', key @ ..] => Ok(Bound::Excluded(key.to_vec())),
-        _ => Err(refuse("ERR a bound is [key, (key, - or +")),
+        _ => Err(refuse("ERR a bound must be [key, (key, - or +")),
     }
 }
 
 fn bounds(start: &[u8], end: &[u8]) -> Result<Bounds, Stop> {
     if start == b"+" || end == b"-" {
-        return Err(refuse("ERR the start of a range is at most its end"));
+        return Err(refuse("ERR a range cannot start at + or end at -"));
     }
     Ok((bound(start)?, bound(end)?))
 }
 
-/// The options of a walk.
+/// The options of a range scan.
 #[derive(Clone, Copy, Debug)]
 struct Page {
     reverse: bool,
@@ -48,19 +49,19 @@ fn page(s: &mut Context, bounds: Bounds, page: Page) -> Done {
             limits.page_entries, page.limit
         )));
     }
-    let most = usize::try_from(limits.page_bytes).unwrap_or(usize::MAX);
+    let max_bytes = usize::try_from(limits.page_bytes).unwrap_or(usize::MAX);
     let ns = s.ns.clone();
     let mut found: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     let (mut bytes, mut more) = (0, false);
-    walk(s, &ns, bounds, page.reverse, page.keys_only, |met| {
-        let value = met.value.unwrap_or_default();
-        let size = met.key.len() + value.len();
-        if found.len() as u64 == page.limit || !found.is_empty() && bytes + size > most {
+    walk(s, &ns, bounds, page.reverse, page.keys_only, |entry| {
+        let value = entry.value.unwrap_or_default();
+        let size = entry.key.len() + value.len();
+        if found.len() as u64 == page.limit || !found.is_empty() && bytes + size > max_bytes {
             more = true;
             return Ok(false);
         }
         bytes += size;
-        found.push((met.key.to_vec(), value.to_vec()));
+        found.push((entry.key.to_vec(), value.to_vec()));
         Ok(true)
     })?;
     s.out.array(2);
@@ -79,7 +80,7 @@ fn page(s: &mut Context, bounds: Bounds, page: Page) -> Done {
     Ok(())
 }
 
-/// Reads the options from `at` on; `AFTER` only where it is taken.
+/// Parses the options from `at` on. `AFTER` is accepted only if `after` is given.
 fn options<'a>(
     args: Args<'a>,
     mut at: usize,
@@ -102,7 +103,7 @@ fn options<'a>(
                 page.limit = u64::try_from(limit)
                     .ok()
                     .filter(|&limit| limit > 0)
-                    .ok_or(refuse("ERR LIMIT is at least 1"))?;
+                    .ok_or(refuse("ERR LIMIT must be at least 1"))?;
             }
             b"after" if has_operand && after.is_some() => {
                 at += 1;
@@ -127,13 +128,13 @@ pub(crate) fn prefix(s: &mut Context, args: Args<'_>) -> Done {
     let options = options(args, 2, Some(&mut after))?;
     let (mut start, mut end) = bounds_of(args.get(1));
     if let Some(after) = after {
-        // What FIRN.RANGE and we return as the place to go on is taken as it is.
+        // Accept the cursor `(key` that `FIRN.RANGE` and this command return.
         let after = after.strip_prefix(b"(").unwrap_or(after);
         let is_before_end = match &end {
             Bound::Excluded(end) => after < end.as_slice(),
             _ => true,
         };
-        // Elsewhere it leaves out nothing, or all.
+        // A cursor that comes before the prefix in scan order must not widen the range.
         if !options.reverse && after >= args.get(1) {
             start = Bound::Excluded(after.to_vec());
         } else if options.reverse && is_before_end {
@@ -143,7 +144,7 @@ pub(crate) fn prefix(s: &mut Context, args: Args<'_>) -> Done {
     page(s, (start, end), options)
 }
 
-/// The keys of a range as the engine takes them: from, to but without, and one more.
+/// Deletes a range, after converting its bounds to the engine's half-open form.
 fn delete_bounds(s: &mut Context, bounds: Bounds) -> Done {
     if s.overlay.is_some() {
         return Err(NOT_IN_MULTI);
@@ -152,7 +153,7 @@ fn delete_bounds(s: &mut Context, bounds: Bounds) -> Done {
         s.out.ok();
         return Ok(());
     }
-    // The key behind another is that with a zero at its end.
+    // The successor of a key is that key plus a zero byte.
     let behind = |mut key: Vec<u8>| {
         key.push(0);
         key
@@ -201,7 +202,7 @@ pub(crate) fn getv(s: &mut Context, args: Args<'_>) -> Done {
 
 fn version(text: &[u8]) -> Result<u64, Stop> {
     let version = integer(text).and_then(|version| u64::try_from(version).ok());
-    version.ok_or(refuse("ERR a version is a whole number, 0 or more"))
+    version.ok_or(refuse("ERR the version must be a non-negative integer"))
 }
 
 pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> Done {
@@ -253,7 +254,7 @@ pub(crate) fn durability(s: &mut Context, args: Args<'_>) -> Done {
         (2, b"buffered") => {
             s.durability = s.service().promised(firn_engine::Durability::Buffered);
         }
-        _ => return Err(refuse("ERR durability is sync or buffered")),
+        _ => return Err(refuse("ERR durability must be sync or buffered")),
     }
     let name = durability_name(s.durability);
     s.out.bulk(name.as_bytes());

@@ -1,4 +1,4 @@
-//! The options of scans, and their replies.
+//! Options and replies of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
 
 use crate::data::args::Args;
 use crate::data::collection::fields::Pair;
@@ -7,19 +7,19 @@ use crate::data::glob;
 use crate::data::stop::{SYNTAX, Stop, refuse};
 use crate::data::strings::int;
 
-/// What a scan was asked for.
+/// The parsed options of a scan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageOptions<'a> {
     pub(crate) cursor: u64,
     pub(crate) pattern: Option<&'a [u8]>,
     pub(crate) count: u64,
-    /// The type that `TYPE` names.
+    /// The operand of `TYPE`.
     pub(crate) kind: Option<&'a [u8]>,
-    /// Whether the flag is there that this command has.
+    /// Whether the command's own flag, such as `NOVALUES`, was given.
     pub(crate) has_flag: bool,
 }
 
-/// Redis reads a cursor as C reads an unsigned number: nothing is 0, and signs are allowed.
+/// Parses a cursor as Redis does with `strtoul`: empty text is 0, and a sign is allowed.
 fn cursor_number(text: &[u8]) -> Option<u64> {
     let (negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
@@ -41,7 +41,7 @@ fn cursor_number(text: &[u8]) -> Option<u64> {
 pub(crate) const INVALID_CURSOR: Stop = refuse("ERR invalid cursor");
 
 impl<'a> PageOptions<'a> {
-    /// Reads them; the cursor is at `at`. `flag`: an option without operand, or `TYPE`, which has one.
+    /// Parses the cursor at `at` and the options. `flag` is the command's own option; only `type` takes an operand.
     pub(crate) fn read(args: Args<'a>, at: usize, flag: &str) -> Result<Self, Stop> {
         let mut options = Self {
             cursor: cursor_number(args.get(at)).ok_or(INVALID_CURSOR)?,
@@ -87,7 +87,7 @@ impl<'a> PageOptions<'a> {
     }
 }
 
-/// The head of a page: where to go on, and how many elements follow.
+/// Writes the start of a scan reply: the next cursor and the array header for `elements` items.
 pub(crate) fn write_page(s: &mut Context, next: u64, elements: usize) {
     s.out.array(2);
     s.out.bulk(next.to_string().as_bytes());

@@ -1,8 +1,7 @@
-//! Commands that are one transaction: `MULTI` to `EXEC`, or one command alone.
+//! The commands of one transaction: `MULTI` to `EXEC`, or a single command.
 //!
-//! They run against the newest state and what they wrote themselves, and all that they wrote is one batch, on the
-//! condition that watched keys have their versions and that everything the commands read is as they read it. What is
-//! submitted is one record of the log: all of it survives, or nothing.
+//! The commands see the latest state and their own writes. Their writes form one batch, conditional on the watched keys
+//! and the read set being unchanged. The batch is one log record, so it survives a crash entirely or not at all.
 
 use crate::data::args::{Args, Joined, Span};
 use crate::data::command::{DataCommand, How};
@@ -12,27 +11,27 @@ use crate::data::table::COMMANDS;
 use crate::locks::stripe_of;
 use crate::service::INLINE_WRITE_BYTES;
 
-/// See the module's page.
+/// A list of commands that run as one transaction.
 #[derive(Clone, Debug, Default)]
 pub struct Program {
     bytes: Vec<u8>,
     spans: Vec<Span>,
-    /// The row of each command, and where its spans end.
+    /// For each command, its index in the command table and the end of its arguments in `spans`.
     commands: Vec<(u16, usize)>,
 }
 
 impl Program {
-    /// One command.
+    /// Creates a list of one command.
     pub fn of(row: u16, args: Args<'_>) -> Self {
         let mut program = Self::default();
         program.push(row, args);
         program
     }
 
-    /// Adds a command, for those who have no parser.
+    /// Appends a command given as words, for callers without a RESP parser.
     ///
     /// # Errors
-    /// There is none of this name, or it takes another number of arguments.
+    /// The command is unknown or has the wrong number of arguments.
     pub fn add(&mut self, words: &[&str]) -> Result<(), Stop> {
         let joined: Joined = words.iter().collect();
         let args = joined.args();
@@ -44,25 +43,25 @@ impl Program {
         Ok(())
     }
 
-    /// How many commands.
+    /// Number of commands.
     pub fn len(&self) -> usize {
         self.commands.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no commands.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
-    /// The memory it takes with these arguments more.
+    /// Bytes of memory that the list would use with one more command of these arguments.
     pub fn bytes_with(&self, args: Args<'_>) -> usize {
         let more: usize = args.iter().map(|arg| arg.len() + size_of::<Span>()).sum();
         let rows = (self.commands.len() + 1) * size_of::<(u16, usize)>();
         self.bytes.len() + self.spans.len() * size_of::<Span>() + rows + more
     }
 
-    /// Adds a command by its row. Rows that are not in the table of the service are the door's: they are left out
-    /// when the program runs, and have their place among the replies.
+    /// Appends a command by its index in the command table. An index beyond the service's table denotes a command of
+    /// the front end, which is skipped at run time but keeps its position among the replies.
     pub fn push(&mut self, row: u16, args: Args<'_>) {
         for arg in args.iter() {
             let from = self.bytes.len() as u32;
@@ -72,7 +71,7 @@ impl Program {
         self.commands.push((row, self.spans.len()));
     }
 
-    /// Rows and arguments, in their order.
+    /// Iterates over the table index and arguments of each command.
     pub fn rows(&self) -> impl Iterator<Item = (u16, Args<'_>)> {
         let mut from = 0;
         self.commands.iter().map(move |&(row, to)| {
@@ -82,7 +81,7 @@ impl Program {
         })
     }
 
-    /// The same with the commands; `None` for those of the door.
+    /// Iterates over the specification and arguments of each command. Commands of the front end have no specification.
     pub(crate) fn commands(
         &self,
     ) -> impl Iterator<Item = (Option<&'static DataCommand>, Args<'_>)> {
@@ -98,15 +97,15 @@ impl Program {
         })
     }
 
-    /// Whether a command reads or deletes what it comes across, keys or databases. No condition says that this is as it
-    /// was: the state must be new before it runs.
+    /// Whether a command scans or deletes keys or databases that its arguments do not name. The read set cannot
+    /// validate those, so the state must be up to date before the command runs.
     pub(crate) fn walks(&self) -> bool {
         let mut commands = self.commands();
         commands
             .any(|(command, _)| command.is_some_and(|c| matches!(c.how, How::Thread | How::Sweep)))
     }
 
-    /// Whether it is one command that reads: no condition says of what.
+    /// Whether this is a single read-only command, whose reads no condition validates.
     pub(crate) fn is_read(&self) -> bool {
         let is_read = |command: &DataCommand| command.how == How::Read;
         self.len() == 1
@@ -131,12 +130,12 @@ impl Program {
         commands.map(|(_, args)| args.get(1))
     }
 
-    /// Whether a command walks, or there are many bytes: it needs a thread that may wait.
+    /// Whether the commands must run on the blocking pool, because they scan or are large.
     pub fn is_slow(&self) -> bool {
         self.bytes.len() > INLINE_WRITE_BYTES || self.walks()
     }
 
-    /// The stripes of all its keys, and of those that are watched.
+    /// Bit mask of the latches for the commands' keys and the watched keys.
     pub(crate) fn stripes(&self, watched: &[Watched]) -> u64 {
         if self.walks() {
             return u64::MAX;
@@ -147,10 +146,11 @@ impl Program {
             .fold(0, |all, key| all | stripe_of(key))
     }
 
-    /// Runs it as a transaction, on a server by itself. `ends`: where each reply ends, from where the first begins.
+    /// Runs the transaction on a standalone server. `ends` receives the end offset of each reply, relative to the start
+    /// of the first.
     ///
     /// # Errors
-    /// The context is as it was.
+    /// The transaction failed or must be rerun. The context is unchanged.
     pub fn run(
         &self,
         context: &mut Context,
@@ -171,7 +171,7 @@ impl Program {
         verdict
     }
 
-    /// Runs the commands and makes the batch of what they write.
+    /// Runs the commands once and builds the batch of their writes.
     pub(crate) fn run_once(
         &self,
         context: &mut Context,
@@ -189,7 +189,7 @@ impl Program {
     }
 
     fn run_all(&self, context: &mut Context, ends: &mut Vec<usize>) -> Done {
-        let most = max_request(context.service().limits());
+        let max_bytes = max_request(context.service().limits());
         let before = context.out.bytes.len();
         ends.clear();
         for (command, args) in self.commands() {
@@ -197,10 +197,10 @@ impl Program {
                 context.run_queued(command, args)?;
             }
             let bytes = context.out.bytes.len() - before;
-            if bytes > most {
+            if bytes > max_bytes {
                 context.out.bytes.truncate(before);
                 return Err(refuse_with(format!(
-                    "ERR the replies of a transaction have at most {most} bytes"
+                    "ERR the replies of the transaction exceed {max_bytes} bytes: split it into smaller ones"
                 )));
             }
             ends.push(bytes);

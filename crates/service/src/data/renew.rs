@@ -1,4 +1,4 @@
-//! What a store is told that was made from a backup, before anybody uses it.
+//! Fix-ups for a store that was restored from a backup, applied before clients use it.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,14 @@ use crate::service::Core;
 use crate::store::read_error;
 use crate::txn::{Batch, namespace_of_rows};
 
-/// The namespace in which the server notes where its backups are.
+/// The system namespace that records the location of the store's backups.
 const BACKUPS: &str = "\u{1}backups";
 const NOTE: &[u8] = b"note";
-/// Fields whose time is moved together.
-const TOGETHER: usize = 1_000;
+/// Number of fields whose expiry is extended per batch.
+const BATCH_SIZE: usize = 1_000;
 
 impl Core {
-    /// What [`set_backup_note`](Self::set_backup_note) has noted. A store that was made from a backup has nothing.
+    /// The record written by [`set_backup_note`](Self::set_backup_note). A restored store has none.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -34,7 +34,7 @@ impl Core {
         Ok(note.map(|note| note.into_vec()))
     }
 
-    /// Notes in the store itself, on all nodes, where its backups are. On a thread that may wait.
+    /// Records the location of the backups in the store itself, replicated to all nodes. Blocks.
     ///
     /// # Errors
     /// The store cannot be written.
@@ -46,12 +46,12 @@ impl Core {
         ticket.wait()?.commit.map(drop)
     }
 
-    /// Lets fields of hashes live `by_ms` longer, and forgets what only the old store's clients or nodes know: answers
-    /// to calls, and users unless they are to stay. The core's clock says what has expired. Returns whether there were
-    /// users.
+    /// Extends the expiry of hash fields by `by_ms`, and drops state that belongs to the original store: cached replies
+    /// of forwarded requests, the backup record and, unless `with_users` is set, the users. The core's clock decides
+    /// which fields have expired. Returns whether the store had users.
     ///
     /// # Errors
-    /// What keeps the store from reading or writing.
+    /// The store cannot read or write.
     pub async fn renew(&self, by_ms: u64, with_users: bool) -> Result<bool> {
         let db = self.engine().clone();
         let has_users = db.namespace(USERS).is_ok();
@@ -68,7 +68,7 @@ impl Core {
                 continue;
             };
             let (start, end) = due::before(u64::MAX);
-            // It sees the rows as they are now, whatever is written meanwhile.
+            // The scan reads a snapshot, so it does not see the index entries that this loop writes.
             let mut scan = db.scan(
                 rows,
                 ScanOptions {
@@ -89,8 +89,8 @@ impl Core {
                     same.push(field.to_vec());
                     count += 1;
                 }
-                if count == TOGETHER || !is_more {
-                    self.move_fields(owner.name(), std::mem::take(&mut fields), by_ms)
+                if count == BATCH_SIZE || !is_more {
+                    self.extend_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
                         .await?;
                     count = 0;
                 }
@@ -102,7 +102,7 @@ impl Core {
         Ok(has_users)
     }
 
-    async fn move_fields(
+    async fn extend_expiry(
         &self,
         namespace: &str,
         fields: BTreeMap<(Vec<u8>, u64), Vec<Vec<u8>>>,
@@ -110,7 +110,7 @@ impl Core {
     ) -> Result<()> {
         let service = self.serve(Caller::ANYBODY);
         for ((key, at_ms), mut fields) in fields {
-            // There may be something else under a key by now, or a field of the same name that lives longer.
+            // The index entry may be stale: the key may hold another type, or the field may have another expiry.
             let count = fields.len().to_string().into_bytes();
             let mut words = vec![
                 b"hpexpiretime".to_vec(),

@@ -1,12 +1,12 @@
-//! Replies: values to bytes, in RESP2 or RESP3.
+//! Reply encoding for RESP2 and RESP3.
 //!
-//! Everything goes to the end of one buffer, which the connection sends when it has run what the
-//! client sent. The functions are named after the types of RESP3; what RESP2 lacks is written there
-//! as Redis writes it (a map as a flat array, a null as a null bulk string).
+//! Replies are appended to one buffer, which the connection sends after it has run the commands that it received.
+//! Methods are named after the RESP3 types. Types that RESP2 lacks are encoded as Redis encodes them, such as a map as
+//! a flat array and a null as a null bulk string.
 
 use std::io::Write as _;
 
-/// The protocol that a client asked for.
+/// The protocol version of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proto {
     /// RESP2, the default.
@@ -15,12 +15,12 @@ pub enum Proto {
     V3,
 }
 
-/// The replies that wait to be sent.
+/// A buffer of replies to be sent.
 #[derive(Debug)]
 pub struct Out {
-    /// The bytes.
+    /// The encoded replies.
     pub bytes: Vec<u8>,
-    /// How they are written.
+    /// The protocol version to encode for.
     pub proto: Proto,
 }
 
@@ -43,14 +43,14 @@ impl Out {
         self.bytes.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A short text without line ends.
+    /// Writes a simple string, which must not contain line breaks.
     pub fn simple(&mut self, text: &str) {
         self.bytes.push(b'+');
         self.bytes.extend_from_slice(text.as_bytes());
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// An error; the first word is its code. Line ends become spaces.
+    /// Writes an error, whose first word is its code. Line breaks become spaces.
     pub fn error(&mut self, text: &str) {
         self.bytes.push(b'-');
         let clean = |b: u8| if matches!(b, b'\r' | b'\n') { b' ' } else { b };
@@ -58,28 +58,28 @@ impl Out {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// A whole number.
+    /// Writes an integer.
     #[inline]
     pub fn int(&mut self, value: i64) {
         self.head(b':', value);
     }
 
-    /// The number of something.
+    /// Writes a `usize` as an integer, capped at `i64::MAX`.
     pub fn count(&mut self, value: usize) {
         self.int(i64::try_from(value).unwrap_or(i64::MAX));
     }
 
-    /// A whole number that is never negative.
+    /// Writes a `u64` as an integer, capped at `i64::MAX`.
     pub fn number(&mut self, value: u64) {
         self.int(i64::try_from(value).unwrap_or(i64::MAX));
     }
 
-    /// A number with a fraction.
+    /// Writes a double.
     pub fn double(&mut self, value: f64) {
         self.double_of(&double_text(value));
     }
 
-    /// A number with a fraction whose text is given.
+    /// Writes a double that is already formatted.
     pub fn double_of(&mut self, text: &str) {
         if self.v3() {
             self.bytes.push(b',');
@@ -90,12 +90,12 @@ impl Out {
         }
     }
 
-    /// A number with a fraction as text, in both protocols.
+    /// Writes a double as a bulk string in both protocol versions.
     pub fn double_bulk(&mut self, value: f64) {
         self.bulk(double_text(value).as_bytes());
     }
 
-    /// Bytes.
+    /// Writes a bulk string.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.bytes.reserve(bytes.len() + 24);
@@ -104,7 +104,7 @@ impl Out {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// Bytes, or nothing.
+    /// Writes a bulk string, or null for `None`.
     pub fn bulk_or_null(&mut self, bytes: Option<&[u8]>) {
         match bytes {
             Some(bytes) => self.bulk(bytes),
@@ -112,31 +112,31 @@ impl Out {
         }
     }
 
-    /// An array of bytes.
+    /// Writes an array of bulk strings.
     pub fn bulks(&mut self, all: &[Vec<u8>]) {
         self.array(all.len());
         all.iter().for_each(|one| self.bulk(one));
     }
 
-    /// Nothing.
+    /// Writes a null.
     #[inline]
     pub fn null(&mut self) {
         let null: &[u8] = if self.v3() { b"_\r\n" } else { b"$-1\r\n" };
         self.bytes.extend_from_slice(null);
     }
 
-    /// Nothing where an array was asked for.
+    /// Writes a null in place of an array.
     pub fn null_array(&mut self) {
         let null: &[u8] = if self.v3() { b"_\r\n" } else { b"*-1\r\n" };
         self.bytes.extend_from_slice(null);
     }
 
-    /// The head of an array.
+    /// Writes the header of an array.
     pub fn array(&mut self, len: usize) {
         self.head(b'*', len as i64);
     }
 
-    /// The head of a map of `pairs`.
+    /// Writes the header of a map with `pairs` entries.
     pub fn map(&mut self, pairs: usize) {
         if self.v3() {
             self.head(b'%', pairs as i64);
@@ -145,19 +145,19 @@ impl Out {
         }
     }
 
-    /// The head of a set.
+    /// Writes the header of a set.
     pub fn set(&mut self, len: usize) {
         let kind = if self.v3() { b'~' } else { b'*' };
         self.head(kind, len as i64);
     }
 
-    /// The head of a message that nobody asked for.
+    /// Writes the header of a push message.
     pub fn push(&mut self, len: usize) {
         let kind = if self.v3() { b'>' } else { b'*' };
         self.head(kind, len as i64);
     }
 
-    /// Yes or no.
+    /// Writes a boolean.
     pub fn boolean(&mut self, is: bool) {
         match self.v3() {
             true => self
@@ -167,7 +167,7 @@ impl Out {
         }
     }
 
-    /// A whole number of any length.
+    /// Writes a big number, given in decimal.
     pub fn big_number(&mut self, text: &str) {
         if self.v3() {
             self.bytes.push(b'(');
@@ -178,7 +178,7 @@ impl Out {
         }
     }
 
-    /// A text in a format of three letters.
+    /// Writes a verbatim string with a three-letter format.
     pub fn verbatim_of(&mut self, format: &[u8], text: &[u8]) {
         if self.v3() {
             self.head(b'=', text.len() as i64 + 4);
@@ -192,7 +192,7 @@ impl Out {
         }
     }
 
-    /// A text for people.
+    /// Writes a verbatim string in the format `txt`.
     pub fn verbatim(&mut self, text: &str) {
         self.verbatim_of(b"txt", text.as_bytes());
     }
@@ -210,7 +210,7 @@ impl Out {
     }
 }
 
-/// A number as Redis prints it: the shortest text that stands for it, with an exponent if that is long.
+/// Formats a double as Redis does: the shortest text that round-trips, with an exponent if it would be long.
 pub fn double_text(value: f64) -> String {
     if value.is_nan() {
         return "nan".to_owned();
@@ -218,7 +218,7 @@ pub fn double_text(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
-    // Whole numbers that are exact.
+    // Integers below 2^53 are exact.
     if value.fract() == 0.0 && value.abs() < (1_u64 << 53) as f64 {
         let sign = if value.is_sign_negative() && value == 0.0 {
             "-"

@@ -1,4 +1,4 @@
-//! Commands on sets.
+//! Set commands.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::data::page::{PageOptions, write_page};
 use crate::data::stop::{Done, SYNTAX, Stop, refuse};
 use crate::data::strings::int;
 
-/// What is said to a number of keys of which there are fewer.
+/// The error for a `numkeys` that exceeds the number of arguments.
 pub(crate) const TOO_MANY_KEYS: Stop =
     refuse("ERR Number of keys can't be greater than number of args");
 
@@ -24,7 +24,7 @@ fn view(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, Stop> {
     Fields::view(s, key, Type::Set)
 }
 
-/// The members in the order in which they are shown: whole numbers by their value.
+/// Returns all members. A small set of integers is sorted numerically, like Redis's intset.
 fn members(s: &mut Context, set: Option<&Fields>) -> Result<Vec<Vec<u8>>, Stop> {
     let Some(set) = set else {
         return Ok(Vec::new());
@@ -154,7 +154,7 @@ pub(crate) fn sscan(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-// ---- by chance ----------------------------------------------------------------------------------
+// ---- random members -----------------------------------------------------------------------------
 
 pub(crate) fn spop(s: &mut Context, args: Args<'_>) -> Done {
     let count = match args.len() {
@@ -229,8 +229,13 @@ enum Join {
     Diff,
 }
 
-/// What sets come to, at most so many members of it.
-fn joined(s: &mut Context, keys: Args<'_>, join: Join, most: usize) -> Result<Vec<Vec<u8>>, Stop> {
+/// Computes a union, intersection or difference. The latter two stop after `max_members` members.
+fn joined(
+    s: &mut Context,
+    keys: Args<'_>,
+    join: Join,
+    max_members: usize,
+) -> Result<Vec<Vec<u8>>, Stop> {
     s.freeze()?;
     let (mut sets, mut seen) = (Vec::new(), BTreeSet::new());
     for (nth, key) in keys.iter().enumerate() {
@@ -251,7 +256,7 @@ fn joined(s: &mut Context, keys: Args<'_>, join: Join, most: usize) -> Result<Ve
         return Ok(Vec::new());
     }
     if is_inter {
-        // The fewest first.
+        // Iterate over the smallest set.
         sets.sort_by_key(|set| set.as_ref().map_or(0, |set| set.len()));
     }
     let mut found = Vec::new();
@@ -267,7 +272,7 @@ fn joined(s: &mut Context, keys: Args<'_>, join: Join, most: usize) -> Result<Ve
         if is_wanted {
             found.push(member);
         }
-        if found.len() == most {
+        if found.len() == max_members {
             break;
         }
     }
@@ -303,8 +308,8 @@ pub(crate) fn sintercard(s: &mut Context, args: Args<'_>) -> Done {
         }
         _ => return Err(SYNTAX),
     };
-    let most = if limit == 0 { usize::MAX } else { limit };
-    let found = joined(s, keys, Join::Inter, most)?;
+    let max_members = if limit == 0 { usize::MAX } else { limit };
+    let found = joined(s, keys, Join::Inter, max_members)?;
     s.out.count(found.len());
     Ok(())
 }

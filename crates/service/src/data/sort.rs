@@ -1,4 +1,4 @@
-//! `SORT`: the elements of a list, a set or a sorted set by weights that may be elsewhere.
+//! `SORT` and `SORT_RO`: sort a list, set or sorted set, optionally by weights stored in other keys.
 
 use std::cmp::Ordering;
 
@@ -60,7 +60,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// What a pattern means for an element: the element itself, a key, or a field of a hash.
+/// Resolves a `BY` or `GET` pattern for an element: to the element itself, a string value or a hash field.
 fn look_up(s: &mut Context, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>, Stop> {
     if pattern == b"#" {
         return Ok(Some(element.to_vec()));
@@ -68,7 +68,7 @@ fn look_up(s: &mut Context, pattern: &[u8], element: &[u8]) -> Result<Option<Vec
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
         return Ok(None);
     };
-    // A field follows an arrow behind the star, if it has a name.
+    // `->field` after the star selects a hash field, unless the field name is empty.
     let arrow = pattern[star..]
         .windows(2)
         .position(|pair| pair == b"->")
@@ -118,7 +118,7 @@ fn elements(
                 .map(|(member, _)| member)
                 .collect();
             if !is_sorted {
-                // A set has no order: always the same one is better than another each time.
+                // A set has no order, so sort it to make the reply deterministic.
                 all.sort();
             }
         }
@@ -183,7 +183,7 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> Done {
                 true => a.1.cmp(&b.1),
                 false => a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal),
             };
-            // Without a weight of its own an element is as good as another: then by itself.
+            // Break ties between equal weights by comparing the elements.
             let order = order.then_with(|| match options.by {
                 Some(_) => a.2.cmp(&b.2),
                 None => Ordering::Equal,

@@ -1,40 +1,40 @@
-//! Why a command did not write its reply.
+//! Command errors, and the reasons for which a command must be rerun.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::error::Error;
 
-/// The result of a command, which has written its reply if all went well.
+/// The result of a command. On success the command has written its reply.
 pub type Done = Result<(), Stop>;
 
 /// Why a command did not write a reply.
 #[derive(Debug)]
 pub enum Stop {
-    /// The reply is this error; its first word is the code.
+    /// An error reply, whose first word is the code.
     Error(Cow<'static, str>),
-    /// The service refused.
+    /// An error from the service.
     Failed(Box<Error>),
-    /// It must run with its keys locked.
+    /// The command must be rerun with its keys latched.
     Lock,
-    /// It must wait.
+    /// The command must be rerun after a wait.
     Hold(Hold),
 }
 
-/// What must be waited for before the command can run.
+/// The event that a command must wait for before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
-    /// This long: the engine asks for a slower pace.
+    /// A delay that the engine requests as backpressure.
     Pause(Duration),
-    /// It must run on a thread that may wait for a disk.
+    /// A move to the blocking pool.
     Thread,
-    /// What the connection wrote must be acknowledged.
+    /// Acknowledgement of the connection's writes.
     Settle,
-    /// Until this node may be read.
+    /// This node becoming up to date enough to serve reads.
     Fresh,
-    /// Until it is known what became of the call.
+    /// The outcome of a forwarded request.
     Outcome,
-    /// Something that only the door knows.
+    /// An event that the front end defines.
     Door,
 }
 
@@ -67,17 +67,17 @@ pub const fn refuse(text: &'static str) -> Stop {
     Stop::Error(Cow::Borrowed(text))
 }
 
-/// An error with a text made for it.
+/// An error with a formatted text.
 pub fn refuse_with(text: String) -> Stop {
     Stop::Error(Cow::Owned(text))
 }
 
-/// What most commands say to arguments they do not know.
+/// The error for unrecognized arguments.
 pub const SYNTAX: Stop = refuse("ERR syntax error");
-/// What is said of a key that holds something else than the command is about.
+/// The error for a key that holds another type.
 pub const WRONG_TYPE: Stop =
     refuse("WRONGTYPE Operation against a key holding the wrong kind of value");
-/// What is said to commands that add to a store that has reached its size.
+/// The error for a command that adds data to a store that has reached its size limit.
 pub const TOO_FULL: Stop = refuse("OOM command not allowed when used memory > 'maxmemory'.");
-/// What is said to text where a whole number is needed.
+/// The error for an argument or value that is not an integer.
 pub const NOT_AN_INTEGER: Stop = refuse("ERR value is not an integer or out of range");

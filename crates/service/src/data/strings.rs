@@ -1,4 +1,4 @@
-//! Commands on string values.
+//! String commands.
 
 use crate::data::args::{Args, integer};
 use crate::data::context::{Context, Found, max_bulk, max_request};
@@ -9,17 +9,17 @@ use crate::expiry::Expiry;
 
 const TOO_LONG: Stop = refuse("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
-/// Reads a whole number.
+/// Parses an integer argument.
 ///
 /// # Errors
-/// It is none.
+/// The text is not an integer or is out of range.
 pub fn int(text: &[u8]) -> Result<i64, Stop> {
     integer(text).ok_or(NOT_AN_INTEGER)
 }
 
 // ---- expiry -------------------------------------------------------------------------------------
 
-/// How an expiry is written: its unit, and whether it counts from now.
+/// The form of an expiry argument: seconds or milliseconds, relative or absolute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Unit {
     pub(crate) seconds: bool,
@@ -27,7 +27,7 @@ pub(crate) struct Unit {
 }
 
 impl Unit {
-    /// The unit of an option.
+    /// The unit of the option `EX`, `PX`, `EXAT` or `PXAT`.
     pub(crate) fn of(option: &[u8]) -> Option<Self> {
         let (seconds, relative) = match option.to_ascii_lowercase().as_slice() {
             b"ex" => (true, true),
@@ -39,7 +39,7 @@ impl Unit {
         Some(Self { seconds, relative })
     }
 
-    /// The expiry that a positive number means.
+    /// Parses an expiry argument, which must be positive.
     pub(crate) fn at(self, text: &[u8], now_ms: u64, command: &str) -> Result<Expiry, Stop> {
         let invalid = || refuse_with(format!("ERR invalid expire time in '{command}' command"));
         let value = int(text)?;
@@ -49,7 +49,7 @@ impl Unit {
         self.moment(value, now_ms).ok_or_else(invalid)
     }
 
-    /// The expiry that a number means; one that is long over if it is negative. `None`: it is too large.
+    /// Converts a number to an expiry, which is in the past if the number is negative. Returns `None` on overflow.
     pub(crate) fn moment(self, value: i64, now_ms: u64) -> Option<Expiry> {
         let ms = match self.seconds {
             true => value.checked_mul(1_000)?,
@@ -67,7 +67,7 @@ impl Unit {
     }
 }
 
-/// What a key must be for a write to happen.
+/// The condition of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition<'a> {
     Missing,
@@ -79,7 +79,7 @@ enum Condition<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Reads one that compares.
+    /// Parses `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
     fn comparing(option: &[u8], operand: &'a [u8]) -> Option<Self> {
         Some(match option.to_ascii_lowercase().as_slice() {
             b"ifeq" => Self::Equal(operand),
@@ -90,7 +90,7 @@ impl<'a> Condition<'a> {
         })
     }
 
-    /// Whether it looks at the value.
+    /// Whether the condition compares the value.
     fn compares(self) -> bool {
         !matches!(self, Self::Missing | Self::Present)
     }
@@ -117,7 +117,7 @@ fn digest_of(value: &[u8]) -> String {
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(value))
 }
 
-/// The options of `SET` and its kin.
+/// The options of `SET`, `GETEX` and `MSETEX`.
 #[derive(Clone, Copy, Debug, Default)]
 struct SetOptions<'a> {
     condition: Option<Condition<'a>>,
@@ -127,7 +127,7 @@ struct SetOptions<'a> {
     expiry: Option<(Unit, &'a [u8])>,
 }
 
-/// Which of them a command takes.
+/// The command whose options are being parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Takes {
     Set,
@@ -143,7 +143,7 @@ impl<'a> SetOptions<'a> {
             let option = args.get(at);
             let has_next = at + 1 < args.len();
             let lower = option.to_ascii_lowercase();
-            // The same again is no contradiction.
+            // Repeating the same expiry option is allowed.
             let unit = Unit::of(option).filter(|unit| {
                 let same = options.expiry.is_none_or(|(given, _)| given == *unit);
                 has_next && same && !options.keep_ttl && !options.persist
@@ -189,7 +189,7 @@ impl<'a> SetOptions<'a> {
         }
     }
 
-    /// Whether it can be written without a look at what is there.
+    /// Whether the write needs no read of the current value.
     fn is_blind(&self) -> bool {
         self.condition.is_none() && !self.get && !self.keep_ttl
     }
@@ -241,7 +241,7 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> Done {
         set_events(s, key, expires_at.is_some());
     }
     if options.get {
-        // Said before it was overwritten.
+        // The old value is the reply, and was written above.
     } else if holds {
         s.out.ok();
     } else {
@@ -366,15 +366,15 @@ pub(crate) fn get(s: &mut Context, args: Args<'_>) -> Done {
 }
 
 pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> Done {
-    /// Beyond this many keys it is work for another thread.
-    const MANY: usize = 64;
+    /// More keys than this are read on the blocking pool.
+    const MAX_NONBLOCKING_KEYS: usize = 64;
     let keys = args.from(1);
-    let most = max_request(s.service().limits());
+    let max_bytes = max_request(s.service().limits());
     let before = s.out.bytes.len();
     let check = move |s: &Context| {
-        if s.out.bytes.len() - before > most {
+        if s.out.bytes.len() - before > max_bytes {
             return Err(refuse_with(format!(
-                "ERR a reply of MGET has at most {most} bytes: ask for fewer keys"
+                "ERR the reply of MGET exceeds {max_bytes} bytes: request fewer keys"
             )));
         }
         Ok(())
@@ -388,10 +388,10 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> Done {
         return Ok(());
     }
     s.need_settled()?;
-    if keys.len() > MANY {
+    if keys.len() > MAX_NONBLOCKING_KEYS {
         s.need_thread()?;
     }
-    // At one instant.
+    // Read all keys from one snapshot.
     let instant = s.service().instant(&s.ns)?;
     s.out.array(keys.len());
     for key in keys.iter() {
@@ -469,7 +469,7 @@ pub(crate) fn getrange(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// From start to end, both included; negative ones count from the end.
+/// The bytes in `start..=end`. Negative offsets count from the end.
 fn part_of(value: &[u8], start: i64, end: i64) -> &[u8] {
     let len = value.len() as i64;
     if start < 0 && end < 0 && start > end {
@@ -552,7 +552,7 @@ fn add(s: &mut Context, key: &[u8], by: i64) -> Done {
     };
     let mut text = [0; 20];
     let mut rest = &mut text[..];
-    // Twenty bytes hold every number of 64 bits.
+    // Any `i64` fits in 20 bytes.
     let _ = std::io::Write::write_fmt(&mut rest, format_args!("{new}"));
     let len = 20 - rest.len();
     s.put(key, &text[..len], expires_at)?;

@@ -1,13 +1,13 @@
-//! Gives back the space of collections whose head is gone.
+//! Garbage collection of subkeys whose collection metadata is gone.
 //!
-//! Whoever deletes a collection deletes its rows. But a key may also expire, be overwritten by somebody who has not
-//! looked what was there, or lie in a range that is deleted. So now and then the first row of each collection is looked
-//! at, and whether the head that it belongs to is still there: a seek and a read for each, however many rows it has. In
-//! a cluster the node that leads does this.
+//! A command that deletes a collection also deletes its subkeys. But a key can also expire, be overwritten without a
+//! read, or be covered by a range delete. So a periodic pass reads the marker subkey of each collection and checks that
+//! its metadata still exists. That costs one seek and one read per collection, whatever its size. In a cluster the
+//! leader runs the pass.
 //!
-//! All is looked at as of one instant. A collection that has no head then never has one again, but for one: a head that
-//! has expired comes back if the clock is put back. So it is deleted in the same batch, on the condition that there is
-//! none.
+//! Each batch is decided from one snapshot. Metadata that is missing there never returns, with one exception: expired
+//! metadata reappears if the clock is set back. So the batch also deletes the metadata key, on the condition that it is
+//! absent.
 
 use firn_engine::types::NamespaceId;
 use firn_engine::{Condition, Durability, ScanOptions};
@@ -21,15 +21,15 @@ use crate::service::Core;
 use crate::store::Place;
 use crate::txn::{Batch, namespace_of_rows};
 
-/// So many collections are deleted with one batch.
-const TOGETHER: usize = 1_000;
+/// Maximum collections deleted per batch.
+const BATCH_SIZE: usize = 1_000;
 
 impl Core {
-    /// Looks through all collections that are kept row by row, and deletes the rows of those that are gone; how many
-    /// these were. Blocks.
+    /// Deletes the subkeys of all external collections whose metadata is gone. Returns the number of such collections.
+    /// Blocks.
     ///
     /// # Errors
-    /// What keeps the store from reading or writing.
+    /// The store cannot read or write.
     pub fn sweep(&self) -> Result<usize> {
         if self.inner.store.node().is_some_and(|node| !node.leads()) {
             return Ok(0);
@@ -54,7 +54,7 @@ impl Core {
     }
 
     fn sweep_one(&self, owner: &Place, rows: &Place) -> Result<usize> {
-        // Before this are no collections.
+        // Start after the TTL index, whose keys begin with `00 00`.
         let (mut swept, mut from) = (0, vec![0, 1]);
         loop {
             let (mut batch, mut found) = (Batch::default(), 0);
@@ -65,7 +65,7 @@ impl Core {
             let mut is_end = true;
             while scan.next()? {
                 let Some((key, id, len)) = read_prefix(scan.key()) else {
-                    // Not ours.
+                    // Not a subkey of a collection.
                     continue;
                 };
                 let mut first = Reader::new(scan.value());
@@ -79,7 +79,7 @@ impl Core {
                 let entry = instant.get_entry(&owner.namespace, &head)?.map(Found::from);
                 let lives = entry.as_ref().is_some_and(|entry| {
                     let known = Collection::of(&head, entry).ok();
-                    // One that cannot be read is left to those who repair.
+                    // Keep the subkeys if the metadata cannot be decoded, so that a repair can use them.
                     entry.is_typed && known.is_none_or(|known| known.id() == Some(id))
                 });
                 if !lives {
@@ -91,7 +91,7 @@ impl Core {
                     found += 1;
                 }
                 from = end;
-                if found == TOGETHER {
+                if found == BATCH_SIZE {
                     is_end = false;
                     break;
                 }
@@ -104,8 +104,10 @@ impl Core {
                     .commit
                 {
                     Ok(_) => swept += found,
-                    // Somebody has written one of the keys since: next time.
-                    Err(error) => tracing::debug!(%error, "a sweep was put off"),
+                    // One of the keys was written since the snapshot. The next pass retries.
+                    Err(error) => {
+                        tracing::debug!(%error, "garbage collection of subkeys was postponed")
+                    }
                 }
             }
             if is_end {

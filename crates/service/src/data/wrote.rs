@@ -1,28 +1,28 @@
-//! What one client wrote last, by versions: it need not be told of its own changes.
+//! Tracks the versions of a client's recent writes, so that the client is not notified of its own changes.
 
 use std::collections::VecDeque;
 
 use firn_engine::Commit;
 use parking_lot::Mutex;
 
-/// Writes that are remembered. Of one that was forgotten its client is told.
-const MOST: usize = 1_000;
+/// Maximum commits remembered. The client is notified of older ones as if another client had made them.
+const MAX_COMMITS: usize = 1_000;
 
-/// See the module's page.
+/// The recent commits of one client.
 #[derive(Debug, Default)]
 pub struct Wrote(Mutex<VecDeque<Commit>>);
 
 impl Wrote {
-    /// Notes a write.
+    /// Records a commit.
     pub fn note(&self, commit: Commit) {
         let commits = &mut *self.0.lock();
-        if commits.len() == MOST {
+        if commits.len() == MAX_COMMITS {
             commits.pop_front();
         }
         commits.push_back(commit);
     }
 
-    /// Whether this version is of one of them.
+    /// Whether `version` belongs to a recorded commit.
     pub fn has(&self, version: u64) -> bool {
         let commits = self.0.lock();
         let mut commits = commits.iter().rev();

@@ -1,4 +1,4 @@
-//! Commands on sorted sets.
+//! Sorted set commands.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -22,7 +22,7 @@ pub(crate) type Member = (Vec<u8>, f64);
 const NOT_A_FLOAT: Stop = refuse("ERR value is not a valid float");
 const NOT_A_NUMBER: Stop = refuse("ERR resulting score is not a number (NaN)");
 
-/// Reads a number with a fraction, infinity too.
+/// Parses a float. Accepts infinity but not NaN.
 pub(crate) fn float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     let number = text.parse::<f64>().ok()?;
@@ -43,7 +43,7 @@ fn write_member(s: &mut Context, (member, score): &Member) {
     s.out.double(*score);
 }
 
-/// Members with or without their scores, as `ZRANGE` answers them.
+/// Writes members, optionally with scores, in the reply format of `ZRANGE`.
 fn write_members(s: &mut Context, found: &[Member], with_scores: bool) {
     let is_nested = with_scores && s.out.proto == Proto::V3;
     let each = if with_scores && !is_nested { 2 } else { 1 };
@@ -61,7 +61,7 @@ fn write_members(s: &mut Context, found: &[Member], with_scores: bool) {
 
 // ---- add ----------------------------------------------------------------------------------------
 
-/// What `ZADD` was asked for.
+/// The parsed options of `ZADD`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AddOptions {
     pub(crate) nx: bool,
@@ -72,7 +72,7 @@ pub(crate) struct AddOptions {
     pub(crate) incr: bool,
 }
 
-/// Adds members; what the command answers.
+/// Adds or updates members and writes the reply.
 pub(crate) fn add(
     s: &mut Context,
     key: &[u8],
@@ -176,7 +176,7 @@ pub(crate) fn zincrby(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- remove -------------------------------------------------------------------------------------
 
-/// Removes members that follow each other from the first one on, or stand anywhere.
+/// Removes `found` and stores the set. `are_first` means that they are the lowest members, in ascending order.
 fn remove(
     s: &mut Context,
     mut set: Scored,
@@ -358,7 +358,7 @@ pub(crate) fn bzmpop(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- ranges -------------------------------------------------------------------------------------
 
-/// What the bounds of a range are.
+/// The kind of bounds that a range has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum By {
     Rank,
@@ -366,12 +366,12 @@ enum By {
     Member,
 }
 
-/// Which members are wanted.
+/// A parsed range query.
 #[derive(Clone, Debug)]
 struct Query {
-    /// `None`: none.
+    /// `None` if the bounds exclude every member.
     span: Option<Span>,
-    /// From which to which, of those in the span; negative ones count from the end.
+    /// Inclusive range of ranks. Negative ranks count from the end.
     ranks: (i64, i64),
     offset: i64,
     count: i64,
@@ -386,7 +386,7 @@ fn score_bound(text: &[u8]) -> Option<Bound<f64>> {
     }
 }
 
-/// A bound between members, or that nothing is within.
+/// Parses a lexicographic bound. Returns `Some(None)` if the bound is `beyond`, which makes the range empty.
 fn member_bound(text: &[u8], beyond: &[u8]) -> Option<Option<Bound<Vec<u8>>>> {
     match text {
         b"-" | b"+" => Some((text != beyond).then_some(Bound::Unbounded)),
@@ -441,11 +441,11 @@ impl Query {
         if skip < 0 || left == 0 {
             return Ok(found);
         }
-        let most = match left {
+        let max_members = match left {
             ..0 => u64::MAX,
             left => skip.saturating_add(left) as u64,
         };
-        set.each(s, span, self.reverse, most, |member, score| {
+        set.each(s, span, self.reverse, max_members, |member, score| {
             if skip > 0 {
                 skip -= 1;
                 return Ok(true);
@@ -458,7 +458,7 @@ impl Query {
     }
 }
 
-/// Reads `ZRANGE` and its kin. `old`: what the name of an older command says.
+/// Parses `ZRANGE` and its variants. `old` is the kind of bounds and the direction implied by a legacy command's name.
 fn query(args: Args<'_>, old: Option<(By, bool)>, is_stored: bool) -> Result<Query, Stop> {
     let (mut by, mut reverse) = old.unwrap_or((By::Rank, false));
     let (mut limit, mut with_scores) = (None, false);
@@ -535,7 +535,7 @@ pub(crate) fn zrevrangebylex(s: &mut Context, args: Args<'_>) -> Done {
     range(s, args, Some((By::Member, true)))
 }
 
-/// Replaces what is under a key by these members.
+/// Replaces the value at `key` with a sorted set of `members`, or deletes it if there are none.
 pub(crate) fn replace(
     s: &mut Context,
     key: &[u8],
@@ -723,7 +723,7 @@ enum Join {
     Diff,
 }
 
-/// Members with their scores; those of a plain set have 1.
+/// Loads all members and scores. Members of a plain set have the score 1.
 fn members(s: &mut Context, key: &[u8]) -> Result<Option<BTreeMap<Vec<u8>, f64>>, Stop> {
     let Some(found) = Collection::view_any(s, key)? else {
         return Ok(None);
@@ -751,11 +751,11 @@ fn aggregate(how: &[u8], a: f64, b: f64) -> f64 {
         b"max" => a.max(b),
         _ => a + b,
     };
-    // Of infinities that cancel each other out.
+    // The sum of opposite infinities is NaN, which Redis treats as 0.
     if joined.is_nan() { 0.0 } else { joined }
 }
 
-/// What sets come to, in order, and whether scores are wanted.
+/// Computes a union, intersection or difference, in score order. Also returns whether `WITHSCORES` was given.
 fn joined(
     s: &mut Context,
     args: Args<'_>,
@@ -886,7 +886,7 @@ pub(crate) fn zintercard(s: &mut Context, args: Args<'_>) -> Done {
         _ => return Err(SYNTAX),
     };
     let (found, _) = joined(s, args.to(2 + keys), 1, Join::Inter, "zintercard", false)?;
-    let most = if limit == 0 { usize::MAX } else { limit };
-    s.out.count(found.len().min(most));
+    let max_members = if limit == 0 { usize::MAX } else { limit };
+    s.out.count(found.len().min(max_members));
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! When fields of hashes expire: rows that tell the server what to delete.
+//! TTL index of hash fields: tells the server which fields to delete, and when.
 //!
 //! ```text
-//! 00 00 | when u64, most significant byte first | XXH3 of what follows, u64 -> key of the hash bytes | field
+//! 00 00 | expiry time u64, big-endian | XXH3 of the value, u64 -> key of the hash bytes | field
 //! ```
 //!
-//! They lie among the rows of large collections, of which none begins so. A hash that is deleted as a whole leaves
-//! its rows behind: when their time comes, they mean nothing.
+//! Index entries share a namespace with the subkeys of large collections, none of which starts with `00 00`. Deleting a
+//! whole hash leaves its entries behind; they have no effect when they become due.
 
 use std::ops::Bound;
 
@@ -26,7 +26,7 @@ fn row(key: &[u8], field: &[u8], at_ms: u64) -> (Vec<u8>, Vec<u8>) {
     ([&PREFIX[..], &ordered(at_ms), &name].concat(), value)
 }
 
-/// Notes when a field expires, in place of when it did before.
+/// Indexes a field's expiry time and removes the entry for its `old` one.
 pub(crate) fn note(
     s: &mut Context,
     (key, field): (&[u8], &[u8]),
@@ -43,23 +43,23 @@ pub(crate) fn note(
     s.put_row(&row, &value)
 }
 
-/// It does not expire then any more.
+/// Removes the index entry of a field that was to expire at `at_ms`.
 pub(crate) fn forget(s: &mut Context, (key, field): (&[u8], &[u8]), at_ms: u64) -> Done {
     s.delete_row(&row(key, field, at_ms).0)
 }
 
-/// All that are due before a moment.
+/// Key range of the entries that are due before `at_ms`.
 pub(crate) fn before(at_ms: u64) -> Bounds {
     let end = [&PREFIX[..], &ordered(at_ms)].concat();
     (Bound::Included(PREFIX.to_vec()), Bound::Excluded(end))
 }
 
-/// When what a row names is due.
+/// The expiry time of an index entry, in Unix milliseconds.
 pub(crate) fn when(row: &[u8]) -> Option<u64> {
     from_ordered(row.strip_prefix(&PREFIX)?)
 }
 
-/// The key and the field that a row names.
+/// Decodes an index entry into the hash's key and the field.
 pub(crate) fn read<'r>(row: &[u8], value: &'r [u8]) -> Option<(&'r [u8], &'r [u8])> {
     when(row)?;
     let mut r = Reader::new(value);

@@ -1,14 +1,14 @@
-//! Elements that are found by their names: the fields of a hash, the members of a set.
+//! Storage of hashes and sets, whose elements are looked up by name.
 //!
-//! Whole: a row for each, in the order in which they came. Apart:
+//! Inline: one table row per element, in insertion order. External: one subkey per element:
 //!
 //! ```text
 //! 'm' | hash u32, most significant byte first | 0 u8 | name         -> value
 //! 'm' | hash                                  | 1 u8 | SHA-256      -> name bytes | value      (longer than 1 KiB)
 //! ```
 //!
-//! The hash is the upper half of XXH3 (64 bits, seed 0). So they lie in no order that anybody chose: one that is met at
-//! a random place is a random one, and the cursor of a scan is a hash, good on every node and after a restart.
+//! The hash is the upper half of XXH3 (64 bits, seed 0). Subkeys are therefore in pseudo-random order: a seek to a
+//! random position finds a random element. A scan cursor is a hash, so it is valid on every node and after a restart.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -20,12 +20,12 @@ use crate::data::collection::{Collection, Rows, Type, prefix_bounds};
 use crate::data::context::{Context, max_request};
 use crate::data::stop::{Done, Stop, refuse_with};
 
-/// Longer names are not in the keys of rows.
-const LONGEST_IN_KEY: usize = 1 << 10;
-/// So many rows from a random place on, one is picked by chance: that evens out the gaps between them.
-const NEAR: u64 = 16;
+/// Maximum length of a name that is stored in the subkey itself.
+const MAX_NAME_IN_KEY_BYTES: usize = 1 << 10;
+/// Random sampling picks one of this many subkeys after a random position, to even out the gaps between hashes.
+const SAMPLE_WINDOW: u64 = 16;
 
-/// See the module's page.
+/// A hash or a set.
 #[derive(Clone, Debug)]
 pub(crate) struct Fields(pub(crate) Collection);
 
@@ -42,10 +42,10 @@ fn start_of(hash: u32) -> Vec<u8> {
 /// A name and a value.
 pub(crate) type Pair = (Vec<u8>, Vec<u8>);
 
-/// The row of a name, and what its value begins with.
+/// Returns the subkey for `name` and the prefix of its stored value.
 pub(crate) fn row_of(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let (mut row, mut value) = (start_of(hash_of(name)), Vec::new());
-    if name.len() <= LONGEST_IN_KEY {
+    if name.len() <= MAX_NAME_IN_KEY_BYTES {
         row.push(0);
         row.extend_from_slice(name);
     } else {
@@ -56,7 +56,7 @@ pub(crate) fn row_of(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (row, value)
 }
 
-/// The name and the value in a row.
+/// Decodes a subkey and its stored value into the element's name and value.
 pub(crate) fn read_row<'r>(row: &'r [u8], value: &'r [u8]) -> Option<(&'r [u8], &'r [u8])> {
     match row.get(5)? {
         0 => Some((&row[6..], value)),
@@ -106,7 +106,7 @@ impl Fields {
         }
     }
 
-    /// Writes an element; whether it is new.
+    /// Writes an element. Returns whether it is new.
     pub(crate) fn put(&mut self, s: &mut Context, name: &[u8], value: &[u8]) -> Result<bool, Stop> {
         if let Rows::Whole(table) = &mut self.0.rows {
             let known = table.find(name);
@@ -137,7 +137,7 @@ impl Fields {
         self.0.put_row(s, &row, &head)
     }
 
-    /// Removes an element; whether it was there.
+    /// Removes an element. Returns whether it existed.
     pub(crate) fn remove(&mut self, s: &mut Context, name: &[u8]) -> Result<bool, Stop> {
         if let Rows::Whole(table) = &mut self.0.rows {
             let known = table.find(name);
@@ -155,7 +155,7 @@ impl Fields {
         Ok(true)
     }
 
-    /// Walks over all elements until `visit` says no.
+    /// Visits each element until `visit` returns `false`.
     pub(crate) fn each(
         &self,
         s: &mut Context,
@@ -182,7 +182,7 @@ impl Fields {
         }
     }
 
-    /// All of them.
+    /// Returns all elements.
     pub(crate) fn all(&self, s: &mut Context) -> Result<Vec<Pair>, Stop> {
         let mut all = Vec::new();
         self.each(s, |name, value| {
@@ -192,7 +192,7 @@ impl Fields {
         Ok(all)
     }
 
-    /// About so many elements from a cursor on, and where to go on; 0: nowhere.
+    /// Returns the next cursor (0 at the end) and about `count` elements from `cursor` on.
     pub(crate) fn page(
         &self,
         s: &mut Context,
@@ -208,7 +208,7 @@ impl Fields {
         let bounds = (Bound::Included(start_of(from)), end);
         self.0.walk(s, bounds, false, count, |row, value| {
             let hash = row.get(1..5).map(<[u8]>::to_vec);
-            // Those of one hash stay together.
+            // A cursor is a hash, so elements with equal hashes must be on the same page.
             if found.len() as u64 >= count && hash != last {
                 let number = |hash: &[u8]| hash.iter().fold(0, |n, &b| n << 8 | u64::from(b));
                 next = hash.as_deref().map_or(0, number) + 1;
@@ -223,22 +223,22 @@ impl Fields {
         Ok((next, found))
     }
 
-    /// One by chance.
+    /// Returns a random element.
     pub(crate) fn any(&self, s: &mut Context) -> Result<Option<Pair>, Stop> {
         let chance = s.chance();
         if let Rows::Whole(table) = &self.0.rows {
             let at = (chance % table.len().max(1) as u64) as usize;
-            let is_there = at < table.len();
-            return Ok(is_there.then(|| (table.key(at).to_vec(), table.value(at).to_vec())));
+            let exists = at < table.len();
+            return Ok(exists.then(|| (table.key(at).to_vec(), table.value(at).to_vec())));
         }
-        let (from, mut skip) = (chance as u32, (chance >> 32) % NEAR);
+        let (from, mut skip) = (chance as u32, (chance >> 32) % SAMPLE_WINDOW);
         skip %= self.len().max(1);
         let (_, end) = prefix_bounds(b"m");
         let mut found = None;
-        // From there to the end, and from the beginning if that was not enough.
+        // Scan from the random position and wrap around if needed.
         for start in [from, 0] {
             let bounds = (Bound::Included(start_of(start)), end.clone());
-            self.0.walk(s, bounds, false, NEAR, |row, value| {
+            self.0.walk(s, bounds, false, SAMPLE_WINDOW, |row, value| {
                 if skip > 0 {
                     skip -= 1;
                     return Ok(true);
@@ -253,7 +253,7 @@ impl Fields {
         Ok(found)
     }
 
-    /// Several by chance, all different, in no order.
+    /// Returns up to `count` distinct random elements.
     pub(crate) fn some(&self, s: &mut Context, count: u64) -> Result<Vec<Pair>, Stop> {
         let len = self.len();
         if count.saturating_mul(3) < len && self.0.apart().is_some() {
@@ -281,10 +281,10 @@ impl Fields {
         Ok(all)
     }
 
-    /// So many by chance, the same one perhaps more than once.
+    /// Returns `count` random elements, which may repeat.
     pub(crate) fn often(&self, s: &mut Context, count: u64) -> Result<Vec<Pair>, Stop> {
         let (mut found, mut bytes) = (Vec::new(), 0);
-        let most = max_request(s.service().limits());
+        let max_bytes = max_request(s.service().limits());
         let all = match self.len() <= count {
             true => self.all(s)?,
             false => Vec::new(),
@@ -296,9 +296,9 @@ impl Fields {
             };
             let Some(one) = one else { break };
             bytes += one.0.len() + one.1.len() + 48;
-            if bytes > most {
+            if bytes > max_bytes {
                 return Err(refuse_with(format!(
-                    "ERR a reply has at most {most} bytes: ask for fewer"
+                    "ERR the reply exceeds {max_bytes} bytes: use a smaller count"
                 )));
             }
             found.push(one);
@@ -306,7 +306,7 @@ impl Fields {
         Ok(found)
     }
 
-    /// Writes what was changed.
+    /// Writes the metadata, or deletes the collection if it is empty.
     pub(crate) fn store(&self, s: &mut Context) -> Done {
         self.0.store(s, self.len() == 0)
     }

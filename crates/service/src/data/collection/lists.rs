@@ -1,19 +1,19 @@
 //! Storage of lists.
 //!
-//! A small list is a table in its head, with empty keys. A large list has a row for each element
-//! ([`position`](super::position)), and its head's `meta` is
+//! A small list is an inline table with empty keys. A large list has a subkey for each element
+//! ([`position`](super::position)), and its `meta` is
 //!
 //! ```text
 //! first u64 | end u64 | uneven u8 [ | verified u8, if uneven ]
 //! ```
 //!
-//! No element is before the position `first`, and none at or behind `end`. Until a list is *uneven*, each position
-//! between them has exactly one element, so that an index is found without a scan.
+//! All elements have positions in `first..end`. Until a list becomes *uneven*, each of these positions has exactly one
+//! element, so an index lookup needs no scan.
 //!
 //! **Repair.** Earlier releases could leave an uneven list with wrong bounds or a wrong count. They ignore the byte
 //! `verified` and drop it when they change a list. So an uneven list without that byte is counted whenever it is
-//! loaded. A read uses the result without writing, and the next write stores it. A write also counts a list again if it
-//! does not find a row that the head promises.
+//! loaded. A read uses the result without writing, and the next write stores it. A write also recounts a list if a
+//! subkey that the metadata implies is missing.
 
 use std::ops::Bound;
 
@@ -27,10 +27,10 @@ use crate::data::context::{Context, max_request};
 use crate::data::stop::{Done, Stop};
 use crate::range::Bounds;
 
-/// The position of the first element: there is room on both sides.
+/// Position of a new list's first element, which leaves room to push on both sides.
 const MIDDLE: u64 = 1 << 63;
-/// From so many rows on, they are deleted as a range.
-const RANGE: u64 = 64;
+/// Minimum number of subkeys for which a range delete is used.
+const MIN_RANGE_DELETE_ROWS: u64 = 64;
 /// Repeated inserts into one gap make row keys longer, by a byte for eight inserts. The gap is renumbered when the
 /// length reaches a multiple of this.
 const RENUMBER_BYTES: usize = 64;
@@ -53,8 +53,8 @@ pub(crate) struct List {
     is_verified: bool,
 }
 
-/// The key of a row, and its element.
-type Placed = (Vec<u8>, Vec<u8>);
+/// A subkey and its element.
+type RowEntry = (Vec<u8>, Vec<u8>);
 
 /// Resolves an inclusive range of indexes, of which negative ones count from the end. `None`: it is empty.
 pub(crate) fn range_of(start: i64, stop: i64, len: u64) -> Option<(u64, u64)> {
@@ -167,18 +167,18 @@ impl List {
         }
     }
 
-    /// Puts elements apart that have become many.
-    fn settle(&mut self, s: &mut Context) -> Done {
+    /// Moves the elements to subkeys if the inline table has grown too large.
+    fn externalize_if_large(&mut self, s: &mut Context) -> Done {
         if let Some(table) = self.c.spread(s)? {
             (self.first, self.end) = (MIDDLE, MIDDLE);
             for (_, element) in table.iter() {
-                self.push_apart(s, End::Right, element)?;
+                self.push_external(s, End::Right, element)?;
             }
         }
         Ok(())
     }
 
-    fn push_apart(&mut self, s: &mut Context, end: End, element: &[u8]) -> Done {
+    fn push_external(&mut self, s: &mut Context, end: End, element: &[u8]) -> Done {
         let at = match end {
             End::Left => {
                 self.first -= 1;
@@ -195,14 +195,14 @@ impl List {
 
     pub(crate) fn push(&mut self, s: &mut Context, end: End, element: &[u8]) -> Done {
         let Rows::Whole(table) = &mut self.c.rows else {
-            return self.push_apart(s, end, element);
+            return self.push_external(s, end, element);
         };
         let at = match end {
             End::Left => 0,
             End::Right => table.len(),
         };
         table.insert(at, b"", element);
-        self.settle(s)
+        self.externalize_if_large(s)
     }
 
     pub(crate) fn pop(&mut self, s: &mut Context, end: End) -> Result<Option<Vec<u8>>, Stop> {
@@ -237,7 +237,7 @@ impl List {
     }
 
     /// The element of a large list that has `skip` others between it and one end.
-    fn nth(&self, s: &mut Context, from: End, mut skip: u64) -> Result<Option<Placed>, Stop> {
+    fn nth(&self, s: &mut Context, from: End, mut skip: u64) -> Result<Option<RowEntry>, Stop> {
         if !self.is_uneven {
             let row = row_at(match from {
                 End::Left => self.first + skip,
@@ -259,14 +259,14 @@ impl List {
     }
 
     /// The element of a large list at an index below its length, looked up from the nearer end.
-    fn find(&self, s: &mut Context, index: u64) -> Result<Option<Placed>, Stop> {
+    fn find(&self, s: &mut Context, index: u64) -> Result<Option<RowEntry>, Stop> {
         match self.len() - 1 - index {
             behind if behind < index => self.nth(s, End::Right, behind),
             _ => self.nth(s, End::Left, index),
         }
     }
 
-    /// The row at such an index. Reads nothing unless the list is uneven.
+    /// The subkey at an index below the list's length. Reads nothing unless the list is uneven.
     fn row_of(&self, s: &mut Context, index: u64) -> Result<Option<Vec<u8>>, Stop> {
         match self.is_uneven {
             true => Ok(self.find(s, index)?.map(|(row, _)| row)),
@@ -274,7 +274,7 @@ impl List {
         }
     }
 
-    /// Walks over the rows of a large list from one index to another, both included.
+    /// Visits the subkeys of a large list in the index range `from..=to`.
     fn walk(
         &self,
         s: &mut Context,
@@ -295,8 +295,8 @@ impl List {
                 (0, rows_between(first, end))
             }
         };
-        let most = skip.saturating_add(left);
-        self.c.walk(s, bounds, false, most, |row, element| {
+        let limit = skip.saturating_add(left);
+        self.c.walk(s, bounds, false, limit, |row, element| {
             // An earlier release kept the row of a failed `LINSERT`, without making the list uneven.
             if !self.is_uneven && row.len() != PLAIN_BYTES {
                 return Ok(true);
@@ -319,7 +319,7 @@ impl List {
         }
     }
 
-    /// Walks over elements from one index to another, both included and there, until `visit` says no.
+    /// Visits the elements at `from..=to`, which must be in range, until `visit` returns `false`.
     pub(crate) fn each(
         &self,
         s: &mut Context,
@@ -350,7 +350,7 @@ impl List {
         };
         if let Rows::Whole(table) = &mut self.c.rows {
             table.set_value(at as usize, element);
-            return self.settle(s).map(|()| true);
+            return self.externalize_if_large(s).map(|()| true);
         }
         let found = self.or_repair(s, |list, s| match index_of(index, list.len()) {
             Some(at) => list.find(s, at),
@@ -362,7 +362,7 @@ impl List {
         }
     }
 
-    /// Inserts an element before or behind the first one that is equal to `pivot`; whether there is one.
+    /// Inserts an element before or after the first one equal to `pivot`. Returns whether `pivot` was found.
     pub(crate) fn insert(
         &mut self,
         s: &mut Context,
@@ -375,7 +375,7 @@ impl List {
                 return Ok(false);
             };
             table.insert(at + usize::from(!is_before), b"", element);
-            self.settle(s)?;
+            self.externalize_if_large(s)?;
             return Ok(true);
         }
         let (mut before, mut behind): (Option<Vec<u8>>, Option<Vec<u8>>) = (None, None);
@@ -400,8 +400,8 @@ impl List {
                 self.c.add_count(1);
                 self.put_between(s, &before, &behind, element)?;
             }
-            (true, None, _) => self.push_apart(s, End::Left, element)?,
-            (true, _, None) => self.push_apart(s, End::Right, element)?,
+            (true, None, _) => self.push_external(s, End::Left, element)?,
+            (true, _, None) => self.push_external(s, End::Right, element)?,
         }
         Ok(true)
     }
@@ -438,22 +438,25 @@ impl List {
         Ok(())
     }
 
-    /// Removes elements that are equal to this, at most so many, from this end on; how many there were.
+    /// Removes up to `limit` occurrences of `element`, starting at the end `from`. Returns the number removed.
     pub(crate) fn remove(
         &mut self,
         s: &mut Context,
         element: &[u8],
-        most: u64,
+        limit: u64,
         from: End,
     ) -> Result<u64, Stop> {
         if let Rows::Whole(table) = &mut self.c.rows {
             let is_it = |at: &usize| table.value(*at) == element;
             let mut found: Vec<usize> = match from {
-                End::Left => (0..table.len()).filter(is_it).take(most as usize).collect(),
+                End::Left => (0..table.len())
+                    .filter(is_it)
+                    .take(limit as usize)
+                    .collect(),
                 End::Right => (0..table.len())
                     .rev()
                     .filter(is_it)
-                    .take(most as usize)
+                    .take(limit as usize)
                     .collect(),
             };
             found.sort_unstable();
@@ -467,7 +470,7 @@ impl List {
             if value == element {
                 found.push(row.to_vec());
             }
-            Ok((found.len() as u64) < most)
+            Ok((found.len() as u64) < limit)
         })?;
         for row in &found {
             self.c.delete_row(s, row)?;
@@ -510,7 +513,7 @@ impl List {
 
     /// Deletes the `count` rows from `start` up to but not including `end`.
     fn cut(&self, s: &mut Context, start: &[u8], end: &[u8], count: u64) -> Done {
-        if count >= RANGE {
+        if count >= MIN_RANGE_DELETE_ROWS {
             return self.c.delete_range(s, start, end);
         }
         let mut rows = Vec::new();
@@ -529,7 +532,7 @@ impl List {
         rows.iter().try_for_each(|row| self.c.delete_row(s, row))
     }
 
-    /// Writes the head, or deletes the list if it is empty.
+    /// Writes the metadata, or deletes the list if it is empty.
     pub(crate) fn store(&mut self, s: &mut Context) -> Done {
         if self.is_uneven && self.len() == 0 {
             // A count that is too low must not take the remaining elements with it.

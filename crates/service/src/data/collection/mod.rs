@@ -1,34 +1,35 @@
-//! Values that are no strings: hashes, lists, sets, sorted sets, streams.
+//! Storage of collections: hashes, lists, sets, sorted sets and streams.
 //!
-//! **The head** is the entry under the user's own key. It is a [typed value](firn_engine::Value::is_typed), so a key
-//! has one type, and existence, expiry, names and walks are those of every key.
+//! **The metadata** is the entry under the user's key. It is a [typed value](firn_engine::Value::is_typed), so a key
+//! has one type, and existence, expiry and key scans work as for any other key.
 //!
-//! **Small collections are whole in the head**, as a [`Table`]: one read, one write, one condition.
+//! **Small collections are inline** in the metadata, as a [`Table`]: one read, one write, one condition.
 //!
-//! **Large ones are apart**: each element is a row in a hidden namespace that belongs to the user's. Every command that
-//! changes a row writes the head, too. So the version of the head is that of the whole collection, and the condition on
-//! it guards all that a command has read.
+//! **Large collections are external**: each element is a subkey (a *row*) in a hidden namespace that belongs to the
+//! user's namespace. Every command that changes a subkey also writes the metadata. The metadata's version is therefore
+//! the version of the whole collection, and a condition on it guards everything that a command has read.
 //!
 //! ```text
-//! head  := type u8 | 0 u8 | meta bytes | table                                   (whole)
-//!        | type u8 | 1 u8 | id u64 | owner | count varint | meta bytes           (apart)
-//! owner := 0 u8: the key of the head | 1 u8, the key bytes under which the rows lie
-//! row   := key of the owner, encoded | id, most significant byte first | what the type says -> what the type says
-//! first := key of the owner, encoded | id -> 0 u8 | 1 u8, the key bytes of the head, if that is another
+//! metadata := type u8 | 0 u8 | meta bytes | table                                 (inline)
+//!           | type u8 | 1 u8 | id u64 | owner | count varint | meta bytes         (external)
+//! owner    := 0 u8: the metadata's key | 1 u8, the key bytes under which the subkeys are stored
+//! subkey   := encoded owner key | id, big-endian | type-specific suffix -> type-specific value
+//! marker   := encoded owner key | id -> 0 u8 | 1 u8, the metadata's key bytes, if it differs from the owner
 //!
 //! type: 1 hash, 2 list, 3 set, 4 sorted set, 5 stream
 //! ```
 //!
-//! The encoded key keeps the order of keys, and none is the beginning of another: `00` is written as `00 ff`, and the
-//! end as `00 01`. So a part of the key space has its collections whole.
+//! The key encoding preserves order and is prefix-free: `00` is written as `00 ff`, and the terminator is `00 01`. A
+//! range of owner keys therefore maps to one range that holds all their subkeys.
 //!
-//! **The id** is drawn by whoever makes the collection and never used again. When a collection ends its rows are
-//! deleted with it, by one range delete. Where nobody has looked what was under the key (a plain `SET`, an expiry, a
-//! range delete), they stay until the sweeper ([`crate::data::sweep`]) finds that their head is gone.
+//! **The id** is chosen at random when the collection becomes external and is never reused. Deleting a collection also
+//! deletes its subkeys, with one range delete if there are many. If the key is removed without being read (by a plain
+//! `SET`, expiry or a range delete), the subkeys stay until garbage collection ([`crate::data::sweep`]) finds that
+//! their metadata is gone.
 //!
-//! Rows that begin with two zeros say when [fields of hashes expire](due).
+//! Subkeys that start with two zero bytes are the [TTL index of hash fields](due).
 //!
-//! `RENAME` writes the head under the new key. The rows stay where they are, and the first one says whose they are.
+//! `RENAME` writes the metadata under the new key. The subkeys do not move, and the marker points to the new key.
 
 pub(crate) mod due;
 pub(crate) mod fields;
@@ -54,14 +55,14 @@ use crate::store::Place;
 pub(crate) use table::Table;
 
 const DAMAGED: Stop = refuse("ERR the collection cannot be read: verify the store");
-/// Longer keys leave no room for the rows.
-const MOST_OWNER_BYTES: usize = 60_000;
-/// A collection with fewer rows is deleted row by row: many range deletes make every scan slower.
-const FEW_ROWS: u64 = 64;
-/// A walk over more rows needs a thread that may wait.
-const MANY_ROWS: u64 = 1_000;
+/// Maximum length of the subkey prefix. A longer one would leave no room for the suffix.
+const MAX_PREFIX_BYTES: usize = 60_000;
+/// A collection with fewer elements is deleted subkey by subkey, because range tombstones slow down every scan.
+const MIN_RANGE_DELETE_ROWS: u64 = 64;
+/// A scan over more subkeys must run on the blocking pool.
+const MAX_NONBLOCKING_SCAN_ROWS: u64 = 1_000;
 
-/// What a key holds. **Stored: never change these values.**
+/// The type of a collection. **Stored: never change these values.**
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Type {
@@ -84,7 +85,7 @@ impl Type {
         })
     }
 
-    /// As `TYPE` says it.
+    /// The name that `TYPE` returns.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Hash => "hash",
@@ -96,7 +97,7 @@ impl Type {
     }
 }
 
-/// What a value is, as `TYPE` says it.
+/// The name that `TYPE` returns for a stored value.
 pub(crate) fn type_name(value: &[u8], is_typed: bool) -> &'static str {
     let kind = value.first().copied().and_then(Type::from_u8);
     match kind {
@@ -106,15 +107,15 @@ pub(crate) fn type_name(value: &[u8], is_typed: bool) -> &'static str {
     }
 }
 
-/// Rows in the hidden namespace.
+/// Location and size of an external collection.
 #[derive(Clone, Debug)]
 pub(crate) struct Apart {
     id: u64,
-    /// The key under which they lie, if it is not that of the head.
+    /// The key under which the subkeys are stored, if it differs from the metadata's key.
     owner: Option<Vec<u8>>,
-    /// Elements.
+    /// Number of elements.
     pub(crate) count: u64,
-    /// What the keys of all rows begin with.
+    /// Common prefix of the subkeys.
     prefix: Vec<u8>,
 }
 
@@ -134,7 +135,7 @@ impl Apart {
     }
 }
 
-/// What the keys of the rows of a collection begin with.
+/// Encodes the common prefix of a collection's subkeys.
 fn prefix_of(owner: &[u8], id: u64) -> Vec<u8> {
     let mut prefix = Vec::with_capacity(owner.len() + 32);
     for &byte in owner {
@@ -148,7 +149,7 @@ fn prefix_of(owner: &[u8], id: u64) -> Vec<u8> {
     prefix
 }
 
-/// The key of the owner, the id and the length, in the beginning of a row's key.
+/// Decodes the prefix of a subkey into the owner key, the id and the prefix length.
 pub(crate) fn read_prefix(row: &[u8]) -> Option<(Vec<u8>, u64, usize)> {
     let (mut owner, mut at) = (Vec::new(), 0);
     loop {
@@ -167,18 +168,18 @@ pub(crate) fn read_prefix(row: &[u8]) -> Option<(Vec<u8>, u64, usize)> {
     Some((owner, id, at + 10))
 }
 
-/// Eight bytes that have the order of the number.
+/// Encodes a number as big-endian, so that byte order equals numeric order.
 pub(crate) fn ordered(number: u64) -> [u8; 8] {
     number.swap_bytes().to_le_bytes()
 }
 
-/// The number in the first eight bytes.
+/// Decodes the first eight bytes as a big-endian number.
 pub(crate) fn from_ordered(bytes: &[u8]) -> Option<u64> {
     let bytes = bytes.first_chunk()?;
     Some(u64::from_le_bytes(*bytes).swap_bytes())
 }
 
-/// Where the elements are.
+/// Where the elements are stored: inline or in subkeys.
 #[derive(Clone, Debug)]
 pub(crate) enum Rows {
     Whole(Table),
@@ -191,13 +192,13 @@ pub(crate) struct Collection {
     pub(crate) kind: Type,
     pub(crate) key: Vec<u8>,
     pub(crate) expiry: Option<Expiry>,
-    /// What its type keeps beside the rows.
+    /// Type-specific metadata.
     pub(crate) meta: Vec<u8>,
     pub(crate) rows: Rows,
 }
 
 impl Collection {
-    /// One without elements, which does not exist yet.
+    /// Creates an empty collection that is not stored yet.
     pub(crate) fn new(key: &[u8], kind: Type) -> Self {
         Self {
             kind,
@@ -259,7 +260,7 @@ impl Collection {
         out
     }
 
-    /// The collection that was found under a key.
+    /// Decodes the collection stored under `key`.
     pub(crate) fn of(key: &[u8], found: &Found) -> Result<Self, Stop> {
         match found.is_typed {
             true => Self::decode(key, found).ok_or(DAMAGED),
@@ -274,7 +275,7 @@ impl Collection {
         }
     }
 
-    /// Reads one to change it.
+    /// Loads a collection to change it, and adds its key to the read set.
     pub(crate) fn fetch(s: &mut Context, key: &[u8], kind: Type) -> Result<Option<Self>, Stop> {
         match s.fetch(key)? {
             Some(found) => Self::of(key, &found)?.expect(kind).map(Some),
@@ -282,7 +283,7 @@ impl Collection {
         }
     }
 
-    /// Reads one for an answer.
+    /// Loads a collection to read it.
     pub(crate) fn view(s: &mut Context, key: &[u8], kind: Type) -> Result<Option<Self>, Stop> {
         match Self::view_any(s, key)? {
             Some(found) => found.expect(kind).map(Some),
@@ -290,7 +291,7 @@ impl Collection {
         }
     }
 
-    /// The same, of whatever type.
+    /// Loads a collection of any type to read it.
     pub(crate) fn view_any(s: &mut Context, key: &[u8]) -> Result<Option<Self>, Stop> {
         let Some(found) = s.view(key)? else {
             return Ok(None);
@@ -299,12 +300,12 @@ impl Collection {
         if one.apart().is_none() || s.overlay.is_some() || s.frozen.is_some() {
             return Ok(Some(one));
         }
-        // Head and rows must be of one instant.
+        // Metadata and subkeys must come from one snapshot.
         s.freeze()?;
         Self::view_any(s, key)
     }
 
-    /// Under which its rows are, if they are apart.
+    /// The id in the subkey prefix, or `None` for an inline collection.
     pub(crate) fn id(&self) -> Option<u64> {
         self.apart().map(|apart| apart.id)
     }
@@ -316,27 +317,27 @@ impl Collection {
         }
     }
 
-    /// Elements that are apart, by number.
+    /// Adjusts the element count of an external collection.
     pub(crate) fn add_count(&mut self, by: i64) {
         if let Rows::Apart(apart) = &mut self.rows {
             apart.count = apart.count.saturating_add_signed(by);
         }
     }
 
-    /// Replaces the number of elements that are apart.
+    /// Sets the element count of an external collection.
     fn set_count(&mut self, count: u64) {
         if let Rows::Apart(apart) = &mut self.rows {
             apart.count = count;
         }
     }
 
-    /// Bytes that the stored key of each row has before the part that its type chooses.
+    /// Length in bytes of the subkey prefix.
     fn prefix_len(&self) -> usize {
         self.apart().map_or(0, |apart| apart.prefix.len())
     }
 
-    /// Puts the elements apart if they are many. The rows that were whole are returned then, for their type to write
-    /// each as it keeps them.
+    /// Makes the collection external if its inline table is too large. Returns that table, whose rows the caller must
+    /// write as subkeys in its type's layout.
     pub(crate) fn spread(&mut self, s: &mut Context) -> Result<Option<Table>, Stop> {
         match &self.rows {
             Rows::Whole(table) if table.is_large() => {}
@@ -344,9 +345,9 @@ impl Collection {
         }
         let id = s.service().chance();
         let apart = Apart::new(&self.key, id, None, 0);
-        if apart.prefix.len() > MOST_OWNER_BYTES {
+        if apart.prefix.len() > MAX_PREFIX_BYTES {
             return Err(refuse_with(format!(
-                "ERR the key of a large collection has at most {MOST_OWNER_BYTES} bytes, this one {}",
+                "ERR the encoded key of a large collection needs {} bytes, the limit is {MAX_PREFIX_BYTES}: use a shorter key",
                 apart.prefix.len()
             )));
         }
@@ -359,7 +360,7 @@ impl Collection {
         }
     }
 
-    /// Writes the head, or deletes the collection if there are no elements.
+    /// Writes the metadata, or deletes the collection if it is empty.
     pub(crate) fn store(&self, s: &mut Context, is_empty: bool) -> Done {
         if is_empty {
             return self.delete(s);
@@ -367,7 +368,7 @@ impl Collection {
         s.put_as(&self.key, &self.encode(), self.expiry, true)
     }
 
-    /// Deletes it with its rows.
+    /// Deletes the metadata and all subkeys.
     pub(crate) fn delete(&self, s: &mut Context) -> Done {
         s.delete(&self.key)?;
         self.delete_rows(s)
@@ -378,22 +379,22 @@ impl Collection {
             return Ok(());
         };
         let (start, mut end) = (apart.prefix.clone(), apart.prefix.clone());
-        if apart.count < FEW_ROWS {
+        if apart.count < MIN_RANGE_DELETE_ROWS {
             let mut keys = Vec::new();
             s.walk_rows(prefix_bounds(&start), false, true, |row| {
                 keys.push(row.key.to_vec());
-                Ok(keys.len() as u64 <= 4 * FEW_ROWS)
+                Ok(keys.len() as u64 <= 4 * MIN_RANGE_DELETE_ROWS)
             })?;
-            if keys.len() as u64 <= 4 * FEW_ROWS {
+            if keys.len() as u64 <= 4 * MIN_RANGE_DELETE_ROWS {
                 return keys.iter().try_for_each(|key| s.delete_row(key));
             }
         }
-        // Rows go on with a tag, which is less than this.
+        // Every suffix starts with a tag below 0xff.
         end.push(0xff);
         s.delete_rows(start, end)
     }
 
-    // ---- rows that are apart --------------------------------------------------------------------
+    // ---- subkeys --------------------------------------------------------------------------------
 
     pub(crate) fn row(&self, s: &mut Context, row: &[u8]) -> Result<Option<Bytes>, Stop> {
         match self.apart() {
@@ -416,7 +417,7 @@ impl Collection {
         }
     }
 
-    /// Deletes rows from one on and before another.
+    /// Deletes the subkeys in `start..end`.
     pub(crate) fn delete_range(&self, s: &mut Context, start: &[u8], end: &[u8]) -> Done {
         match self.apart() {
             Some(apart) if start < end => s.delete_rows(apart.key(start), apart.key(end)),
@@ -424,16 +425,16 @@ impl Collection {
         }
     }
 
-    /// Walks over rows, without what their keys begin with, until `visit` says no. `most`: about how many it will want.
+    /// Visits subkeys, without their prefix, until `visit` returns `false`. `size_hint` is the expected number.
     pub(crate) fn walk(
         &self,
         s: &mut Context,
         bounds: Bounds,
         reverse: bool,
-        most: u64,
+        size_hint: u64,
         visit: impl FnMut(&[u8], &[u8]) -> Result<bool, Stop>,
     ) -> Done {
-        self.scan(s, bounds, reverse, false, most, visit)
+        self.scan(s, bounds, reverse, false, size_hint, visit)
     }
 
     /// Visits all rows in a range without reading their values.
@@ -450,13 +451,13 @@ impl Collection {
         (start, end): Bounds,
         reverse: bool,
         keys_only: bool,
-        most: u64,
+        size_hint: u64,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, Stop>,
     ) -> Done {
         let Some(apart) = self.apart() else {
             return Ok(());
         };
-        if most.min(apart.count) > MANY_ROWS {
+        if size_hint.min(apart.count) > MAX_NONBLOCKING_SCAN_ROWS {
             s.need_thread()?;
         }
         let whole = |bound: Bound<Vec<u8>>| match bound {
@@ -471,7 +472,7 @@ impl Collection {
         })
     }
 
-    /// The same collection under another key.
+    /// Returns the collection under the key `to`, and updates the marker subkey.
     pub(crate) fn renamed(&self, s: &mut Context, to: &[u8]) -> Result<Self, Stop> {
         let mut other = self.clone();
         other.key = to.to_vec();
@@ -488,7 +489,7 @@ impl Collection {
         Ok(other)
     }
 
-    /// A copy under a key of the database that is chosen; `from` is that of the original.
+    /// Copies the collection from the namespace `from` to the key `to` in the selected database.
     pub(crate) fn copied(&self, s: &mut Context, from: &Place, to: &[u8]) -> Result<Self, Stop> {
         let mut other = self.clone();
         other.key = to.to_vec();
@@ -518,13 +519,13 @@ impl Collection {
     }
 }
 
-/// All rows that begin with this.
+/// Bounds of all keys that start with `prefix`.
 pub(crate) fn prefix_bounds(prefix: &[u8]) -> Bounds {
     crate::range::bounds_of(prefix)
 }
 
 impl Context {
-    /// Deletes what was found under a key, with its rows.
+    /// Deletes a key that was read as `found`, including any subkeys.
     pub(crate) fn delete_found(&mut self, key: &[u8], found: &Found) -> Done {
         match found.is_typed {
             true => Collection::of(key, found)?.delete(self),
@@ -532,12 +533,12 @@ impl Context {
         }
     }
 
-    /// Writes a value as it was found, with another expiry.
+    /// Rewrites a value with another expiry.
     pub(crate) fn put_found(&mut self, key: &[u8], found: &Found, expiry: Option<Expiry>) -> Done {
         self.put_as(key, &found.value, expiry, found.is_typed)
     }
 
-    /// From now on the command reads as of this instant.
+    /// Takes a snapshot for the command's remaining reads. Does nothing inside a transaction.
     pub(crate) fn freeze(&mut self) -> Done {
         if self.overlay.is_none() && self.frozen.is_none() {
             self.need_settled()?;
@@ -546,7 +547,7 @@ impl Context {
         Ok(())
     }
 
-    /// Where the rows of this database are.
+    /// The hidden namespace with the subkeys of the selected database, if it exists.
     fn rows_place(&mut self) -> Option<Place> {
         let is_it = |(id, _): &&(u32, Place)| *id == self.ns.id();
         if let Some((_, place)) = self.rows.as_ref().filter(is_it) {

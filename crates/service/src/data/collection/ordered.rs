@@ -1,4 +1,4 @@
-//! Rows in the order of their keys, whole or apart: what streams are made of.
+//! An ordered map of rows, inline or external. Streams are built on it.
 
 use std::ops::Bound;
 
@@ -7,12 +7,12 @@ use crate::data::context::Context;
 use crate::data::stop::{Done, Stop};
 use crate::range::Bounds;
 
-/// See the module's page. Keys begin with a letter of their owner's choice.
+/// A collection ordered by row key. Each key starts with a tag letter that the caller chooses.
 #[derive(Clone, Debug)]
 pub(crate) struct Ordered(pub(crate) Collection);
 
 impl Ordered {
-    /// Where a key is or belongs in a whole table.
+    /// Binary search for `key` in the inline table.
     fn place(&self, key: &[u8]) -> Result<usize, usize> {
         let Rows::Whole(table) = &self.0.rows else {
             return Err(0);
@@ -53,7 +53,7 @@ impl Ordered {
         Ok(())
     }
 
-    /// Removes a row, if it is there.
+    /// Removes a row if it exists.
     pub(crate) fn remove(&mut self, s: &mut Context, key: &[u8]) -> Done {
         let place = self.place(key);
         match (&mut self.0.rows, place) {
@@ -64,7 +64,7 @@ impl Ordered {
         Ok(())
     }
 
-    /// Removes all rows from one key on and before another.
+    /// Removes the rows in `start..end`.
     pub(crate) fn remove_range(&mut self, s: &mut Context, start: &[u8], end: &[u8]) -> Done {
         let at = |place: Result<usize, usize>| place.unwrap_or_else(|at| at);
         let (from, to) = (at(self.place(start)), at(self.place(end)));
@@ -75,17 +75,17 @@ impl Ordered {
         Ok(())
     }
 
-    /// Walks over rows until `visit` says no. `most`: about how many it will want.
+    /// Visits rows until `visit` returns `false`. `size_hint` estimates how many it will visit.
     pub(crate) fn walk(
         &self,
         s: &mut Context,
         (start, end): Bounds,
         reverse: bool,
-        most: u64,
+        size_hint: u64,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, Stop>,
     ) -> Done {
         let Rows::Whole(table) = &self.0.rows else {
-            return self.0.walk(s, (start, end), reverse, most, visit);
+            return self.0.walk(s, (start, end), reverse, size_hint, visit);
         };
         let from = match &start {
             Bound::Included(key) => self.place(key).unwrap_or_else(|at| at),

@@ -1,16 +1,16 @@
-//! Members in the order of their scores: sorted sets.
+//! Storage of sorted sets.
 //!
-//! Whole: a row for each, in order; the key is the member, the value its score. Apart, two rows for each:
+//! Inline: one table row per member, in score order, from member to score. External: two subkeys per member:
 //!
 //! ```text
 //! as in a hash                                                   -> score
 //! 's' | score | member                                           -> nothing
 //! 's' | score | the first 1 KiB of the member | SHA-256          -> member            (longer than that)
-//! score := 8 bytes that have the order of the numbers
+//! score := 8 bytes that sort in numeric order
 //! ```
 //!
-//! The head's `meta` is where the first row by score may be: what was popped or cut off before it is not walked over
-//! again. Members of one score that are longer than 1 KiB and begin alike are in no certain order.
+//! `meta` is a lower bound for the first score subkey, so that scans skip the tombstones of popped or trimmed members.
+//! Members longer than 1 KiB that share their score and their first 1 KiB are in unspecified order.
 
 use std::ops::Bound;
 
@@ -21,23 +21,23 @@ use crate::data::collection::{Collection, Rows, Type, from_ordered, ordered, pre
 use crate::data::context::Context;
 use crate::data::stop::{Done, Stop};
 
-/// Between which rows.
+/// A range of subkeys.
 type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-const LONGEST_IN_KEY: usize = 1 << 10;
+const MAX_MEMBER_IN_KEY_BYTES: usize = 1 << 10;
 
-/// Which members a walk meets.
+/// The members that a scan visits.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Span {
     All,
-    /// Those with such scores.
+    /// A score range.
     Scores(Bound<f64>, Bound<f64>),
-    /// Those between such members, if all have one score.
+    /// A lexicographic range. Assumes that all members have the same score.
     Members(Bound<Vec<u8>>, Bound<Vec<u8>>),
 }
 
 impl Span {
-    /// Whether nothing can be in it.
+    /// Whether the bounds exclude every possible member.
     pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::All => false,
@@ -73,9 +73,9 @@ impl Span {
     }
 }
 
-/// A score as a number of the same order.
+/// Maps a score to an integer, preserving order.
 fn number_of(score: f64) -> u64 {
-    // There is one zero.
+    // Adding 0.0 turns -0.0 into 0.0.
     let bits = (score + 0.0).to_bits();
     match bits >> 63 {
         0 => bits | 1 << 63,
@@ -97,8 +97,8 @@ pub(crate) fn read_score(bytes: &[u8]) -> f64 {
 fn scored_row(number: u64, member: &[u8]) -> Vec<u8> {
     let mut row = vec![b's'];
     row.extend_from_slice(&ordered(number));
-    match member.get(..LONGEST_IN_KEY) {
-        Some(start) if member.len() > LONGEST_IN_KEY => {
+    match member.get(..MAX_MEMBER_IN_KEY_BYTES) {
+        Some(start) if member.len() > MAX_MEMBER_IN_KEY_BYTES => {
             row.extend_from_slice(start);
             row.extend_from_slice(&Sha256::digest(member));
         }
@@ -107,7 +107,7 @@ fn scored_row(number: u64, member: &[u8]) -> Vec<u8> {
     row
 }
 
-/// See the module's page.
+/// A sorted set.
 #[derive(Clone, Debug)]
 pub(crate) struct Scored(pub(crate) Collection);
 
@@ -151,7 +151,7 @@ impl Scored {
         if self.0.meta.as_slice() > row.as_slice() {
             self.0.meta.clone_from(&row);
         }
-        let rest = if member.len() > LONGEST_IN_KEY {
+        let rest = if member.len() > MAX_MEMBER_IN_KEY_BYTES {
             member
         } else {
             &[]
@@ -159,7 +159,7 @@ impl Scored {
         self.0.put_row(s, &row, rest)
     }
 
-    /// Gives a member a score; which one it had is known to the caller.
+    /// Sets a member's score. `old` must be its current score, if it has one.
     pub(crate) fn put(
         &mut self,
         s: &mut Context,
@@ -209,7 +209,7 @@ impl Scored {
         Ok(())
     }
 
-    /// The same for one before which there is no other any more.
+    /// Removes the lowest member and advances the lower bound in `meta`.
     pub(crate) fn remove_first(&mut self, s: &mut Context, member: &[u8], score: f64) -> Done {
         self.remove(s, member, score)?;
         if self.0.apart().is_some() {
@@ -264,13 +264,13 @@ impl Scored {
         })
     }
 
-    /// Walks over members in order, or from the end, until `visit` says no. `most`: about how many it will want.
+    /// Visits the members in `span` until `visit` returns `false`. `size_hint` estimates how many it will visit.
     pub(crate) fn each(
         &self,
         s: &mut Context,
         span: &Span,
         reverse: bool,
-        most: u64,
+        size_hint: u64,
         mut visit: impl FnMut(&[u8], f64) -> Result<bool, Stop>,
     ) -> Done {
         if span.is_empty() {
@@ -278,8 +278,8 @@ impl Scored {
         }
         let Rows::Whole(table) = &self.0.rows else {
             let bounds = self.bounds(s, span)?;
-            return self.0.walk(s, bounds, reverse, most, |row, value| {
-                let member = match row.len() > 9 + LONGEST_IN_KEY {
+            return self.0.walk(s, bounds, reverse, size_hint, |row, value| {
+                let member = match row.len() > 9 + MAX_MEMBER_IN_KEY_BYTES {
                     true => value,
                     false => row.get(9..).unwrap_or_default(),
                 };
@@ -297,7 +297,7 @@ impl Scored {
         Ok(())
     }
 
-    /// Writes what was changed.
+    /// Writes the metadata, or deletes the sorted set if it is empty.
     pub(crate) fn store(&self, s: &mut Context) -> Done {
         self.0.store(s, self.len() == 0)
     }

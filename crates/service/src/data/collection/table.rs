@@ -1,4 +1,4 @@
-//! Rows that lie one behind the other in a single value.
+//! Inline encoding of a small collection: all rows in a single value.
 //!
 //! ```text
 //! table := n varint | n * (length of the key varint | length of the value varint | key | value)
@@ -6,9 +6,9 @@
 
 use firn_io::codec::{Reader, put_varint_u64};
 
-/// A table of more rows, or more bytes, is not kept in one value.
-const MOST_ROWS: usize = 128;
-const MOST_BYTES: usize = 4 << 10;
+/// A table with more rows or more bytes than these limits moves to subkeys.
+const MAX_ROWS: usize = 128;
+const MAX_BYTES: usize = 4 << 10;
 
 #[derive(Clone, Copy, Debug)]
 struct Row {
@@ -17,10 +17,10 @@ struct Row {
     value: u32,
 }
 
-/// Rows in an order that their owner sees to.
+/// Key/value rows, in an order that the caller maintains.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
-    /// Their bytes, with those of rows that are gone.
+    /// Keys and values, including those of removed rows.
     bytes: Vec<u8>,
     rows: Vec<Row>,
     used: usize,
@@ -53,9 +53,9 @@ impl Table {
         }
     }
 
-    /// Whether it is better kept row by row.
+    /// Whether the table is too large to stay inline.
     pub(crate) fn is_large(&self) -> bool {
-        self.rows.len() > MOST_ROWS || self.used > MOST_BYTES
+        self.rows.len() > MAX_ROWS || self.used > MAX_BYTES
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -83,7 +83,7 @@ impl Table {
         (0..self.len()).map(|index| (self.key(index), self.value(index)))
     }
 
-    /// The row with this key.
+    /// Index of the row with this key.
     pub(crate) fn find(&self, key: &[u8]) -> Option<usize> {
         (0..self.len()).find(|&index| self.key(index) == key)
     }
@@ -109,7 +109,7 @@ impl Table {
         self.used -= (old.key + old.value) as usize;
     }
 
-    /// Removes all rows but those from `start` on and before `end`.
+    /// Keeps only the rows in `start..end`.
     pub(crate) fn keep(&mut self, start: usize, end: usize) {
         self.rows.truncate(end);
         self.rows.drain(..start.min(self.rows.len()));
@@ -118,8 +118,8 @@ impl Table {
     }
 
     fn row_of(&mut self, key: &[u8], value: &[u8]) -> Row {
-        // A request, which all of it came with, has less than 4 GiB; so have a few of them in a row, and rows that are
-        // gone are forgotten before there are more.
+        // Offsets fit in a `u32`: a request is far smaller than 4 GiB, and the bytes of removed rows are dropped at 1
+        // GiB.
         if self.bytes.len() + key.len() + value.len() > 1 << 30 {
             self.compact();
         }

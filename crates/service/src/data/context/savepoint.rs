@@ -19,8 +19,8 @@ pub(super) struct Savepoint {
     plain_commands: usize,
     reply_bytes: usize,
     events: usize,
-    told: [usize; 2],
-    looked: usize,
+    script_event_bytes: [usize; 2],
+    known_keys: usize,
     awaited: usize,
     answer_version: bool,
 }
@@ -38,8 +38,8 @@ impl Context {
             plain_commands: self.plain.commands,
             reply_bytes: self.out.bytes.len(),
             events: self.events.len(),
-            told: self.told,
-            looked: self.looked.len(),
+            script_event_bytes: self.script_event_bytes,
+            known_keys: self.known_keys.len(),
             awaited: self.awaited.len(),
             answer_version: self.answer_version,
         }
@@ -53,7 +53,7 @@ impl Context {
         }
     }
 
-    /// Takes back the command's writes, events and partial reply.
+    /// Undoes the command's writes, events and partial reply.
     #[cold]
     pub(super) fn rollback(&mut self, savepoint: Savepoint) {
         if let (Some(overlay), Some(savepoint)) = (&mut self.overlay, savepoint.overlay) {
@@ -64,8 +64,8 @@ impl Context {
         self.plain.commands = savepoint.plain_commands;
         self.out.bytes.truncate(savepoint.reply_bytes);
         self.events.truncate(savepoint.events);
-        self.told = savepoint.told;
-        self.looked.truncate(savepoint.looked);
+        self.script_event_bytes = savepoint.script_event_bytes;
+        self.known_keys.truncate(savepoint.known_keys);
         self.awaited.truncate(savepoint.awaited);
         self.answer_version = savepoint.answer_version;
         for at in self.newly_touched.drain(..) {

@@ -3,7 +3,7 @@
 //! Compressed strings, packed integers and the shared field names of a stream all let a short payload describe far more
 //! data than it has bytes.
 
-/// What an element is charged beyond its length, so that empty elements are not free.
+/// Bytes charged per element in addition to its length, so that empty elements are not free.
 const ELEMENT_OVERHEAD_BYTES: usize = 16;
 
 /// The memory that decoding one value may still allocate.

@@ -1,6 +1,6 @@
-//! Values of all types as an RDB file has them: what `DUMP` gives and `RESTORE` takes, and what Redis saves.
+//! RDB encodings of all value types, as used by `DUMP`, `RESTORE` and Redis's snapshot files.
 //!
-//! We write the oldest form of each type that can hold it, and read all of them, up to Redis 7.2.
+//! FirnDB writes the oldest encoding that can hold a value, and reads the encodings of Redis up to 7.2.
 
 mod budget;
 mod packed;
@@ -12,7 +12,7 @@ use crate::data::rdb::packed::{intset, listpack, ziplist};
 pub(crate) use crate::data::rdb::budget::Budget;
 pub use crate::data::rdb::stream::{GroupObject, PendingObject, StreamObject};
 
-/// A value that belongs to no store.
+/// A value in memory, independent of any store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Object {
     /// A string.
@@ -23,7 +23,7 @@ pub enum Object {
     Set(Vec<Vec<u8>>),
     /// A hash: fields with their values.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
-    /// A hash of whose fields some expire: with their values, and when.
+    /// A hash with expiring fields.
     Expiring(Vec<ExpiringField>),
     /// A sorted set: members with their scores.
     Scored(Vec<(Vec<u8>, f64)>),
@@ -34,7 +34,7 @@ pub enum Object {
 /// A field with its value, and when it expires, in Unix milliseconds.
 pub type ExpiringField = (Vec<u8>, Vec<u8>, Option<u64>);
 
-/// Every second one belongs to the one before.
+/// Groups consecutive elements into pairs. Returns `None` if their number is odd.
 fn pairs(all: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     if all.len() % 2 == 1 {
         return None;
@@ -52,7 +52,7 @@ fn scored(all: Vec<(Vec<u8>, Vec<u8>)>) -> Option<Vec<(Vec<u8>, f64)>> {
 }
 
 impl Object {
-    /// The type and the value.
+    /// Encodes the type byte and the value.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {
@@ -147,7 +147,7 @@ impl Object {
             18 => {
                 let mut all = Vec::new();
                 for _ in 0..count(r)? {
-                    // A large element stands by itself.
+                    // A quicklist node is one large element (1) or a listpack.
                     match r.len()? {
                         1 => all.push(r.element(budget)?),
                         _ => all.append(&mut listpack(&r.container(budget)?, budget)?),

@@ -1,8 +1,8 @@
-//! The forms in which Redis keeps small collections: listpacks, and ziplists and sets of numbers before them.
+//! Redis's compact encodings of small collections: listpack, ziplist and intset.
 
 use crate::data::rdb::budget::Budget;
 
-/// The elements of a listpack.
+/// Decodes a listpack.
 pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> {
     let mut rest = bytes.get(6..)?;
     let mut all = Vec::new();
@@ -19,7 +19,7 @@ pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>
         };
         let signed =
             |number: u64, bits: u32| ((number << (64 - bits)) as i64 >> (64 - bits)).to_string();
-        // What stands before the text, and its length; or the number and what it takes.
+        // Header length, string length, and the value if the entry is an integer.
         let (head, text_len, number) = match first {
             0xff => return behind.is_empty().then_some(all),
             0..=0x7f => (1, 0, Some(first.to_string())),
@@ -43,7 +43,7 @@ pub(super) fn listpack(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>
     }
 }
 
-/// Bytes in which the length of an entry stands behind it.
+/// Size in bytes of the `backlen` field that follows an entry of `len` bytes.
 fn back_len(len: usize) -> usize {
     match len {
         0..128 => 1,
@@ -54,7 +54,7 @@ fn back_len(len: usize) -> usize {
     }
 }
 
-/// A listpack of these elements.
+/// Encodes elements as a listpack.
 pub(super) fn to_listpack(all: &[Vec<u8>]) -> Vec<u8> {
     let mut out = vec![0; 6];
     for one in all {
@@ -69,7 +69,7 @@ pub(super) fn to_listpack(all: &[Vec<u8>]) -> Vec<u8> {
         }
         out.extend_from_slice(one);
         let len = out.len() - start;
-        // Read from behind: seven bits each, the lowest last.
+        // `backlen` is read backwards: seven bits per byte, least significant last.
         let parts = (0..back_len(len)).rev();
         let last = back_len(len) - 1;
         out.extend(parts.map(|at| {
@@ -84,12 +84,12 @@ pub(super) fn to_listpack(all: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-/// The elements of a ziplist.
+/// Decodes a ziplist.
 pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> {
     let mut rest = bytes.get(10..)?;
     let mut all = Vec::new();
     loop {
-        // The length of the entry before.
+        // Skip the length of the previous entry.
         rest = match rest.first()? {
             0xff => return (rest.len() == 1).then_some(all),
             0xfe => rest.get(5..)?,
@@ -136,7 +136,7 @@ pub(super) fn ziplist(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>>
     }
 }
 
-/// The members of a set of whole numbers.
+/// Decodes an intset into decimal strings.
 pub(super) fn intset(bytes: &[u8], budget: &mut Budget) -> Option<Vec<Vec<u8>>> {
     let (head, rest) = bytes.split_first_chunk::<8>()?;
     let width = usize::from(head[0]);

@@ -1,4 +1,4 @@
-//! Streams as an RDB file has them: listpacks of some entries each, then the groups.
+//! RDB encoding of streams: the entries in listpacks, followed by the consumer groups.
 
 use std::collections::BTreeMap;
 
@@ -6,52 +6,52 @@ use crate::data::dump::{Reader, put_length, put_string};
 use crate::data::rdb::budget::Budget;
 use crate::data::rdb::packed::{listpack, to_listpack};
 
-/// Entries in a listpack.
-const TOGETHER: usize = 100;
+/// Maximum entries per listpack.
+const ENTRIES_PER_LISTPACK: usize = 100;
 
-/// Milliseconds and a number within them.
+/// A stream ID: milliseconds and sequence number.
 type Id = (u64, u64);
 
-/// A stream that belongs to no store.
+/// A stream in memory, independent of any store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamObject {
-    /// Entries: ids, and fields with their values in turn.
+    /// Each entry's ID and its alternating fields and values.
     pub entries: Vec<(Id, Vec<Vec<u8>>)>,
-    /// The last id that was given.
+    /// The last generated ID.
     pub last: Id,
-    /// The greatest id that was deleted.
+    /// The greatest deleted ID.
     pub max_deleted: Id,
-    /// How many entries there ever were.
+    /// Number of entries ever added.
     pub added: u64,
-    /// Its groups.
+    /// The consumer groups.
     pub groups: Vec<GroupObject>,
 }
 
-/// A group of consumers.
+/// A consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupObject {
-    /// Its name.
+    /// The group's name.
     pub name: Vec<u8>,
-    /// Up to where it has read.
+    /// The last delivered ID.
     pub last: Id,
-    /// How many entries it has read, if that is known.
+    /// Number of entries that the group has read, if known.
     pub read: Option<u64>,
-    /// What was not acknowledged.
+    /// The pending entries list.
     pub pending: Vec<PendingObject>,
-    /// Consumers, and when each was seen and got something (Unix milliseconds).
+    /// Each consumer's name, last-seen time and last-active time, in Unix milliseconds.
     pub consumers: Vec<(Vec<u8>, u64, Option<u64>)>,
 }
 
-/// An entry that was not acknowledged.
+/// An entry that was delivered but not acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingObject {
-    /// Which.
+    /// The entry's ID.
     pub id: Id,
-    /// Who has it.
+    /// The consumer that owns the entry.
     pub consumer: Vec<u8>,
-    /// Since when (Unix milliseconds).
+    /// Time of the last delivery, in Unix milliseconds.
     pub delivered_ms: u64,
-    /// How often it was given out.
+    /// Number of deliveries.
     pub times: u64,
 }
 
@@ -85,13 +85,13 @@ fn number(text: &[u8]) -> Option<u64> {
 
 impl StreamObject {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        put_length(out, self.entries.len().div_ceil(TOGETHER));
-        for entries in self.entries.chunks(TOGETHER) {
+        put_length(out, self.entries.len().div_ceil(ENTRIES_PER_LISTPACK));
+        for entries in self.entries.chunks(ENTRIES_PER_LISTPACK) {
             let master = entries[0].0;
             let mut key = Vec::new();
             put_id(&mut key, master);
             put_string(out, &key);
-            // The head: entries, deleted ones, no fields that all have, and a zero.
+            // Master entry: entry count, deleted count, number of shared fields (none), terminator.
             let text = |number: u64| (number as i64).to_string().into_bytes();
             let mut all = vec![text(entries.len() as u64), text(0), text(0), text(0)];
             for (id, fields) in entries {
@@ -176,7 +176,8 @@ impl StreamObject {
         Some(())
     }
 
-    /// How many entries a group has read whose last one is this, where nobody counted: nothing was deleted then.
+    /// Infers a group's entries-read counter from its last delivered ID, for the old encoding that lacks the counter.
+    /// Assumes that no entry was deleted.
     fn read_up_to(&self, last: Id) -> Option<u64> {
         let first = self.entries.first().map(|(id, _)| *id);
         match first {

@@ -9,7 +9,7 @@ use crate::data::stream::id::Id;
 use crate::data::stream::{Entry, Stream, size_of_entries, write_entries};
 use crate::data::strings::int;
 
-/// How much of a stream is to stay.
+/// The trimming threshold: `MAXLEN` or `MINID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keep {
     Entries(u64),
@@ -19,18 +19,18 @@ enum Keep {
 #[derive(Clone, Copy, Debug)]
 struct Trim {
     keep: Keep,
-    is_about: bool,
-    /// Removes no more at once; `None`: as Redis does.
+    is_approximate: bool,
+    /// `LIMIT`: maximum entries to remove. `None` selects Redis's default.
     most: Option<u64>,
 }
 
 impl Trim {
-    /// Reads one at `at`; where it ends.
+    /// Parses the trimming options at `at`. Returns them and the index of the next argument.
     fn read(args: Args<'_>, mut at: usize) -> Result<(Self, usize), Stop> {
         let by_len = args.get(at).eq_ignore_ascii_case(b"maxlen");
         at += 1;
-        let is_about = args.get(at) == b"~";
-        at += usize::from(is_about || args.get(at) == b"=");
+        let is_approximate = args.get(at) == b"~";
+        at += usize::from(is_approximate || args.get(at) == b"=");
         if at >= args.len() {
             return Err(SYNTAX);
         }
@@ -46,7 +46,7 @@ impl Trim {
         at += 1;
         let mut most = None;
         if args.get(at).eq_ignore_ascii_case(b"limit") && at + 1 < args.len() {
-            if !is_about {
+            if !is_approximate {
                 return Err(refuse(
                     "ERR syntax error, LIMIT cannot be used without the special ~ option",
                 ));
@@ -60,18 +60,18 @@ impl Trim {
         Ok((
             Self {
                 keep,
-                is_about,
+                is_approximate,
                 most,
             },
             at,
         ))
     }
 
-    /// Removes what is too much; how many entries that were. Redis keeps entries in nodes of some, and cuts off whole
-    /// nodes where about will do.
+    /// Trims the stream and returns the number of entries removed. With `~`, imitates Redis, which removes only whole
+    /// nodes of entries.
     fn run(self, s: &mut Context, stream: &mut Stream) -> Result<u64, Stop> {
         let node = s.service().encodings().stream_node().max(1);
-        let most = match self.is_about {
+        let most = match self.is_approximate {
             true => self.most.unwrap_or(node.saturating_mul(100)),
             false => u64::MAX,
         };
@@ -86,7 +86,7 @@ impl Trim {
                 count
             }
         };
-        if self.is_about {
+        if self.is_approximate {
             let gone = stream.added.saturating_sub(stream.len);
             excess = (gone.saturating_add(excess.min(most)) / node * node).saturating_sub(gone);
         }
@@ -137,11 +137,11 @@ fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, Stop> {
 }
 
 pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> Done {
-    let (mut trim, mut may_make, mut at) = (None, true, 2);
+    let (mut trim, mut may_create, mut at) = (None, true, 2);
     loop {
         match args.get(at).to_ascii_lowercase().as_slice() {
             b"nomkstream" => {
-                may_make = false;
+                may_create = false;
                 at += 1;
             }
             b"maxlen" | b"minid" if trim.is_some() => {
@@ -167,7 +167,7 @@ pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> Done {
         ));
     }
     let Some(mut stream) =
-        Stream::fetch(s, args.get(1))?.or(may_make.then(|| Stream::new(args.get(1))))
+        Stream::fetch(s, args.get(1))?.or(may_create.then(|| Stream::new(args.get(1))))
     else {
         s.out.null();
         return Ok(());
@@ -318,14 +318,14 @@ pub(crate) fn xsetid(s: &mut Context, args: Args<'_>) -> Done {
 
 // ---- read ---------------------------------------------------------------------------------------
 
-/// What `XREAD` and `XREADGROUP` were asked for.
+/// The parsed options of `XREAD` and `XREADGROUP`.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadOptions<'a> {
     pub(crate) most: u64,
     pub(crate) no_ack: bool,
     /// Group and consumer.
     pub(crate) group: Option<(&'a [u8], &'a [u8])>,
-    /// Keys, each with the id behind which it is read.
+    /// Each stream's key and the ID after which to read.
     pub(crate) streams: Vec<(&'a [u8], &'a [u8])>,
 }
 
@@ -396,7 +396,7 @@ impl<'a> ReadOptions<'a> {
     }
 }
 
-/// Answers what was read of several streams; null if there is nothing.
+/// Writes the entries read from several streams, or null if there are none.
 pub(crate) fn write_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bool) {
     if found.is_empty() {
         return s.out.null_array();
@@ -444,10 +444,10 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> Done {
 }
 
 impl Context {
-    /// The last id of a stream, for a reader who wants what comes behind it.
+    /// The last ID of a stream, for a blocking read of only new entries.
     ///
     /// # Errors
-    /// It is no stream; those of a read.
+    /// The key has another type or cannot be read.
     pub fn last_stream_id(&mut self, key: &[u8]) -> Result<String, Stop> {
         let last = Stream::view(self, key)?.map_or(Id::ZERO, |stream| stream.last);
         self.frozen = None;

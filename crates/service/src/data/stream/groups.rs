@@ -1,4 +1,4 @@
-//! Groups of consumers: each entry goes to one of them, who says when it is done with it.
+//! Consumer groups: each entry is delivered to one consumer of a group, which acknowledges it after processing.
 
 use firn_io::codec::{Reader, put_bytes, put_u64, put_varint_u64};
 
@@ -15,12 +15,12 @@ use crate::data::stream::{
 };
 use crate::data::strings::int;
 
-/// A group.
+/// A consumer group.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) name: Vec<u8>,
     pub(crate) last: Id,
-    /// How many entries it was given; `None`: nobody knows.
+    /// Number of entries that the group has read, if known.
     pub(crate) read: Option<u64>,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Pending {
     pub(crate) times: u64,
 }
 
-/// When a consumer was seen, and when it got something.
+/// The times of a consumer's last attempt and last successful read or claim, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Consumer {
     pub(crate) seen_ms: u64,
@@ -102,7 +102,7 @@ impl Stream {
             found.push((name.to_vec(), Consumer::read(value)));
             Ok(true)
         })?;
-        // Their rows begin with the length of the name.
+        // Subkeys start with the length of the name, so they are not in name order.
         found.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(found)
     }
@@ -133,8 +133,8 @@ impl Stream {
         self.rows.put(s, &rows_of(b'c', &[group, name]), &value)
     }
 
-    /// Notes that a consumer was here, who may be new, and whether it got something.
-    fn note_consumer(
+    /// Updates a consumer's timestamps, creating the consumer if needed. Returns whether it is new.
+    fn touch_consumer(
         &mut self,
         s: &mut Context,
         group: &[u8],
@@ -176,7 +176,7 @@ impl Stream {
         self.rows.remove(s, &own_row(group, consumer, id))
     }
 
-    /// Walks over what is pending from one id to another, until `visit` says no.
+    /// Visits a group's pending entries in `from..=to` until `visit` returns `false`.
     pub(crate) fn each_pending(
         &self,
         s: &mut Context,
@@ -200,7 +200,7 @@ impl Stream {
         })
     }
 
-    /// The ids that a consumer has not acknowledged, from one on.
+    /// Up to `most` pending IDs of a consumer, starting at `from`.
     pub(crate) fn own_pending(
         &self,
         s: &mut Context,
@@ -232,7 +232,7 @@ impl Group {
         }
     }
 
-    /// How many entries it has still to be given, if that is known.
+    /// Number of entries not yet delivered to the group, if known.
     pub(crate) fn lag(&self, stream: &Stream) -> Option<u64> {
         if stream.added == 0 {
             return Some(0);
@@ -263,7 +263,7 @@ fn no_group(key: &[u8], group: &[u8], extra: &str) -> Stop {
     ))
 }
 
-/// A stream and a group of it.
+/// Loads a stream and one of its groups, or fails with `NOGROUP`.
 fn fetch(s: &mut Context, key: &[u8], name: &[u8], extra: &str) -> Result<(Stream, Group), Stop> {
     let missing = || no_group(key, name, extra);
     let stream = Stream::fetch(s, key)?.ok_or_else(missing)?;
@@ -273,7 +273,7 @@ fn fetch(s: &mut Context, key: &[u8], name: &[u8], extra: &str) -> Result<(Strea
 
 // ---- XGROUP -------------------------------------------------------------------------------------
 
-/// The options of `XGROUP CREATE` and `SETID`: whether a stream is made, and how much was read.
+/// Parses `MKSTREAM` and `ENTRIESREAD` for `XGROUP CREATE` and `XGROUP SETID`.
 fn group_options(args: Args<'_>, may_make: bool) -> Result<(bool, Option<Option<u64>>), Stop> {
     let (mut makes, mut read, mut at) = (false, None, 5);
     while at < args.len() {
@@ -353,8 +353,8 @@ pub(crate) fn setid(s: &mut Context, args: Args<'_>) -> Done {
 
 pub(crate) fn destroy(s: &mut Context, args: Args<'_>) -> Done {
     let mut stream = Stream::fetch(s, args.get(2))?.ok_or(NEEDS_STREAM)?;
-    let is_there = stream.group(s, args.get(3))?.is_some();
-    if is_there {
+    let exists = stream.group(s, args.get(3))?.is_some();
+    if exists {
         stream.rows.remove(s, &rows_of(b'g', &[args.get(3)]))?;
         for kind in [b'c', b'p', b'q'] {
             let start = rows_of(kind, &[args.get(3)]);
@@ -365,7 +365,7 @@ pub(crate) fn destroy(s: &mut Context, args: Args<'_>) -> Done {
         stream.store(s)?;
         s.event(notify::STREAM, "xgroup-destroy", args.get(2));
     }
-    s.out.int(i64::from(is_there));
+    s.out.int(i64::from(exists));
     Ok(())
 }
 
@@ -373,7 +373,7 @@ pub(crate) fn create_consumer(s: &mut Context, args: Args<'_>) -> Done {
     let (mut stream, group) = fetch_for_group(s, args)?;
     let is_new = stream.consumer(s, &group.name, args.get(4))?.is_none();
     if is_new {
-        stream.note_consumer(s, &group.name, args.get(4), false)?;
+        stream.touch_consumer(s, &group.name, args.get(4), false)?;
         stream.store(s)?;
         s.event(notify::STREAM, "xgroup-createconsumer", args.get(2));
     }
@@ -417,7 +417,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
             ));
         }
         if *after != b">" {
-            // What it has and did not acknowledge, also what was deleted since.
+            // An explicit ID reads the consumer's pending entries, including deleted ones.
             let from = Id::parse(after, 0)?;
             let ids = stream.own_pending(s, (name, consumer), from.next(), options.most)?;
             let mut entries: Vec<Entry> = Vec::new();
@@ -426,7 +426,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
                 entries.push((id, stream.get(s, id)?.unwrap_or_default()));
             }
             limit.add(size_of_entries(&entries))?;
-            stream.note_consumer(s, name, consumer, false)?;
+            stream.touch_consumer(s, name, consumer, false)?;
             stream.store(s)?;
             found.push((*key, entries));
             continue;
@@ -458,7 +458,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
                 stream.put_pending(s, name, *id, &pending)?;
             }
         }
-        stream.note_consumer(s, name, consumer, !entries.is_empty())?;
+        stream.touch_consumer(s, name, consumer, !entries.is_empty())?;
         stream.put_group(s, &group)?;
         stream.store(s)?;
         if is_new {
@@ -473,7 +473,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// As of `XREAD`, but entries that were deleted are null.
+/// Writes a reply like that of `XREAD`, with null for the fields of deleted entries.
 fn write_group_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bool) {
     let is_gone = |entries: &[Entry]| entries.iter().any(|(_, fields)| fields.is_empty());
     if !found.iter().any(|(_, entries)| is_gone(entries)) {
@@ -575,8 +575,8 @@ pub(crate) fn xpending(s: &mut Context, args: Args<'_>) -> Done {
     let (now, mut found) = (s.time_ms(), Vec::new());
     if count > 0 {
         stream.each_pending(s, name, (from, to), |id, pending| {
-            let is_his = range.len() < 4 || pending.consumer == range.get(3);
-            if is_his && now.saturating_sub(pending.delivered_ms) >= idle {
+            let is_owner = range.len() < 4 || pending.consumer == range.get(3);
+            if is_owner && now.saturating_sub(pending.delivered_ms) >= idle {
                 found.push((id, pending));
             }
             Ok(found.len() < count)
@@ -644,7 +644,7 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> Done {
         let fields = stream.get(s, id)?;
         let old = stream.pending(s, name, id)?;
         let Some(fields) = fields else {
-            // It was deleted: nobody is waited for any more.
+            // The entry was deleted, so drop it from the pending list.
             if let Some(old) = old {
                 stream.remove_pending(s, name, id, &old.consumer)?;
             }
@@ -666,7 +666,7 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> Done {
         limit.add(size_of_fields(&fields))?;
         found.push((id, fields));
     }
-    if stream.note_consumer(s, name, consumer, !found.is_empty())? {
+    if stream.touch_consumer(s, name, consumer, !found.is_empty())? {
         s.event(notify::STREAM, "xgroup-createconsumer", args.get(1));
     }
     stream.put_group(s, &group)?;
@@ -734,7 +734,7 @@ pub(crate) fn xautoclaim(s: &mut Context, args: Args<'_>) -> Done {
         stream.put_pending(s, name, id, &pending)?;
         found.push((id, fields));
     }
-    if stream.note_consumer(s, name, consumer, !found.is_empty())? {
+    if stream.touch_consumer(s, name, consumer, !found.is_empty())? {
         s.event(notify::STREAM, "xgroup-createconsumer", args.get(1));
     }
     stream.store(s)?;

@@ -1,4 +1,4 @@
-//! Ids of entries: milliseconds and a number within them.
+//! Stream IDs: parsing, ordering and encoding.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::data::stop::{Stop, refuse};
 
 const INVALID: Stop = refuse("ERR Invalid stream ID specified as stream command argument");
 
-/// See the module's page.
+/// A stream ID: milliseconds and sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Id {
     pub(crate) ms: u64,
@@ -41,7 +41,7 @@ impl Id {
         }
     }
 
-    /// The one behind it; the greatest has none.
+    /// The next greater ID. Saturates at `Id::MAX`.
     pub(crate) fn next(self) -> Self {
         match self.seq.checked_add(1) {
             Some(seq) => Self { seq, ..self },
@@ -72,7 +72,7 @@ impl Id {
             .ok()
     }
 
-    /// Reads one whose second half may be missing.
+    /// Parses an ID. `missing` is the sequence number to use if the text has none.
     pub(crate) fn parse(text: &[u8], missing: u64) -> Result<Self, Stop> {
         let dash = text.iter().position(|byte| *byte == b'-');
         let id = match dash {
@@ -82,7 +82,7 @@ impl Id {
         id.map(|(ms, seq)| Self { ms, seq }).ok_or(INVALID)
     }
 
-    /// Reads the start of a range.
+    /// Parses the start of a range.
     pub(crate) fn start(text: &[u8]) -> Result<Self, Stop> {
         match text {
             b"-" => Ok(Self::ZERO),
@@ -98,7 +98,7 @@ impl Id {
         }
     }
 
-    /// Reads the end of a range.
+    /// Parses the end of a range.
     pub(crate) fn end(text: &[u8]) -> Result<Self, Stop> {
         match text {
             b"-" => Ok(Self::ZERO),

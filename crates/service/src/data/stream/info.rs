@@ -1,4 +1,4 @@
-//! `XINFO`: what a stream and its groups are like.
+//! `XINFO`: introspection of streams, groups and consumers.
 
 use crate::data::args::Args;
 use crate::data::context::Context;
@@ -22,7 +22,7 @@ fn write_head(s: &mut Context, stream: &Stream) {
         s.out.bulk(id.to_string().as_bytes());
     };
     number(s, b"length", stream.len);
-    // Redis has trees; here are none.
+    // FirnDB has no radix tree. These two values are derived from the length, for compatibility.
     number(s, b"radix-tree-keys", stream.len.div_ceil(100));
     number(s, b"radix-tree-nodes", stream.len.div_ceil(100) + 1);
     id(s, b"last-generated-id", stream.last);

@@ -1,18 +1,18 @@
-//! Streams: entries in the order of their ids, and groups of consumers that share them.
+//! Streams: entries ordered by ID, and consumer groups.
 //!
 //! ```text
-//! meta     := last id | greatest deleted id | first id that may be there | entries varint | ever added varint
+//! meta     := last id | greatest deleted id | lower bound of ids | length varint | entries added varint
 //! 'x' id                            -> fields: n varint | n * bytes
 //! 'g' group bytes                   -> last id | entries read varint, plus 1 (0: unknown)
 //! 'c' group bytes | consumer bytes  -> seen u64 | active u64, plus 1 (0: never)          (Unix milliseconds)
 //! 'p' group bytes | id              -> consumer bytes | delivered u64 | times varint
-//! 'q' group bytes | consumer bytes | id -> nothing: what a consumer has not acknowledged
-//! id       := milliseconds u64 | sequence u64, most significant byte first
+//! 'q' group bytes | consumer bytes | id -> empty: index of a consumer's pending entries
+//! id       := milliseconds u64 | sequence u64, big-endian
 //! ```
 //!
-//! | Module | Owns |
+//! | Module | Contents |
 //! |---|---|
-//! | `id` | ids and how they are written |
+//! | `id` | stream IDs |
 //! | `entries` | the commands on entries |
 //! | `groups` | `XGROUP`, `XREADGROUP`, `XACK`, `XPENDING`, `XCLAIM`, `XAUTOCLAIM` |
 //! | `info` | `XINFO` |
@@ -35,19 +35,19 @@ use crate::data::stop::{Done, Stop};
 use crate::data::stream::id::Id;
 use crate::range::Bounds;
 
-/// From so many rows on, they are deleted as a range.
-const RANGE: u64 = 64;
+/// Minimum number of entries for which a range delete is used.
+const MIN_RANGE_DELETE_ROWS: u64 = 64;
 
 /// An entry: its id and its fields with their values.
 pub(crate) type Entry = (Id, Vec<Vec<u8>>);
 
-/// See the module's page.
+/// A stream that a command works on.
 #[derive(Clone, Debug)]
 pub(crate) struct Stream {
     rows: Ordered,
     pub(crate) last: Id,
     pub(crate) max_deleted: Id,
-    /// No entry is before this.
+    /// Lower bound of the entries' IDs.
     pub(crate) first: Id,
     pub(crate) len: u64,
     pub(crate) added: u64,
@@ -93,7 +93,7 @@ impl Stream {
         Ok(Collection::view(s, key, Type::Stream)?.map(Self::of))
     }
 
-    /// Writes what was changed. A stream without entries stays.
+    /// Writes the metadata. Unlike other collections, an empty stream is kept.
     pub(crate) fn store(&mut self, s: &mut Context) -> Done {
         let meta = &mut self.rows.0.meta;
         meta.clear();
@@ -124,11 +124,11 @@ impl Stream {
             .map(|value| read_fields(&value)))
     }
 
-    /// Removes an entry; whether it was there.
+    /// Removes an entry. Returns whether it existed.
     pub(crate) fn delete(&mut self, s: &mut Context, id: Id) -> Result<bool, Stop> {
         let row = entry_row(id);
-        let is_there = self.rows.get(s, &row)?.is_some();
-        if is_there {
+        let exists = self.rows.get(s, &row)?.is_some();
+        if exists {
             self.rows.remove(s, &row)?;
             self.len = self.len.saturating_sub(1);
             self.max_deleted = self.max_deleted.max(id);
@@ -136,10 +136,10 @@ impl Stream {
                 self.first = self.next_id(s, id)?;
             }
         }
-        Ok(is_there)
+        Ok(exists)
     }
 
-    /// The id of the first entry behind this one; its own if there is none.
+    /// The ID of the first entry after `id`, or `id` itself if there is none.
     fn next_id(&self, s: &mut Context, id: Id) -> Result<Id, Stop> {
         let mut next = None;
         self.each(s, id.next(), Id::MAX, false, 1, |id, _| {
@@ -149,14 +149,14 @@ impl Stream {
         Ok(next.unwrap_or(id))
     }
 
-    /// Walks over the entries from one id to another, both included, until `visit` says no.
+    /// Visits the entries in `from..=to` until `visit` returns `false`.
     pub(crate) fn each(
         &self,
         s: &mut Context,
         from: Id,
         to: Id,
         reverse: bool,
-        most: u64,
+        limit: u64,
         mut visit: impl FnMut(Id, &[u8]) -> Result<bool, Stop>,
     ) -> Done {
         let from = from.max(self.first);
@@ -167,30 +167,30 @@ impl Stream {
             Bound::Included(entry_row(from)),
             Bound::Included(entry_row(to)),
         );
-        self.rows.walk(s, bounds, reverse, most, |row, value| {
+        self.rows.walk(s, bounds, reverse, limit, |row, value| {
             visit(Id::read(&row[1..]), value)
         })
     }
 
-    /// Such entries, at most so many.
+    /// Returns up to `limit` entries in `from..=to`.
     pub(crate) fn range(
         &self,
         s: &mut Context,
         (from, to): (Id, Id),
         reverse: bool,
-        most: u64,
+        limit: u64,
     ) -> Result<Vec<Entry>, Stop> {
         let mut found = Vec::new();
-        if most > 0 {
-            self.each(s, from, to, reverse, most, |id, value| {
+        if limit > 0 {
+            self.each(s, from, to, reverse, limit, |id, value| {
                 found.push((id, read_fields(value)));
-                Ok((found.len() as u64) < most)
+                Ok((found.len() as u64) < limit)
             })?;
         }
         Ok(found)
     }
 
-    /// Removes the first entries, so many.
+    /// Removes the oldest `count` entries.
     pub(crate) fn cut(&mut self, s: &mut Context, count: u64) -> Done {
         let mut ids = Vec::new();
         if count == 0 {
@@ -212,12 +212,12 @@ impl Stream {
         let Some(&last) = removed.last() else {
             return Ok(());
         };
-        if count < RANGE {
+        if count < MIN_RANGE_DELETE_ROWS {
             for id in removed {
                 self.rows.remove(s, &entry_row(*id))?;
             }
         } else {
-            // The greatest id has no successor, but its row has.
+            // The greatest ID has no successor, so use the successor of its subkey.
             let (start, end) = (entry_row(self.first), [entry_row(last), vec![0]].concat());
             self.rows.remove_range(s, &start, &end)?;
         }
@@ -234,7 +234,7 @@ impl Stream {
             && self.max_deleted <= self.last
     }
 
-    /// How many entries there ever were up to an id, if that is known.
+    /// Number of entries ever added up to and including `id`, if known.
     pub(crate) fn read_up_to(&self, id: Id) -> Option<u64> {
         if self.added == 0 {
             return Some(0);
@@ -255,7 +255,7 @@ impl Stream {
     }
 }
 
-/// All rows of a kind that begin with names.
+/// Builds a subkey or subkey prefix from a tag and length-prefixed names.
 fn rows_of(kind: u8, names: &[&[u8]]) -> Vec<u8> {
     let mut row = vec![kind];
     names.iter().for_each(|name| put_bytes(&mut row, name));

@@ -1,4 +1,4 @@
-//! Streams out of the store and into it, whole.
+//! Conversion between stored streams and in-memory objects, for `DUMP` and `RESTORE`.
 
 use crate::data::context::Context;
 use crate::data::rdb::{GroupObject, PendingObject, StreamObject};
