@@ -72,122 +72,126 @@ macro_rules! codes {
 
 codes! {
     InvalidArgument "invalid_argument" 400 "ERR" InvalidArgument 2
-        "The request is not valid",
-        "Correct the argument that the detail names; repeating the request as it is cannot help.";
+        "Invalid argument",
+        "Correct the argument named in the detail. Retrying the request unchanged will fail again.";
     UnknownParameter "unknown_parameter" 400 "ERR" InvalidArgument 2
-        "A query parameter is not known",
-        "Remove or correct the parameter; the detail lists those that the route takes.";
+        "Unknown query parameter",
+        "Remove or correct the parameter. The detail lists the parameters that the route accepts.";
     InvalidEncoding "invalid_encoding" 400 "ERR" InvalidArgument 2
-        "Percent-encoding, base64 or UTF-8 is broken",
+        "Invalid percent-encoding, base64 or UTF-8",
         "Encode every byte outside the unreserved set as %XX, or use key_enc=base64url.";
     InvalidJson "invalid_json" 400 "ERR" InvalidArgument 2
-        "The JSON body cannot be understood",
-        "Correct the body at the line and column of the detail.";
+        "Invalid JSON body",
+        "Correct the body at the line and column given in the detail.";
     InvalidCursor "invalid_cursor" 400 "ERR" InvalidArgument 2
-        "The cursor is damaged or belongs to another query",
-        "Pass next_cursor unchanged, with the parameters of the first page; or start again without it.";
+        "The cursor is invalid or belongs to another query",
+        "Pass next_cursor unchanged with the parameters of the first page, or restart without a cursor.";
     NotUtf8 "not_utf8" 400 "ERR" InvalidArgument 2
         "A key or value is not valid UTF-8",
-        "Ask with enc=auto or enc=base64.";
+        "Use enc=auto or enc=base64.";
     BodyIncomplete "body_incomplete" 400 "ERR" InvalidArgument 3
         "The request body ended early",
-        "Send as many bytes as Content-Length announces. Nothing was written.";
+        "Send as many bytes as Content-Length declares. Nothing was written.";
     Unauthenticated "unauthenticated" 401 "NOAUTH" Unauthenticated 2
-        "The server wants to know who asks",
-        "Send the name and password of a user, or a token. docs/security.md says where each protocol takes them.";
+        "Authentication required",
+        "Send a user name and password, or a token. See docs/security.md for each protocol.";
     PermissionDenied "permission_denied" 403 "NOPERM" PermissionDenied 2
-        "The user may not do this",
-        "Ask an administrator for the permission that the detail names.";
+        "Permission denied",
+        "Ask an administrator for the permission named in the detail.";
     ForeignOrigin "foreign_origin" 403 "ERR" PermissionDenied 2
-        "The request comes from a web page of another origin",
-        "Reach the server as localhost or by its address, and not from a web page.";
+        "Cross-origin request rejected",
+        "Connect to the server as localhost or by its IP address, and not from a web page.";
     NotFound "not_found" 404 "ERR" NotFound 1
         "The key does not exist",
-        "Nothing: the key was never written, was deleted, or has expired.";
+        "No action is needed: the key was never written, was deleted, or has expired.";
     NamespaceNotFound "namespace_not_found" 404 "ERR" NotFound 1
         "The namespace does not exist",
         "Create it first: PUT /v1/ns/{ns}.";
     RouteNotFound "route_not_found" 404 "ERR" Unimplemented 2
-        "There is no such path",
+        "Unknown path",
         "See /openapi.json for the paths of this server.";
     MethodNotAllowed "method_not_allowed" 405 "ERR" Unimplemented 2
-        "The path does not take this method",
+        "Method not allowed for this path",
         "Use one of the methods in the Allow header.";
     RequestTimeout "request_timeout" 408 "ERR" DeadlineExceeded 3
         "The request arrived too slowly",
-        "Send it again over a better connection. Nothing was written.";
+        "Retry over a faster connection. Nothing was written.";
     NamespaceExists "namespace_exists" 409 "ERR" AlreadyExists 1
-        "The namespace exists already",
+        "The namespace already exists",
         "Use it, or choose another name.";
     CheckpointExists "checkpoint_exists" 409 "ERR" AlreadyExists 1
-        "A checkpoint of this name exists already",
+        "A checkpoint with this name already exists",
         "Choose another name.";
     WrongType "wrong_type" 409 "WRONGTYPE" FailedPrecondition 1
         "The key holds a value of another type",
-        "Use the commands of its type: over the Redis protocol, or with POST /v1/command. What a key is, a range says.";
+        "Use the commands for the key's type, over the Redis protocol or with POST /v1/command. TYPE \
+         or a range request shows the type.";
     VersionTooOld "version_too_old" 410 "ERR" OutOfRange 1
         "The changefeed no longer has this version",
-        "Read the state (a range, an export), then watch from the version after it; the member oldest_version is the oldest that a watch can begin at.";
+        "Read the current state with a range request or an export, then watch from the next version. \
+         The oldest_version field is the earliest version that a watch can start at.";
     ConditionFailed "condition_failed" 412 "ERR" FailedPrecondition 1
-        "A condition did not hold; nothing was written",
-        "Read the key again and decide again; the member version is the version it has now.";
+        "A condition failed; nothing was written",
+        "Read the key again, then retry if the write still applies. The version field is the key's current version.";
     KeyTooLarge "key_too_large" 413 "ERR" InvalidArgument 4
         "The key is too long",
-        "Use a shorter key; the members limit and actual are in bytes.";
+        "Use a shorter key. The limit and actual fields are in bytes.";
     ValueTooLarge "value_too_large" 413 "ERR" InvalidArgument 4
         "The value is too large",
-        "Split the value, or raise limits.value_bytes where the server runs.";
+        "Split the value, or raise limits.value_bytes on the server.";
     BodyTooLarge "body_too_large" 413 "ERR" InvalidArgument 4
         "The request body is too large",
-        "Send less at a time.";
+        "Split the data into smaller requests.";
     LimitExceeded "limit_exceeded" 413 "ERR" InvalidArgument 4
-        "A limit is exceeded",
-        "The detail names the limit, the members limit and actual have its value and yours.";
+        "Limit exceeded",
+        "The detail names the limit. Reduce the value in the actual field to at most the limit field.";
     UnsupportedEncoding "unsupported_encoding" 415 "ERR" InvalidArgument 2
-        "The body has a content coding",
-        "Send the bytes without Content-Encoding. Compressed bytes are stored as any others; that they are compressed is for the key to say.";
+        "Content-Encoding is not supported",
+        "Send the body without Content-Encoding. Compressed values are stored unchanged, so record \
+         their encoding in the key if you need it.";
     RateLimited "rate_limited" 429 "TRYAGAIN" ResourceExhausted 4
-        "The client sends more requests than it may",
-        "Repeat after the delay of Retry-After; limits.rate and limits.rate_burst say how many there may be.";
+        "Rate limit exceeded",
+        "Retry after the Retry-After delay. limits.rate and limits.rate_burst set the limit.";
     Unsupported "unsupported" 409 "ERR" Unimplemented 2
-        "The server cannot do this as it is set up",
-        "The detail says what it would take.";
+        "Not supported in this server configuration",
+        "The detail says what is required.";
     Internal "internal" 500 "ERR" Internal 3
-        "The server made a mistake",
-        "Report it, with the server's log of that moment.";
+        "Internal server error",
+        "Report a bug and include the server log from that time.";
     OutcomeUnknown "outcome_unknown" 500 "ERR" Unavailable 3
         "The server, its leader or its disk failed before the write was acknowledged",
-        "The write may or may not have happened: read the key, or repeat it under a condition.";
+        "The write may or may not have been applied. Read the key, or retry with a condition.";
     IoError "io_error" 500 "ERR" Internal 4
-        "The disk refused an operation",
-        "Look at the server's log and at the disk.";
+        "Disk I/O error",
+        "Check the server log and the disk.";
     Corruption "corruption" 500 "ERR" DataLoss 5
-        "Stored bytes are damaged",
-        "Run verify; restore the file, or repair. The detail names file and offset.";
+        "Stored data is corrupt",
+        "Run verify, then restore the file or run repair. The detail names the file and offset.";
     Overloaded "overloaded" 503 "TRYAGAIN" ResourceExhausted 4
-        "The server is asked for more than it can do",
-        "Repeat after the delay of Retry-After. Nothing was written.";
+        "The server is overloaded",
+        "Retry after the Retry-After delay. Nothing was written.";
     TooManyConnections "too_many_connections" 503 "ERR" ResourceExhausted 4
-        "There are as many connections as allowed",
-        "Close idle connections, or raise limits.connections where the server runs.";
+        "Too many connections",
+        "Close idle connections, or raise limits.connections on the server.";
     ShuttingDown "shutting_down" 503 "ERR" Unavailable 3
-        "The server is about to stop",
-        "Repeat the request after the delay, or elsewhere.";
+        "The server is shutting down",
+        "Retry after the Retry-After delay, or on another node.";
     NoLeader "no_leader" 503 "CLUSTERDOWN" Unavailable 3
-        "The cluster has no leader that a majority follows",
-        "Repeat after the delay of Retry-After, or ask another node. Nothing was written.";
+        "The cluster has no leader with a quorum",
+        "Retry after the Retry-After delay, or on another node. Nothing was written.";
     NotLeader "not_leader" 503 "TRYAGAIN" Unavailable 3
-        "Only the leader does this",
-        "Ask the node that the member leader names, or again later. Nothing was changed.";
+        "This node is not the leader",
+        "Send the request to the node in the leader field, or retry later. Nothing was changed.";
     LogPoisoned "log_poisoned" 503 "ERR" Unavailable 4
-        "Writes are refused: an earlier write to the log failed",
-        "Mend the disk and restart the server. Nothing was written; reads go on, and no acknowledged write is lost.";
+        "Writes are disabled after a write-ahead log failure",
+        "Fix the disk and restart the server. Nothing was written. Reads still work, and no \
+         acknowledged write is lost.";
     DeadlineExceeded "deadline_exceeded" 504 "ERR" DeadlineExceeded 3
-        "The deadline of the request passed",
-        "Allow more time. A write may have happened all the same: read the key, or repeat it under a condition.";
+        "The request deadline was exceeded",
+        "Increase the timeout. A write may still have been applied: read the key, or retry with a condition.";
     DiskFull "disk_full" 507 "OOM" ResourceExhausted 4
         "The disk is full",
-        "Delete data or add space. Deletes are still accepted, and writes resume by themselves.";
+        "Delete data or add disk space. Deletes are still accepted, and writes resume automatically.";
 }
 
 impl Code {
@@ -224,14 +228,14 @@ impl fmt::Display for Code {
 pub fn errors_page() -> String {
     let mut page = String::from(
         "# Error codes\n\n\
-         Printed from `crates/api/src/code.rs`; a test keeps this page fresh (`UPDATE=1 cargo test \
-         -p firn-api` rewrites it).\n\n\
-         An HTTP error is `application/problem+json` (RFC 9457) with the members `type`, `title`, \
-         `status`, `detail`, `instance`, and `code` from the table below; where they apply also \
-         `limit` and `actual` (the limit's value and yours), `version` (the version the key has \
-         now), `index` (the position in a batch), `oldest_version` (of the changefeed) and \
-         `retry_after_ms`. Replies with status 429 and 503 always carry `Retry-After` in whole \
-         seconds.\n\n\
+         Generated from `crates/api/src/code.rs`. To regenerate this page, run `UPDATE=1 cargo \
+         test -p firn-api`.\n\n\
+         An HTTP error is `application/problem+json` (RFC 9457) with the fields `type`, `title`, \
+         `status`, `detail`, `instance`, and `code` from the table below. Where they apply, it \
+         also has `limit` and `actual` (the limit and the value that exceeded it), `version` (the \
+         key's current version), `index` (the position in a batch), `oldest_version` (the oldest \
+         version in the changefeed) and `retry_after_ms`. Responses with status 429 and 503 \
+         always carry `Retry-After` in seconds.\n\n\
          | Code | HTTP | RESP | gRPC | Exit | Meaning | What to do |\n\
          |---|---|---|---|---|---|---|\n",
     );

@@ -66,21 +66,21 @@ pub fn decode(query: &Query<'_>, token: &str) -> Result<Vec<u8>, &'static str> {
         .decode(token)
         .map_err(|_| "the cursor is not base64url")?;
     let Some((&VERSION, rest)) = bytes.split_first() else {
-        return Err("the cursor is of a version that this server does not know");
+        return Err("the cursor has an unsupported version");
     };
     let (Some((sum, tail)), Some((_, after))) =
         (rest.split_first_chunk::<4>(), rest.split_at_checked(4))
     else {
-        return Err("the cursor is cut short");
+        return Err("the cursor is truncated");
     };
     if u32::from_le_bytes(*sum) != crc32c::crc32c(after) {
         return Err("the cursor is damaged");
     }
     let Some((made_for, _)) = tail.split_first_chunk::<4>() else {
-        return Err("the cursor is cut short");
+        return Err("the cursor is truncated");
     };
     if u32::from_le_bytes(*made_for) != query.fingerprint() {
-        return Err("the cursor was made for other bounds, direction or namespace");
+        return Err("the cursor was created for a different range, direction or namespace");
     }
     bytes.drain(..9);
     Ok(bytes)

@@ -15,7 +15,8 @@ const UNITS: [(&str, u64); 5] = [
 /// # Errors
 /// A message that quotes the input and lists the accepted forms.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    let bad = || format!("{text:?} is not a duration: write 500ms, 30s, 5m, 2h, 7d or seconds");
+    let bad =
+        || format!("{text:?} is not a duration: use 500ms, 30s, 5m, 2h, 7d or a number of seconds");
     let trimmed = text.trim();
     let digits = trimmed
         .find(|c: char| c != '.' && !c.is_ascii_digit())

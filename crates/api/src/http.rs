@@ -528,7 +528,7 @@ pub struct BatchOp {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(
     untagged,
-    expecting = "a ttl is a number of seconds or a text like \"30s\""
+    expecting = "a ttl must be a number of seconds or a string such as \"30s\""
 )]
 pub enum Ttl {
     /// Seconds.
@@ -584,7 +584,7 @@ pub struct BatchReply {
 
 /// A key in a list: text, or `{"b64": "..."}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged, expecting = "a key is a text or {\"b64\": \"...\"}")]
+#[serde(untagged, expecting = "a key must be a string or {\"b64\": \"...\"}")]
 pub enum KeyRef {
     /// As text.
     Text(String),
@@ -646,7 +646,7 @@ impl Word {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(
     untagged,
-    expecting = "a command is an array of words, a transaction an array of commands"
+    expecting = "a command must be an array of arguments, and a transaction an array of commands"
 )]
 pub enum CommandBody {
     /// One command.
@@ -787,7 +787,7 @@ pub fn bytes_member(
     b64: Option<&str>,
 ) -> Result<Option<Vec<u8>>, String> {
     match (text, b64) {
-        (Some(_), Some(_)) => Err(format!("{name} and {name}_b64 exclude each other")),
+        (Some(_), Some(_)) => Err(format!("{name} and {name}_b64 are mutually exclusive")),
         (Some(text), None) => Ok(Some(text.as_bytes().to_vec())),
         (None, Some(b64)) => text::base64_decode(b64)
             .map(Some)

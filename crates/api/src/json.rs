@@ -106,8 +106,8 @@ impl<'a> Json<'a> {
             Some(b'"') => Kind::String,
             Some(b'[') => Kind::Array,
             Some(b'{') => Kind::Object,
-            Some(_) => return self.wrong("a value was expected"),
-            None => return self.wrong("the text ends where a value was expected"),
+            Some(_) => return self.wrong("expected a value"),
+            None => return self.wrong("unexpected end of input, expected a value"),
         })
     }
 
@@ -119,7 +119,7 @@ impl<'a> Json<'a> {
         self.blank();
         match self.byte() {
             None => Ok(()),
-            Some(_) => self.wrong("the text goes on after the value"),
+            Some(_) => self.wrong("trailing characters after the value"),
         }
     }
 
@@ -164,7 +164,7 @@ impl<'a> Json<'a> {
 
     fn word(&mut self, word: &[u8]) -> Result<()> {
         if !self.bytes[self.at..].starts_with(word) {
-            return self.wrong("a value was expected");
+            return self.wrong("expected a value");
         }
         self.at += word.len();
         Ok(())
@@ -176,7 +176,7 @@ impl<'a> Json<'a> {
             self.at += 1;
         }
         if self.at == from {
-            return self.wrong("a digit was expected");
+            return self.wrong("expected a digit");
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl<'a> Json<'a> {
         self.depth += 1;
         self.at += 1;
         if self.depth > DEPTH {
-            return self.wrong("more than 200 objects and arrays inside of each other");
+            return self.wrong("objects and arrays are nested more than 200 levels deep");
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ impl<'a> Json<'a> {
     /// The next value is not a valid array, or the callback failed.
     pub fn array(&mut self, element: &mut dyn FnMut(&mut Self) -> Result<()>) -> Result<()> {
         if self.kind()? != Kind::Array {
-            return self.wrong("an array was expected");
+            return self.wrong("expected an array");
         }
         self.enter()?;
         self.blank();
@@ -225,7 +225,7 @@ impl<'a> Json<'a> {
                     break;
                 }
                 if !self.eat(b',') {
-                    return self.wrong("a comma or ] was expected");
+                    return self.wrong("expected a comma or ]");
                 }
             }
         }
@@ -242,7 +242,7 @@ impl<'a> Json<'a> {
         member: &mut dyn FnMut(&mut Self, String) -> Result<()>,
     ) -> Result<()> {
         if self.kind()? != Kind::Object {
-            return self.wrong("an object was expected");
+            return self.wrong("expected an object");
         }
         self.enter()?;
         self.blank();
@@ -250,12 +250,12 @@ impl<'a> Json<'a> {
             loop {
                 self.blank();
                 if self.byte() != Some(b'"') {
-                    return self.wrong("a name in quotes was expected");
+                    return self.wrong("expected a quoted field name");
                 }
                 let name = self.string()?;
                 self.blank();
                 if !self.eat(b':') {
-                    return self.wrong("a colon was expected");
+                    return self.wrong("expected a colon");
                 }
                 member(self, name)?;
                 self.blank();
@@ -263,7 +263,7 @@ impl<'a> Json<'a> {
                     break;
                 }
                 if !self.eat(b',') {
-                    return self.wrong("a comma or } was expected");
+                    return self.wrong("expected a comma or }");
                 }
             }
         }
@@ -289,8 +289,8 @@ impl<'a> Json<'a> {
                     self.at += 1;
                     self.escape(&mut out)?;
                 }
-                Some(_) => return self.wrong("a control character in a string"),
-                None => return self.wrong("the text ends inside of a string"),
+                Some(_) => return self.wrong("control character in a string"),
+                None => return self.wrong("unterminated string"),
             }
         }
     }
@@ -308,7 +308,7 @@ impl<'a> Json<'a> {
             let (good, bad) = rest.split_at(error.valid_up_to());
             if self.utf8 == Utf8::Refuse {
                 let at = self.at - bad.len();
-                let what = "a string that is not UTF-8";
+                let what = "invalid UTF-8 in a string";
                 return Err(Syntax { at, what });
             }
             // `good` is valid UTF-8, so the lossy conversion changes nothing.
@@ -324,7 +324,7 @@ impl<'a> Json<'a> {
 
     fn escape(&mut self, out: &mut String) -> Result<()> {
         let Some(byte) = self.byte() else {
-            return self.wrong("the text ends inside of a string");
+            return self.wrong("unterminated string");
         };
         self.at += 1;
         out.push(match byte {
@@ -343,7 +343,7 @@ impl<'a> Json<'a> {
             }
             _ => {
                 self.at -= 1;
-                return self.wrong("an escape that JSON does not have");
+                return self.wrong("invalid escape sequence");
             }
         });
         Ok(())
@@ -364,7 +364,7 @@ impl<'a> Json<'a> {
             self.at = back;
         }
         if self.utf8 == Utf8::Refuse {
-            return self.wrong("half of a surrogate pair");
+            return self.wrong("unpaired surrogate");
         }
         Ok(char::REPLACEMENT_CHARACTER)
     }
@@ -374,7 +374,7 @@ impl<'a> Json<'a> {
         for _ in 0..4 {
             let digit = self.byte().and_then(|b| char::from(b).to_digit(16));
             let Some(digit) = digit else {
-                return self.wrong("four hexadecimal digits were expected");
+                return self.wrong("expected four hexadecimal digits");
             };
             unit = unit << 4 | digit;
             self.at += 1;

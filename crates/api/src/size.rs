@@ -21,7 +21,7 @@ const UNITS: [(&str, u64); 13] = [
 /// # Errors
 /// A message that quotes the input and lists the accepted forms.
 pub fn parse(text: &str) -> Result<u64, String> {
-    let bad = || format!("{text:?} is not a size: write 64KiB, 512MiB, 2GiB or a number of bytes");
+    let bad = || format!("{text:?} is not a size: use 64KiB, 512MiB, 2GiB or a number of bytes");
     let trimmed = text.trim();
     let digits = trimmed
         .find(|c: char| c != '.' && !c.is_ascii_digit())

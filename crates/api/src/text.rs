@@ -60,11 +60,11 @@ pub fn decode_saved(text: &[u8]) -> Result<String, String> {
     let Some(number) = utf16_order(text) else {
         return match std::str::from_utf8(without_mark(text)) {
             Ok(text) => Ok(text.into()),
-            Err(_) if is_utf16(text) => wrong("this is UTF-16 without a mark"),
+            Err(_) if is_utf16(text) => wrong("the text is UTF-16 without a byte order mark"),
             Err(error) => {
                 let before = &without_mark(text)[..error.valid_up_to()];
                 let line = before.iter().filter(|&&byte| byte == b'\n').count() + 1;
-                wrong(&format!("line {line} is not UTF-8 but in a code page"))
+                wrong(&format!("line {line} is not UTF-8"))
             }
         };
     };
@@ -72,7 +72,7 @@ pub fn decode_saved(text: &[u8]) -> Result<String, String> {
     let numbers = pairs[1..].iter().map(|&pair| number(pair));
     match char::decode_utf16(numbers).collect::<Result<String, _>>() {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => wrong("this is UTF-16 with an error in it"),
+        _ => wrong("the text is invalid UTF-16"),
     }
 }
 
@@ -244,8 +244,8 @@ mod tests {
         }
         for (saved, part) in [
             (&b"a\nb = \"Z\xfcrich\"\n"[..], "line 2 is not UTF-8"),
-            (&little[2..], "UTF-16 without a mark"),
-            (&little[..5], "an error in it"),
+            (&little[2..], "UTF-16 without a byte order mark"),
+            (&little[..5], "invalid UTF-16"),
         ] {
             let error = decode_saved(saved).unwrap_err();
             assert!(error.contains(part) && error.contains("UTF-8"), "{error}");

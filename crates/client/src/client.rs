@@ -416,7 +416,7 @@ impl Client {
             }),
             _ => Err(Error::new(
                 ErrorKind::Protocol,
-                "a batch's reply without a version",
+                "the batch response has no version",
             )),
         }
     }
@@ -765,7 +765,12 @@ fn condition_header(condition: Condition) -> (&'static str, String) {
 }
 
 fn entry(answer: Answer) -> Result<Entry> {
-    let missing = || Error::new(ErrorKind::Protocol, "a value without a version");
+    let missing = || {
+        Error::new(
+            ErrorKind::Protocol,
+            "the value in the response has no version",
+        )
+    };
     let tag = answer
         .headers
         .get(ETAG)
@@ -801,7 +806,7 @@ fn written(headers: &HeaderMap) -> Result<Written> {
         }),
         _ => Err(Error::new(
             ErrorKind::Protocol,
-            "a write's reply without version or durability",
+            "the write response has no version or durability",
         )),
     }
 }

@@ -91,10 +91,10 @@ impl fmt::Display for Error {
             ErrorKind::Api(problem) if problem.code.is_empty() => f.write_str(detail),
             ErrorKind::Api(problem) => write!(f, "{detail} ({})", problem.code),
             ErrorKind::Unreachable => write!(f, "the server cannot be reached: {detail}"),
-            ErrorKind::Tls => write!(f, "no encrypted connection: {detail}"),
-            ErrorKind::Deadline => write!(f, "no answer in time: {detail}"),
-            ErrorKind::Unknown => write!(f, "the connection broke before the answer: {detail}"),
-            ErrorKind::Protocol => write!(f, "the answer is not understood: {detail}"),
+            ErrorKind::Tls => write!(f, "TLS connection failed: {detail}"),
+            ErrorKind::Deadline => write!(f, "request timed out: {detail}"),
+            ErrorKind::Unknown => write!(f, "connection lost before the response: {detail}"),
+            ErrorKind::Protocol => write!(f, "invalid response: {detail}"),
             ErrorKind::Usage => f.write_str(detail),
         }
     }

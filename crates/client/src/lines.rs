@@ -44,7 +44,7 @@ impl Lines {
             }
             let frame = match tokio::time::timeout(silence, self.body.frame()).await {
                 Err(_) => {
-                    let detail = "no sign of life from the server";
+                    let detail = "no data or heartbeat from the server";
                     return Err(Error::new(ErrorKind::Unknown, detail));
                 }
                 Ok(None) => return Ok(None),
@@ -55,7 +55,7 @@ impl Lines {
             };
             if let Ok(data) = frame.into_data() {
                 if self.buf.len() + data.len() > MAX_LINE_BYTES {
-                    let detail = format!("a line of more than {MAX_LINE_BYTES} bytes");
+                    let detail = format!("a response line exceeds {MAX_LINE_BYTES} bytes");
                     return Err(Error::new(ErrorKind::Protocol, detail));
                 }
                 self.buf.extend_from_slice(&data);

@@ -171,9 +171,17 @@ impl Scan {
         };
         let Some(line) = stream.next(silence).await? else {
             // A complete stream ends with a trailer line, so EOF here means truncation.
-            return Err(Error::new(ErrorKind::Unknown, "the stream was cut"));
+            return Err(Error::new(
+                ErrorKind::Unknown,
+                "the stream ended unexpectedly",
+            ));
         };
-        let broken = |e| Error::new(ErrorKind::Protocol, format!("a line of the range: {e}"));
+        let broken = |e| {
+            Error::new(
+                ErrorKind::Protocol,
+                format!("invalid line in the range response: {e}"),
+            )
+        };
         let mut body: EntryBody = serde_json::from_slice(&line).map_err(broken)?;
         if body.key.is_some() || body.key_b64.is_some() {
             self.streamed += 1;
@@ -183,7 +191,8 @@ impl Scan {
         let end: StreamEnd = serde_json::from_slice(&line).map_err(broken)?;
         if !end.end || end.count != self.streamed {
             let (told, came) = (end.count, self.streamed);
-            let detail = format!("a range of {told} entries, of which {came} came");
+            let detail =
+                format!("the range response declares {told} entries, but {came} were received");
             return Err(Error::new(ErrorKind::Protocol, detail));
         }
         self.done = true;
@@ -239,7 +248,7 @@ fn read(body: EntryBody) -> Result<ScanEntry> {
                 .map_err(|e| Error::new(ErrorKind::Protocol, e)),
         }
     };
-    let missing = || Error::new(ErrorKind::Protocol, "an entry without a key or a version");
+    let missing = || Error::new(ErrorKind::Protocol, "a range entry has no key or version");
     Ok(ScanEntry {
         key: member("key", body.key, body.key_b64)?.ok_or_else(missing)?,
         value: member("value", body.value, body.value_b64)?.unwrap_or_default(),

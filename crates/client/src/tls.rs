@@ -50,14 +50,14 @@ impl Pem {
     pub(crate) fn config(&self) -> Result<Arc<ClientConfig>> {
         let mut roots = RootCertStore::empty();
         if let Some(pem) = &self.authorities {
-            for authority in certificates("the authorities of servers", pem)? {
+            for authority in certificates("CA bundle", pem)? {
                 roots.add(authority).map_err(wrong)?;
             }
         } else {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
                 return Err(wrong(
-                    "the system trusts no authority: name one for https://",
+                    "no system CA certificates found: https:// requires a CA bundle",
                 ));
             }
         }
@@ -69,7 +69,7 @@ impl Pem {
         let mut config = match &self.own {
             None => config.with_no_client_auth(),
             Some((pem, key)) => {
-                let what = "the certificate of this client";
+                let what = "client certificate";
                 let key = PrivateKeyDer::from_pem_slice(key)
                     .map_err(|error| wrong(format!("{what}: no private key (PEM): {error}")))?;
                 let chain = certificates(what, pem)?;
@@ -106,7 +106,7 @@ pub(crate) fn objection(error: &(dyn StdError + 'static), is_connect: bool) -> O
         let found = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match found.or(error.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(_)) if is_connect => {
-                return Some("the server speaks no TLS there: is http:// meant?".into());
+                return Some("the server does not use TLS on this port: try http://".into());
             }
             Some(found @ rustls::Error::AlertReceived(_)) => return Some(found.to_string()),
             Some(found) if is_connect => return Some(found.to_string()),

@@ -42,12 +42,8 @@ impl Credentials {
 
     fn header(self) -> Result<HeaderValue> {
         let header = HeaderValue::try_from(self.0);
-        let mut header = header.map_err(|_| {
-            Error::new(
-                ErrorKind::Usage,
-                "the token has characters that no token has",
-            )
-        })?;
+        let mut header = header
+            .map_err(|_| Error::new(ErrorKind::Usage, "the token contains invalid characters"))?;
         header.set_sensitive(true);
         Ok(header)
     }
@@ -120,7 +116,8 @@ impl Transport {
             (Some(scheme @ ("http" | "https")), Some(authority)) => (scheme, authority),
             _ => {
                 let detail = format!(
-                    "{base:?} is not an address: write host:port, http://host:port or https://host:port"
+                    "{base:?} is not an address: use host:port, http://host:port or \
+                     https://host:port"
                 );
                 return Err(Error::new(ErrorKind::Usage, detail));
             }
@@ -128,7 +125,7 @@ impl Transport {
         let tls = match scheme {
             "https" => Some(pem.config()?),
             _ if pem.own.is_some() => {
-                let detail = format!("{base}: a certificate is shown only at https://");
+                let detail = format!("{base}: a client certificate requires https://");
                 return Err(Error::new(ErrorKind::Usage, detail));
             }
             _ => None,
@@ -193,7 +190,7 @@ impl Transport {
                 // A rejection of this attempt does not prove that earlier attempts were not applied.
                 return Err(match in_doubt {
                     Some(doubt) if !is_in_doubt => Error {
-                        detail: format!("{}; then it was refused: {error}", doubt.detail),
+                        detail: format!("{}; the retry failed: {error}", doubt.detail),
                         ..doubt
                     },
                     _ => error,
@@ -301,7 +298,7 @@ impl Transport {
             Failed::from(if e.is_connect() {
                 Error::new(ErrorKind::Unreachable, detail)
             } else if of_http.is_some_and(hyper::Error::is_parse) {
-                let detail = format!("is this the port of another protocol? {detail}");
+                let detail = format!("the port may belong to another protocol: {detail}");
                 Error::new(ErrorKind::Protocol, detail)
             } else {
                 Error::new(ErrorKind::Unknown, detail)
@@ -329,14 +326,14 @@ fn address(base: &str) -> Result<Uri> {
     let wrong = |detail: String| Error::new(ErrorKind::Usage, detail);
     // Do not echo the address in the error: it may contain a password.
     if base.contains('@') {
-        let detail = "a name and a password do not belong into the address of a server: give them as the user \
-                      (Builder::user; --user and --password-file)";
+        let detail = "the server address cannot contain credentials: use Builder::user, or --user and \
+             --password-file";
         return Err(wrong(detail.into()));
     }
     // A bare port number would be parsed as a 32-bit IPv4 address.
     if !base.is_empty() && base.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(wrong(format!(
-            "{base:?} has no host: a server on this machine is 127.0.0.1:{base}"
+            "{base:?} has no host: for a local server, use 127.0.0.1:{base}"
         )));
     }
     let with_scheme = match base.contains("://") {
@@ -348,7 +345,8 @@ fn address(base: &str) -> Result<Uri> {
         .map_err(|error| wrong(format!("{base:?} is not an address: {error}")))?;
     match uri.path_and_query() {
         Some(rest) if rest.as_str() != "/" => Err(wrong(format!(
-            "{base:?} has more than scheme, host and port: a server is not below a path, also behind a proxy"
+            "{base:?} must contain only scheme, host and port: a path prefix is not supported, \
+             even behind a proxy"
         ))),
         _ => Ok(uri),
     }

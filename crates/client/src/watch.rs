@@ -218,7 +218,7 @@ impl Watch {
         match lines.next(SILENCE).await {
             Ok(Some(line)) => self.take(&line),
             Ok(None) => {
-                let error = Error::new(ErrorKind::Unknown, "the stream was cut");
+                let error = Error::new(ErrorKind::Unknown, "the stream ended unexpectedly");
                 Err(Stop::Again(error.into()))
             }
             Err(error) if matches!(error.kind, ErrorKind::Protocol) => Err(Stop::Final(error)),
@@ -229,7 +229,7 @@ impl Watch {
     fn take(&mut self, line: &[u8]) -> std::result::Result<Option<WatchEvent>, Stop> {
         let broken = |detail: String| Stop::Final(Error::new(ErrorKind::Protocol, detail));
         let line: WatchLine = serde_json::from_slice(line)
-            .map_err(|e| broken(format!("a line of the watch: {e}")))?;
+            .map_err(|e| broken(format!("invalid line in the watch stream: {e}")))?;
         if let Some(problem) = line.error {
             let error = Error::api(problem);
             return Err(match error.code() {
@@ -249,7 +249,7 @@ impl Watch {
             return Ok(None);
         };
         let (Some(version), Some(namespace)) = (line.version, line.ns) else {
-            return Err(broken("a change without version or namespace".into()));
+            return Err(broken("a watch event has no version or namespace".into()));
         };
         let member = |name: &str, text: Option<String>, b64: Option<String>| match (text, b64) {
             (Some(text), None) => Ok(Some(Bytes::from(text))),
@@ -257,7 +257,7 @@ impl Watch {
                 .map(|bytes| bytes.map(Bytes::from))
                 .map_err(broken),
         };
-        let missing = |name: &str| broken(format!("a change without {name}"));
+        let missing = |name: &str| broken(format!("a watch event lacks {name}"));
         let key = member("key", line.key, line.key_b64)?;
         let change = match op {
             "put" => Change::Put {

@@ -1,7 +1,8 @@
 #![allow(
     clippy::disallowed_methods,
     unsafe_code,
-    reason = "this file is the door to the clock, and the standard library has no clock that counts suspended time"
+    reason = "this file wraps the system clock, and the standard library has no clock that counts \
+         suspended time"
 )]
 //! Wall-clock and monotonic time.
 //!

@@ -1,7 +1,4 @@
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this file is the door to threads"
-)]
+#![allow(clippy::disallowed_methods, reason = "this file wraps thread creation")]
 //! Background job execution: a thread pool in production, deterministic stepping in tests.
 //!
 //! The engine never spawns threads. It submits jobs, which run to completion and may submit more jobs. [`ThreadPool`]

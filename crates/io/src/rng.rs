@@ -1,6 +1,6 @@
 #![allow(
     clippy::disallowed_methods,
-    reason = "this file is the door to the kernel's entropy"
+    reason = "this file wraps the kernel's entropy source"
 )]
 //! Random numbers, seeded by the kernel in production and explicitly in tests.
 //!

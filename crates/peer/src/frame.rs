@@ -118,19 +118,18 @@ impl fmt::Display for FrameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooLong { bytes, limit } => {
-                write!(f, "a frame of {bytes} bytes, at most {limit} are allowed")
+                write!(f, "a frame of {bytes} bytes exceeds the limit of {limit}")
             }
-            Self::TooShort(bytes) => write!(f, "a frame of {bytes} bytes, which has no header"),
-            Self::Checksum => f.write_str("the checksum of a frame is wrong"),
-            Self::Kind(kind) => write!(f, "a frame of kind {kind}, which is not known here"),
+            Self::TooShort(bytes) => {
+                write!(f, "a frame of {bytes} bytes is too short for a header")
+            }
+            Self::Checksum => f.write_str("frame checksum mismatch"),
+            Self::Kind(kind) => write!(f, "unknown frame kind {kind}"),
             Self::Flags(flags) => {
-                write!(
-                    f,
-                    "a frame with flags {flags:#04x}, which are not known here"
-                )
+                write!(f, "unknown frame flags {flags:#04x}")
             }
-            Self::Group(group) => write!(f, "a frame for group {group}, which is not known here"),
-            Self::Tls => f.write_str("it speaks TLS, and this node does not"),
+            Self::Group(group) => write!(f, "frame for unknown group {group}"),
+            Self::Tls => f.write_str("the peer uses TLS, but this node does not"),
         }
     }
 }

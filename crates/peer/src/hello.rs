@@ -52,7 +52,7 @@ impl FromStr for ClusterId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no id of a cluster: 32 hexadecimal digits");
+        let wrong = || format!("{text:?} is not a cluster ID: expected 32 hexadecimal digits");
         let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
         if !is_hex {
             return Err(wrong());
@@ -261,12 +261,14 @@ impl Hello {
             return Ok(version);
         }
         let mut text = format!(
-            "no common version: node {} speaks versions {} to {} of the protocol, this node {least} to {MAX_VERSION}",
+            "no common version: node {} supports protocol versions {} to {}, this node {least} to \
+             {MAX_VERSION}",
             self.from, self.min, self.max
         );
         if self.max < least {
             text += &format!(
-                "; the cluster was raised to level {least}: start node {} with a build that knows it",
+                "; the cluster was upgraded to format version {least}: start node {} with a build \
+                 that supports it",
                 self.from
             );
         }
@@ -380,7 +382,7 @@ mod tests {
         assert!(speaks(1, 0, 0).is_err());
         let error = speaks(2, 1, 1).unwrap_err();
         assert!(
-            error.text.contains("raised to level 2: start node 1"),
+            error.text.contains("format version 2: start node 1"),
             "{error}"
         );
     }

@@ -73,7 +73,8 @@ impl Handler for Node {
         let node = self.clone();
         Box::pin(async move {
             if Request::speaker(&request).is_some_and(|speaker| speaker != from) {
-                let detail = format!("node {from} speaks for another one");
+                let detail =
+                    format!("node {from} sent a request that names another node as its sender");
                 return Answer::Refused(MessageRefusal::Malformed(detail))
                     .encode()
                     .into();
@@ -168,14 +169,14 @@ impl Listener {
                     // Most likely out of file descriptors. Retry until one is freed.
                     if told.is_none_or(|at| at.elapsed() >= NOTE_EVERY) {
                         told = Some(Instant::now());
-                        tracing::warn!(%error, "cannot accept connections of other nodes; trying again");
+                        tracing::warn!(%error, "cannot accept peer connections; retrying");
                     }
                     sleep(Duration::from_millis(50)).await;
                     continue;
                 }
             };
             let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else {
-                let why = format!("{STRANGERS} connections have not said who they are already");
+                let why = format!("too many pending handshakes (limit {STRANGERS})");
                 house.note_refusal(from, &why);
                 continue;
             };
@@ -209,9 +210,9 @@ impl House {
         let is_new = noted.is_none_or(|at| at.elapsed() >= NOTE_EVERY);
         if is_new {
             *noted = Some(Instant::now());
-            tracing::warn!(%from, "a connection of another node was refused: {why}");
+            tracing::warn!(%from, "a peer connection was refused: {why}");
         } else {
-            tracing::debug!(%from, "a connection of another node was refused: {why}");
+            tracing::debug!(%from, "a peer connection was refused: {why}");
         }
     }
 
@@ -221,7 +222,7 @@ impl House {
         let _ = stream.set_nodelay(true);
         let stream: Box<dyn Stream> = match &self.options.tls {
             None if !self.options.may_be_plain(from) => {
-                return Err("it comes from another machine in plain text".into());
+                return Err("plain text connections from other machines are not allowed".into());
             }
             None => Box::new(stream),
             Some(tls) => {
@@ -272,7 +273,12 @@ impl House {
         let hello = Some(frame)
             .filter(|frame| frame.kind == Kind::Hello)
             .and_then(|frame| Hello::decode(&frame.body));
-        let malformed = || Refusal::new(Reason::Malformed, "the connection begins with no hello");
+        let malformed = || {
+            Refusal::new(
+                Reason::Malformed,
+                "the connection did not start with a hello",
+            )
+        };
         let hello = hello.ok_or_else(malformed)?;
         hello.version(self.spoken.least())?;
         let options = &self.options;
@@ -289,7 +295,7 @@ impl House {
         }
         if hello.from == options.node && hello.incarnation != options.incarnation {
             let text = format!(
-                "this is node {} itself: two nodes have one number",
+                "this is node {} itself: two nodes have the same ID",
                 options.node
             );
             return Err(Refusal::new(Reason::Incarnation, text));
@@ -307,7 +313,7 @@ impl House {
             let mut guests = self.guests.lock();
             let most = options.connections;
             if guests.len() >= most && !guests.contains_key(&key) {
-                let text = format!("{most} connections of other nodes are open already");
+                let text = format!("too many peer connections (limit {most})");
                 return Err(Refusal::new(Reason::Busy, text));
             }
             if let Some(before) = guests.insert(key, Arc::clone(&end)) {
@@ -328,7 +334,7 @@ impl House {
         let (node, class) = (hello.from, hello.class);
         add(&counters.connects, 1);
         set(&counters.connected, 1);
-        tracing::debug!(node, %from, ?class, "another node connected");
+        tracing::debug!(node, %from, ?class, "peer connected");
         let mut serving = Serving {
             from: node,
             class,
@@ -347,7 +353,7 @@ impl House {
         let ended = tokio::select! {
             ended = poll_fn(|cx| serving.poll(cx)) => ended,
             () = place.end.notified() => {
-                WireError::Protocol("the node made another connection".into())
+                WireError::Protocol("replaced by a newer connection from the same node".into())
             }
             _ = closed.wait_for(|closed| *closed) => {
                 WireError::Protocol("this node is closing".into())
@@ -361,10 +367,10 @@ impl House {
             u64::from(Arc::strong_count(&place.end) == 1),
         );
         match ended {
-            WireError::Closed => tracing::debug!(node, %from, ?class, "another node disconnected"),
+            WireError::Closed => tracing::debug!(node, %from, ?class, "peer disconnected"),
             error => {
                 add(&counters.losses, 1);
-                tracing::info!(node, %from, ?class, "a connection of another node ended: {error}");
+                tracing::info!(node, %from, ?class, "peer connection closed: {error}");
             }
         }
     }
@@ -444,7 +450,7 @@ impl Serving<'_> {
                 let untaken = now.duration_since(self.wire.taken_at);
                 if self.wire.backlog() > 0 && untaken >= self.silence {
                     let ms = untaken.as_millis();
-                    let detail = format!("answers were not taken for {ms} ms");
+                    let detail = format!("the peer read no responses for {ms} ms");
                     return Err(WireError::Protocol(detail));
                 }
                 has_moved = true;
@@ -466,19 +472,21 @@ impl Serving<'_> {
             Kind::Refusal => {
                 let why = match Refusal::decode(&frame.body) {
                     Some(refusal) => refusal.to_string(),
-                    None => "for no reason that this build can read".into(),
+                    None => "unknown reason".into(),
                 };
-                return Err(WireError::Protocol(format!("the caller refuses: {why}")));
+                return Err(WireError::Protocol(format!(
+                    "the peer refused the connection: {why}"
+                )));
             }
-            other => return Err(WireError::Protocol(format!("{other:?} at the wrong time"))),
+            other => return Err(WireError::Protocol(format!("unexpected {other:?} frame"))),
         }
         let bytes = frame.body.len() as u64;
         let is_within = self.taken < self.limits.requests.max(1)
             && self.taken_bytes + bytes <= self.limits.window_bytes;
         if self.taken > 0 && !is_within {
             return Err(WireError::Protocol(format!(
-                "{} requests of {} bytes are without an answer, and another one came of {bytes} bytes; \
-                 at most {} of {} bytes were granted",
+                "flow control violation: a request of {bytes} bytes arrived with {} requests ({} \
+                 bytes) in flight; the window is {} requests and {} bytes",
                 self.taken, self.taken_bytes, self.limits.requests, self.limits.window_bytes
             )));
         }
@@ -521,8 +529,8 @@ pub(crate) async fn bind(address: &str, options: &PeerOptions) -> Result<TcpList
         && let Some(far) = found.iter().find(|socket| plain(socket))
     {
         return Err(io::Error::other(format!(
-            "{far} can be reached from other machines, and there are no certificates: give the node \
-             some, or listen on a loopback address, or allow plain text expressly"
+            "{far} is reachable from other machines and TLS is not configured: configure \
+             certificates, listen on a loopback address, or explicitly allow plain text"
         )));
     }
     TcpListener::bind(&found[..]).await

@@ -75,22 +75,20 @@ impl Known {
             Some(&before) if before == incarnation => return Ok(()),
             Some(_) => {
                 return Err(format!(
-                    "node {node} is not the node {node} that was here before: its disk was wiped or \
-                     replaced; give it a new number"
+                    "node {node} has a different data directory than before: its disk was wiped \
+                     or replaced; give it a new node ID"
                 ));
             }
             None => {}
         }
         if seen.len() >= MAX_KNOWN {
-            return Err(format!(
-                "{MAX_KNOWN} nodes were seen already, as many as are remembered"
-            ));
+            return Err(format!("too many known nodes (limit {MAX_KNOWN})"));
         }
         seen.insert(node, incarnation);
         let written = self.write(&seen);
         if let Err(error) = written {
             seen.remove(&node);
-            return Err(format!("node {node} cannot be remembered: {error}"));
+            return Err(format!("cannot record node {node}: {error}"));
         }
         Ok(())
     }
@@ -110,9 +108,11 @@ impl Known {
 }
 
 fn parse(bytes: &[u8]) -> Result<BTreeMap<NodeId, u64>, &'static str> {
-    let (body, crc) = bytes.split_last_chunk::<4>().ok_or("it is too short")?;
+    let (body, crc) = bytes
+        .split_last_chunk::<4>()
+        .ok_or("the file is too short")?;
     if checksum::mask(checksum::crc32c(body)) != u32::from_le_bytes(*crc) {
-        return Err("its checksum is wrong");
+        return Err("checksum mismatch");
     }
     let mut r = Reader::new(body);
     let mut read = || {
@@ -123,7 +123,7 @@ fn parse(bytes: &[u8]) -> Result<BTreeMap<NodeId, u64>, &'static str> {
         }
         (is_known && r.is_empty()).then_some(seen)
     };
-    read().ok_or("its format is not known to this build")
+    read().ok_or("the file format is not supported by this build")
 }
 
 #[cfg(test)]
@@ -149,7 +149,7 @@ mod tests {
         let after = open(&disk.crash(1, CrashMode::DropUnsynced)).unwrap();
         assert_eq!(after.incarnation(3), Some(78));
         let error = after.check(2, 79).unwrap_err();
-        assert!(error.contains("give it a new number"), "{error}");
+        assert!(error.contains("give it a new node ID"), "{error}");
         after.check(2, 77).unwrap();
         disk.flip_bit("/node/PEERS", 20, 0).unwrap();
         assert!(open(&disk).is_err());

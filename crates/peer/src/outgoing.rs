@@ -228,7 +228,7 @@ impl Lanes {
         })
     }
 
-    #[allow(clippy::type_complexity, reason = "used once")]
+    #[allow(clippy::type_complexity, reason = "a request is sent only once")]
     fn queue(
         self: &Arc<Self>,
         lane: &Arc<Lane>,
@@ -244,7 +244,7 @@ impl Lanes {
         add(&lane.counters.requests, 1);
         if body.len() > MAX_BODY_BYTES {
             return unreachable(format!(
-                "a request of {} bytes, at most {MAX_BODY_BYTES} can be sent",
+                "a request of {} bytes exceeds the limit of {MAX_BODY_BYTES}",
                 body.len()
             ));
         }
@@ -264,8 +264,8 @@ impl Lanes {
         let is_full = !state.queue.is_empty() && state.queued_bytes + bytes > limits.queue_bytes;
         if is_full || state.queue.len() >= QUEUE_REQUESTS {
             return unreachable(format!(
-                "node {id} at {address}: {} requests of {} bytes wait to be sent already; at most {} \
-                 bytes may",
+                "node {id} at {address}: the send queue is full with {} requests ({} bytes); the \
+                 limit is {} bytes",
                 state.queue.len(),
                 state.queued_bytes,
                 limits.queue_bytes
@@ -399,7 +399,7 @@ impl Lanes {
     async fn connect(&self, lane: &Lane) -> Result<(Wire, Welcome), String> {
         let refused = lane.state.lock().refused;
         let place = self.places.pick(lane.peer.id, refused);
-        let place = place.ok_or("nobody knows where it is")?;
+        let place = place.ok_or("no known address")?;
         let connected = self.connect_to(lane, &place).await?;
         self.places.found(lane.peer.id, &place.address);
         Ok(connected)
@@ -409,14 +409,14 @@ impl Lanes {
         let address = &place.address;
         let found = lookup_host(address.as_str()).await;
         let found: Vec<SocketAddr> = found
-            .map_err(|error| format!("{address} cannot be found: {error}"))?
+            .map_err(|error| format!("cannot resolve {address}: {error}"))?
             .collect();
-        let mut problem = format!("{address} has no address");
+        let mut problem = format!("{address} resolves to no IP address");
         for socket in found {
             if self.options.tls.is_none() && !self.options.may_be_plain(socket) {
                 problem = format!(
-                    "{socket} is not this machine, and there are no certificates: nodes on other \
-                     machines are talked to under TLS only, unless plain text is allowed expressly"
+                    "{socket} is on another machine and TLS is not configured: configure \
+                     certificates, or explicitly allow plain text"
                 );
                 continue;
             }
@@ -485,38 +485,40 @@ impl Lanes {
         match frame.kind {
             Kind::Refusal => Err(match Refusal::decode(&frame.body) {
                 Some(refusal) if refusal.reason == Reason::Version => format!(
-                    "it refuses: {refusal}; the older one of the two is to be started with a newer build"
+                    "the peer refused the connection: {refusal}; upgrade the older of the two \
+                     nodes"
                 ),
-                Some(refusal) => format!("it refuses: {refusal}"),
-                None => "it refuses, for no reason that this build can read".into(),
+                Some(refusal) => format!("the peer refused the connection: {refusal}"),
+                None => "the peer refused the connection for an unknown reason".into(),
             }),
             Kind::Welcome => {
-                let welcome = Welcome::decode(&frame.body).ok_or("its welcome is malformed")?;
+                let welcome = Welcome::decode(&frame.body).ok_or("malformed welcome frame")?;
                 let options = &self.options;
                 if welcome.cluster != options.cluster {
                     return Err(format!(
-                        "it belongs to cluster {}, this node to cluster {}",
+                        "the peer belongs to cluster {}, this node to cluster {}",
                         welcome.cluster, options.cluster
                     ));
                 }
                 if welcome.node != lane.peer.id {
                     return Err(format!(
-                        "node {} answers there, not node {}",
+                        "the address belongs to node {}, not node {}",
                         welcome.node, lane.peer.id
                     ));
                 }
                 let least = self.spoken.least();
                 if !(least..=MAX_VERSION).contains(&welcome.version) {
                     return Err(format!(
-                        "it speaks version {} of the protocol, this node {least} to {MAX_VERSION}",
+                        "the peer uses protocol version {}, but this node supports {least} to \
+                         {MAX_VERSION}",
                         welcome.version
                     ));
                 }
                 let known = self.known.incarnation(welcome.node);
                 if known.is_none() && !place.is_official && options.tls.is_none() {
                     return Err(format!(
-                        "node {} was never met, and the cluster knows it at another address: without a \
-                         certificate it is not believed to be that node",
+                        "cannot verify node {} without a certificate: it has never connected, and \
+                         the membership lists another address for it",
                         welcome.node
                     ));
                 }
@@ -529,7 +531,7 @@ impl Lanes {
                 self.spoken.agree(welcome.node, welcome.version);
                 Ok(welcome)
             }
-            other => Err(format!("it answers a hello with {other:?}")),
+            other => Err(format!("unexpected {other:?} frame in response to a hello")),
         }
     }
 }
@@ -690,8 +692,8 @@ impl<'a> Connection<'a> {
             return Ok(());
         }
         Err(WireError::Protocol(format!(
-            "it speaks version {version} of the protocol, and the cluster was raised to level {least}: start that node \
-             with a build that knows it"
+            "the peer uses protocol version {version}, but the cluster was upgraded to format \
+             version {least}: start that node with a build that supports it"
         )))
     }
 
@@ -724,7 +726,7 @@ impl<'a> Connection<'a> {
         match frame.kind {
             Kind::Answer => {
                 let Some(pending) = self.pending.remove(&frame.id) else {
-                    return wrong("an answer to what was not asked");
+                    return wrong("response to an unknown request");
                 };
                 // The caller may have dropped the receiver.
                 let _ = pending.reply.send(Ok(frame.body));
@@ -736,21 +738,21 @@ impl<'a> Connection<'a> {
                     .filter(|_| frame.body.len() == 8)
                     .and_then(|bytes| self.unpaid.checked_sub(bytes));
                 let Some(left) = left else {
-                    return wrong("credit for more than was sent");
+                    return wrong("flow control credit exceeds the bytes sent");
                 };
                 self.unpaid = left;
                 Ok(())
             }
             Kind::Pong => {
                 let Some((_, since)) = self.ping.take_if(|(id, _)| *id == frame.id) else {
-                    return wrong("a pong to no ping");
+                    return wrong("unsolicited pong");
                 };
                 let ns = since.elapsed().as_nanos().max(1);
                 let counter = &self.lane.counters.round_trip_ns;
                 set(counter, u64::try_from(ns).unwrap_or(u64::MAX));
                 Ok(())
             }
-            other => Err(WireError::Protocol(format!("{other:?} at the wrong time"))),
+            other => Err(WireError::Protocol(format!("unexpected {other:?} frame"))),
         }
     }
 
@@ -764,7 +766,7 @@ impl<'a> Connection<'a> {
         }
         let oldest = self.pending.values().next();
         if oldest.is_some_and(|oldest| now.duration_since(oldest.since) >= FORGOTTEN) {
-            let detail = format!("a request had no answer for {} s", FORGOTTEN.as_secs());
+            let detail = format!("a request got no response for {} s", FORGOTTEN.as_secs());
             return Err(WireError::Protocol(detail));
         }
         if self.pending.is_empty() && self.wire.backlog() == 0 && !self.lane.has_work() {

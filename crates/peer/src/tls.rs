@@ -200,7 +200,7 @@ fn read(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<u8>, TlsError> {
         if len > MAX_FILE_BYTES {
             return Ok(Err(wrong(
                 path,
-                format!("{len} bytes, at most {MAX_FILE_BYTES} are read"),
+                format!("the file has {len} bytes; the limit is {MAX_FILE_BYTES}"),
             )));
         }
         let mut bytes = vec![0; len as usize];
@@ -215,7 +215,7 @@ fn certificates(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<CertificateDer<'sta
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     let certificates = certificates.map_err(|error| wrong(path, error))?;
     if certificates.is_empty() {
-        return Err(wrong(path, "there is no certificate in it (PEM)"));
+        return Err(wrong(path, "no certificate found (PEM)"));
     }
     Ok(certificates)
 }
@@ -239,7 +239,7 @@ fn authorities_of_system() -> Result<Arc<RootCertStore>, TlsError> {
     if roots.is_empty() {
         let why = found.errors.first().map(|error| format!(" ({error})"));
         let why = why.unwrap_or_default();
-        return Err(TlsError(format!("the system trusts no authority{why}")));
+        return Err(TlsError(format!("no system CA certificates found{why}")));
     }
     Ok(Arc::new(roots))
 }
@@ -256,12 +256,12 @@ impl Read {
     fn new(files: &Files, fs: &Arc<dyn Fs>) -> Result<Self, TlsError> {
         if let Some(name) = files.server_name() {
             ServerName::try_from(name)
-                .map_err(|error| TlsError(format!("the name of nodes, {name:?}: {error}")))?;
+                .map_err(|error| TlsError(format!("invalid peer server name {name:?}: {error}")))?;
         }
         let (cert, key) = files.own();
         let chain = certificates(fs, cert)?;
         let key = PrivateKeyDer::from_pem_slice(&read(fs, key)?)
-            .map_err(|error| wrong(key, format!("there is no private key in it: {error}")))?;
+            .map_err(|error| wrong(key, format!("no private key found: {error}")))?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = |roots: &Arc<RootCertStore>| {
             let (roots, provider) = (Arc::clone(roots), Arc::clone(&provider));
@@ -322,8 +322,9 @@ impl Read {
                     Err(rustls::Error::InvalidCertificate(error)) if is_of_authority(&error) => {
                         let cert = files.own().0.display();
                         tracing::warn!(
-                            "{cert}: it says that it is an authority's (CA:TRUE), and some clients refuse such a \
-                             certificate from a server; docs/security.md says how to make one"
+                            "{cert}: this is a CA certificate (CA:TRUE), which some clients \
+                             reject as a server certificate; see docs/security.md to create a \
+                             server certificate"
                         );
                         Ok(())
                     }
@@ -332,7 +333,12 @@ impl Read {
                 (verified, "clients".into())
             }
         };
-        verified.map_err(|error| wrong(files.own().0, format!("{who} would refuse it: {error}")))
+        verified.map_err(|error| {
+            wrong(
+                files.own().0,
+                format!("{who} would reject this certificate: {error}"),
+            )
+        })
     }
 
     fn configs(self, files: &Files, clock: &Arc<dyn Clock>) -> Result<Configs, TlsError> {
@@ -437,7 +443,9 @@ impl Tls {
         let name = self.files.server_name().unwrap_or(host);
         let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
         let Some(mut config) = self.configs.load().client.clone() else {
-            return Err(std::io::Error::other("no authorities of servers are known"));
+            return Err(std::io::Error::other(
+                "no CA certificates are configured for verifying servers",
+            ));
         };
         config.alpn_protocols = owned(alpn);
         TlsConnector::from(Arc::new(config))

@@ -55,7 +55,7 @@ impl fmt::Display for WireError {
             Self::Io(error) => write!(f, "{error}"),
             Self::Frame(error) => write!(f, "{error}"),
             Self::Protocol(detail) => write!(f, "{detail}"),
-            Self::Silent(time) => write!(f, "nothing was heard for {} ms", time.as_millis()),
+            Self::Silent(time) => write!(f, "no data received for {} ms", time.as_millis()),
         }
     }
 }
@@ -187,7 +187,7 @@ impl Wire {
                 }
                 Decoded::Frame(frame) => {
                     let detail = format!(
-                        "a frame of stream {} on a connection of stream {}",
+                        "received a frame for stream {} on a connection for stream {}",
                         frame.stream, self.stream
                     );
                     return Poll::Ready(Err(WireError::Protocol(detail)));

@@ -36,9 +36,9 @@ pub(crate) fn decode_all<'a, T>(
 ) -> Result<T, DecodeError> {
     let error = |detail| DecodeError { what, detail };
     let mut reader = Reader::new(bytes);
-    let value = get(&mut reader).ok_or(error("a field is cut short or impossible"))?;
+    let value = get(&mut reader).ok_or(error("a field is truncated or invalid"))?;
     if !reader.is_empty() {
-        return Err(error("bytes are left over"));
+        return Err(error("trailing bytes"));
     }
     Ok(value)
 }

@@ -120,7 +120,7 @@ impl Write {
             detail,
         };
         if bytes.len() > MAX_WRITE_BYTES {
-            return Err(error("it is too large"));
+            return Err(error("the write is too large"));
         }
         let parsed = Parsed::read(&bytes)?;
         let mut left = lifetimes.iter().peekable();
@@ -158,7 +158,7 @@ impl Write {
             }
         }
         if left.next().is_some() {
-            return Err(error("a lifetime of nothing that expires"));
+            return Err(error("a TTL refers to no expiring operation"));
         }
         Ok(Self { bytes, lifetimes })
     }
@@ -214,28 +214,28 @@ impl<'a> Parsed<'a> {
             detail,
         };
         let mut r = Reader::new(bytes);
-        let kind = r.u8().ok_or(error("no byte"))?;
+        let kind = r.u8().ok_or(error("empty input"))?;
         if kind == KIND_BATCH {
             let requirements = get_requirements(&mut r).ok_or(error("conditions"))?;
             let batch = BatchReader::new(r.rest()).map_err(error)?;
             // Reject the whole batch if its operation count does not match its contents.
             let mut operations = batch.clone().operations();
             if operations.by_ref().any(|operation| operation.is_err()) {
-                return Err(error("an operation of its batch"));
+                return Err(error("invalid operation in the batch"));
             }
             return Ok(Self::Batch {
                 requirements,
                 batch,
             });
         }
-        let name = str::from_utf8(r.rest()).map_err(|_| error("the name is no text"))?;
+        let name = str::from_utf8(r.rest()).map_err(|_| error("the name is not valid UTF-8"))?;
         if name.is_empty() || name.len() > MAX_NAMESPACE_BYTES {
-            return Err(error("the name of a namespace has 1 to 255 bytes"));
+            return Err(error("a namespace name must be 1 to 255 bytes long"));
         }
         match kind {
             KIND_CREATE => Ok(Self::Create(name)),
             KIND_DROP => Ok(Self::Drop(name)),
-            _ => Err(error("its kind is not known to this build")),
+            _ => Err(error("its kind is not supported by this build")),
         }
     }
 }
@@ -354,7 +354,7 @@ impl<'a> Command<'a> {
         {
             return Err(DecodeError {
                 what: "command",
-                detail: "its version is not known to this build",
+                detail: "its version is not supported by this build",
             });
         }
         decode_all("command", bytes, |r| {

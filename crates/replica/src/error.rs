@@ -44,15 +44,16 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::InvalidArgument(detail) => f.write_str(detail),
-            Self::NotLeader { leader: Some(id) } => write!(f, "node {id} leads"),
+            Self::NotLeader { leader: Some(id) } => write!(f, "node {id} is the leader"),
             Self::NotLeader { leader: None } => f.write_str("no leader is known"),
-            Self::NoQuorum => f.write_str("no majority answered in time; nothing was written"),
-            Self::Unknown(detail) => write!(f, "whether it was written is not known: {detail}"),
-            Self::Overloaded => f.write_str("too much is under way; nothing was written"),
+            Self::NoQuorum => f.write_str("no quorum responded in time; nothing was written"),
+            Self::Unknown(detail) => write!(f, "the outcome of the write is unknown: {detail}"),
+            Self::Overloaded => f.write_str("too many requests in flight; nothing was written"),
             Self::DiskFull => f.write_str(
-                "the disks of too many nodes are full: puts are refused until there is room, deletes are taken",
+                "the disks of too many nodes are full: puts are refused until space is freed; \
+                 deletes are still accepted",
             ),
-            Self::Protocol(detail) => write!(f, "another node answered {detail}"),
+            Self::Protocol(detail) => write!(f, "unexpected response from another node: {detail}"),
             Self::Io(error) => error.fmt(f),
             Self::Engine(error) => error.fmt(f),
             Self::Failed(detail) => write!(f, "the node has failed: {detail}"),

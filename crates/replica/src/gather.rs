@@ -136,7 +136,7 @@ impl Gather {
 
 /// Token for an in-flight entry.
 #[derive(Debug)]
-#[must_use = "it is told when it is done"]
+#[must_use = "the token must be returned when the entry completes"]
 pub(crate) struct Sent {
     writes: usize,
     /// Whether this entry's result counts as a batching success or failure.

@@ -195,7 +195,7 @@ impl Replay<'_> {
                 // The first entry may have any index, because a purged log can start with already purged entries.
                 let wanted = self.index.next();
                 if !self.index.slots.is_empty() && wanted != Some(index) {
-                    let detail = format!("entry {index} where entry {wanted:?} should be");
+                    let detail = format!("found entry {index}, expected entry {wanted:?}");
                     return Err(self.damaged(record, detail));
                 }
                 let len = record.payload.len() as u32;
@@ -213,7 +213,7 @@ impl Replay<'_> {
                     .map_err(|e| self.damaged(record, e))?;
                 if node != self.node {
                     let detail = format!(
-                        "{}: the log is that of node {node}, not of node {}",
+                        "{}: the log belongs to node {node}, not to node {}",
                         self.dir.display(),
                         self.node
                     );
@@ -235,7 +235,7 @@ impl Replay<'_> {
                 self.index.truncate(keep);
             }
             kind => {
-                let detail = format!("records of kind {kind} are not known to this build");
+                let detail = format!("record kind {kind} is not supported by this build");
                 return Err(self.damaged(record, detail));
             }
         }
@@ -250,11 +250,11 @@ impl Replay<'_> {
         {
             let first = self.index.first;
             return Err(damaged(format!(
-                "the log begins with entry {first} and was purged up to {purged} only"
+                "the log starts at entry {first}, but was only purged up to {purged}"
             )));
         }
         if self.index.purged.is_none() && !self.index.slots.is_empty() && !self.has_state {
-            return Err(damaged("the log has entries and no state".into()));
+            return Err(damaged("the log has entries but no state record".into()));
         }
         let last = self.index.last();
         if let Some(applied) = applied
@@ -262,10 +262,12 @@ impl Replay<'_> {
         {
             return Err(damaged(match last {
                 Some(last) => format!(
-                    "the log ends at {last}, but entries up to {applied} are in the files: it was \
-                     lost, or is an older copy"
+                    "the log ends at {last}, but entries up to {applied} are in the data files: \
+                     the log was lost or is an older copy"
                 ),
-                None => format!("the log is empty, but entries up to {applied} are in the files"),
+                None => {
+                    format!("the log is empty, but entries up to {applied} are in the data files")
+                }
             }));
         }
         self.index.committed = self.index.committed.min(last);
@@ -708,7 +710,7 @@ impl Shared {
             let next = inner.index.next();
             if next.is_some_and(|next| next != entry.id.index) {
                 return Err(Error::InvalidArgument(format!(
-                    "entry {} cannot be appended where entry {next:?} is next",
+                    "cannot append entry {}: the next entry must be {next:?}",
                     entry.id
                 )));
             }

@@ -451,16 +451,16 @@ fn begin(kind: u8) -> Vec<u8> {
 fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<(u8, &'a [u8]), DecodeError> {
     let error = |detail| DecodeError { what, detail };
     let mut r = Reader::new(bytes);
-    let version = r.u8().ok_or(error("no byte"))?;
+    let version = r.u8().ok_or(error("empty input"))?;
     if version != MESSAGE_VERSION {
-        return Err(error("its version is not known to this build"));
+        return Err(error("its version is not supported by this build"));
     }
     let (kind, group) = r
         .u8()
         .zip(r.u32())
-        .ok_or(error("the header is cut short"))?;
+        .ok_or(error("the header is truncated"))?;
     if group != GROUP {
-        return Err(error("the group is not known"));
+        return Err(error("unknown group"));
     }
     Ok((kind, r.rest()))
 }
@@ -661,7 +661,7 @@ impl Request {
             CALL => Ok(Self::Call(bytes.slice_ref(body))),
             _ => Err(DecodeError {
                 what: WHAT,
-                detail: "its kind is not known to this build",
+                detail: "its kind is not supported by this build",
             }),
         }
     }
@@ -687,7 +687,7 @@ fn decode_append(bytes: &Bytes, body: &[u8]) -> Result<AppendRequest, DecodeErro
         if next.is_some_and(|next| entry.id.index != next) {
             return Err(DecodeError {
                 what: "append request",
-                detail: "its entries do not follow each other",
+                detail: "its entries are not consecutive",
             });
         }
         next = Some(entry.id.index + 1);

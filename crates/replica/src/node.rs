@@ -480,7 +480,7 @@ impl Node {
         let thread = ThreadPool::new(1);
         thread.submit(Priority::High, Box::new(run));
         let started = told.recv();
-        let node = started.unwrap_or(Err(Error::Failed("its thread ended".into())))?;
+        let node = started.unwrap_or(Err(Error::Failed("the node's thread exited".into())))?;
         Ok(NodeThread {
             node,
             stop: Some(stop),
@@ -496,7 +496,7 @@ impl Node {
             let result = inner.raft.initialize(members).await;
             result.map_err(|error| match error {
                 RaftError::APIError(InitializeError::NotAllowed(_)) => {
-                    Error::InvalidArgument("the node belongs to a cluster already".into())
+                    Error::InvalidArgument("the node already belongs to a cluster".into())
                 }
                 RaftError::APIError(InitializeError::NotInMembers(_)) => {
                     Error::InvalidArgument("the node is not among the members".into())
@@ -1230,10 +1230,10 @@ impl Replicator for Node {
     fn propose(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
         Box::pin(async move {
             let attempt = || self.submit(vec![write.clone()], false);
-            let late = Error::Unknown("no answer in time".into());
+            let late = Error::Unknown("timed out".into());
             let (id, outcomes) = self.retry(attempt, late).await?;
             let outcome = outcomes.into_iter().next();
-            let outcome = outcome.ok_or(Error::Protocol("no outcome".into()))?;
+            let outcome = outcome.ok_or(Error::Protocol("the write returned no outcome".into()))?;
             Ok(Written { id, outcome })
         })
     }
@@ -1289,7 +1289,7 @@ impl Replicator for Node {
                 });
             }
             if !status.membership.is_voter(to) {
-                return Err(Error::InvalidArgument(format!("node {to} has no vote")));
+                return Err(Error::InvalidArgument(format!("node {to} is not a voter")));
             }
             if to == inner.id {
                 return Ok(());

@@ -64,8 +64,8 @@ impl fmt::Display for TransportError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreachable(detail) => write!(f, "unreachable: {detail}"),
-            Self::Timeout => f.write_str("no answer in time"),
-            Self::Lost(detail) => write!(f, "no answer: {detail}"),
+            Self::Timeout => f.write_str("timed out"),
+            Self::Lost(detail) => write!(f, "no response: {detail}"),
         }
     }
 }

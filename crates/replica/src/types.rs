@@ -280,12 +280,12 @@ impl Entry {
         let mut r = Reader::new(bytes);
         match r.u8() {
             Some(ENTRY_VERSION) => {}
-            Some(_) => return Err(error("its version is not known to this build")),
-            None => return Err(error("no byte")),
+            Some(_) => return Err(error("its version is not supported by this build")),
+            None => return Err(error("empty input")),
         }
         let header = r.u8().zip(r.u32()).zip(r.u64()).zip(r.u64());
         let Some((((kind, group), term), index)) = header else {
-            return Err(error("the header is cut short"));
+            return Err(error("the header is truncated"));
         };
         if group != GROUP {
             return Err(error("it belongs to another group"));
@@ -296,12 +296,12 @@ impl Entry {
         let body = bytes.slice(ENTRY_HEADER_BYTES..);
         let payload = match kind {
             KIND_BLANK if body.is_empty() => Payload::Blank,
-            KIND_BLANK => return Err(error("a blank one with a body")),
+            KIND_BLANK => return Err(error("a blank entry has a body")),
             KIND_COMMAND => Payload::Command(body),
             KIND_MEMBERSHIP => {
                 Payload::Membership(decode_all("membership", &body, Membership::get)?)
             }
-            _ => return Err(error("its kind is not known to this build")),
+            _ => return Err(error("its kind is not supported by this build")),
         };
         let id = LogId { term, index };
         Ok(Self { id, payload })

@@ -216,13 +216,13 @@ type Acted = Result<Vec<(&'static str, i64, bool)>, String>;
 
 async fn act(core: &firn_service::Core, what: u64) -> Acted {
     let service = core.serve(Caller::ANYBODY);
-    let refused = |stop: Stop| format!("somebody who may do everything was refused: {stop:?}");
+    let refused = |stop: Stop| format!("a user with all permissions was denied: {stop:?}");
     if what == 0 {
         let grants = vec![Grant::parse("write:default/guest.").expect("a permission")];
         let guest = core.serve(Caller::of("guest", Arc::new(User::default()), grants));
         let counted = call(&guest, &[&["incr", "count"]]).await;
         return match counted {
-            Ok(Some(_)) => Err("a guest counted who may not".into()),
+            Ok(Some(_)) => Err("a guest changed a counter without permission".into()),
             _ => Ok(Vec::new()),
         };
     }
@@ -243,7 +243,7 @@ async fn act(core: &firn_service::Core, what: u64) -> Acted {
     };
     let numbers = numbers(&answer);
     if numbers.len() != keys.len() || numbers.iter().any(|&number| number != numbers[0]) {
-        return Err(format!("{command} {keys:?} was answered {numbers:?}"));
+        return Err(format!("{command} {keys:?} returned {numbers:?}"));
     }
     let told = keys.iter().zip(numbers);
     Ok(told.map(|(&key, number)| (key, number, is_read)).collect())

@@ -256,15 +256,19 @@ impl Client {
         for &(part, value) in writes {
             let key = object.key(part);
             if value == 0 {
-                batch.delete(ns, &key).expect("a short key");
+                batch.delete(ns, &key).expect("the key is within the limit");
             } else {
                 let bytes = crate::history::encode(value);
-                batch.put(ns, &key, &bytes).expect("a short value");
+                batch
+                    .put(ns, &key, &bytes)
+                    .expect("the value is within the limit");
             }
         }
         if let Some((start, end)) = clear {
             let (start, end) = (object.key(start), object.key(end));
-            batch.delete_range(ns, &start, &end).expect("in order");
+            batch
+                .delete_range(ns, &start, &end)
+                .expect("the write is valid");
         }
         if let Some((part, expected)) = condition {
             let version = self.history.lock().version_of(expected);
@@ -273,7 +277,7 @@ impl Client {
                 None => Condition::Absent,
             };
             let required = batch.require(ns, &object.key(part), condition);
-            required.expect("a short key");
+            required.expect("the key is within the limit");
         }
         let write = Write::batch(&mut batch);
         let begin = self.history.lock().tick();
@@ -318,7 +322,7 @@ impl Client {
                 Some((begin, Some(end), Some(false)))
             }
             outcome => {
-                history.violation(format!("a write had the outcome {outcome:?}"));
+                history.violation(format!("unexpected write outcome {outcome:?}"));
                 None
             }
         }

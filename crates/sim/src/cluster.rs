@@ -224,16 +224,16 @@ impl Cluster {
     pub async fn boot(&mut self) {
         let ids: Vec<NodeId> = self.machines.keys().copied().collect();
         for &id in &ids {
-            self.start(id).await.expect("an empty disk");
+            self.start(id).await.expect("the disk is empty");
         }
         let members = ids.iter().map(|&id| (id, member(id))).collect();
         let made = self.node(1).initialize(members).await;
-        made.expect("all are empty");
+        made.expect("all nodes are empty");
     }
 
     /// Returns the node on machine `id`. Panics if it is not running.
     pub fn node(&self, id: NodeId) -> Node {
-        self.try_node(id).expect("it runs")
+        self.try_node(id).expect("the node is running")
     }
 
     /// Returns the node on machine `id`, if it is running.
@@ -544,10 +544,12 @@ impl Cluster {
                 continue;
             };
             if !revived.insert(id) {
-                return Err(format!("node {id} failed after all was healed: {failure}"));
+                return Err(format!(
+                    "node {id} failed after all faults were removed: {failure}"
+                ));
             }
             let started = self.revive(id).await;
-            started.map_err(|error| format!("node {id} does not start again: {error}"))?;
+            started.map_err(|error| format!("node {id} failed to restart: {error}"))?;
         }
         Ok(())
     }
@@ -588,7 +590,7 @@ impl Cluster {
                         break node;
                     }
                     if begin.elapsed() > CONVERGE_WITHIN {
-                        return Err(format!("node {id} stays behind: {status:?}"));
+                        return Err(format!("node {id} did not catch up: {status:?}"));
                     }
                     sleep(Duration::from_millis(10)).await;
                 };
@@ -617,7 +619,7 @@ impl Cluster {
         for id in self.machines.keys().copied().collect::<Vec<_>>() {
             self.revive(id)
                 .await
-                .map_err(|e| format!("node {id} does not start: {e}"))?;
+                .map_err(|e| format!("node {id} failed to start: {e}"))?;
         }
         self.converge().await
     }

@@ -302,9 +302,7 @@ impl One {
 
     fn strange(&self, words: &[String], reply: &Reply) {
         let mut story = self.shared.story.lock();
-        story
-            .wrong
-            .push(format!("{words:?} was answered {reply:?}"));
+        story.wrong.push(format!("{words:?} returned {reply:?}"));
     }
 
     async fn lists(&mut self, served: &Served, epoch: u64) {

@@ -88,11 +88,11 @@ pub fn rot(disk: &MemFs, target: Target, rng: &mut Rng) -> Option<String> {
     if pages > 1 && rng.one_in(3) {
         let (from, to) = (rng.below(pages - 1), rng.below(pages - 1));
         disk.misdirect(path, from * 4096, to * 4096, 4096).ok()?;
-        return Some(format!("{shown}: page {from} over page {to}"));
+        return Some(format!("{shown}: copied page {from} over page {to}"));
     }
     let at = rng.below(used);
     disk.flip_bit(path, at, rng.below(8) as u8).ok()?;
-    Some(format!("{shown}: a bit at {at}"))
+    Some(format!("{shown}: flipped a bit at offset {at}"))
 }
 
 /// Corrupts the last record of the log so that it looks like a torn tail. Requires that the record is a Raft entry and

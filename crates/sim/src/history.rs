@@ -139,11 +139,13 @@ impl History {
         let first = *self.versions.entry(value).or_insert(version);
         if first != version {
             self.violation(format!(
-                "value {value} had version {first} and has version {version}"
+                "value {value} was seen with versions {first} and {version}"
             ));
         }
         if self.refused.contains(&value) {
-            self.violation(format!("value {value} is there, and its write was refused"));
+            self.violation(format!(
+                "value {value} is visible although its write was rejected"
+            ));
         }
     }
 
@@ -151,7 +153,9 @@ impl History {
     pub fn refuse(&mut self, value: Value) {
         self.refused.insert(value);
         if self.versions.contains_key(&value) {
-            self.violation(format!("value {value} is there, and its write was refused"));
+            self.violation(format!(
+                "value {value} is visible although its write was rejected"
+            ));
         }
     }
 
@@ -249,7 +253,9 @@ impl History {
                 value
             }
             _ => {
-                self.violation(format!("{object:?} holds what nobody wrote: {bytes:?}"));
+                self.violation(format!(
+                    "{object:?} contains a value that was never written: {bytes:?}"
+                ));
                 0
             }
         }

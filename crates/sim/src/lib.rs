@@ -26,7 +26,7 @@
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "a test bench: what cannot be is a failed test"
+    reason = "test code: a panic is a test failure"
 )]
 
 pub mod builds;

@@ -278,7 +278,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], most_steps: u64) -> Verdict {
 
 /// Describes the call that could not be linearized and its neighbours.
 fn explain<M: Model>(calls: &[Call<M::Op>], stuck: usize) -> String {
-    let mut text = String::from("no order of the calls around these explains them all:");
+    let mut text = String::from("these calls are not linearizable:");
     let Some(at) = calls.get(stuck) else {
         return text;
     };
@@ -340,11 +340,13 @@ pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
                     is_read: false,
                 };
                 if zones.insert(value, zone).is_some() {
-                    return bad(format!("{value} is written twice: this is no such history"));
+                    return bad(format!("unsupported history: {value} is written twice"));
                 }
             }
             Register::Read(_) => {}
-            Register::Cas { .. } => return bad("a compare-and-swap: no such history".into()),
+            Register::Cas { .. } => {
+                return bad("unsupported history: it contains a compare-and-swap".into());
+            }
         }
     }
     for call in calls {
@@ -352,7 +354,7 @@ pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
             continue;
         };
         let Some(zone) = zones.get_mut(&value) else {
-            return bad(format!("{value} was read, and nobody wrote it"));
+            return bad(format!("{value} was read but never written"));
         };
         if end < zone.begin {
             return bad(format!("{value} was read before it was written"));
@@ -373,7 +375,9 @@ pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
     for pair in forward.windows(2) {
         if pair[1].0 < pair[0].1 {
             let (one, other) = (pair[0].2, pair[1].2);
-            return bad(format!("{one} and {other} were both there at a time"));
+            return bad(format!(
+                "{one} and {other} were both current at the same time"
+            ));
         }
     }
     for (value, zone) in zones.iter().filter(|(_, zone)| !is_forward(zone)) {
@@ -383,7 +387,9 @@ pub fn check_zones(calls: &[Call<Register>]) -> Verdict {
         if let Some((_, end, other)) = before.checked_sub(1).map(|at| forward[at])
             && zone.first_end < end
         {
-            return bad(format!("{value} came while {other} was there all the time"));
+            return bad(format!(
+                "{value} was written while {other} remained current"
+            ));
         }
     }
     Verdict::Linearizable

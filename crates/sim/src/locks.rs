@@ -78,7 +78,7 @@ impl Story {
                 let between = second.end - first.begin;
                 if between + bounds.early < least(first) {
                     wrong.push(format!(
-                        "lock {name} of {:?} was given away again after {between:?}",
+                        "lock {name} with TTL {:?} was granted again after {between:?}",
                         first.ttl
                     ));
                 }
@@ -89,7 +89,7 @@ impl Story {
                     && end - last.begin + bounds.early < least(last)
                 {
                     wrong.push(format!(
-                        "lock {name} of {:?} was gone after {:?}",
+                        "lock {name} with TTL {:?} expired after {:?}",
                         last.ttl,
                         end - last.begin
                     ));
@@ -102,7 +102,7 @@ impl Story {
                 let passed = begin.saturating_duration_since(taken.end);
                 if passed > taken.ttl.mul_f64(1.0 + bounds.part) + bounds.late {
                     wrong.push(format!(
-                        "lock {name} of {:?} was there after {passed:?}",
+                        "lock {name} with TTL {:?} still existed after {passed:?}",
                         taken.ttl
                     ));
                 }
@@ -160,7 +160,7 @@ impl Lockers {
             };
             let mut batch = WriteBatch::new();
             let deleted = batch.delete_range(NamespaceId(0), b"lock.", b"lock/");
-            deleted.expect("in order");
+            deleted.expect("the write is valid");
             let write = Write::batch(&mut batch);
             let done = pace.spawn(async move { node.propose(write).await });
             if let Ok(Ok(Ok(_))) = timeout(Duration::from_secs(3), done).await {

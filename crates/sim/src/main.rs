@@ -2,13 +2,13 @@
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a tool for a person at a terminal"
+    reason = "a command-line tool"
 )]
 #![allow(
     clippy::disallowed_methods,
-    reason = "a tool: it has threads of its own and looks at the clock on the wall"
+    reason = "a command-line tool that uses real threads and the wall clock"
 )]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test bench")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -21,18 +21,18 @@ use firn_sim::stage::perform;
 use firn_sim::swarm::{Fault, Plan, Report};
 
 const HELP: &str = "\
-cargo xtask sim [FLAGS]     whole clusters, one a seed, with faults; then everything must hold
+cargo xtask sim [FLAGS]     Simulate one cluster per seed, inject faults and check invariants
 
-  --seeds N        how many seeds (default 200)
-  --from S         the first one (default 0)
-  --seed S         only this one, and say what happened in it
-  --nodes N        3, 5, any other number, or mix: 3 for even seeds, 5 for odd ones (default mix)
-  --minutes M      stop after so long, whatever --seeds says
-  --jobs J         threads (default 1)
-  --only A,B       these faults and no others
-  --without A,B    all but these faults
-  --regressions F  the seeds of a file, a line each: seed, nodes, what it found
-  --keep-going     do not stop at the first seed that fails
+  --seeds N        Number of seeds (default 200)
+  --from S         First seed (default 0)
+  --seed S         Single seed to run, with its event log
+  --nodes N        Cluster size, 1 to 9, or mix: 3 for even seeds, 5 for odd (default mix)
+  --minutes M      Time limit, regardless of --seeds
+  --jobs J         Number of threads (default 1)
+  --only A,B       Faults to inject, excluding all others
+  --without A,B    Faults to exclude
+  --regressions F  File of seeds to run, one per line: seed, nodes, description
+  --keep-going     Continue after a seed fails
 ";
 
 /// A seed that runs this long is reported as hanging. A normal seed takes less than a second.
@@ -57,7 +57,7 @@ fn faults(text: &str) -> Result<BTreeSet<Fault>, String> {
         let known = Fault::ALL.into_iter().find(|fault| fault.name() == name);
         known.ok_or_else(|| {
             let all: Vec<String> = Fault::ALL.iter().map(|fault| fault.name()).collect();
-            format!("no fault is called {name}; there are {}", all.join(", "))
+            format!("unknown fault {name}; valid faults: {}", all.join(", "))
         })
     };
     text.split(',').map(find).collect()
@@ -79,10 +79,10 @@ impl Args {
         };
         let mut args = std::env::args().skip(1);
         while let Some(flag) = args.next() {
-            let mut value = || args.next().ok_or(format!("{flag} wants a value"));
+            let mut value = || args.next().ok_or(format!("{flag} requires a value"));
             let number = |text: String| {
                 let number = text.parse::<u64>();
-                number.map_err(|_| format!("{flag} wants a number, not {text}"))
+                number.map_err(|_| format!("{flag} requires a number, got {text}"))
             };
             match flag.as_str() {
                 "--seeds" => parsed.seeds = number(value()?)?,
@@ -95,7 +95,7 @@ impl Args {
                         _ => Some(number(text)?),
                     };
                     if parsed.nodes.is_some_and(|n| n == 0 || n > 9) {
-                        return Err("--nodes wants 1 to 9, or mix".into());
+                        return Err("--nodes must be 1 to 9, or mix".into());
                     }
                 }
                 "--minutes" => parsed.minutes = Some(number(value()?)?),
@@ -105,7 +105,7 @@ impl Args {
                 "--regressions" => parsed.regressions = Some(value()?),
                 "--keep-going" => parsed.keeps_going = true,
                 "--help" | "-h" => return Err(HELP.into()),
-                _ => return Err(format!("there is no flag {flag}\n\n{HELP}")),
+                _ => return Err(format!("unknown flag {flag}\n\n{HELP}")),
             }
         }
         Ok(parsed)
@@ -138,7 +138,7 @@ impl Args {
                     let mut words = line.split_whitespace().map(|word| word.parse().ok());
                     match (words.next().flatten(), words.next().flatten()) {
                         (Some(seed), Some(nodes)) => Ok((seed, nodes)),
-                        _ => Err(format!("{path}: what is {line:?}?")),
+                        _ => Err(format!("{path}: invalid line {line:?}")),
                     }
                 })
                 .collect();
@@ -197,13 +197,13 @@ impl Sum {
         let rate = self.seeds as f64 / took.as_secs_f64();
         let times = self.simulated.as_secs_f64() / took.as_secs_f64();
         println!(
-            "{} seeds in {took:.1?} ({rate:.1} a second, {times:.0} times as fast as the clock): \
-             {} failed, {} histories undecided",
+            "{} seeds in {took:.1?} ({rate:.1} per second, {times:.0}x real time): {} failed, {} \
+             histories undecided",
             self.seeds, self.failed, self.undecided
         );
         println!(
-            "{} writes acknowledged, {} of unknown outcome, {} reads, {} calls refused, \
-             {} snapshots sent, contents compared {} times",
+            "{} writes acknowledged, {} with unknown outcome, {} reads, {} requests rejected, {} \
+             snapshots sent, {} content comparisons",
             self.counts.writes,
             self.counts.unknown,
             self.counts.reads,

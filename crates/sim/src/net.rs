@@ -348,14 +348,14 @@ async fn deliver(
         return;
     }
     if let Some(entry) = poison(&request, version) {
-        let text = format!("node {to} was sent entry {entry}, which its build does not know");
+        let text = format!("node {to} was sent entry {entry}, which its build does not support");
         watcher.violation(text);
     }
     net.note_message(&request, from, to);
     let answer = if net.knows(to, &request) {
         node.handle(request).await
     } else {
-        let refusal = Refusal::Malformed("a request that this build does not know".into());
+        let refusal = Refusal::Malformed("the request is not supported by this build".into());
         Answer::Refused(refusal).encode().into()
     };
     drop(node);
@@ -387,11 +387,12 @@ impl Transport for Link {
             self.watcher.snapshot_sent(to.id, last.index);
         }
         if !self.net.knows(self.from, &request) {
-            let never = TransportError::Unreachable("this build has no such requests".into());
+            let never =
+                TransportError::Unreachable("this build does not support the request type".into());
             return Box::pin(std::future::ready(Err(never)));
         }
         if !self.net.finds(self.from, to) {
-            let nobody = format!("nobody is at {}", to.address);
+            let nobody = format!("no node is listening at {}", to.address);
             return Box::pin(std::future::ready(Err(TransportError::Unreachable(nobody))));
         }
         let (tell, told) = oneshot::channel();
@@ -431,7 +432,7 @@ impl Transport for Link {
         let found = match self.net.is_at(at) {
             true => Ok(()),
             false => Err(TransportError::Unreachable(format!(
-                "nobody is at {}",
+                "no node is listening at {}",
                 at.address
             ))),
         };

@@ -41,7 +41,7 @@ pub fn simulate<T>(work: impl Future<Output = T>) -> (Option<T>, Vec<String>) {
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a thread can have a runtime");
+        .expect("cannot create a runtime for this thread");
     let result = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(work)));
     // Dropping the remaining tasks may also panic.
     let dropped = panic::catch_unwind(AssertUnwindSafe(|| drop(runtime)));

@@ -750,7 +750,7 @@ impl Run {
             Ok(()) => Ok(()),
             Err(error) if self.lost.contains(&id) && is_corruption(&error) => Ok(()),
             Err(_) if self.lost.contains(&id) || self.full.contains_key(&id) => Ok(()),
-            Err(error) => Err(format!("node {id} does not start: {error}")),
+            Err(error) => Err(format!("node {id} failed to start: {error}")),
         }
     }
 
@@ -855,7 +855,8 @@ impl Run {
             if begin.elapsed() > Duration::from_secs(30) {
                 let statuses = self.cluster.statuses();
                 return Err(format!(
-                    "members cannot be changed within 30 s: {:?}, lost {:?}, {statuses:?}",
+                    "the membership change did not finish within 30 s: {:?}, lost {:?}, \
+                     {statuses:?}",
                     self.goals, self.lost
                 ));
             }

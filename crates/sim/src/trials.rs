@@ -35,7 +35,7 @@ async fn write(
         if begin.elapsed() > WITHIN {
             let statuses = cluster.statuses();
             return Err(format!(
-                "{what}: not within {WITHIN:?}: {told:?}, {statuses:?}"
+                "{what}: timed out after {WITHIN:?}: {told:?}, {statuses:?}"
             ));
         }
         sleep(Duration::from_millis(20)).await;
@@ -54,12 +54,12 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
     let follower = others[rng.index(others.len())];
     let begin = Instant::now();
     let written = loop {
-        let what = "a write before the loss";
+        let what = "a write before the log loss";
         match write(cluster, what, &put(b"short", b"1", None)).await? {
             Ok(written) => break written,
             // Free space is checked only periodically, so a recently full disk may still reject writes.
             Err(_) if begin.elapsed() < WITHIN => sleep(Duration::from_millis(20)).await,
-            Err(_) => return Err("a disk is full in peace".into()),
+            Err(_) => return Err("writes still fail after all faults were removed".into()),
         }
     };
     let has_it = |cluster: &Cluster, id| {
@@ -70,7 +70,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
     while !has_it(cluster, follower) {
         if begin.elapsed() > WITHIN {
             return Err(format!(
-                "node {follower} stays behind before anything was lost"
+                "node {follower} did not catch up before its log was truncated"
             ));
         }
         sleep(Duration::from_millis(1)).await;
@@ -83,13 +83,14 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
         // The node's state already includes the entry, so it refuses to start. That is also correct.
         (Err(error), Some((path, at))) if is_corruption(&error) => {
             let disk = &cluster.machines[&follower].disk;
-            disk.flip_bit(path, *at, 3).expect("it was flipped before");
+            disk.flip_bit(path, *at, 3)
+                .expect("the same bit was flipped before");
             let started = cluster.start(follower).await;
-            started.map_err(|error| format!("node {follower}, as it was before: {error}"))?;
+            started.map_err(|error| format!("node {follower}, with its log restored: {error}"))?;
             return Ok(false);
         }
         (Err(error), _) => {
-            return Err(format!("node {follower}, with a shortened log: {error}"));
+            return Err(format!("node {follower}, with a truncated log: {error}"));
         }
     }
     let begin = Instant::now();
@@ -102,8 +103,8 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
         if begin.elapsed() > WITHIN {
             let has = status.progress.get(&follower);
             return Err(format!(
-                "node {follower} lost the end of its log and is not brought up to date; its leader believes that it \
-                 has {has:?} of {:?}",
+                "node {follower} lost the end of its log and did not catch up; the leader \
+                 believes that it has {has:?} of {:?}",
                 status.last_index
             ));
         }
@@ -134,7 +135,7 @@ pub async fn fill_all_disks(cluster: &mut Cluster, rng: &mut Rng) -> Result<(), 
         }
     }
     if !is_refused {
-        return Err("puts are taken although no disk has room for them".into());
+        return Err("puts are accepted although all disks are full".into());
     }
     let emptying = delete_range(b"full", b"fulm");
     let emptied = write(cluster, "a delete on full disks", &emptying).await?;
@@ -147,14 +148,14 @@ pub async fn fill_all_disks(cluster: &mut Cluster, rng: &mut Rng) -> Result<(), 
     let begin = Instant::now();
     while write(
         cluster,
-        "a write after there was room",
+        "a write after space was freed",
         &put(b"room", b"1", None),
     )
     .await?
     .is_err()
     {
         if begin.elapsed() > WITHIN {
-            return Err("puts are refused although all disks have room".into());
+            return Err("puts are rejected although all disks have free space".into());
         }
         sleep(Duration::from_millis(20)).await;
     }

@@ -117,7 +117,7 @@ impl Watcher {
             .checked_sub(1)
             .is_some_and(|before| seen.brought.contains(&(id, before)));
         if first != hash {
-            let text = format!("entry {index} did one thing on node {by}, another on {id}");
+            let text = format!("entry {index} had different outcomes on node {by} and node {id}");
             seen.violations.push(text);
         }
         if last.is_some_and(|last| last + 1 != index) && !is_brought {
@@ -132,7 +132,8 @@ impl Watcher {
         seen.compared += 1;
         let (first, by) = *seen.contents.entry(index).or_insert((hash, id));
         if first != hash {
-            let text = format!("after entry {index} node {by} has other contents than node {id}");
+            let text =
+                format!("after entry {index}, the contents of node {by} and node {id} differ");
             seen.violations.push(text);
         }
     }
@@ -153,7 +154,9 @@ impl Watcher {
         let purged = status.purged.map(|id| id.index);
         // Consensus reports `purged`, and the state machine, which may be ahead, reports `applied`.
         if purged > applied {
-            self.violation(format!("purged what was not applied: {status:?}"));
+            self.violation(format!(
+                "entries were purged before they were applied: {status:?}"
+            ));
         }
     }
 }

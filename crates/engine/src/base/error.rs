@@ -95,7 +95,7 @@ pub enum Error {
 }
 
 /// Prefix of the [`Error::Poisoned`] detail for a write that was in flight when the WAL failed.
-const IN_DOUBT: &str = "this write may be there after a restart or not: ";
+const IN_DOUBT: &str = "this write may or may not be present after a restart: ";
 
 impl Error {
     /// Whether the write may or may not have taken effect. If so, read the key after a restart or retry with a
@@ -210,7 +210,7 @@ impl fmt::Display for Error {
                 write!(f, "condition {index} failed: the key does not exist")
             }
             Self::NamespaceNotFound(name) => write!(f, "namespace {name:?} does not exist"),
-            Self::NamespaceExists(name) => write!(f, "namespace {name:?} exists already"),
+            Self::NamespaceExists(name) => write!(f, "namespace {name:?} already exists"),
             Self::Corruption {
                 path,
                 offset,
@@ -225,19 +225,21 @@ impl fmt::Display for Error {
             Self::UnsupportedFormat(detail) => write!(f, "unsupported format: {detail}"),
             Self::FormatLevel { needs, has } => write!(
                 f,
-                "this takes level {needs} of formats, the cluster has level {has}: when all its nodes run a build that \
-                 knows level {needs}, raise it by `firn cluster upgrade`"
+                "this operation requires format version {needs} and the cluster is at {has}: once \
+                 every node runs a build that supports version {needs}, run `firn cluster \
+                 upgrade`"
             ),
             Self::Io(e) => write!(f, "{e}"),
             Self::DiskFull(detail) => write!(f, "disk full: {detail}"),
             Self::Poisoned(detail) if self.is_outcome_unknown() => f.write_str(detail),
-            Self::Poisoned(detail) => write!(f, "writes are refused since {detail}"),
+            Self::Poisoned(detail) => write!(f, "writes are refused because {detail}"),
             Self::Overloaded { retry_after_ms } => {
                 write!(f, "overloaded: try again in {retry_after_ms} ms")
             }
             Self::WatchTooOld { wanted, oldest } => write!(
                 f,
-                "the changefeed no longer has version {wanted}; the oldest that it has is {oldest}"
+                "the changefeed no longer has version {wanted}; the oldest available version is \
+                 {oldest}"
             ),
             Self::Locked(path) => write!(f, "{} is held open by another process", path.display()),
             Self::Closed(detail) => write!(f, "{detail}"),

@@ -176,7 +176,7 @@ impl fmt::Display for Event {
             } => write!(
                 f,
                 "opened in {micros} us: {records} log records ({log_bytes} bytes) replayed, \
-                 {torn_bytes} torn bytes cut"
+                 {torn_bytes} torn bytes truncated"
             ),
             Self::FlushBegin {
                 namespace,
@@ -229,17 +229,19 @@ impl fmt::Display for Event {
                 error,
                 retry_ms,
             } => {
-                write!(f, "{task} failed, next try in {retry_ms} ms: {error}")
+                write!(f, "{task} failed, retrying in {retry_ms} ms: {error}")
             }
             Self::DiskFull { detail } => {
                 write!(
                     f,
-                    "disk full, writes are refused until there is room: {detail}"
+                    "disk full, writes are refused until space is freed: {detail}"
                 )
             }
-            Self::DiskRecovered => f.write_str("disk has room again, writes are accepted"),
-            Self::StallBegin { reason } => write!(f, "writers wait: {reason}"),
-            Self::StallEnd { micros } => write!(f, "writers go on after {micros} us"),
+            Self::DiskRecovered => {
+                f.write_str("disk space is available again, writes are accepted")
+            }
+            Self::StallBegin { reason } => write!(f, "write stall started: {reason}"),
+            Self::StallEnd { micros } => write!(f, "write stall ended after {micros} us"),
             Self::LogPoisoned { error } => {
                 write!(
                     f,
@@ -268,7 +270,8 @@ impl fmt::Display for Event {
                 let path = path.display();
                 write!(
                     f,
-                    "{path} was damaged and is replaced, with {entries} entries from another node"
+                    "{path} was damaged and has been replaced with {entries} entries from another \
+                     node"
                 )
             }
         }

@@ -26,6 +26,9 @@ pub const TYPED: u16 = 3;
 pub fn unknown(level: u16) -> Option<String> {
     let is_known = (OLDEST..=NEWEST).contains(&level);
     (!is_known).then(|| {
-        format!("it has level {level} of formats, this build knows {OLDEST} to {NEWEST}: use a newer build")
+        format!(
+            "it has format version {level}, but this build supports {OLDEST} to {NEWEST}: use a \
+             newer build"
+        )
     })
 }

@@ -30,7 +30,7 @@ mod real {
         /// Sets the value and wakes all waiters. Must be called at most once.
         pub(crate) fn tell(&self, value: T) {
             let is_first = self.0.set(value).is_ok();
-            debug_assert!(is_first, "told twice");
+            debug_assert!(is_first, "the signal was set twice");
         }
 
         pub(crate) fn wait(&self) -> &T {
@@ -144,7 +144,7 @@ mod model {
         }
 
         pub(crate) fn tell(&self, value: T) {
-            assert!(self.value.set(value).is_ok(), "told twice");
+            assert!(self.value.set(value).is_ok(), "the signal was set twice");
             *self.is_here.lock().unwrap() = true;
             self.arrival.notify_all();
         }

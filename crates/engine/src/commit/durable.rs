@@ -189,7 +189,7 @@ struct RefuseAfterPanic<'a> {
 impl Drop for RefuseAfterPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() && !self.was_panicking {
-            let text = || "a thread panicked while it wrote".to_string();
+            let text = || "a thread panicked during a write".to_string();
             self.core.poisoned.lock().get_or_insert_with(text);
         }
     }

@@ -83,7 +83,7 @@ impl WriteOptions {
 /// A submitted batch that is ordered and in the WAL but may not be acknowledged yet. Dropping the ticket does not
 /// cancel the write.
 #[derive(Debug)]
-#[must_use = "the write is not acknowledged before it was waited for"]
+#[must_use = "the write is not acknowledged until the ticket is waited on"]
 pub struct Ticket {
     core: Arc<Core>,
     placed: Placed,
@@ -304,7 +304,7 @@ impl Core {
             find(trees, id)?;
         }
         if self.disk_full.load(Ordering::Relaxed) && !batch.only_deletes() {
-            let detail = "puts are refused until there is room";
+            let detail = "puts are refused until space is freed";
             return Err(Error::DiskFull(detail.into()));
         }
         Ok(())

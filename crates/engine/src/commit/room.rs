@@ -62,7 +62,7 @@ impl Core {
         }
         if self.must_wait() {
             self.observer.emit(Event::StallBegin {
-                reason: "memtables wait for their flush",
+                reason: "memtables are waiting to be flushed",
             });
             let result = self.wait_for_memory(started, max_delay);
             let micros = self
@@ -105,7 +105,7 @@ impl Core {
                     return Some(Err(Error::Closed("the database is closed")));
                 }
                 if self.disk_full.load(Ordering::Relaxed) {
-                    let detail = "memtables cannot be flushed until there is room";
+                    let detail = "memtables cannot be flushed until space is freed";
                     return Some(Err(Error::DiskFull(detail.into())));
                 }
                 let lasts = |error: &&Error| !error.is_out_of_files();

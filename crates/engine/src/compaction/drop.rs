@@ -169,7 +169,7 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
                 return Err(damaged(
                     key,
                     trailer,
-                    &format!("kind {} in a tree", trailer.0 & 0xff),
+                    &format!("unexpected entry kind {}", trailer.0 & 0xff),
                 ));
             }
         };

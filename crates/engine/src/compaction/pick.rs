@@ -895,7 +895,7 @@ impl<'a, T, B> Picker<'a, T, B> {
 
     #[allow(
         clippy::too_many_arguments,
-        reason = "a constructor of one call's length each"
+        reason = "one short constructor call per variant"
     )]
     fn plan(
         &self,

@@ -304,7 +304,7 @@ fn merge(core: &Arc<Core>, job: &Job) -> Result<Merged> {
         let (key, trailer, value) = (input.key(), input.trailer(), input.value());
         let kind = trailer
             .kind()
-            .ok_or_else(|| bad_value(core, "an unknown kind"))?;
+            .ok_or_else(|| bad_value(core, "an unknown entry kind"))?;
         let decision = filter.decide(key, trailer, value)?;
         match decision {
             Decision::Keep => {
@@ -386,9 +386,9 @@ pub(crate) fn pointer_of<'v>(
     let expiring = trailer.kind().is_some_and(|kind| kind.is_expiring());
     let (expiry, encoded) = value
         .split_at_checked(if expiring { 8 } else { 0 })
-        .ok_or_else(|| bad_value(core, "an expiry cut short"))?;
-    let pointer = BlobPointer::decode(encoded)
-        .ok_or_else(|| bad_value(core, "a blob pointer that does not decode"))?;
+        .ok_or_else(|| bad_value(core, "a truncated expiry time"))?;
+    let pointer =
+        BlobPointer::decode(encoded).ok_or_else(|| bad_value(core, "an invalid blob pointer"))?;
     Ok((expiry, pointer))
 }
 

@@ -73,19 +73,19 @@ impl<'a> DropRecord<'a> {
     /// Decodes a payload. The error describes the defect.
     pub fn decode(payload: &'a [u8]) -> Result<Self, &'static str> {
         let mut reader = codec::Reader::new(payload);
-        let seqno = reader.u64().ok_or("a drop record is cut short")?;
+        let seqno = reader.u64().ok_or("a drop record is truncated")?;
         if seqno > SeqNo::MAX.0 {
             return Err("the sequence number is out of range");
         }
-        let namespace = reader.varint_u32().ok_or("a drop record is cut short")?;
-        let name = reader.bytes().ok_or("a drop record is cut short")?;
+        let namespace = reader.varint_u32().ok_or("a drop record is truncated")?;
+        let name = reader.bytes().ok_or("a drop record is truncated")?;
         if !reader.is_empty() {
-            return Err("bytes follow a drop record");
+            return Err("a drop record has trailing bytes");
         }
         Ok(Self {
             seqno: SeqNo(seqno),
             namespace: NamespaceId(namespace),
-            name: std::str::from_utf8(name).map_err(|_| "the name of a namespace is not text")?,
+            name: std::str::from_utf8(name).map_err(|_| "a namespace name is not valid UTF-8")?,
         })
     }
 }

@@ -76,9 +76,9 @@ impl<T> Round<T> {
         let item = self.done.wait().get(place).and_then(|i| i.lock().take());
         #[expect(
             clippy::expect_used,
-            reason = "a group hands back what it took, in order, and each asks once for its own"
+            reason = "a group returns its items in order, and each member takes its own exactly once"
         )]
-        item.expect("an item comes back to its place")
+        item.expect("the group returns each item at its original index")
     }
 }
 

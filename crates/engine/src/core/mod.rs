@@ -104,7 +104,8 @@ impl Settings {
         if given.restart_interval == 0 || given.l0_compaction_trigger == 0 || given.level_ratio < 2
         {
             return wrong(
-                "restart_interval and l0_compaction_trigger must be at least 1, level_ratio 2"
+                "restart_interval and l0_compaction_trigger must be at least 1, and level_ratio \
+                 at least 2"
                     .into(),
             );
         }
@@ -325,7 +326,7 @@ impl Core {
         self.log
             .as_ref()
             .ok_or(Error::Closed(if self.external.is_some() {
-                "the database is written by its replicated log only"
+                "the database can only be written through its replicated log"
             } else {
                 "the database is open for reading only"
             }))
@@ -377,7 +378,7 @@ impl Core {
         let tombstones = table.range_tombstones();
         let is = FileMeta::of_table(meta.id, table.file_bytes(), table.properties(), tombstones);
         if !meta.is_same_table(&is) {
-            let detail = "it is another table than the manifest says";
+            let detail = "the SSTable does not match its manifest entry";
             return Err(Error::corruption(path, 0, detail));
         }
         if file.expiry().is_none()

@@ -91,7 +91,9 @@ impl Applier {
 
     fn external(&self) -> Result<&External> {
         let external = self.core.external.as_ref();
-        external.ok_or(Error::Closed("the database has a log of its own"))
+        external.ok_or(Error::Closed(
+            "the database uses its own write-ahead log, not a replicated log",
+        ))
     }
 
     /// The last applied entry and the owner's state as of that entry. Right after opening, both are the durable values.
@@ -174,7 +176,7 @@ impl Applier {
             && position <= before
         {
             return Err(Error::InvalidArgument(format!(
-                "entry {position:?} comes after {before:?}"
+                "entry {position:?} is out of order: {before:?} is already applied"
             )));
         }
         let time_ms = external.clock.advance(time_ms);
@@ -258,8 +260,9 @@ impl Applier {
         let trees = core.trees.load();
         // Validate the whole batch before writing any of it.
         for operation in batch.clone().operations() {
-            let operation = operation
-                .map_err(|detail| Error::InvalidArgument(format!("an entry's batch: {detail}")))?;
+            let operation = operation.map_err(|detail| {
+                Error::InvalidArgument(format!("invalid batch in a log entry: {detail}"))
+            })?;
             if trees.get(operation.namespace).is_none() {
                 return Ok(Outcome::NamespaceNotFound);
             }

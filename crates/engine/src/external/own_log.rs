@@ -28,8 +28,8 @@ pub fn check(
         !exists || seqno <= versions.flushed_seqno(id)
     };
     let unflushed = || {
-        let detail = "its own log has writes that are in no SSTable: open and close it as a \
-                      database of its own first";
+        let detail = "the write-ahead log has unflushed writes: open and close the database in standalone \
+             mode first";
         Err(Error::InvalidArgument(detail.into()))
     };
     reader::scan(&*env.fs, dir, versions.log_start(), |record| {

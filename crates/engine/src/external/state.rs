@@ -176,8 +176,8 @@ impl External {
             (None, None) => AppliedState::default(),
             (Some(_), Some(Some(state))) => state,
             _ => {
-                let detail = "the manifest has the position in the replicated log only in part: \
-                              was it repaired? It cannot join its cluster again as it is";
+                let detail = "the manifest has an incomplete replicated log position, possibly after a \
+                     repair: this database cannot rejoin its cluster";
                 return Err(Error::corruption(dir, 0, detail));
             }
         };
@@ -230,7 +230,7 @@ impl External {
     /// Fails if an entry was applied partially.
     pub fn check_whole(&self) -> Result<()> {
         if self.has_failed.load(Ordering::Acquire) {
-            let detail = "an entry was applied in part: open the database again";
+            let detail = "a log entry was only partially applied: reopen the database";
             return Err(Error::Closed(detail));
         }
         Ok(())

@@ -345,7 +345,7 @@ impl Core {
     /// Reads a value that is stored in a blob file.
     fn read_blob(&self, levels: &Levels, key: &[u8], pointer: &[u8]) -> Result<Value> {
         let pointer = BlobPointer::decode(pointer)
-            .ok_or_else(|| Error::corruption(&self.dir, 0, "a blob pointer does not decode"))?;
+            .ok_or_else(|| Error::corruption(&self.dir, 0, "invalid blob pointer"))?;
         let value = self.with_blob(levels, &pointer, |blob| blob.read(&pointer, key))?;
         Ok(Value::from(value))
     }
@@ -700,7 +700,7 @@ impl RunSource for Run {
 /// One source of a scan.
 #[allow(
     clippy::large_enum_variant,
-    reason = "few exist at a time, and a box would cost every step a cache miss"
+    reason = "few exist at a time, and boxing would add a cache miss to every step"
 )]
 pub enum Source {
     /// A memtable.
@@ -794,7 +794,7 @@ impl Scan {
     /// may be continued by [`Scan::seek`] only.
     #[allow(
         clippy::should_implement_trait,
-        reason = "a lending iterator, which Iterator cannot be"
+        reason = "a lending iterator cannot implement Iterator"
     )]
     #[inline]
     pub fn next(&mut self) -> Result<bool> {

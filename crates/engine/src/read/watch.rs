@@ -661,8 +661,9 @@ impl Core {
         let from = from.map_or(next, |from| from.max(SeqNo(1)));
         if from > next {
             return Err(Error::InvalidArgument(format!(
-                "version {from} is beyond the next one, {next}: it is of another database, or was lost before it was \
-                 durable; read the state, then watch from {next} on"
+                "version {from} is beyond the next version, {next}: it belongs to another \
+                 database or was lost before it became durable; read the current state, then \
+                 watch from {next}"
             )));
         }
         if from == next {

@@ -70,17 +70,17 @@ impl Lookup {
         let total = FRAME_HEADER_BYTES + len as usize;
         if offset + total as u64 > open.capacity {
             return Err(damaged(format!(
-                "a record of {len} bytes does not fit here"
+                "a record of {len} bytes does not fit at this offset"
             )));
         }
         let mut bytes = vec![0; total];
         open.file.read_exact_at(&mut bytes, offset)?;
         let header = open.key.decode(start.offset(), &bytes);
         let Some(header) = header.filter(|header| header.len == len) else {
-            return Err(damaged(format!("here should be a record of {len} bytes")));
+            return Err(damaged(format!("expected a record of {len} bytes")));
         };
         if !open.key.is_valid(start.offset(), &bytes) {
-            return Err(damaged("the record's checksum is wrong".into()));
+            return Err(damaged("record checksum mismatch".into()));
         }
         bytes.drain(..FRAME_HEADER_BYTES);
         Ok((header.kind, bytes))

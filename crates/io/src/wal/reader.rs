@@ -188,7 +188,7 @@ impl SegmentReader {
                 Error::corruption(
                     self.file.path(),
                     offset,
-                    "a frame reaches beyond its segment",
+                    "a frame extends past the end of its segment",
                 )
             })
     }
@@ -408,7 +408,10 @@ pub(crate) fn walk<E: From<Error>>(
         if let Some(previous) = previous
             && header.previous != previous
         {
-            let detail = format!("it follows segment {} and not {previous}", header.previous);
+            let detail = format!(
+                "the previous segment is {}, expected {previous}",
+                header.previous
+            );
             let error = reader.corruption(24, detail);
             problem(&mut walk.report, error)?;
         }
@@ -479,7 +482,7 @@ pub(crate) fn walk<E: From<Error>>(
                         .and_then(|number| u32::try_from(number).ok())
                         .filter(|&successor| successor > number);
                     if successor.is_none() {
-                        let error = reader.corruption(frame.offset, "impossible next segment");
+                        let error = reader.corruption(frame.offset, "invalid next segment number");
                         problem(&mut walk.report, error)?;
                     }
                     next = successor.or_else(|| following(number));
@@ -500,7 +503,7 @@ pub(crate) fn walk<E: From<Error>>(
                     }
                 }
                 kind => {
-                    let detail = format!("records of kind {kind} are not known to this version");
+                    let detail = format!("record kind {kind} is not supported by this build");
                     let error = reader.corruption(frame.offset, detail);
                     problem(&mut walk.report, error)?;
                 }

@@ -155,13 +155,13 @@ impl Tail {
                         .and_then(|next| u32::try_from(next).ok())
                         .filter(|&next| next > number);
                     let Some(next) = next else {
-                        return Err(self.corruption(offset, "impossible next segment".into()));
+                        return Err(self.corruption(offset, "invalid next segment number".into()));
                     };
                     self.at = Lsn::new(next, SEGMENT_HEADER_BYTES as u32);
                     self.source = None;
                 }
                 kind if kind > KIND_FILLER => {
-                    let detail = format!("records of kind {kind} are not known to this version");
+                    let detail = format!("record kind {kind} is not supported by this build");
                     return Err(self.corruption(offset, detail));
                 }
                 kind => {

@@ -455,7 +455,8 @@ impl Log {
             }
             total += frame_bytes(len);
             if len > MAX_PAYLOAD_BYTES || total > 2 * MAX_PAYLOAD_BYTES {
-                let detail = format!("a record of {len} bytes, or all of them, are too large");
+                let detail =
+                    format!("a record of {len} bytes, or the batch that contains it, is too large");
                 return Err(invalid("append", &shared.dir, detail));
             }
         }
@@ -1185,7 +1186,7 @@ fn seal(segment: &Segment, end: u64, stale_end: u64, from: Option<Lsn>) -> Resul
             .next_multiple_of(8)
             .max(end + FRAME_HEADER_BYTES as u64);
         if u64::from(from.offset()) > capacity - END_RESERVE_BYTES {
-            let detail = format!("replay should begin at {from}, where no record can be");
+            let detail = format!("invalid replay start position {from}");
             return Err(invalid("open", file.path(), detail));
         }
     }

@@ -353,7 +353,7 @@ fn a_log_that_cannot_be_trusted_is_refused_and_left_alone() {
     let error = refused(|disk| disk.remove_file(Path::new(first)).unwrap(), 1, None);
     assert!(!error.is_empty());
     let error = refused(|_| (), 2, None);
-    assert!(error.contains("of node 1, not of node 2"), "{error}");
+    assert!(error.contains("to node 1, not to node 2"), "{error}");
     let ahead = Some(LogId { term: 1, index: 60 });
     let error = refused(|_| (), 1, ahead);
     assert!(error.contains("ends at 1.59"), "{error}");
@@ -384,7 +384,7 @@ fn damage_to_the_last_entry_that_was_read_is_no_torn_tail() {
     let torn = disk.crash(1, CrashMode::DropUnsynced);
     assert_eq!(all(&open(Arc::new(torn), 2).0.unwrap()).len(), 2);
     let error = store.entries(2, 3, 1).unwrap_err().to_string();
-    assert!(error.contains("checksum is wrong"), "{error}");
+    assert!(error.contains("checksum mismatch"), "{error}");
     exec.run_all();
     let told = disk.crash(1, CrashMode::DropUnsynced);
     let error = open(Arc::new(told), 2).0.unwrap_err().to_string();

@@ -61,13 +61,19 @@ impl Node {
                 *self.inner.no_calls.lock() = Some((leader.id, now + PAUSE));
                 return Ok(None);
             }
-            Err(error) => return Err(Error::Unknown(format!("the leader: {error}"))),
+            Err(error) => {
+                return Err(Error::Unknown(format!(
+                    "request to the leader failed: {error}"
+                )));
+            }
         };
         match Answer::decode(&answer) {
             Ok(Answer::Call(answer)) => Ok(Some(answer)),
             // `Malformed` comes from a leader that has since restarted with an older build.
             Ok(Answer::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
-            other => Err(Error::Unknown(format!("the leader answered {other:?}"))),
+            other => Err(Error::Unknown(format!(
+                "unexpected response from the leader: {other:?}"
+            ))),
         }
     }
 
@@ -132,7 +138,9 @@ impl Inner {
         };
         match serve(call).await {
             Some(answer) => Answer::Call(answer),
-            None => Answer::Refused(Refusal::Unknown("the call did not come to its end".into())),
+            None => Answer::Refused(Refusal::Unknown(
+                "the forwarded request did not complete".into(),
+            )),
         }
     }
 }

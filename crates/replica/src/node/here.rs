@@ -26,7 +26,7 @@ impl Node {
     pub async fn tell_where(&self, to: NodeId, here: Member) -> Result<Option<HereAnswer>> {
         let status = self.inner.status();
         let Some(member) = status.membership.nodes.get(&to) else {
-            return Err(Error::InvalidArgument(format!("node {to} is no member")));
+            return Err(Error::InvalidArgument(format!("node {to} is not a member")));
         };
         let peer = Peer {
             id: to,
@@ -69,7 +69,10 @@ impl Inner {
                 address: here.address.clone(),
             };
             if let Err(error) = transport.find(&at).await {
-                return HereAnswer::Refused(format!("node {} does not reach it: {error}", self.id));
+                return HereAnswer::Refused(format!(
+                    "node {} cannot reach the new address: {error}",
+                    self.id
+                ));
             }
         }
         match self.change(MemberChange::Move(node, here)).await {

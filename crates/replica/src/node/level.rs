@@ -84,8 +84,8 @@ impl Inner {
             }
             if begun.elapsed() >= most {
                 return Err(Error::InvalidArgument(format!(
-                    "the cluster stays at level {}: {}; start each of them with a build that knows level {level}, or remove \
-                     it from the cluster",
+                    "the cluster stays at format version {}: {}; start each of these nodes with a \
+                     build that supports version {level}, or remove it from the cluster",
                     self.machine.level(),
                     lacking.join(", ")
                 )));
@@ -106,7 +106,7 @@ impl Inner {
                 let why = match self.knows(*id).filter(|_| heard) {
                     None => "cannot be reached".to_owned(),
                     Some(known) if known < level => {
-                        format!("runs a build that knows level {known}")
+                        format!("runs a build that supports only format version {known}")
                     }
                     Some(_) => return None,
                 };
@@ -128,7 +128,7 @@ impl Inner {
         match timeout(self.options.request_timeout, told).await {
             Ok(Ok(result)) => result.map(drop).map_err(client_error),
             Ok(Err(_)) => Err(Error::Unknown("the node stopped".into())),
-            Err(_) => Err(Error::Unknown("no answer in time".into())),
+            Err(_) => Err(Error::Unknown("timed out".into())),
         }
     }
 }

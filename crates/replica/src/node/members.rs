@@ -43,7 +43,7 @@ impl Inner {
         let heard = voters.iter().filter(|id| is_heard(id)).count();
         if heard <= voters.len() / 2 {
             return Err(Error::InvalidArgument(format!(
-                "of the {} voters that there would be, only {heard} can be reached: no majority",
+                "no quorum after this change: only {heard} of {} voters can be reached",
                 voters.len()
             )));
         }
@@ -74,20 +74,20 @@ impl Inner {
             MemberChange::AddLearner(id, member) => {
                 if !unknown(&id) {
                     return Err(Error::InvalidArgument(format!(
-                        "node {id} is a member already"
+                        "node {id} is already a member"
                     )));
                 }
                 if status.membership.nodes.len() >= crate::types::MAX_NODES {
                     let most = crate::types::MAX_NODES;
                     return Err(Error::InvalidArgument(format!(
-                        "there are {most} nodes already"
+                        "the cluster already has the maximum of {most} nodes"
                     )));
                 }
                 (ChangeMembers::AddNodes([(id, member)].into()), true)
             }
             MemberChange::Move(id, member) => {
                 if unknown(&id) {
-                    return Err(Error::InvalidArgument(format!("node {id} is no member")));
+                    return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                 }
                 // Safe because the transport verifies the node's identity at the new address.
                 (ChangeMembers::SetNodes([(id, member)].into()), true)
@@ -95,7 +95,7 @@ impl Inner {
             MemberChange::Promote(ids) => {
                 for id in &ids {
                     if unknown(id) {
-                        return Err(Error::InvalidArgument(format!("node {id} is no member")));
+                        return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                     }
                     let has = status.progress.get(id).copied().flatten();
                     let behind = status
@@ -124,11 +124,11 @@ impl Inner {
                     _ => (BTreeSet::new(), false),
                 };
                 if let Some(id) = ids.iter().find(|id| unknown(id)) {
-                    return Err(Error::InvalidArgument(format!("node {id} is no member")));
+                    return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                 }
                 let left: BTreeSet<NodeId> = voters.difference(&ids).copied().collect();
                 if left.is_empty() {
-                    let detail = "nobody would be left to vote";
+                    let detail = "the cluster would have no voters left";
                     return Err(Error::InvalidArgument(detail.into()));
                 }
                 if !is_forced {

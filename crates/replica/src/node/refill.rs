@@ -138,13 +138,15 @@ impl Not {
     fn reason(&self) -> Option<String> {
         Some(match self {
             Self::Known => {
-                "no other node answered, is as new, and could read the same itself".into()
+                "no other node is reachable, up to date and able to read the key range".into()
             }
             Self::TooMuch => {
-                format!("it lacks more than the {MOST_BYTES} bytes that are asked for")
+                format!("the missing data exceeds the repair limit of {MOST_BYTES} bytes")
             }
-            Self::Waited(Refill::Busy) => "snapshots are held, or compaction runs".into(),
-            Self::Waited(_) => "its files did not become as new as what the others have".into(),
+            Self::Waited(Refill::Busy) => "snapshots are held or a compaction is running".into(),
+            Self::Waited(_) => {
+                "the local files did not catch up with the other nodes in time".into()
+            }
             Self::Failed(Error::Closed | Error::Engine(firn_engine::Error::Closed(_))) => {
                 return None;
             }

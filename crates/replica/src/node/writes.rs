@@ -400,10 +400,14 @@ impl Inner {
                     }
                     Ok(Answer::Refused(refusal)) => Err(refusal),
                     // The leader may still have written the entry.
-                    other => Err(Refusal::Unknown(format!("the leader answered {other:?}"))),
+                    other => Err(Refusal::Unknown(format!(
+                        "unexpected response from the leader: {other:?}"
+                    ))),
                 },
                 Err(TransportError::Unreachable(_)) => Err(Refusal::NotLeader(None)),
-                Err(error) => Err(Refusal::Unknown(format!("the leader: {error}"))),
+                Err(error) => Err(Refusal::Unknown(format!(
+                    "request to the leader failed: {error}"
+                ))),
             };
             match answer {
                 Ok((id, outcomes)) => {

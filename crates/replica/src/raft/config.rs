@@ -143,7 +143,7 @@ pub(crate) fn config(timing: &Timing) -> Result<Config> {
         .validate()
         .map_err(|error| Error::InvalidArgument(format!("timing: {error}")))?;
     if config.enable_leader_restore != Some(false) {
-        let detail = "a restarted leader must not lead on without an election";
+        let detail = "a restarted leader must win an election before it leads again";
         return Err(Error::InvalidArgument(detail.into()));
     }
     Ok(config)
@@ -192,7 +192,7 @@ pub(crate) fn raft_membership(membership: &Membership) -> Result<RaftMembership>
         return Ok(RaftMembership::default());
     }
     RaftMembership::new(voters, membership.nodes.clone())
-        .map_err(|error| Error::Protocol(format!("an impossible membership: {error}")))
+        .map_err(|error| Error::Protocol(format!("invalid membership: {error}")))
 }
 
 pub(crate) fn entry(entry: &RaftEntry) -> Entry {

@@ -94,7 +94,7 @@ impl RaftStateMachine<Types> for RaftMachine {
                 if stuck > STUCK_PAUSES
                     && let Some(error) = error
                 {
-                    let detail = format!("memtables are full and their flush fails: {error}");
+                    let detail = format!("memtables are full and cannot be flushed: {error}");
                     return Err(io::Error::other(detail));
                 }
                 tokio::time::sleep(ROOM_PAUSE).await;

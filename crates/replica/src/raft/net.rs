@@ -195,7 +195,7 @@ fn nonsense(answer: &Answer) -> RPCError<Types> {
     match answer {
         // `Unreachable` makes openraft back off. An immediate retry would be refused too.
         Answer::Refused(refusal) => Unreachable::from_string(format!("{refusal:?}")).into(),
-        answer => NetworkError::from_string(format!("it answered {answer:?}")).into(),
+        answer => NetworkError::from_string(format!("unexpected response: {answer:?}")).into(),
     }
 }
 
@@ -302,7 +302,7 @@ impl RaftPeer {
         option: &RPCOption,
     ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types>, RPCError<Types>>> {
         if self.is_still.load(Ordering::Relaxed) {
-            let still = Unreachable::from_string("a majority has not answered for long");
+            let still = Unreachable::from_string("the leader has lost contact with a quorum");
             return std::future::ready(Err(still.into())).boxed();
         }
         let Some(request) = prepared.request else {
@@ -467,7 +467,7 @@ impl Appended {
             // A conflict at an acknowledged entry means that the requests arrived out of order. openraft would conclude
             // that the follower has lost entries.
             AppendEntriesResponse::Conflict if self.previous <= *taken => {
-                let late = NetworkError::from_string("requests arrived in another order");
+                let late = NetworkError::from_string("requests arrived out of order");
                 return (Err(late.into()), false);
             }
             _ => false,

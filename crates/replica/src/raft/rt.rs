@@ -178,9 +178,9 @@ impl AsyncRuntime for Runtime {
             .build();
         #[allow(
             clippy::expect_used,
-            reason = "for tests only; production hands one in"
+            reason = "for tests only; production code passes one in"
         )]
-        Self(runtime.expect("a thread can have a runtime"))
+        Self(runtime.expect("cannot create a runtime for this thread"))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T

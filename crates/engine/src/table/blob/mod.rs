@@ -391,20 +391,17 @@ impl BlobFile {
         let mut footer = [0; FOOTER_BYTES as usize];
         read_exact(&*file, &mut footer, end)?;
         let mut reader = Reader::new(&footer);
-        let cut = || damaged(end, "the footer is cut off");
+        let cut = || damaged(end, "the footer is truncated");
         let magic = reader.array::<8>().ok_or_else(cut)?;
         let count = reader.u64().ok_or_else(cut)?;
         let value_bytes = reader.u64().ok_or_else(cut)?;
         let _zeros = reader.u32().ok_or_else(cut)?;
         let crc = reader.u32().ok_or_else(cut)?;
         if magic != FOOTER_MAGIC {
-            return Err(damaged(
-                end,
-                "the file does not end as a finished blob file does",
-            ));
+            return Err(damaged(end, "the blob file has no valid footer"));
         }
         if crc != seal(id, end, &footer[..FOOTER_BYTES as usize - 4]) {
-            return Err(damaged(end, "the checksum of the footer does not match"));
+            return Err(damaged(end, "footer checksum mismatch"));
         }
         file.advise(0, 0, Advice::Random);
         let record_bytes = end - HEADER_BYTES;
@@ -522,7 +519,7 @@ impl BlobFile {
             || record.stored.len() != pointer.stored_len as usize
             || record.value_len != pointer.value_len
         {
-            return Err(self.damaged(pointer.offset, "the record is not the one pointed to"));
+            return Err(self.damaged(pointer.offset, "the record does not match its blob pointer"));
         }
         Ok(record)
     }
@@ -540,7 +537,7 @@ impl BlobFile {
                 && head.value_len == pointer.value_len
         });
         if !fits || bytes[RECORD_HEAD_BYTES..] != *key {
-            return Err(self.damaged(offset, "the record is not the one pointed to"));
+            return Err(self.damaged(offset, "the record does not match its blob pointer"));
         }
         Ok(())
     }
@@ -552,7 +549,7 @@ impl BlobFile {
             && end.is_some_and(|end| end <= self.end)
             && pointer.file == self.id;
         if !inside {
-            return Err(self.damaged(offset, "a pointer points outside of the blob file"));
+            return Err(self.damaged(offset, "a blob pointer is outside the blob file"));
         }
         Ok(())
     }
@@ -579,15 +576,15 @@ impl BlobFile {
     fn check<'a>(&self, bytes: &'a [u8], offset: u64) -> Result<BlobRecord<'a>> {
         let head = Head::decode(bytes).filter(|head| head.record_bytes() == bytes.len());
         let (Some(head), Some(crc)) = (head, get_u32(bytes, 0)) else {
-            return Err(self.damaged(offset, "the lengths of the record are wrong"));
+            return Err(self.damaged(offset, "invalid record lengths"));
         };
         if crc != seal(self.id, offset, &bytes[4..]) {
-            return Err(self.damaged(offset, "the checksum of the record does not match"));
+            return Err(self.damaged(offset, "record checksum mismatch"));
         }
         let compression = bytes[RECORD_HEAD_BYTES - 1];
         let (key, stored) = bytes[RECORD_HEAD_BYTES..].split_at(head.key_len);
         if compression == Compression::None as u8 && stored.len() != head.value_len as usize {
-            return Err(self.damaged(offset, "the lengths of the record are wrong"));
+            return Err(self.damaged(offset, "invalid record lengths"));
         }
         Ok(BlobRecord {
             offset,
@@ -621,7 +618,7 @@ impl BlobFile {
         }
         let seen = records.seen;
         if (seen.count, seen.value_bytes) != (self.summary.count, self.summary.value_bytes) {
-            return Err(self.damaged(self.end, "the footer does not count right"));
+            return Err(self.damaged(self.end, "the footer's totals do not match the records"));
         }
         progress(HEADER_BYTES + FOOTER_BYTES);
         Ok(seen.count)
@@ -643,7 +640,7 @@ fn check_header(file: &dyn File) -> Result<()> {
     Err(Error::corruption(
         file.path(),
         0,
-        "the header is not that of a blob file",
+        "invalid blob file header",
     ))
 }
 
@@ -671,7 +668,7 @@ impl BlobRecords<'_> {
     /// cannot be trusted.
     #[allow(
         clippy::should_implement_trait,
-        reason = "a record borrows from the walk's buffer"
+        reason = "a record borrows from the iterator's buffer"
     )]
     pub fn next(&mut self) -> Result<Option<BlobRecord<'_>>> {
         let (blob, offset) = (self.blob, self.next);
@@ -681,7 +678,7 @@ impl BlobRecords<'_> {
         self.fill(RECORD_HEAD_BYTES)?;
         let from = (offset - self.buf_offset) as usize;
         let head = Head::decode(&self.buf[from..])
-            .ok_or_else(|| blob.damaged(offset, "the lengths of the record are wrong"))?;
+            .ok_or_else(|| blob.damaged(offset, "invalid record lengths"))?;
         let len = head.record_bytes();
         self.fill(len)?;
         let from = (offset - self.buf_offset) as usize;
@@ -697,7 +694,7 @@ impl BlobRecords<'_> {
     fn fill(&mut self, len: usize) -> Result<()> {
         let need = self.next + len as u64;
         if need > self.blob.end {
-            return Err(self.blob.damaged(self.next, "a record is cut off"));
+            return Err(self.blob.damaged(self.next, "a record is truncated"));
         }
         if self.next < self.buf_offset || need > self.buf_offset + self.buf.len() as u64 {
             let read = (len.max(WALK_BYTES) as u64).min(self.blob.end - self.next);

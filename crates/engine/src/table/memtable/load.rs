@@ -8,7 +8,7 @@
 //!    searches or further copies, and produces full nodes.
 //!
 //! The entries are invisible until the last step.
-#![allow(unsafe_code, reason = "entries are known by their addresses")]
+#![allow(unsafe_code, reason = "entries are identified by address")]
 
 use std::cmp::Ordering as Order;
 use std::fmt;
@@ -171,7 +171,7 @@ impl Loader {
         all.sort();
         assert!(
             runs.iter().all(|run| Arc::ptr_eq(&run.tree, &all.tree)),
-            "a run of another memtable"
+            "the run belongs to another memtable"
         );
         // Find the prefix common to all runs. Each run's prefix covers only its own keys, and an empty run has none.
         let filled = || runs.iter().chain([&all]).filter(|r| !r.entries.is_empty());

@@ -64,7 +64,7 @@ impl VecIter {
         if let Some(left) = &mut self.fail_after {
             if *left == 0 {
                 self.at = self.entries.len();
-                return Err(Error::corruption("list", 0, "as asked"));
+                return Err(Error::corruption("list", 0, "injected failure"));
             }
             *left -= 1;
         }

@@ -132,7 +132,10 @@ impl<I: InternalIterator> VisibleIter<I> {
     /// Propagates errors from the sources, and returns [`Error::Corruption`] for a malformed entry.
     // Always inline: a scan spends a third of its time here and in callees, and the call overhead is 5% of a scan.
     #[inline(always)]
-    #[allow(clippy::should_implement_trait, reason = "it lends: `Iterator` cannot")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a lending iterator cannot implement `Iterator`"
+    )]
     pub fn next(&mut self) -> Result<bool> {
         let found = if self.view.reverse {
             self.next_reverse()
@@ -359,7 +362,7 @@ impl<I: InternalIterator> VisibleIter<I> {
             Some(Kind::RangeDelete) | None => Err(damaged(
                 key,
                 trailer,
-                &format!("kind {} in a tree", trailer.0 & 0xff),
+                &format!("unexpected entry kind {}", trailer.0 & 0xff),
             )),
         }
     }

@@ -310,19 +310,19 @@ impl Layout {
         let (seqno, len) = get_varint_u64(&bytes[at + 1..]).ok_or(SHORT)?;
         let columns = at + 1 + len;
         if count == 0 || restart_interval == 0 {
-            return Err("the block says that it has no entries or no restart points");
+            return Err("the block has no entries or no restart points");
         }
         if count as usize > block_len / MIN_ENTRY_BYTES || block_len > MAX_BLOCK_BYTES {
-            return Err("the block is too short for its number of entries, or too long");
+            return Err("the block length does not match its entry count");
         }
         let (key_width, value_width, seqno_width) = (widths & 3, widths >> 2 & 3, widths >> 4);
         if key_width > 2 || value_width > 2 || seqno_width > 7 {
-            return Err("the block says that it has numbers of an unknown width");
+            return Err("the block has an unknown integer width");
         }
         let each = (2 << key_width) + (1 << value_width) + 1 + usize::from(seqno_width);
         let bodies = columns + count as usize * each;
         if bodies > block_len {
-            return Err("the block is too short for its number of entries");
+            return Err("the block is too short for its entry count");
         }
         Ok(Self {
             count,
@@ -645,7 +645,7 @@ fn build_index(
         if left == 0 {
             left = layout.restart_interval;
             if shared != 0 || suffix_len < common {
-                return Err("a restart point does not hold its key");
+                return Err("a restart point does not contain its full key");
             }
             if bytes[offset..offset + common] != bytes[first_key..first_key + common] {
                 return Err("a key does not have the block's common prefix");
@@ -655,7 +655,7 @@ fn build_index(
             prefix = restart_prefix;
         } else {
             if shared > max_shared || shared < common {
-                return Err("an entry shares too much or too little of its restart point's key");
+                return Err("an entry has an invalid shared prefix length");
             }
             max_shared = shared;
             let from_restart = shared - common;
@@ -672,7 +672,7 @@ fn build_index(
         offset = end;
     }
     if offset != bytes.len() {
-        return Err("there are bytes behind the last entry");
+        return Err("trailing bytes after the last entry");
     }
     Ok(())
 }

@@ -162,16 +162,16 @@ impl Filter {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let mut reader = Reader::new(bytes);
-        let header = reader.array::<4>().ok_or("the filter is cut off")?;
-        let count = reader.u32().ok_or("the filter is cut off")?;
+        let header = reader.array::<4>().ok_or("the filter is truncated")?;
+        let count = reader.u32().ok_or("the filter is truncated")?;
         let [version, probes, 0, 0] = header else {
-            return Err("the filter's header is wrong");
+            return Err("invalid filter header");
         };
         if version != VERSION || probes == 0 || u32::from(probes) > MAX_PROBES || count == 0 {
-            return Err("the filter's header is wrong");
+            return Err("invalid filter header");
         }
         if reader.remaining() as u64 != u64::from(count) * LINE_BYTES as u64 {
-            return Err("the filter does not have as many lines as it says");
+            return Err("the filter length does not match its header");
         }
         let mut lines = Vec::with_capacity(count as usize);
         for chunk in reader.rest().chunks_exact(LINE_BYTES) {

@@ -68,7 +68,7 @@ impl Footer {
 
     /// Decodes the last bytes of a file of `file_bytes`.
     pub(crate) fn decode(bytes: &[u8], file_bytes: u64) -> Result<Self, BadFooter> {
-        const CUT: BadFooter = BadFooter::Damaged("the footer is cut off");
+        const CUT: BadFooter = BadFooter::Damaged("the footer is truncated");
         if bytes.len() != FOOTER_BYTES || file_bytes < FOOTER_BYTES as u64 {
             return Err(CUT);
         }
@@ -84,9 +84,7 @@ impl Footer {
         let version = reader.u32().ok_or(CUT)?;
         let crc = reader.u32().ok_or(CUT)?;
         if reader.rest() != SSTABLE_MAGIC {
-            return Err(BadFooter::Damaged(
-                "the file does not end as an SSTable does",
-            ));
+            return Err(BadFooter::Damaged("the file has no valid SSTable footer"));
         }
         if crc
             != mask(crc32c_append(
@@ -94,9 +92,7 @@ impl Footer {
                 &SSTABLE_MAGIC,
             ))
         {
-            return Err(BadFooter::Damaged(
-                "the checksum of the footer does not match",
-            ));
+            return Err(BadFooter::Damaged("footer checksum mismatch"));
         }
         // Check the version after the checksum, so that a flipped bit is reported as corruption.
         if version == 0 || version > FORMAT_VERSION {
@@ -114,11 +110,11 @@ impl Footer {
         for handle in footer.blocks() {
             if handle.offset != end || handle.len <= ENVELOPE_BYTES as u64 {
                 return Err(BadFooter::Damaged(
-                    "the blocks of the footer do not follow each other",
+                    "the blocks listed in the footer are not contiguous",
                 ));
             }
             end = end.checked_add(handle.len).ok_or(BadFooter::Damaged(
-                "a block of the footer is outside of the file",
+                "a block listed in the footer is outside the file",
             ))?;
         }
         if end != file_bytes - FOOTER_BYTES as u64 {

@@ -148,14 +148,14 @@ pub(crate) struct Index {
 impl Index {
     /// Decodes an index whose blocks must exactly fill the first `data_bytes` of the file.
     pub(crate) fn decode(bytes: &[u8], data_bytes: u64) -> Result<Self, &'static str> {
-        const CUT: &str = "the index is cut off";
-        const OUTSIDE: &str = "the index has a block outside of the data";
+        const CUT: &str = "the index is truncated";
+        const OUTSIDE: &str = "the index refers to a block outside the data section";
         let mut reader = Reader::new(bytes);
         let count = reader.varint_u64().ok_or(CUT)?;
         let common = reader.bytes().ok_or(CUT)?.to_vec();
         // An entry has at least two bytes.
         if count > reader.remaining() as u64 / 2 || bytes.len() > u32::MAX as usize {
-            return Err("the index says that it has more blocks than it has bytes for");
+            return Err("the index is too short for its block count");
         }
         let n = count as usize;
         let mut groups: Vec<Group> = Vec::with_capacity(n.div_ceil(FANOUT));
@@ -167,7 +167,7 @@ impl Index {
             let stored_len = reader.varint_u64().ok_or(CUT)?;
             let tail = reader.bytes().ok_or(CUT)?;
             if tail < before {
-                return Err("the separators of the index do not ascend");
+                return Err("the index separators are not in ascending order");
             }
             before = tail;
             if stored_len <= ENVELOPE_BYTES as u64 || stored_len > data_bytes - offset {

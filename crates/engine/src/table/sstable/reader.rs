@@ -294,7 +294,7 @@ impl Table {
             || properties.range_tombstone_count != tombstones.len() as u64
             || properties.data_bytes != footer.data_bytes()
         {
-            let detail = "the properties do not fit the other blocks";
+            let detail = "the properties do not match the other blocks";
             return Err(damaged(footer.properties, detail));
         }
         let (smallest, largest, largest_exclusive) = bounds(&properties, &tombstones);

@@ -120,7 +120,7 @@ impl Parts {
             || properties.keys.is_some() != (index.len() > 0)
             || properties.data_bytes != footer.data_bytes()
             || (footer.range_tombstones.is_none() && properties.range_tombstone_count > 0);
-        wrong.then_some("the properties do not fit the other blocks")
+        wrong.then_some("the properties do not match the other blocks")
     }
 
     fn part<T>(
@@ -490,7 +490,7 @@ impl Walk {
         key: &[u8],
     ) -> std::result::Result<(Kind, bool), &'static str> {
         let kind = match Trailer(entry.trailer).kind() {
-            Some(Kind::RangeDelete) | None => return Err("an entry is of no known kind"),
+            Some(Kind::RangeDelete) | None => return Err("an entry has an unknown kind"),
             Some(kind) => kind,
         };
         let new_key = !self.started
@@ -506,7 +506,7 @@ impl Walk {
                 _ => return Err("the entries are not in order"),
             };
         if key.len() > MAX_KEY_BYTES {
-            return Err("a key is longer than any may be");
+            return Err("a key exceeds the maximum length");
         }
         if i == 0
             && let Some(before) = self.next_block.checked_sub(2)
@@ -514,7 +514,7 @@ impl Walk {
         {
             let separator = index.separator(before);
             if separator[..] > *key || (separator == key && new_key && !self.gap) {
-                return Err("a block starts before the separator before it");
+                return Err("a block starts before the previous separator");
             }
         }
         if new_key
@@ -524,7 +524,7 @@ impl Walk {
                 .as_ref()
                 .is_some_and(|f| !f.may_contain(key_hash(key)))
         {
-            return Err("the filter does not know a key");
+            return Err("a key is missing from the filter");
         }
         Ok((kind, new_key))
     }
@@ -569,7 +569,7 @@ impl Walk {
             .map_or(0, |footer| footer.properties.offset);
         (!fits).then(|| {
             self.parts
-                .damaged(offset, "the properties do not fit the entries")
+                .damaged(offset, "the properties do not match the entries")
         })
     }
 }

@@ -111,7 +111,7 @@ impl Compressor {
 /// Checks that this build supports the compression.
 pub(crate) fn check_supported(compression: Compression) -> Result<()> {
     if compression == Compression::Zstd && !cfg!(feature = "zstd") {
-        let detail = "compression with zstd, which this build does not contain";
+        let detail = "zstd compression, which this build does not support";
         return Err(Error::UnsupportedFormat(detail.into()));
     }
     Ok(())
@@ -147,7 +147,7 @@ pub(crate) enum Bad {
     Damaged(&'static str),
     #[cfg_attr(
         feature = "zstd",
-        allow(dead_code, reason = "such a build supports all")
+        allow(dead_code, reason = "this build supports every compression type")
     )]
     Unsupported(&'static str),
 }
@@ -158,7 +158,7 @@ pub(crate) fn open(stored: &[u8], offset: u64) -> std::result::Result<(&[u8], u8
         .split_last_chunk::<4>()
         .ok_or(Bad::Damaged("the block is too short"))?;
     if u32::from_le_bytes(*crc) != checksum(checked, offset) {
-        return Err(Bad::Damaged("the checksum does not match"));
+        return Err(Bad::Damaged("checksum mismatch"));
     }
     let (&compression, payload) = checked
         .split_last()
@@ -277,7 +277,7 @@ impl<'a> Unpacking<'a> {
 }
 
 const UNREADABLE: &str = "the compressed block cannot be decompressed";
-const TOO_LARGE: &str = "the block is larger than any block may be";
+const TOO_LARGE: &str = "the block exceeds the maximum size";
 
 /// Rejects an uncompressed length that is impossible for this input size, before memory is allocated for it.
 fn check_len(compressed: usize, compression: u8, len: usize) -> std::result::Result<(), Bad> {
@@ -286,7 +286,7 @@ fn check_len(compressed: usize, compression: u8, len: usize) -> std::result::Res
             return Err(Bad::Damaged(UNREADABLE));
         }
     } else if compression != Compression::Zstd as u8 {
-        return Err(Bad::Damaged("the compression is unknown"));
+        return Err(Bad::Damaged("unknown compression type"));
     }
     Ok(())
 }

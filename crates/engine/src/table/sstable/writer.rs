@@ -181,7 +181,7 @@ impl TableWriter {
         }
         let Some(kind) = trailer.kind() else {
             return Err(Error::InvalidArgument(format!(
-                "an entry of no kind: {:#x}",
+                "invalid entry kind: {:#x}",
                 trailer.0
             )));
         };

@@ -367,19 +367,19 @@ impl VersionEdit {
                     "edit format {other} is unknown"
                 )));
             }
-            None => return Err(malformed(0, "no byte")),
+            None => return Err(malformed(0, "empty input")),
         }
         let mut edit = Self::default();
         while !r.is_empty() {
             let at = r.position();
             let field = r.varint_u32().zip(r.bytes());
             let Some((tag, body)) = field else {
-                return Err(malformed(at, "a field ends early"));
+                return Err(malformed(at, "a field is truncated"));
             };
             let mut body = Reader::new(body);
             match edit.field(tag, &mut body) {
                 Some(result) => result?,
-                None => return Err(malformed(at, &format!("field {tag} does not parse"))),
+                None => return Err(malformed(at, &format!("field {tag} is malformed"))),
             }
             if !body.is_empty() {
                 return Err(malformed(at, &format!("field {tag} is too long")));

@@ -240,13 +240,16 @@ pub fn read(
         offset += FRAME_HEADER_BYTES + payload.len();
     }
     if !snapshot_ended {
-        return Err(damaged(offset, "the description of the state is damaged"));
+        return Err(damaged(
+            offset,
+            "the manifest's initial snapshot is incomplete",
+        ));
     }
     // A frame holds at least its header and the format byte.
     if (offset + 1..bytes.len().saturating_sub(FRAME_HEADER_BYTES))
         .any(|later| frame_at(&bytes, id, later).is_some())
     {
-        return Err(damaged(offset, "a damaged edit with valid edits behind it"));
+        return Err(damaged(offset, "a damaged edit is followed by valid edits"));
     }
     report.end = offset as u64;
     report.torn_bytes = (bytes.len() - offset) as u64;
@@ -256,20 +259,20 @@ pub fn read(
 fn check_header(bytes: &[u8], id: FileId, path: &Path) -> Result<()> {
     let damaged = |offset, detail: &str| Err(Error::corruption(path, offset, detail));
     let Some(head) = bytes.get(..HEADER_BYTES as usize) else {
-        return damaged(bytes.len() as u64, "the header is cut short");
+        return damaged(bytes.len() as u64, "the header is truncated");
     };
     if head[..8] != names::MANIFEST_MAGIC {
-        return damaged(0, "it is no manifest (wrong magic number)");
+        return damaged(0, "not a manifest (wrong magic number)");
     }
     let (summed, stored) = head.split_at(20);
     if get_u32(stored, 0) != Some(checksum::mask(checksum::crc32c(summed))) {
-        return damaged(20, "the header's checksum is wrong");
+        return damaged(20, "header checksum mismatch");
     }
     match get_u32(head, 8) {
         Some(names::FORMAT_VERSION) => {}
         version => {
             return Err(Error::UnsupportedFormat(format!(
-                "{} has format version {}, this build knows {}",
+                "{} has format version {}, but this build supports {}",
                 path.display(),
                 version.unwrap_or_default(),
                 names::FORMAT_VERSION
@@ -277,7 +280,10 @@ fn check_header(bytes: &[u8], id: FileId, path: &Path) -> Result<()> {
         }
     }
     if get_u64(head, 12) != Some(id.0) {
-        return damaged(12, "it was written under another number");
+        return damaged(
+            12,
+            "the file number in the header does not match the file name",
+        );
     }
     Ok(())
 }

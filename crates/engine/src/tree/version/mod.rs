@@ -987,11 +987,11 @@ impl<T, B> VersionBuilder<T, B> {
             None => self.base.levels[n].files.iter().any(|f| f.meta.id == id),
         };
         if let Some(n) = (0..LEVELS).find(|&n| there(n)) {
-            return Err(format!("SSTable {id} is in L{n} already"));
+            return Err(format!("SSTable {id} is already in L{n}"));
         }
         let file = match self.removed.remove(&id) {
             Some(file) if file.meta.is_same_table(&meta) => file,
-            Some(_) => return Err(format!("SSTable {id} moves and changes")),
+            Some(_) => return Err(format!("SSTable {id} was moved with different metadata")),
             None => Arc::new(LevelFile::new(meta, self.purger.clone())),
         };
         self.level(number).insert(id, file);
@@ -1003,7 +1003,7 @@ impl<T, B> VersionBuilder<T, B> {
         let (id, purger) = (meta.id, self.purger.clone());
         let blobs = self.blobs();
         if blobs.contains_key(&id) {
-            return Err(format!("blob file {id} is there already"));
+            return Err(format!("blob file {id} already exists"));
         }
         blobs.insert(id, BlobState::new(Arc::new(BlobFile::new(meta, purger))));
         Ok(())

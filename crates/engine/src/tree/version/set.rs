@@ -280,7 +280,7 @@ impl<T, B> Staged<'_, T, B> {
             }
             Op::CreateNamespace { id, name } => {
                 if self.namespace(*id).is_ok() || self.is_taken(name) {
-                    return Err(format!("namespace {} {name:?} exists already", id.0));
+                    return Err(format!("namespace {} {name:?} already exists", id.0));
                 }
                 let name: Arc<str> = name.as_str().into();
                 let tree = NamespaceState {
@@ -627,7 +627,7 @@ impl<T, B> VersionSet<T, B> {
             return Err(Error::NamespaceExists(name.to_string()));
         }
         if let Some(taken) = id.filter(|id| inner.state.namespaces.contains_key(id)) {
-            let detail = format!("a namespace has the number {} already", taken.0);
+            let detail = format!("namespace ID {} is already in use", taken.0);
             return Err(Error::InvalidArgument(detail));
         }
         let next = inner.state.numbers.next_namespace;
@@ -683,7 +683,7 @@ impl<T, B> VersionSet<T, B> {
                 Some(&len) if len != want => Err(Error::corruption(
                     path,
                     len.min(want),
-                    format!("the manifest says {want} bytes, but it has {len}"),
+                    format!("the manifest records {want} bytes, but the file has {len}"),
                 )),
                 Some(_) => Ok(()),
             }
@@ -817,7 +817,7 @@ fn new_files(edit: &VersionEdit) -> Vec<(FileId, FileClass)> {
 /// Checks that a directory without CURRENT holds at most the leftovers of a crash during creation.
 fn check_empty(env: &Env, dir: &Path) -> Result<()> {
     let missing = |what: &str| {
-        let detail = format!("it is missing, but there is {what}: run repair");
+        let detail = format!("it is missing, but the directory contains {what}: run repair");
         Err(Error::corruption(dir.join(names::CURRENT), 0, detail))
     };
     for entry in env.fs.list(dir)? {

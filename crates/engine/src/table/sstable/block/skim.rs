@@ -47,7 +47,9 @@ fn walk(block: &mut Unpacking<'_>, len: usize, key: &[u8], trailer: u64) -> Resu
         let is_restart = left == 0;
         if is_restart {
             if shared != 0 {
-                return Err(Bad::Damaged("a restart point does not hold its key"));
+                return Err(Bad::Damaged(
+                    "a restart point does not contain its full key",
+                ));
             }
             left = layout.restart_interval;
         }
