@@ -34,7 +34,7 @@ impl std::fmt::Display for Syntax {
 type Result<T> = std::result::Result<T, Syntax>;
 
 /// Maximum nesting depth of objects and arrays.
-const DEPTH: u32 = 200;
+const MAX_DEPTH: u32 = 200;
 
 /// The type of a JSON value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl<'a> Json<'a> {
         }
     }
 
-    fn wrong<T>(&self, what: &'static str) -> Result<T> {
+    fn error<T>(&self, what: &'static str) -> Result<T> {
         Err(Syntax { at: self.at, what })
     }
 
@@ -81,7 +81,7 @@ impl<'a> Json<'a> {
         self.bytes.get(self.at).copied()
     }
 
-    fn blank(&mut self) {
+    fn skip_whitespace(&mut self) {
         while matches!(self.byte(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
             self.at += 1;
         }
@@ -98,7 +98,7 @@ impl<'a> Json<'a> {
     /// # Errors
     /// No JSON value starts here.
     pub fn kind(&mut self) -> Result<Kind> {
-        self.blank();
+        self.skip_whitespace();
         Ok(match self.byte() {
             Some(b'n') => Kind::Null,
             Some(b't' | b'f') => Kind::Bool,
@@ -106,8 +106,8 @@ impl<'a> Json<'a> {
             Some(b'"') => Kind::String,
             Some(b'[') => Kind::Array,
             Some(b'{') => Kind::Object,
-            Some(_) => return self.wrong("expected a value"),
-            None => return self.wrong("unexpected end of input, expected a value"),
+            Some(_) => return self.error("expected a value"),
+            None => return self.error("unexpected end of input, expected a value"),
         })
     }
 
@@ -116,10 +116,10 @@ impl<'a> Json<'a> {
     /// # Errors
     /// Other text follows.
     pub fn end(&mut self) -> Result<()> {
-        self.blank();
+        self.skip_whitespace();
         match self.byte() {
             None => Ok(()),
-            Some(_) => self.wrong("trailing characters after the value"),
+            Some(_) => self.error("trailing characters after the value"),
         }
     }
 
@@ -144,7 +144,7 @@ impl<'a> Json<'a> {
     /// # Errors
     /// The value is not valid JSON.
     pub fn source(&mut self) -> Result<&'a [u8]> {
-        self.blank();
+        self.skip_whitespace();
         let from = self.at;
         self.skip()?;
         Ok(&self.bytes[from..self.at])
@@ -164,7 +164,7 @@ impl<'a> Json<'a> {
 
     fn word(&mut self, word: &[u8]) -> Result<()> {
         if !self.bytes[self.at..].starts_with(word) {
-            return self.wrong("expected a value");
+            return self.error("expected a value");
         }
         self.at += word.len();
         Ok(())
@@ -176,7 +176,7 @@ impl<'a> Json<'a> {
             self.at += 1;
         }
         if self.at == from {
-            return self.wrong("expected a digit");
+            return self.error("expected a digit");
         }
         Ok(())
     }
@@ -201,8 +201,8 @@ impl<'a> Json<'a> {
     fn enter(&mut self) -> Result<()> {
         self.depth += 1;
         self.at += 1;
-        if self.depth > DEPTH {
-            return self.wrong("objects and arrays are nested more than 200 levels deep");
+        if self.depth > MAX_DEPTH {
+            return self.error("objects and arrays are nested more than 200 levels deep");
         }
         Ok(())
     }
@@ -213,19 +213,19 @@ impl<'a> Json<'a> {
     /// The next value is not a valid array, or the callback failed.
     pub fn array(&mut self, element: &mut dyn FnMut(&mut Self) -> Result<()>) -> Result<()> {
         if self.kind()? != Kind::Array {
-            return self.wrong("expected an array");
+            return self.error("expected an array");
         }
         self.enter()?;
-        self.blank();
+        self.skip_whitespace();
         if !self.eat(b']') {
             loop {
                 element(self)?;
-                self.blank();
+                self.skip_whitespace();
                 if self.eat(b']') {
                     break;
                 }
                 if !self.eat(b',') {
-                    return self.wrong("expected a comma or ]");
+                    return self.error("expected a comma or ]");
                 }
             }
         }
@@ -242,28 +242,28 @@ impl<'a> Json<'a> {
         member: &mut dyn FnMut(&mut Self, String) -> Result<()>,
     ) -> Result<()> {
         if self.kind()? != Kind::Object {
-            return self.wrong("expected an object");
+            return self.error("expected an object");
         }
         self.enter()?;
-        self.blank();
+        self.skip_whitespace();
         if !self.eat(b'}') {
             loop {
-                self.blank();
+                self.skip_whitespace();
                 if self.byte() != Some(b'"') {
-                    return self.wrong("expected a quoted field name");
+                    return self.error("expected a quoted field name");
                 }
                 let name = self.string()?;
-                self.blank();
+                self.skip_whitespace();
                 if !self.eat(b':') {
-                    return self.wrong("expected a colon");
+                    return self.error("expected a colon");
                 }
                 member(self, name)?;
-                self.blank();
+                self.skip_whitespace();
                 if self.eat(b'}') {
                     break;
                 }
                 if !self.eat(b',') {
-                    return self.wrong("expected a comma or }");
+                    return self.error("expected a comma or }");
                 }
             }
         }
@@ -289,8 +289,8 @@ impl<'a> Json<'a> {
                     self.at += 1;
                     self.escape(&mut out)?;
                 }
-                Some(_) => return self.wrong("control character in a string"),
-                None => return self.wrong("unterminated string"),
+                Some(_) => return self.error("control character in a string"),
+                None => return self.error("unterminated string"),
             }
         }
     }
@@ -324,7 +324,7 @@ impl<'a> Json<'a> {
 
     fn escape(&mut self, out: &mut String) -> Result<()> {
         let Some(byte) = self.byte() else {
-            return self.wrong("unterminated string");
+            return self.error("unterminated string");
         };
         self.at += 1;
         out.push(match byte {
@@ -343,7 +343,7 @@ impl<'a> Json<'a> {
             }
             _ => {
                 self.at -= 1;
-                return self.wrong("invalid escape sequence");
+                return self.error("invalid escape sequence");
             }
         });
         Ok(())
@@ -364,7 +364,7 @@ impl<'a> Json<'a> {
             self.at = back;
         }
         if self.utf8 == Utf8::Refuse {
-            return self.wrong("unpaired surrogate");
+            return self.error("unpaired surrogate");
         }
         Ok(char::REPLACEMENT_CHARACTER)
     }
@@ -374,7 +374,7 @@ impl<'a> Json<'a> {
         for _ in 0..4 {
             let digit = self.byte().and_then(|b| char::from(b).to_digit(16));
             let Some(digit) = digit else {
-                return self.wrong("expected four hexadecimal digits");
+                return self.error("expected four hexadecimal digits");
             };
             unit = unit << 4 | digit;
             self.at += 1;

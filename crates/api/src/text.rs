@@ -29,11 +29,11 @@ impl Enc {
 }
 
 /// The UTF-8 byte order mark (BOM).
-const MARK: &[u8] = b"\xef\xbb\xbf";
+const BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Strips a leading UTF-8 byte order mark.
 pub fn without_mark(text: &[u8]) -> &[u8] {
-    text.strip_prefix(MARK).unwrap_or(text)
+    text.strip_prefix(BOM).unwrap_or(text)
 }
 
 /// Returns the decoder of UTF-16 code units that matches the text's byte order mark, or `None` if it has no UTF-16
@@ -238,7 +238,7 @@ mod tests {
         };
         let little = utf16(|n| [n as u8, (n >> 8) as u8]);
         let big = utf16(|n| [(n >> 8) as u8, n as u8]);
-        let marked = [MARK, text.as_bytes()].concat();
+        let marked = [BOM, text.as_bytes()].concat();
         for saved in [text.as_bytes(), &marked, &little, &big] {
             assert_eq!(decode_saved(saved).as_deref(), Ok(text));
         }

@@ -24,7 +24,7 @@ pub struct Client {
     runtime: Arc<Runtime>,
 }
 
-macro_rules! waiting {
+macro_rules! blocking_methods {
     ($(
         $(#[$doc:meta])*
         $name:ident($($argument:ident: $type:ty),*) -> $result:ty;
@@ -94,7 +94,7 @@ impl Client {
         self.runtime.block_on(self.inner.command(words))
     }
 
-    waiting! {
+    blocking_methods! {
         /// Reads a key.
         get(key: impl AsRef<[u8]>) -> Option<Entry>;
         /// Reads several keys from one snapshot.

@@ -61,12 +61,15 @@ impl Service<Uri> for Connector {
 pub(crate) struct Answering<T> {
     inner: T,
     /// The peer no longer accepts data.
-    deaf: bool,
+    peer_closed: bool,
 }
 
 impl<T> Answering<T> {
     fn new(inner: T) -> Self {
-        Self { inner, deaf: false }
+        Self {
+            inner,
+            peer_closed: false,
+        }
     }
 
     /// Maps the result of writing `len` bytes: a closed connection counts as success.
@@ -79,7 +82,7 @@ impl<T> Answering<T> {
                     BrokenPipe | ConnectionAborted | ConnectionReset
                 ) =>
             {
-                self.deaf = true;
+                self.peer_closed = true;
                 Ok(len)
             }
             outcome => outcome,
@@ -103,7 +106,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Answering<T> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(buf.len()));
         }
         let outcome = ready!(Pin::new(&mut self.inner).poll_write(cx, buf));
@@ -116,7 +119,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Answering<T> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let len = bufs.iter().map(|buf| buf.len()).sum();
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(len));
         }
         let outcome = ready!(Pin::new(&mut self.inner).poll_write_vectored(cx, bufs));
@@ -128,14 +131,14 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Answering<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.inner).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.inner).poll_shutdown(cx)

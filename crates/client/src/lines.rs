@@ -37,7 +37,7 @@ impl Lines {
     /// for the duration `silence`.
     pub(crate) async fn next(&mut self, silence: Duration) -> Result<Option<Bytes>> {
         loop {
-            while let Some(line) = self.whole() {
+            while let Some(line) = self.take_line() {
                 if !line.iter().all(u8::is_ascii_whitespace) {
                     return Ok(Some(line));
                 }
@@ -64,7 +64,7 @@ impl Lines {
     }
 
     /// Takes the next complete line from the buffer.
-    fn whole(&mut self) -> Option<Bytes> {
+    fn take_line(&mut self) -> Option<Bytes> {
         let end = self.buf[self.searched..]
             .iter()
             .position(|&byte| byte == b'\n');

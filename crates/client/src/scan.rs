@@ -190,9 +190,10 @@ impl Scan {
         }
         let end: StreamEnd = serde_json::from_slice(&line).map_err(broken)?;
         if !end.end || end.count != self.streamed {
-            let (told, came) = (end.count, self.streamed);
-            let detail =
-                format!("the range response declares {told} entries, but {came} were received");
+            let (declared, received) = (end.count, self.streamed);
+            let detail = format!(
+                "the range response declares {declared} entries, but {received} were received"
+            );
             return Err(Error::new(ErrorKind::Protocol, detail));
         }
         self.done = true;

@@ -30,15 +30,15 @@ impl fmt::Debug for Pem {
     }
 }
 
-fn wrong(detail: impl fmt::Display) -> Error {
+fn usage_error(detail: impl fmt::Display) -> Error {
     Error::new(ErrorKind::Usage, detail)
 }
 
 fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
     let read: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match read {
-        Ok(read) if read.is_empty() => Err(wrong(format!("{what}: no certificate (PEM)"))),
-        read => read.map_err(|error| wrong(format!("{what}: {error}"))),
+        Ok(read) if read.is_empty() => Err(usage_error(format!("{what}: no certificate (PEM)"))),
+        read => read.map_err(|error| usage_error(format!("{what}: {error}"))),
     }
 }
 
@@ -51,12 +51,12 @@ impl Pem {
         let mut roots = RootCertStore::empty();
         if let Some(pem) = &self.authorities {
             for authority in certificates("CA bundle", pem)? {
-                roots.add(authority).map_err(wrong)?;
+                roots.add(authority).map_err(usage_error)?;
             }
         } else {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
-                return Err(wrong(
+                return Err(usage_error(
                     "no system CA certificates found: https:// requires a CA bundle",
                 ));
             }
@@ -64,17 +64,18 @@ impl Pem {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(wrong)?
+            .map_err(usage_error)?
             .with_root_certificates(roots);
         let mut config = match &self.own {
             None => config.with_no_client_auth(),
             Some((pem, key)) => {
                 let what = "client certificate";
-                let key = PrivateKeyDer::from_pem_slice(key)
-                    .map_err(|error| wrong(format!("{what}: no private key (PEM): {error}")))?;
+                let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
+                    usage_error(format!("{what}: no private key (PEM): {error}"))
+                })?;
                 let chain = certificates(what, pem)?;
                 let config = config.with_client_auth_cert(chain, key);
-                config.map_err(|error| wrong(format!("{what}: {error}")))?
+                config.map_err(|error| usage_error(format!("{what}: {error}")))?
             }
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];

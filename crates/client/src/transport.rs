@@ -98,9 +98,9 @@ pub(crate) struct Answer {
 }
 
 /// A `no_leader` error that took at least this long is not retried.
-const PATIENT: Duration = Duration::from_secs(5);
+const NO_LEADER_RETRY_LIMIT: Duration = Duration::from_secs(5);
 /// Initial backoff if the server suggests no delay. Doubles after each retry.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 impl Transport {
     pub(crate) fn new(
@@ -151,7 +151,7 @@ impl Transport {
     }
 
     /// Builds the timeout error.
-    fn late(&self) -> Error {
+    fn timeout_error(&self) -> Error {
         let (base, time) = (&self.base, self.deadline.as_secs_f64());
         Error::new(ErrorKind::Deadline, format!("{base} had {time} s"))
     }
@@ -164,14 +164,14 @@ impl Transport {
     }
 
     pub(crate) async fn call(&self, call: Call) -> Result<Answer> {
-        match tokio::time::timeout(self.deadline, self.call_repeatedly(&call)).await {
+        match tokio::time::timeout(self.deadline, self.call_with_retries(&call)).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(self.late()),
+            Err(_) => Err(self.timeout_error()),
         }
     }
 
-    async fn call_repeatedly(&self, call: &Call) -> Result<Answer> {
-        let mut pause = FIRST_PAUSE;
+    async fn call_with_retries(&self, call: &Call) -> Result<Answer> {
+        let mut pause = INITIAL_BACKOFF;
         // The error of an earlier attempt whose write may have been applied.
         let mut in_doubt: Option<Error> = None;
         for left in (0..=self.retries).rev() {
@@ -181,12 +181,12 @@ impl Transport {
                 Err(failed) => failed,
             };
             // The server has already waited for a leader, so a retry is unlikely to help.
-            let is_in_vain =
-                failed.error.code() == Some(Code::NoLeader) && begun.elapsed() >= PATIENT;
+            let is_in_vain = failed.error.code() == Some(Code::NoLeader)
+                && begun.elapsed() >= NO_LEADER_RETRY_LIMIT;
             let left = if is_in_vain { 0 } else { left };
             let is_in_doubt = !call.repeatable && failed.is_outcome_unknown();
             let doubt = is_in_doubt.then(|| failed.error.clone());
-            if let Err(error) = self.pause(call, failed, left, &mut pause).await {
+            if let Err(error) = self.back_off(call, failed, left, &mut pause).await {
                 // A rejection of this attempt does not prove that earlier attempts were not applied.
                 return Err(match in_doubt {
                     Some(doubt) if !is_in_doubt => Error {
@@ -204,13 +204,13 @@ impl Transport {
 
     /// Calls [`Transport::open`], with retries where they are safe.
     pub(crate) async fn open_repeatedly(&self, call: &Call) -> Result<Incoming> {
-        let mut pause = FIRST_PAUSE;
+        let mut pause = INITIAL_BACKOFF;
         for left in (0..=self.retries).rev() {
             let failed = match self.open(call).await {
                 Ok(body) => return Ok(body),
                 Err(failed) => failed,
             };
-            self.pause(call, failed, left, &mut pause).await?;
+            self.back_off(call, failed, left, &mut pause).await?;
         }
         // Unreachable: the last iteration always returns.
         Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
@@ -223,7 +223,7 @@ impl Transport {
 
     /// Sleeps for the backoff before a retry. Returns the attempt's error if the call is not retryable or no retries
     /// are `left`.
-    async fn pause(
+    async fn back_off(
         &self,
         call: &Call,
         failed: Failed,
@@ -269,7 +269,7 @@ impl Transport {
         };
         match tokio::time::timeout(self.deadline, opening).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(self.late().into()),
+            Err(_) => Err(self.timeout_error().into()),
         }
     }
 
@@ -381,7 +381,7 @@ fn failure(parts: &http::response::Parts, body: &[u8]) -> Failed {
                 .or(retry_after);
             Error::api(problem)
         }
-        Err(_) => foreign(parts, body),
+        Err(_) => non_problem_error(parts, body),
     };
     Failed { error, retry_after }
 }
@@ -417,7 +417,7 @@ impl From<Error> for Failed {
 }
 
 /// Converts an error response without a problem document, from a proxy or the server's HTTP parser.
-fn foreign(parts: &http::response::Parts, body: &[u8]) -> Error {
+fn non_problem_error(parts: &http::response::Parts, body: &[u8]) -> Error {
     let status = parts.status;
     let header = |name| {
         parts

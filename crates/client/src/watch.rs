@@ -19,10 +19,10 @@ use crate::transport::{Call, Failed, scattered};
 
 /// The heartbeat interval requested from the server, and the idle timeout after which the client reconnects.
 const HEARTBEAT: Duration = Duration::from_secs(10);
-const SILENCE: Duration = Duration::from_secs(35);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Initial reconnection backoff. Doubles after each failure.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Options of a watch. The default delivers every future change in the client's namespace.
 #[derive(Clone, Debug)]
@@ -130,14 +130,14 @@ pub struct Watch {
     lines: Option<Lines>,
     pause: Duration,
     /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
-    away: Duration,
+    unreachable_for: Duration,
 }
 
 /// The reason why reading a line failed.
-enum Stop {
+enum WatchFailure {
     /// Reconnect after the longer of the server's suggested delay and the client's backoff.
-    Again(Failed),
-    Final(Error),
+    Retry(Failed),
+    Fatal(Error),
 }
 
 impl Watch {
@@ -147,8 +147,8 @@ impl Watch {
             client,
             options,
             lines: None,
-            pause: FIRST_PAUSE,
-            away: Duration::ZERO,
+            pause: INITIAL_BACKOFF,
+            unreachable_for: Duration::ZERO,
         }
     }
 
@@ -171,7 +171,7 @@ impl Watch {
             // The server's first line reports the start position, so no change is discarded here.
             let advanced = self.advance().await;
             if let Err(stop) = advanced {
-                self.stopped(stop).await?;
+                self.back_off(stop).await?;
             }
         }
     }
@@ -187,63 +187,65 @@ impl Watch {
                 Ok(None) => continue,
                 Err(stop) => stop,
             };
-            self.stopped(stop).await?;
+            self.back_off(stop).await?;
         }
     }
 
     /// Sleeps for the reconnection backoff. Fails if the error is permanent or the server has been unreachable too
     /// long.
-    async fn stopped(&mut self, stop: Stop) -> Result<()> {
+    async fn back_off(&mut self, stop: WatchFailure) -> Result<()> {
         self.lines = None;
         let failed = match stop {
-            Stop::Final(error) => return Err(error),
-            Stop::Again(failed) => failed,
+            WatchFailure::Fatal(error) => return Err(error),
+            WatchFailure::Retry(failed) => failed,
         };
-        if self.away >= self.options.patience {
-            (self.away, self.pause) = (Duration::ZERO, FIRST_PAUSE);
+        if self.unreachable_for >= self.options.patience {
+            (self.unreachable_for, self.pause) = (Duration::ZERO, INITIAL_BACKOFF);
             return Err(failed.error);
         }
         let pause = failed.retry_after.unwrap_or(self.pause).max(self.pause);
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
-        self.away += pause;
+        self.pause = (self.pause * 2).min(MAX_BACKOFF);
+        self.unreachable_for += pause;
         tokio::time::sleep(scattered(pause)).await;
         Ok(())
     }
 
     /// Reads one line, or connects if there is no connection.
-    async fn advance(&mut self) -> std::result::Result<Option<WatchEvent>, Stop> {
+    async fn advance(&mut self) -> std::result::Result<Option<WatchEvent>, WatchFailure> {
         let Some(lines) = &mut self.lines else {
             return self.connect().await.map(|()| None);
         };
-        match lines.next(SILENCE).await {
+        match lines.next(IDLE_TIMEOUT).await {
             Ok(Some(line)) => self.take(&line),
             Ok(None) => {
                 let error = Error::new(ErrorKind::Unknown, "the stream ended unexpectedly");
-                Err(Stop::Again(error.into()))
+                Err(WatchFailure::Retry(error.into()))
             }
-            Err(error) if matches!(error.kind, ErrorKind::Protocol) => Err(Stop::Final(error)),
-            Err(error) => Err(Stop::Again(error.into())),
+            Err(error) if matches!(error.kind, ErrorKind::Protocol) => {
+                Err(WatchFailure::Fatal(error))
+            }
+            Err(error) => Err(WatchFailure::Retry(error.into())),
         }
     }
 
-    fn take(&mut self, line: &[u8]) -> std::result::Result<Option<WatchEvent>, Stop> {
-        let broken = |detail: String| Stop::Final(Error::new(ErrorKind::Protocol, detail));
+    fn take(&mut self, line: &[u8]) -> std::result::Result<Option<WatchEvent>, WatchFailure> {
+        let broken = |detail: String| WatchFailure::Fatal(Error::new(ErrorKind::Protocol, detail));
         let line: WatchLine = serde_json::from_slice(line)
             .map_err(|e| broken(format!("invalid line in the watch stream: {e}")))?;
         if let Some(problem) = line.error {
             let error = Error::api(problem);
             return Err(match error.code() {
-                Some(Code::ShuttingDown | Code::Overloaded) => Stop::Again(error.into()),
-                _ => Stop::Final(error),
+                Some(Code::ShuttingDown | Code::Overloaded) => WatchFailure::Retry(error.into()),
+                _ => WatchFailure::Fatal(error),
             });
         }
-        (self.pause, self.away) = (FIRST_PAUSE, Duration::ZERO);
+        (self.pause, self.unreachable_for) = (INITIAL_BACKOFF, Duration::ZERO);
         if let Some(progress) = line.progress {
             self.next = self.next.max(Some(progress.saturating_add(1)));
         }
         if line.end {
             let error = Error::new(ErrorKind::Unknown, "the server ended the stream");
-            return Err(Stop::Again(error.into()));
+            return Err(WatchFailure::Retry(error.into()));
         }
         let Some(op) = line.op.as_deref() else {
             return Ok(None);
@@ -290,7 +292,7 @@ impl Watch {
         }))
     }
 
-    async fn connect(&mut self) -> std::result::Result<(), Stop> {
+    async fn connect(&mut self) -> std::result::Result<(), WatchFailure> {
         let options = &self.options;
         let mut query = Query::default();
         query.add("from", self.next.map(|next| next.to_string()));
@@ -318,9 +320,9 @@ impl Watch {
                     _ => failed.retry_after.is_some(),
                 };
                 Err(if again {
-                    Stop::Again(failed)
+                    WatchFailure::Retry(failed)
                 } else {
-                    Stop::Final(failed.error)
+                    WatchFailure::Fatal(failed.error)
                 })
             }
         }

@@ -82,7 +82,7 @@ impl Suspended {
     /// Updates and returns the estimate. `counting` includes suspends and `still` does not. `still` must be read
     /// *second*: a delay between the readings then only underestimates the difference, so the maximum is the best
     /// estimate.
-    fn note(&self, counting: Duration, still: Duration) -> Duration {
+    fn update(&self, counting: Duration, still: Duration) -> Duration {
         let between = counting.saturating_sub(still).as_nanos();
         let between = u64::try_from(between).unwrap_or(u64::MAX);
         let before = self.0.fetch_max(between, Ordering::AcqRel);
@@ -104,7 +104,7 @@ pub fn suspended() -> Duration {
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
     };
     let counting = read(libc::CLOCK_BOOTTIME);
-    SUSPENDED.note(counting, read(libc::CLOCK_MONOTONIC))
+    SUSPENDED.update(counting, read(libc::CLOCK_MONOTONIC))
 }
 
 /// Always zero: suspended time is not available on this platform.
@@ -180,11 +180,11 @@ mod tests {
     #[test]
     fn time_in_which_the_machine_was_suspended_is_found_out() {
         let (ms, known) = (Duration::from_millis, Suspended::default());
-        assert_eq!(known.note(ms(500), ms(500)), ms(0));
+        assert_eq!(known.update(ms(500), ms(500)), ms(0));
         // The thread was delayed between the two readings the first time, but not the second.
-        assert_eq!(known.note(ms(1700), ms(710)), ms(990));
-        assert_eq!(known.note(ms(1710), ms(710)), ms(1000));
-        assert_eq!(known.note(ms(1800), ms(900)), ms(1000));
+        assert_eq!(known.update(ms(1700), ms(710)), ms(990));
+        assert_eq!(known.update(ms(1710), ms(710)), ms(1000));
+        assert_eq!(known.update(ms(1800), ms(900)), ms(1000));
         let clock = SystemClock::new();
         let (first, before) = (clock.since_boot(), suspended());
         assert!(clock.since_boot() >= first && suspended() >= before);

@@ -111,7 +111,7 @@ struct PoolState {
     low: VecDeque<Job>,
     timers: BinaryHeap<Timer>,
     timers_made: u64,
-    /// Number of threads with [`Role::Common`].
+    /// Number of threads with [`WorkerClass::Low`].
     common: usize,
     idle_urgent: usize,
     idle_prompt: usize,
@@ -124,13 +124,13 @@ struct PoolState {
 
 /// Determines which priorities a worker thread runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+enum WorkerClass {
     /// High-priority jobs only, unless this is the pool's only thread.
-    Urgent,
+    High,
     /// Medium-priority jobs, and high-priority jobs when no urgent thread is idle.
-    Prompt,
+    Medium,
     /// Low-priority jobs, and other jobs when their own threads are busy.
-    Common,
+    Low,
 }
 
 impl PoolState {
@@ -166,16 +166,16 @@ impl PoolState {
         self.deadlines.iter().any(|&deadline| deadline <= next.due)
     }
 
-    fn next(&mut self, role: Role) -> Option<(Priority, Job)> {
+    fn next(&mut self, role: WorkerClass) -> Option<(Priority, Job)> {
         let is_alone = self.common == 0;
-        let takes_high = role == Role::Urgent || self.idle_urgent == 0;
+        let takes_high = role == WorkerClass::High || self.idle_urgent == 0;
         let takes_medium = match role {
-            Role::Urgent => is_alone,
-            Role::Prompt => true,
-            // Leave the job to an idle `Prompt` thread, which has already been notified.
-            Role::Common => self.idle_prompt == 0,
+            WorkerClass::High => is_alone,
+            WorkerClass::Medium => true,
+            // Leave the job to an idle `Medium` thread, which has already been notified.
+            WorkerClass::Low => self.idle_prompt == 0,
         };
-        let takes_low = role == Role::Common || (is_alone && role == Role::Urgent);
+        let takes_low = role == WorkerClass::Low || (is_alone && role == WorkerClass::High);
         let queues = [
             (takes_high, Priority::High, &mut self.high),
             (takes_medium, Priority::Medium, &mut self.medium),
@@ -224,7 +224,7 @@ impl PoolShared {
     }
 
     /// The worker loop. Runs until the pool is closed.
-    fn work(&self, role: Role) {
+    fn work(&self, role: WorkerClass) {
         let mut state = self.state.lock();
         while !state.closed {
             let fired = state.fire();
@@ -254,17 +254,17 @@ impl PoolShared {
         }
     }
 
-    fn wait(&self, state: &mut parking_lot::MutexGuard<'_, PoolState>, role: Role) {
+    fn wait(&self, state: &mut parking_lot::MutexGuard<'_, PoolState>, role: WorkerClass) {
         let wake = match role {
-            Role::Urgent => {
+            WorkerClass::High => {
                 state.idle_urgent += 1;
                 &self.wake_urgent
             }
-            Role::Prompt => {
+            WorkerClass::Medium => {
                 state.idle_prompt += 1;
                 &self.wake_prompt
             }
-            Role::Common => {
+            WorkerClass::Low => {
                 state.idle_common += 1;
                 &self.wake_common
             }
@@ -280,9 +280,9 @@ impl PoolShared {
             None => wake.wait(state),
         }
         match role {
-            Role::Urgent => state.idle_urgent -= 1,
-            Role::Prompt => state.idle_prompt -= 1,
-            Role::Common => state.idle_common -= 1,
+            WorkerClass::High => state.idle_urgent -= 1,
+            WorkerClass::Medium => state.idle_prompt -= 1,
+            WorkerClass::Low => state.idle_common -= 1,
         }
     }
 }
@@ -305,9 +305,9 @@ pub struct ThreadPool {
 }
 
 /// Threads reserved for high-priority jobs: one for a flush and one for concurrent WAL work.
-const URGENT_THREADS: usize = 2;
+const HIGH_THREADS: usize = 2;
 /// Threads for medium-priority jobs, which are rare.
-const PROMPT_THREADS: usize = 1;
+const MEDIUM_THREADS: usize = 1;
 
 impl ThreadPool {
     /// Creates a pool with `threads - 1` low-priority threads and three threads for higher priorities. If `threads` is
@@ -319,12 +319,12 @@ impl ThreadPool {
         let mut handles = Vec::new();
         let mut refused = None;
         let common = threads.max(1) - 1;
-        let roles: &[(Role, usize)] = match common {
-            0 => &[(Role::Urgent, 1)],
+        let roles: &[(WorkerClass, usize)] = match common {
+            0 => &[(WorkerClass::High, 1)],
             _ => &[
-                (Role::Urgent, URGENT_THREADS),
-                (Role::Prompt, PROMPT_THREADS),
-                (Role::Common, common),
+                (WorkerClass::High, HIGH_THREADS),
+                (WorkerClass::Medium, MEDIUM_THREADS),
+                (WorkerClass::Low, common),
             ],
         };
         let roles = roles
@@ -334,7 +334,7 @@ impl ThreadPool {
             let worker = Arc::clone(&shared);
             let builder = thread::Builder::new().name(format!("firn-bg-{i}"));
             let run = move || {
-                if role == Role::Common {
+                if role == WorkerClass::Low {
                     priority::lower();
                 }
                 worker.work(role);
@@ -342,7 +342,7 @@ impl ThreadPool {
             match builder.spawn(run) {
                 Ok(handle) => {
                     handles.push(handle);
-                    shared.state.lock().common += usize::from(role == Role::Common);
+                    shared.state.lock().common += usize::from(role == WorkerClass::Low);
                 }
                 Err(error) => refused = Some(error),
             }

@@ -13,15 +13,15 @@ pub(crate) fn lower() {
 #[cfg(all(target_os = "linux", not(miri)))]
 mod sys {
     /// Increment of the nice value.
-    const NICER: libc::c_int = 10;
+    const NICE_INCREMENT: libc::c_int = 10;
     /// The maximum nice value.
-    const NICEST: libc::c_int = 19;
+    const MAX_NICE: libc::c_int = 19;
 
     pub(super) fn lower() {
         // SAFETY: the calls take no pointers. On Linux, id 0 means the calling thread, not the whole process.
         unsafe {
             let nice = libc::getpriority(libc::PRIO_PROCESS, 0);
-            let _ = libc::setpriority(libc::PRIO_PROCESS, 0, (nice + NICER).min(NICEST));
+            let _ = libc::setpriority(libc::PRIO_PROCESS, 0, (nice + NICE_INCREMENT).min(MAX_NICE));
         }
     }
 }

@@ -23,7 +23,7 @@ use firn_replica::types::GROUP;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 26;
 /// Header bytes that are included in `len`.
-const COUNTED_BYTES: usize = HEADER_BYTES - 8;
+const LEN_HEADER_BYTES: usize = HEADER_BYTES - 8;
 /// Maximum body length: the largest write plus room for its envelope.
 pub const MAX_BODY_BYTES: usize = MAX_WRITE_BYTES + (64 << 20);
 
@@ -140,7 +140,7 @@ impl std::error::Error for FrameError {}
 pub fn header(kind: Kind, stream: u32, id: u64, body: &[u8]) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
     // Bodies are limited to `MAX_BODY_BYTES`, so the length fits in a `u32`.
-    let len = (COUNTED_BYTES + body.len()) as u32;
+    let len = (LEN_HEADER_BYTES + body.len()) as u32;
     out[0..4].copy_from_slice(&len.to_le_bytes());
     out[8] = kind.code();
     out[10..14].copy_from_slice(&GROUP.to_le_bytes());
@@ -174,8 +174,8 @@ pub fn decode(buffer: &mut BytesMut, most: usize) -> Result<Decoded, FrameError>
         return Ok(Decoded::More(HEADER_BYTES - buffer.len()));
     }
     let len = u32_at(buffer, 0);
-    let limit = COUNTED_BYTES + most.min(MAX_BODY_BYTES);
-    if (len as usize) < COUNTED_BYTES {
+    let limit = LEN_HEADER_BYTES + most.min(MAX_BODY_BYTES);
+    if (len as usize) < LEN_HEADER_BYTES {
         return Err(FrameError::TooShort(len));
     }
     if len as usize > limit {
@@ -330,7 +330,7 @@ mod tests {
         for version in 0..=5_usize {
             for len in [0x0315, 0x0316, 0x0317].map(|low| version << 16 | low) {
                 let frame = Frame {
-                    body: vec![7; len - COUNTED_BYTES].into(),
+                    body: vec![7; len - LEN_HEADER_BYTES].into(),
                     ..frame(b"")
                 };
                 let bytes = frame.encode();

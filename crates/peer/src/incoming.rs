@@ -56,10 +56,10 @@ use crate::stats::{Counters, Direction, Registry, add, set};
 use crate::wire::{FULL_BYTES, Stream, Wire, WireError};
 
 /// Maximum number of concurrent handshakes.
-const STRANGERS: usize = 64;
+const MAX_PENDING_HANDSHAKES: usize = 64;
 
 /// Minimum interval between warnings about refused connections. Other refusals are logged at debug level.
-const NOTE_EVERY: Duration = Duration::from_secs(5);
+const WARN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Handles requests from other nodes.
 pub trait Handler: Send + Sync + 'static {
@@ -104,35 +104,36 @@ impl fmt::Debug for Listener {
 }
 
 /// The current connection for each node and class, with the signal that closes it.
-type Guests = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
+type ConnectionTable = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
 
-struct House {
+struct Acceptor {
     options: Arc<PeerOptions>,
     known: Arc<Known>,
     spoken: Arc<Spoken>,
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
-    guests: Guests,
+    connection_table: ConnectionTable,
     /// When the last refusal was logged as a warning.
     noted: Mutex<Option<Instant>>,
     closed: watch::Receiver<bool>,
 }
 
-/// A connection's entry in [`Guests`]. Dropping it removes the entry, unless a newer connection has replaced it.
-struct Place {
-    house: Arc<House>,
+/// A connection's entry in [`ConnectionTable`]. Dropping it removes the entry, unless a newer connection has replaced
+/// it.
+struct ConnectionSlot {
+    acceptor: Arc<Acceptor>,
     key: (NodeId, Class),
     end: Arc<Notify>,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut guests = self.house.guests.lock();
-        let is_ours = guests
+        let mut connection_table = self.acceptor.connection_table.lock();
+        let is_ours = connection_table
             .get(&self.key)
             .is_some_and(|end| Arc::ptr_eq(end, &self.end));
         if is_ours {
-            guests.remove(&self.key);
+            connection_table.remove(&self.key);
         }
     }
 }
@@ -145,17 +146,17 @@ impl Listener {
 
     /// Accepts connections and passes their requests to `handler` until the node's [`crate::Peers`] is closed.
     pub async fn serve(self, handler: Arc<dyn Handler>) {
-        let house = Arc::new(House {
+        let acceptor = Arc::new(Acceptor {
             options: self.options,
             known: self.known,
             spoken: self.spoken,
             registry: self.registry,
             handler,
-            guests: Guests::default(),
+            connection_table: ConnectionTable::default(),
             noted: Mutex::default(),
             closed: self.closed.clone(),
         });
-        let strangers = Arc::new(Semaphore::new(STRANGERS));
+        let strangers = Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES));
         let mut closed = self.closed;
         let mut told: Option<Instant> = None;
         loop {
@@ -167,7 +168,7 @@ impl Listener {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Most likely out of file descriptors. Retry until one is freed.
-                    if told.is_none_or(|at| at.elapsed() >= NOTE_EVERY) {
+                    if told.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
                         told = Some(Instant::now());
                         tracing::warn!(%error, "cannot accept peer connections; retrying");
                     }
@@ -176,19 +177,19 @@ impl Listener {
                 }
             };
             let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else {
-                let why = format!("too many pending handshakes (limit {STRANGERS})");
-                house.note_refusal(from, &why);
+                let why = format!("too many pending handshakes (limit {MAX_PENDING_HANDSHAKES})");
+                acceptor.log_refusal(from, &why);
                 continue;
             };
-            let house = Arc::clone(&house);
+            let acceptor = Arc::clone(&acceptor);
             tokio::spawn(async move {
-                let most = house.options.hello_timeout;
-                let met = timeout(most, house.meet(stream, from)).await;
+                let most = acceptor.options.hello_timeout;
+                let met = timeout(most, acceptor.handshake(stream, from)).await;
                 drop(stranger);
                 let late = |_| Err(format!("no hello within {} ms", most.as_millis()));
                 match met.unwrap_or_else(late) {
-                    Ok(guest) => house.host(guest, from).await,
-                    Err(error) => house.note_refusal(from, &error),
+                    Ok(guest) => acceptor.serve_connection(guest, from).await,
+                    Err(error) => acceptor.log_refusal(from, &error),
                 }
             });
         }
@@ -196,18 +197,18 @@ impl Listener {
 }
 
 /// A connection that has completed the handshake.
-struct Guest {
+struct Accepted {
     wire: Wire,
     hello: Hello,
-    place: Place,
+    place: ConnectionSlot,
     counters: Arc<Counters>,
 }
 
-impl House {
+impl Acceptor {
     /// Logs a refusal. Warnings are rate-limited so that a remote party cannot flood the log.
-    fn note_refusal(&self, from: SocketAddr, why: &str) {
+    fn log_refusal(&self, from: SocketAddr, why: &str) {
         let mut noted = self.noted.lock();
-        let is_new = noted.is_none_or(|at| at.elapsed() >= NOTE_EVERY);
+        let is_new = noted.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
         if is_new {
             *noted = Some(Instant::now());
             tracing::warn!(%from, "a peer connection was refused: {why}");
@@ -217,7 +218,11 @@ impl House {
     }
 
     /// Runs the TLS and protocol handshakes.
-    async fn meet(self: &Arc<Self>, stream: TcpStream, from: SocketAddr) -> Result<Guest, String> {
+    async fn handshake(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        from: SocketAddr,
+    ) -> Result<Accepted, String> {
         // Disable Nagle's algorithm, which would delay small responses.
         let _ = stream.set_nodelay(true);
         let stream: Box<dyn Stream> = match &self.options.tls {
@@ -252,7 +257,7 @@ impl House {
                 wire.flush().await.map_err(|error| error.to_string())?;
                 let counters = self.registry.link(hello.from, class, Direction::Incoming);
                 wire.open(u32::from(class_code(class)), Arc::clone(&counters));
-                Ok(Guest {
+                Ok(Accepted {
                     wire,
                     hello,
                     place,
@@ -269,7 +274,7 @@ impl House {
     }
 
     /// Validates the hello and registers the connection, closing any older one of the same node and class.
-    async fn admit(self: &Arc<Self>, frame: &Frame) -> Result<(Hello, Place), Refusal> {
+    async fn admit(self: &Arc<Self>, frame: &Frame) -> Result<(Hello, ConnectionSlot), Refusal> {
         let hello = Some(frame)
             .filter(|frame| frame.kind == Kind::Hello)
             .and_then(|frame| Hello::decode(&frame.body));
@@ -310,18 +315,18 @@ impl House {
         let key = (hello.from, hello.class);
         let end = Arc::new(Notify::new());
         {
-            let mut guests = self.guests.lock();
+            let mut connection_table = self.connection_table.lock();
             let most = options.connections;
-            if guests.len() >= most && !guests.contains_key(&key) {
+            if connection_table.len() >= most && !connection_table.contains_key(&key) {
                 let text = format!("too many peer connections (limit {most})");
                 return Err(Refusal::new(Reason::Busy, text));
             }
-            if let Some(before) = guests.insert(key, Arc::clone(&end)) {
+            if let Some(before) = connection_table.insert(key, Arc::clone(&end)) {
                 before.notify_one();
             }
         }
-        let place = Place {
-            house: Arc::clone(self),
+        let place = ConnectionSlot {
+            acceptor: Arc::clone(self),
             key,
             end,
         };
@@ -329,22 +334,22 @@ impl House {
     }
 
     /// Serves requests until the connection ends.
-    async fn host(self: Arc<Self>, guest: Guest, from: SocketAddr) {
+    async fn serve_connection(self: Arc<Self>, guest: Accepted, from: SocketAddr) {
         let (hello, place, counters) = (guest.hello, guest.place, guest.counters);
         let (node, class) = (hello.from, hello.class);
         add(&counters.connects, 1);
         set(&counters.connected, 1);
         tracing::debug!(node, %from, ?class, "peer connected");
-        let mut serving = Serving {
+        let mut serving = IncomingConnection {
             from: node,
             class,
             limits: self.options.limits(class),
             handler: &*self.handler,
             wire: guest.wire,
             running: FuturesUnordered::new(),
-            taken_bytes: 0,
-            taken: 0,
-            owed: 0,
+            in_flight_bytes: 0,
+            in_flight: 0,
+            pending_credit: 0,
             counters: Arc::clone(&counters),
             silence: self.options.silence * 4,
             tick: ticks(self.options.silence),
@@ -383,13 +388,13 @@ fn ticks(period: Duration) -> Interval {
 }
 
 /// A request that is being handled.
-struct Running {
+struct InFlightRequest {
     id: u64,
     bytes: u64,
     answer: BoxFuture<'static, Bytes>,
 }
 
-impl Future for Running {
+impl Future for InFlightRequest {
     type Output = (u64, u64, Bytes);
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -400,25 +405,25 @@ impl Future for Running {
 }
 
 /// State of an established incoming connection.
-struct Serving<'a> {
+struct IncomingConnection<'a> {
     from: NodeId,
     class: Class,
     limits: ClassLimits,
     handler: &'a dyn Handler,
     wire: Wire,
-    running: FuturesUnordered<Running>,
+    running: FuturesUnordered<InFlightRequest>,
     /// Bytes of unanswered requests.
-    taken_bytes: u64,
+    in_flight_bytes: u64,
     /// Number of unanswered requests.
-    taken: u32,
+    in_flight: u32,
     /// Bytes of answered requests that have not been returned as credit yet.
-    owed: u64,
+    pending_credit: u64,
     counters: Arc<Counters>,
     silence: Duration,
     tick: Interval,
 }
 
-impl Serving<'_> {
+impl IncomingConnection<'_> {
     /// Drives the connection. Ready with the reason when the connection ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WireError> {
         match self.step(cx) {
@@ -481,20 +486,23 @@ impl Serving<'_> {
             other => return Err(WireError::Protocol(format!("unexpected {other:?} frame"))),
         }
         let bytes = frame.body.len() as u64;
-        let is_within = self.taken < self.limits.requests.max(1)
-            && self.taken_bytes + bytes <= self.limits.window_bytes;
-        if self.taken > 0 && !is_within {
+        let is_within = self.in_flight < self.limits.requests.max(1)
+            && self.in_flight_bytes + bytes <= self.limits.window_bytes;
+        if self.in_flight > 0 && !is_within {
             return Err(WireError::Protocol(format!(
                 "flow control violation: a request of {bytes} bytes arrived with {} requests ({} \
                  bytes) in flight; the window is {} requests and {} bytes",
-                self.taken, self.taken_bytes, self.limits.requests, self.limits.window_bytes
+                self.in_flight,
+                self.in_flight_bytes,
+                self.limits.requests,
+                self.limits.window_bytes
             )));
         }
-        self.taken += 1;
-        self.taken_bytes += bytes;
+        self.in_flight += 1;
+        self.in_flight_bytes += bytes;
         add(&self.counters.requests, 1);
-        set(&self.counters.waiting_bytes, self.taken_bytes);
-        let mut running = Running {
+        set(&self.counters.waiting_bytes, self.in_flight_bytes);
+        let mut running = InFlightRequest {
             id: frame.id,
             bytes,
             answer: self.handler.handle(self.from, self.class, frame.body),
@@ -509,15 +517,15 @@ impl Serving<'_> {
     }
 
     fn answer(&mut self, id: u64, bytes: u64, answer: Bytes) {
-        self.taken -= 1;
-        self.taken_bytes -= bytes;
-        self.owed += bytes;
-        set(&self.counters.waiting_bytes, self.taken_bytes);
+        self.in_flight -= 1;
+        self.in_flight_bytes -= bytes;
+        self.pending_credit += bytes;
+        set(&self.counters.waiting_bytes, self.in_flight_bytes);
         self.wire.push(Kind::Answer, id, answer);
-        if self.owed >= self.limits.window_bytes / 4 && self.owed > 0 {
-            let credit = self.owed.to_le_bytes().to_vec();
+        if self.pending_credit >= self.limits.window_bytes / 4 && self.pending_credit > 0 {
+            let credit = self.pending_credit.to_le_bytes().to_vec();
             self.wire.push(Kind::Credit, 0, credit.into());
-            self.owed = 0;
+            self.pending_credit = 0;
         }
     }
 }

@@ -48,26 +48,26 @@ use crate::stats::{Counters, Direction, Registry, add, set};
 use crate::wire::{FULL_BYTES, Stream, Wire, WireError};
 
 /// Maximum number of requests in one queue.
-const QUEUE_REQUESTS: usize = 8192;
+const MAX_QUEUED_REQUESTS: usize = 8192;
 /// Close the connection if a request stays unanswered this long, assuming that the peer has lost the request.
-const FORGOTTEN: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
-const WAITS: u8 = 0;
+const QUEUED: u8 = 0;
 const SENT: u8 = 1;
-const GIVEN_UP: u8 = 2;
+const CANCELLED: u8 = 2;
 
 type Reply = oneshot::Sender<Result<Bytes, TransportError>>;
 
 /// A queued request.
-struct Call {
+struct QueuedRequest {
     body: Bytes,
-    /// The connection and the caller's timeout race to move this from [`WAITS`]. The winner decides whether the request
-    /// is sent.
+    /// The connection and the caller's timeout race to move this from [`QUEUED`]. The winner decides whether the
+    /// request is sent.
     state: Arc<AtomicU8>,
     reply: Reply,
 }
 
-impl Call {
+impl QueuedRequest {
     fn fail(self, error: TransportError) {
         // The caller may have dropped the receiver.
         let _ = self.reply.send(Err(error));
@@ -89,7 +89,7 @@ struct LaneState {
     failures: u32,
     /// Consecutive failed connection attempts. Selects the next address to try.
     refused: usize,
-    queue: VecDeque<Call>,
+    queue: VecDeque<QueuedRequest>,
     queued_bytes: u64,
     /// Whether a lane with a newer address has replaced this one.
     is_retired: bool,
@@ -102,7 +102,7 @@ struct Lane {
     order: u64,
     class: Class,
     state: Mutex<LaneState>,
-    came: AtomicWaker,
+    wakeup: AtomicWaker,
     counters: Arc<Counters>,
 }
 
@@ -179,7 +179,7 @@ impl Lanes {
                 queued_bytes: 0,
                 is_retired: false,
             }),
-            came: AtomicWaker::new(),
+            wakeup: AtomicWaker::new(),
             counters: self.registry.link(to.id, class, Direction::Outgoing),
         });
         lanes.insert((to.id, class), Arc::clone(&lane));
@@ -206,8 +206,8 @@ impl Lanes {
                     Ok(Err(_)) => Err(TransportError::Lost("this node is closing".into())),
                     Err(_) => {
                         let gave_up = state.compare_exchange(
-                            WAITS,
-                            GIVEN_UP,
+                            QUEUED,
+                            CANCELLED,
                             Ordering::AcqRel,
                             Ordering::Acquire,
                         );
@@ -262,7 +262,7 @@ impl Lanes {
         }
         let bytes = body.len() as u64;
         let is_full = !state.queue.is_empty() && state.queued_bytes + bytes > limits.queue_bytes;
-        if is_full || state.queue.len() >= QUEUE_REQUESTS {
+        if is_full || state.queue.len() >= MAX_QUEUED_REQUESTS {
             return unreachable(format!(
                 "node {id} at {address}: the send queue is full with {} requests ({} bytes); the \
                  limit is {} bytes",
@@ -272,15 +272,15 @@ impl Lanes {
             ));
         }
         let (reply, told) = oneshot::channel();
-        let waits = Arc::new(AtomicU8::new(WAITS));
-        state.queue.push_back(Call {
+        let waits = Arc::new(AtomicU8::new(QUEUED));
+        state.queue.push_back(QueuedRequest {
             body,
             state: Arc::clone(&waits),
             reply,
         });
         state.queued_bytes += bytes;
         set(&lane.counters.waiting_bytes, state.queued_bytes);
-        lane.came.wake();
+        lane.wakeup.wake();
         Ok((waits, told))
     }
 
@@ -319,7 +319,7 @@ impl Lanes {
                         let state = &mut *lane.state.lock();
                         (state.failures, state.refused) = (0, 0);
                     }
-                    self.end_pauses(id);
+                    self.reset_backoff(id);
                     tracing::debug!(node = id, %address, ?class, "connected");
                     let mut connection = Connection::new(&self, &lane, wire, &welcome);
                     let ended = tokio::select! {
@@ -330,7 +330,7 @@ impl Lanes {
                     };
                     set(&lane.counters.connected, 0);
                     match ended {
-                        Ok(()) => match lane.rest() {
+                        Ok(()) => match lane.try_set_idle() {
                             true => return,
                             false => continue,
                         },
@@ -338,7 +338,7 @@ impl Lanes {
                             add(&lane.counters.losses, 1);
                             let why = format!("the connection was lost: {error}");
                             tracing::info!(node = id, %address, ?class, "{why}");
-                            connection.lose(&why);
+                            connection.fail_in_flight(&why);
                             why
                         }
                     }
@@ -350,7 +350,7 @@ impl Lanes {
     }
 
     /// Cancels the backoff of all lanes to `node`, which is probably reachable now.
-    fn end_pauses(&self, node: NodeId) {
+    fn reset_backoff(&self, node: NodeId) {
         for lane in self.lanes.lock().values() {
             if lane.peer.id == node
                 && let Phase::Idle { not_before, .. } = &mut lane.state.lock().phase
@@ -363,7 +363,7 @@ impl Lanes {
     /// Adds a candidate address for a node.
     pub(crate) fn learn(&self, node: NodeId, address: &str) {
         self.places.learn(node, address);
-        self.end_pauses(node);
+        self.reset_backoff(node);
     }
 
     /// Checks that the node completes a handshake at the given address. Uses the bulk class, which is the least used.
@@ -380,7 +380,7 @@ impl Lanes {
                 queued_bytes: 0,
                 is_retired: true,
             }),
-            came: AtomicWaker::new(),
+            wakeup: AtomicWaker::new(),
             counters: Arc::default(),
         };
         let place = Place {
@@ -421,7 +421,7 @@ impl Lanes {
                 continue;
             }
             match TcpStream::connect(socket).await {
-                Ok(stream) => return self.greet(lane, place, stream).await,
+                Ok(stream) => return self.handshake(lane, place, stream).await,
                 Err(error) => problem = format!("{socket}: {error}"),
             }
         }
@@ -429,7 +429,7 @@ impl Lanes {
     }
 
     /// Runs the TLS and protocol handshakes.
-    async fn greet(
+    async fn handshake(
         &self,
         lane: &Lane,
         place: &Place,
@@ -540,11 +540,11 @@ impl Lane {
     /// Closes the connection once all queued requests have been sent and answered.
     fn retire(&self) {
         self.state.lock().is_retired = true;
-        self.came.wake();
+        self.wakeup.wake();
     }
 
     /// Called after a clean close. If the queue is empty, marks the lane idle and returns true.
-    fn rest(&self) -> bool {
+    fn try_set_idle(&self) -> bool {
         let state = &mut *self.state.lock();
         if state.queue.is_empty() {
             state.phase = Phase::Idle {
@@ -579,7 +579,7 @@ impl Lane {
     }
 
     /// Dequeues the next request that has not been cancelled, if `room` accepts its length.
-    fn take(&self, room: impl Fn(u64) -> bool) -> Option<Call> {
+    fn take(&self, room: impl Fn(u64) -> bool) -> Option<QueuedRequest> {
         let state = &mut *self.state.lock();
         loop {
             let bytes = state.queue.front()?.body.len() as u64;
@@ -591,7 +591,7 @@ impl Lane {
             set(&self.counters.waiting_bytes, state.queued_bytes);
             let is_ours =
                 call.state
-                    .compare_exchange(WAITS, SENT, Ordering::AcqRel, Ordering::Acquire);
+                    .compare_exchange(QUEUED, SENT, Ordering::AcqRel, Ordering::Acquire);
             if is_ours.is_ok() && !call.reply.is_closed() {
                 return Some(call);
             }
@@ -616,7 +616,7 @@ struct Connection<'a> {
     pending: BTreeMap<u64, Pending>,
     next_id: u64,
     /// Request bytes sent and not yet returned as credit.
-    unpaid: u64,
+    uncredited_bytes: u64,
     window: u64,
     requests: usize,
     /// The negotiated protocol version, which must stay at or above the minimum in `spoken`.
@@ -644,7 +644,7 @@ impl<'a> Connection<'a> {
             wire,
             pending: BTreeMap::new(),
             next_id: 0,
-            unpaid: 0,
+            uncredited_bytes: 0,
             window: welcome.window,
             requests: (welcome.requests as usize).max(1),
             version: welcome.version,
@@ -661,7 +661,7 @@ impl<'a> Connection<'a> {
 
     /// Drives the connection. Ready when the connection ends, with `Ok` if it was idle or retired.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WireError>> {
-        self.lane.came.register(cx.waker());
+        self.lane.wakeup.register(cx.waker());
         loop {
             let mut has_moved = false;
             while let Poll::Ready(frame) = self.wire.poll_frame(cx) {
@@ -669,7 +669,7 @@ impl<'a> Connection<'a> {
                 has_moved = true;
             }
             while self.tick.poll_tick(cx).is_ready() {
-                if self.look_around()? {
+                if self.on_tick()? {
                     return Poll::Ready(Ok(()));
                 }
                 has_moved = true;
@@ -702,15 +702,15 @@ impl<'a> Connection<'a> {
     fn send(&mut self) -> bool {
         let mut has_sent = false;
         while self.wire.backlog() < FULL_BYTES && self.pending.len() < self.requests {
-            let (unpaid, window) = (self.unpaid, self.window);
+            let (uncredited_bytes, window) = (self.uncredited_bytes, self.window);
             let is_alone = self.pending.is_empty();
-            let room = |bytes| is_alone || unpaid + bytes <= window;
+            let room = |bytes| is_alone || uncredited_bytes + bytes <= window;
             let Some(call) = self.lane.take(room) else {
                 break;
             };
             let id = self.next_id;
             self.next_id += 1;
-            self.unpaid += call.body.len() as u64;
+            self.uncredited_bytes += call.body.len() as u64;
             self.wire.push(Kind::Request, id, call.body);
             let since = Instant::now();
             self.used_at = since;
@@ -736,11 +736,11 @@ impl<'a> Connection<'a> {
                 let bytes = firn_io::codec::get_u64(&frame.body, 0);
                 let left = bytes
                     .filter(|_| frame.body.len() == 8)
-                    .and_then(|bytes| self.unpaid.checked_sub(bytes));
+                    .and_then(|bytes| self.uncredited_bytes.checked_sub(bytes));
                 let Some(left) = left else {
                     return wrong("flow control credit exceeds the bytes sent");
                 };
-                self.unpaid = left;
+                self.uncredited_bytes = left;
                 Ok(())
             }
             Kind::Pong => {
@@ -758,15 +758,18 @@ impl<'a> Connection<'a> {
 
     /// Periodic check: enforces timeouts and sends a ping if one is due. Returns true if the connection is idle or
     /// retired and should be closed.
-    fn look_around(&mut self) -> Result<bool, WireError> {
+    fn on_tick(&mut self) -> Result<bool, WireError> {
         let now = Instant::now();
         let silent = now.duration_since(self.wire.alive_at);
         if silent >= self.silence {
             return Err(WireError::Silent(silent));
         }
         let oldest = self.pending.values().next();
-        if oldest.is_some_and(|oldest| now.duration_since(oldest.since) >= FORGOTTEN) {
-            let detail = format!("a request got no response for {} s", FORGOTTEN.as_secs());
+        if oldest.is_some_and(|oldest| now.duration_since(oldest.since) >= RESPONSE_TIMEOUT) {
+            let detail = format!(
+                "a request got no response for {} s",
+                RESPONSE_TIMEOUT.as_secs()
+            );
             return Err(WireError::Protocol(detail));
         }
         if self.pending.is_empty() && self.wire.backlog() == 0 && !self.lane.has_work() {
@@ -786,7 +789,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Fails all in-flight requests with [`TransportError::Lost`].
-    fn lose(self, why: &str) {
+    fn fail_in_flight(self, why: &str) {
         for pending in self.pending.into_values() {
             // The caller may have dropped the receiver.
             let _ = pending

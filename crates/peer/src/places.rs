@@ -10,7 +10,7 @@ use firn_replica::NodeId;
 use parking_lot::Mutex;
 
 /// Maximum number of addresses kept per node.
-const MOST: usize = 6;
+const MAX_ADDRESSES: usize = 6;
 
 /// A candidate address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) struct Places(Mutex<(u64, BTreeMap<NodeId, Vec<Place>>)>);
 
 impl Places {
     /// Records an address and returns its insertion number. A new address is tried first.
-    fn note(&self, node: NodeId, address: &str, is_official: bool) -> u64 {
+    fn insert(&self, node: NodeId, address: &str, is_official: bool) -> u64 {
         let (count, places) = &mut *self.0.lock();
         let places = places.entry(node).or_default();
         if let Some(known) = places.iter_mut().find(|place| place.address == address) {
@@ -43,18 +43,18 @@ impl Places {
             order: *count,
         };
         places.insert(0, place);
-        places.truncate(MOST);
+        places.truncate(MAX_ADDRESSES);
         *count
     }
 
     /// Records an address from the membership and returns its insertion number.
     pub(crate) fn official(&self, node: NodeId, address: &str) -> u64 {
-        self.note(node, address, true)
+        self.insert(node, address, true)
     }
 
     /// Records an unconfirmed address from discovery.
     pub(crate) fn learn(&self, node: NodeId, address: &str) {
-        self.note(node, address, false);
+        self.insert(node, address, false);
     }
 
     /// Returns the address to try after `failures` consecutive failures (round robin).
@@ -97,6 +97,6 @@ mod tests {
             places.learn(2, &format!("c:{port}"));
         }
         assert_eq!(places.pick(2, 0).unwrap().address, "c:19");
-        assert_eq!(places.pick(2, MOST), places.pick(2, 0));
+        assert_eq!(places.pick(2, MAX_ADDRESSES), places.pick(2, 0));
     }
 }

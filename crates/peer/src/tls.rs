@@ -56,7 +56,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 /// TLS versions allowed between nodes.
-static LATEST: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
+static PEER_TLS_VERSIONS: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
 /// Maximum size of a PEM file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -90,7 +90,7 @@ pub struct DoorFiles {
 #[derive(Debug)]
 enum Files {
     Node(TlsFiles),
-    Doors(DoorFiles),
+    Listeners(DoorFiles),
 }
 
 impl From<TlsFiles> for Files {
@@ -101,7 +101,7 @@ impl From<TlsFiles> for Files {
 
 impl From<DoorFiles> for Files {
     fn from(files: DoorFiles) -> Self {
-        Self::Doors(files)
+        Self::Listeners(files)
     }
 }
 
@@ -110,21 +110,21 @@ impl Files {
     fn own(&self) -> (&Path, &Path) {
         match self {
             Self::Node(files) => (&files.cert, &files.key),
-            Self::Doors(files) => (&files.cert, &files.key),
+            Self::Listeners(files) => (&files.cert, &files.key),
         }
     }
 
     fn server_name(&self) -> Option<&str> {
         match self {
             Self::Node(files) => files.server_name.as_deref(),
-            Self::Doors(_) => None,
+            Self::Listeners(_) => None,
         }
     }
 
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
         match self {
-            Self::Node(_) => &LATEST,
-            Self::Doors(_) => rustls::DEFAULT_VERSIONS,
+            Self::Node(_) => &PEER_TLS_VERSIONS,
+            Self::Listeners(_) => rustls::DEFAULT_VERSIONS,
         }
     }
 }
@@ -148,7 +148,7 @@ struct Configs {
 }
 
 /// The parsed contents of the files.
-struct Read {
+struct LoadedFiles {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     provider: Arc<CryptoProvider>,
@@ -189,7 +189,7 @@ impl TimeProvider for Time {
     }
 }
 
-fn wrong(path: &Path, detail: impl fmt::Display) -> TlsError {
+fn file_error(path: &Path, detail: impl fmt::Display) -> TlsError {
     TlsError(format!("{}: {detail}", path.display()))
 }
 
@@ -198,7 +198,7 @@ fn read(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<u8>, TlsError> {
         let file = fs.open(path, OpenMode::Read)?;
         let len = file.len()?;
         if len > MAX_FILE_BYTES {
-            return Ok(Err(wrong(
+            return Ok(Err(file_error(
                 path,
                 format!("the file has {len} bytes; the limit is {MAX_FILE_BYTES}"),
             )));
@@ -213,26 +213,26 @@ fn read(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<u8>, TlsError> {
 fn certificates(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(fs, path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let certificates = certificates.map_err(|error| wrong(path, error))?;
+    let certificates = certificates.map_err(|error| file_error(path, error))?;
     if certificates.is_empty() {
-        return Err(wrong(path, "no certificate found (PEM)"));
+        return Err(file_error(path, "no certificate found (PEM)"));
     }
     Ok(certificates)
 }
 
 /// Loads the CA certificates from `paths`.
-fn authorities(fs: &Arc<dyn Fs>, paths: &[PathBuf]) -> Result<Arc<RootCertStore>, TlsError> {
+fn load_roots(fs: &Arc<dyn Fs>, paths: &[PathBuf]) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for path in paths {
         for root in certificates(fs, path)? {
-            roots.add(root).map_err(|error| wrong(path, error))?;
+            roots.add(root).map_err(|error| file_error(path, error))?;
         }
     }
     Ok(Arc::new(roots))
 }
 
 /// Loads the system's trusted CA certificates.
-fn authorities_of_system() -> Result<Arc<RootCertStore>, TlsError> {
+fn load_system_roots() -> Result<Arc<RootCertStore>, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(found.certs);
@@ -244,7 +244,7 @@ fn authorities_of_system() -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-fn is_of_authority(error: &CertificateError) -> bool {
+fn is_ca_used_as_leaf(error: &CertificateError) -> bool {
     let CertificateError::Other(error) = error else {
         return false;
     };
@@ -252,7 +252,7 @@ fn is_of_authority(error: &CertificateError) -> bool {
     matches!(error, Some(webpki::Error::CaUsedAsEndEntity))
 }
 
-impl Read {
+impl LoadedFiles {
     fn new(files: &Files, fs: &Arc<dyn Fs>) -> Result<Self, TlsError> {
         if let Some(name) = files.server_name() {
             ServerName::try_from(name)
@@ -261,7 +261,7 @@ impl Read {
         let (cert, key) = files.own();
         let chain = certificates(fs, cert)?;
         let key = PrivateKeyDer::from_pem_slice(&read(fs, key)?)
-            .map_err(|error| wrong(key, format!("no private key found: {error}")))?;
+            .map_err(|error| file_error(key, format!("no private key found: {error}")))?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = |roots: &Arc<RootCertStore>| {
             let (roots, provider) = (Arc::clone(roots), Arc::clone(&provider));
@@ -270,21 +270,21 @@ impl Read {
         let unusable = |error: &dyn fmt::Display| TlsError(error.to_string());
         let (clients, servers) = match files {
             Files::Node(files) => {
-                let roots = authorities(fs, from_ref(&files.ca))?;
+                let roots = load_roots(fs, from_ref(&files.ca))?;
                 (verifier(&roots).build(), Some(roots))
             }
-            Files::Doors(files) => {
+            Files::Listeners(files) => {
                 let clients = match &files.client_ca {
                     None => Ok(WebPkiClientVerifier::no_client_auth()),
                     Some(ca) => {
-                        let roots = authorities(fs, from_ref(ca))?;
+                        let roots = load_roots(fs, from_ref(ca))?;
                         verifier(&roots).allow_unauthenticated().build()
                     }
                 };
                 let servers = match files.server_ca.as_deref() {
                     None => None,
-                    Some([]) => Some(authorities_of_system()?),
-                    Some(paths) => Some(authorities(fs, paths)?),
+                    Some([]) => Some(load_system_roots()?),
+                    Some(paths) => Some(load_roots(fs, paths)?),
                 };
                 (clients, servers)
             }
@@ -299,7 +299,7 @@ impl Read {
     }
 
     /// Checks, as far as is possible locally, that the remote side would accept this server's certificate.
-    fn check_own(&self, files: &Files, clock: &Arc<dyn Clock>) -> Result<(), TlsError> {
+    fn verify_own_cert(&self, files: &Files, clock: &Arc<dyn Clock>) -> Result<(), TlsError> {
         let (own, between) = (&self.chain[0], &self.chain[1..]);
         let now = Time(Arc::clone(clock)).now();
         let algorithms = self.provider.signature_verification_algorithms.all;
@@ -319,7 +319,7 @@ impl Read {
                     Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                         Ok(())
                     }
-                    Err(rustls::Error::InvalidCertificate(error)) if is_of_authority(&error) => {
+                    Err(rustls::Error::InvalidCertificate(error)) if is_ca_used_as_leaf(&error) => {
                         let cert = files.own().0.display();
                         tracing::warn!(
                             "{cert}: this is a CA certificate (CA:TRUE), which some clients \
@@ -334,7 +334,7 @@ impl Read {
             }
         };
         verified.map_err(|error| {
-            wrong(
+            file_error(
                 files.own().0,
                 format!("{who} would reject this certificate: {error}"),
             )
@@ -344,7 +344,7 @@ impl Read {
     fn configs(self, files: &Files, clock: &Arc<dyn Clock>) -> Result<Configs, TlsError> {
         let time: Arc<dyn TimeProvider> = Arc::new(Time(Arc::clone(clock)));
         let (provider, versions) = (self.provider, files.versions());
-        let unusable = |error: rustls::Error| wrong(files.own().1, error);
+        let unusable = |error: rustls::Error| file_error(files.own().1, error);
         let mut server =
             ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&time))
                 .with_protocol_versions(versions)
@@ -367,7 +367,7 @@ impl Read {
                         .map_err(unusable)?,
                     // Send no client certificate. It is optional, and a listener with another client CA would reject
                     // it.
-                    Files::Doors(_) => client.with_no_client_auth(),
+                    Files::Listeners(_) => client.with_no_client_auth(),
                 };
                 client.resumption = Resumption::disabled();
                 Some(client)
@@ -400,8 +400,8 @@ impl Tls {
 
     fn load_any(env: &Env, files: Files) -> Result<Arc<Self>, TlsError> {
         let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
-        let read = Read::new(&files, &fs)?;
-        if let (Files::Doors(_), Err(error)) = (&files, read.check_own(&files, &clock)) {
+        let read = LoadedFiles::new(&files, &fs)?;
+        if let (Files::Listeners(_), Err(error)) = (&files, read.verify_own_cert(&files, &clock)) {
             tracing::warn!("{error}");
         }
         let configs = read.configs(&files, &clock)?;
@@ -421,8 +421,8 @@ impl Tls {
     /// in effect.
     pub fn reload(&self) -> Result<(), TlsError> {
         let (files, clock) = (&self.files, &self.clock);
-        let read = Read::new(files, &self.fs)?;
-        read.check_own(files, clock)?;
+        let read = LoadedFiles::new(files, &self.fs)?;
+        read.verify_own_cert(files, clock)?;
         self.configs.store(Arc::new(read.configs(files, clock)?));
         Ok(())
     }

@@ -21,14 +21,14 @@ use crate::stats::{Counters, add};
 /// Output backlog at which the caller should flush before pushing more frames.
 pub(crate) const FULL_BYTES: usize = 64 << 10;
 /// Bodies up to this length are copied into the output buffer.
-const COPIED_BYTES: usize = 8 << 10;
+const MAX_COPY_BYTES: usize = 8 << 10;
 /// Minimum free space in the input buffer before a read.
 const READ_BYTES: usize = 32 << 10;
 /// Minimum growth step of the input buffer for a large frame. Beyond this size the buffer doubles, so memory use
 /// follows the bytes received and not the announced length.
 const GROWTH_BYTES: usize = 1 << 20;
 /// Maximum number of buffers in one vectored write.
-const SLICES: usize = 16;
+const MAX_IO_SLICES: usize = 16;
 
 /// A TLS or plaintext socket.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -75,9 +75,9 @@ impl From<FrameError> for WireError {
 /// A buffered, framed connection.
 pub(crate) struct Wire {
     io: Box<dyn Stream>,
-    arrived: BytesMut,
+    read_buffer: BytesMut,
     /// Maximum accepted body length in bytes.
-    most: usize,
+    max_body_bytes: usize,
     /// Headers and small bodies that follow the last buffer in `parts`.
     tail: BytesMut,
     parts: VecDeque<Bytes>,
@@ -96,8 +96,8 @@ impl Wire {
     pub(crate) fn new(io: Box<dyn Stream>, stream: u32, counters: Arc<Counters>) -> Self {
         Self {
             io,
-            arrived: BytesMut::new(),
-            most: crate::hello::MAX_HELLO_BYTES,
+            read_buffer: BytesMut::new(),
+            max_body_bytes: crate::hello::MAX_HELLO_BYTES,
             tail: BytesMut::new(),
             parts: VecDeque::new(),
             backlog: 0,
@@ -111,7 +111,7 @@ impl Wire {
 
     /// Ends the handshake phase: sets the stream ID and counters, and lifts the handshake's frame size limit.
     pub(crate) fn open(&mut self, stream: u32, counters: Arc<Counters>) {
-        self.most = frame::MAX_BODY_BYTES;
+        self.max_body_bytes = frame::MAX_BODY_BYTES;
         self.stream = stream;
         self.counters = counters;
     }
@@ -130,7 +130,7 @@ impl Wire {
         }
         self.backlog += HEADER_BYTES + body.len();
         self.tail.extend_from_slice(&header);
-        if body.len() <= COPIED_BYTES {
+        if body.len() <= MAX_COPY_BYTES {
             self.tail.extend_from_slice(&body);
         } else {
             self.parts.push_back(self.tail.split().freeze());
@@ -144,11 +144,11 @@ impl Wire {
             self.parts.push_back(self.tail.split().freeze());
         }
         while !self.parts.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES];
+            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
             for (slice, part) in slices.iter_mut().zip(&self.parts) {
                 *slice = IoSlice::new(part);
             }
-            let count = self.parts.len().min(SLICES);
+            let count = self.parts.len().min(MAX_IO_SLICES);
             let io = Pin::new(&mut self.io);
             let mut written = ready!(io.poll_write_vectored(cx, &slices[..count]))?;
             if written == 0 {
@@ -180,7 +180,7 @@ impl Wire {
     /// Reads the next frame. A frame with another stream ID is a protocol error.
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, WireError>> {
         loop {
-            let more = match frame::decode(&mut self.arrived, self.most)? {
+            let more = match frame::decode(&mut self.read_buffer, self.max_body_bytes)? {
                 Decoded::Frame(frame) if frame.stream == self.stream => {
                     add(&self.counters.frames_received, 1);
                     return Poll::Ready(Ok(frame));
@@ -194,16 +194,16 @@ impl Wire {
                 }
                 Decoded::More(more) => more,
             };
-            let growth = self.arrived.len().max(GROWTH_BYTES);
-            self.arrived.reserve(more.min(growth).max(READ_BYTES));
-            let read = pin!(self.io.read_buf(&mut self.arrived)).poll(cx);
+            let growth = self.read_buffer.len().max(GROWTH_BYTES);
+            self.read_buffer.reserve(more.min(growth).max(READ_BYTES));
+            let read = pin!(self.io.read_buf(&mut self.read_buffer)).poll(cx);
             let read = match ready!(read) {
                 // rustls returns this error when the peer closes without `close_notify`.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
                 read => read?,
             };
             if read == 0 {
-                let error = if self.arrived.is_empty() {
+                let error = if self.read_buffer.is_empty() {
                     WireError::Closed
                 } else {
                     WireError::Io(io::ErrorKind::UnexpectedEof.into())

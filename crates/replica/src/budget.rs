@@ -20,24 +20,24 @@ use firn_io::wal::LogStats;
 
 use crate::types::NodeId;
 
-/// Between two snapshots the log must grow by 1/`GROWTH` of the budget.
-const GROWTH: u64 = 8;
+/// Between two snapshots the log must grow by 1/`MIN_GROWTH_DIVISOR` of the budget.
+const MIN_GROWTH_DIVISOR: u64 = 8;
 
 /// Default number of entries retained behind the snapshot.
-const KEPT_ENTRIES: u64 = 10_000;
+const RETAINED_ENTRIES: u64 = 10_000;
 
 /// A follower is considered stalled after more than this many checks without progress.
-const PATIENCE: u32 = 1;
+const MAX_STALLED_CHECKS: u32 = 1;
 
 /// Followers no longer hold back a purge once the log exceeds this multiple of its budget.
-const MOST_BUDGETS: u64 = 4;
+const HARD_LIMIT_FACTOR: u64 = 4;
 
 /// A follower's replication progress.
 #[derive(Debug, Default)]
 struct Progress {
     matched: u64,
     /// Consecutive checks in which `matched` did not change.
-    still: u32,
+    stalled_checks: u32,
 }
 
 /// The log's size budget, and the state needed to enforce it.
@@ -54,7 +54,7 @@ impl Budget {
     pub(crate) fn new(bytes: u64, kept_entries: Option<u64>) -> Self {
         Self {
             bytes,
-            kept_entries: kept_entries.unwrap_or(KEPT_ENTRIES),
+            kept_entries: kept_entries.unwrap_or(RETAINED_ENTRIES),
             next: 0,
             followers: BTreeMap::new(),
         }
@@ -64,7 +64,9 @@ impl Budget {
     pub(crate) fn is_exceeded(&mut self, log: &LogStats) -> bool {
         let is_exceeded = log.used_bytes > self.bytes && log.appended_bytes >= self.next;
         if is_exceeded {
-            self.next = log.appended_bytes.saturating_add(self.bytes / GROWTH);
+            self.next = log
+                .appended_bytes
+                .saturating_add(self.bytes / MIN_GROWTH_DIVISOR);
         }
         is_exceeded
     }
@@ -87,15 +89,15 @@ impl Budget {
             let follower = self.followers.entry(*id).or_default();
             let sent = sent.get(id).copied();
             if sent.is_some() || matched != follower.matched {
-                follower.still = 0;
+                follower.stalled_checks = 0;
             } else {
-                follower.still = follower.still.saturating_add(1);
+                follower.stalled_checks = follower.stalled_checks.saturating_add(1);
             }
             follower.matched = matched;
             let has = matched.max(sent.unwrap_or(0));
             // A snapshot older than the purge point is useless: the follower will need another one.
             let is_too_late = sent.is_some() && has < purged;
-            if follower.still <= PATIENCE && !is_too_late {
+            if follower.stalled_checks <= MAX_STALLED_CHECKS && !is_too_late {
                 needed_after = needed_after.min(has);
             }
         }
@@ -117,7 +119,7 @@ impl Budget {
         {
             upto = upto.max(beyond.min(snapshot));
         }
-        match log.used_bytes > self.bytes.saturating_mul(MOST_BUDGETS) {
+        match log.used_bytes > self.bytes.saturating_mul(HARD_LIMIT_FACTOR) {
             true => upto,
             false => upto.min(needed_after),
         }
@@ -139,7 +141,7 @@ mod tests {
         };
         assert_eq!(look(None, &[]), 0);
         // A snapshot transfer counts as progress for as long as it lasts.
-        for _ in 0..3 * PATIENCE {
+        for _ in 0..3 * MAX_STALLED_CHECKS {
             assert_eq!(look(None, &[(2, 40)]), 40);
         }
         assert_eq!(look(None, &[(2, 30)]), 30);
@@ -148,7 +150,7 @@ mod tests {
         assert_eq!(look(None, &[]), 0);
         assert_eq!(look(Some(40), &[]), 40);
         assert_eq!(look(Some(45), &[]), 45);
-        for _ in 0..PATIENCE {
+        for _ in 0..MAX_STALLED_CHECKS {
             assert_eq!(look(Some(45), &[]), 45);
         }
         assert_eq!(look(Some(45), &[]), u64::MAX);

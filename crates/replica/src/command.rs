@@ -46,7 +46,7 @@ pub const MAX_WRITE_BYTES: usize = MAX_BATCH_BYTES + (64 << 20);
 const KIND_BATCH: u8 = 1;
 const KIND_CREATE: u8 = 2;
 const KIND_DROP: u8 = 3;
-const KIND_LEVEL: u8 = 12;
+const KIND_UPGRADE: u8 = 12;
 
 /// One encoded client write, which is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub struct Write {
 }
 
 /// Sets the expiry fields of an encoded write to `time_ms` plus their TTLs.
-fn set_moments(bytes: &mut [u8], lifetimes: &[Lifetime], time_ms: u64) {
+fn set_expiry_times(bytes: &mut [u8], lifetimes: &[Lifetime], time_ms: u64) {
     for lifetime in lifetimes {
         let moment = time_ms.saturating_add(lifetime.ms).to_le_bytes();
         if let Some(place) = bytes.get_mut(lifetime.position..lifetime.position + 8) {
@@ -180,7 +180,7 @@ impl Write {
             return self.clone();
         }
         let mut bytes = self.bytes.to_vec();
-        set_moments(&mut bytes, &self.lifetimes, time_ms);
+        set_expiry_times(&mut bytes, &self.lifetimes, time_ms);
         Self::plain(bytes)
     }
 
@@ -261,13 +261,13 @@ fn get_requirements(r: &mut Reader<'_>) -> Option<Vec<Requirement>> {
 }
 
 /// Space reserved for the command header, which is written last because it holds the number of writes.
-const HEAD_BYTES: usize = 1 + 8 + 10;
+const MAX_HEADER_BYTES: usize = 1 + 8 + 10;
 
 /// Builds a command from writes.
 #[derive(Debug)]
 pub struct CommandBuilder {
     time_ms: u64,
-    /// Empty, or [`HEAD_BYTES`] of reserved space followed by the writes.
+    /// Empty, or [`MAX_HEADER_BYTES`] of reserved space followed by the writes.
     bytes: Vec<u8>,
     count: u64,
 }
@@ -284,16 +284,16 @@ impl CommandBuilder {
 
     /// Adds a write and converts its TTLs to expiry times.
     pub fn add(&mut self, write: &Write) {
-        self.bytes.resize(self.bytes.len().max(HEAD_BYTES), 0);
+        self.bytes.resize(self.bytes.len().max(MAX_HEADER_BYTES), 0);
         put_bytes(&mut self.bytes, &write.bytes);
         let begin = self.bytes.len() - write.bytes.len();
-        set_moments(&mut self.bytes[begin..], &write.lifetimes, self.time_ms);
+        set_expiry_times(&mut self.bytes[begin..], &write.lifetimes, self.time_ms);
         self.count += 1;
     }
 
     /// Encoded size of the writes added so far, in bytes.
     pub fn len(&self) -> usize {
-        self.bytes.len().saturating_sub(HEAD_BYTES)
+        self.bytes.len().saturating_sub(MAX_HEADER_BYTES)
     }
 
     /// Whether no write has been added.
@@ -303,14 +303,14 @@ impl CommandBuilder {
 
     /// Returns the encoded command without copying the writes.
     pub fn finish(self) -> Bytes {
-        let mut head = Vec::with_capacity(HEAD_BYTES);
+        let mut head = Vec::with_capacity(MAX_HEADER_BYTES);
         put_u8(&mut head, COMMAND_VERSION);
         put_u64(&mut head, self.time_ms);
         put_varint_u64(&mut head, self.count);
         let mut bytes = self.bytes;
-        bytes.resize(bytes.len().max(HEAD_BYTES), 0);
-        let start = HEAD_BYTES - head.len();
-        bytes[start..HEAD_BYTES].copy_from_slice(&head);
+        bytes.resize(bytes.len().max(MAX_HEADER_BYTES), 0);
+        let start = MAX_HEADER_BYTES - head.len();
+        bytes[start..MAX_HEADER_BYTES].copy_from_slice(&head);
         Bytes::from(bytes).slice(start..)
     }
 }
@@ -322,7 +322,7 @@ pub fn cut() -> Bytes {
 
 /// Returns the command that upgrades the cluster to format version `level`.
 pub fn raise(level: u16) -> Bytes {
-    let mut write = vec![KIND_LEVEL];
+    let mut write = vec![KIND_UPGRADE];
     put_varint_u64(&mut write, u64::from(level));
     let mut builder = CommandBuilder::new(0);
     builder.add(&Write::plain(write));
@@ -385,7 +385,7 @@ impl<'a> Command<'a> {
 
     /// Returns the target format version if the command is an upgrade (see [`raise`]). An upgrade has no other writes.
     pub fn level(&self) -> Option<u16> {
-        let [[KIND_LEVEL, level @ ..]] = self.writes[..] else {
+        let [[KIND_UPGRADE, level @ ..]] = self.writes[..] else {
             return None;
         };
         let mut r = Reader::new(level);

@@ -15,8 +15,8 @@
 //!   fails, and the next 1, 3, 7, … 1023 entries are proposed without delay (exponential backoff).
 //! * After a wait times out, the crowd is capped at the number of writes that did arrive, so that an occasional writer
 //!   does not delay the others. A run of successful attempts raises the cap by an eighth and cancels one failure. The
-//!   run starts at [`STREAK`] attempts and gets longer with each timeout.
-//! * After [`FORGOTTEN`] without a completed entry, the crowd, the cap and the run length are reset. The backoff is
+//!   run starts at [`MIN_STREAK`] attempts and gets longer with each timeout.
+//! * After [`IDLE_RESET`] without a completed entry, the crowd, the cap and the run length are reset. The backoff is
 //!   kept.
 //!
 //! The goal is that of group commit or Nagle's algorithm, but the wait normally ends when the last expected write
@@ -29,20 +29,20 @@ pub(crate) const SMALLEST: usize = 4;
 /// Maximum wait for a batch. The timer's granularity can add another millisecond.
 pub(crate) const MOST: Duration = Duration::from_millis(1);
 /// Idle time after which the expected batch size is reset.
-const FORGOTTEN: Duration = Duration::from_millis(10);
+const IDLE_RESET: Duration = Duration::from_millis(10);
 /// Cap on the failure count, and thus on the backoff.
-const MOST_FAILURES: u32 = 10;
+const MAX_FAILURES: u32 = 10;
 /// Initial number of consecutive successful attempts that cancels one failure.
-const STREAK: u32 = 8;
+const MIN_STREAK: u32 = 8;
 /// Upper limit on the number of successes required to cancel a failure.
-const LONGEST_STREAK: u32 = 1024;
+const MAX_STREAK: u32 = 1024;
 
 /// State of the adaptive batching policy.
 #[derive(Debug)]
 pub(crate) struct Gather {
     /// Number of writes in in-flight entries.
-    on_the_way: usize,
-    crowd: usize,
+    in_flight: usize,
+    expected_batch: usize,
     /// Cap on the number of writes to wait for.
     most: usize,
     failures: u32,
@@ -51,19 +51,19 @@ pub(crate) struct Gather {
     /// Value of `streak` that cancels a failure.
     needed: u32,
     /// Entries to propose without delay before the next attempt.
-    pause: u32,
+    backoff_entries: u32,
 }
 
 impl Default for Gather {
     fn default() -> Self {
         Self {
-            on_the_way: 0,
-            crowd: 0,
+            in_flight: 0,
+            expected_batch: 0,
             most: usize::MAX,
             failures: 0,
             streak: 0,
-            needed: STREAK,
-            pause: 0,
+            needed: MIN_STREAK,
+            backoff_entries: 0,
         }
     }
 }
@@ -71,38 +71,40 @@ impl Default for Gather {
 impl Gather {
     /// Whether an entry may be proposed while another is in flight, given `queued` waiting writes.
     pub(crate) fn goes_beside_another(&self, queued: usize) -> bool {
-        self.pause > 0 || self.on_the_way + queued < SMALLEST
+        self.backoff_entries > 0 || self.in_flight + queued < SMALLEST
     }
 
     /// Returns how many writes to wait for and the maximum wait, or `None` to propose immediately. `idle` is the time
     /// since the last entry completed.
     pub(crate) fn wanted(&mut self, queued: usize, idle: Duration) -> Option<(usize, Duration)> {
-        if idle > FORGOTTEN {
-            (self.crowd, self.most, self.needed) = (0, usize::MAX, STREAK);
+        if idle > IDLE_RESET {
+            (self.expected_batch, self.most, self.needed) = (0, usize::MAX, MIN_STREAK);
         }
-        let crowd = self.crowd.min(self.most);
-        let is_wanted = self.pause == 0 && crowd >= SMALLEST && (1..crowd).contains(&queued);
-        is_wanted.then_some((crowd, MOST))
+        let expected_batch = self.expected_batch.min(self.most);
+        let is_wanted = self.backoff_entries == 0
+            && expected_batch >= SMALLEST
+            && (1..expected_batch).contains(&queued);
+        is_wanted.then_some((expected_batch, MOST))
     }
 
     /// Records that the wait timed out with only `queued` writes, which the caller proposes now.
     pub(crate) fn missed(&mut self, queued: usize) {
-        let crowd = self.crowd.min(self.most);
+        let expected_batch = self.expected_batch.min(self.most);
         self.most = queued;
         self.streak = 0;
-        self.needed = (self.needed * 4).min(LONGEST_STREAK);
-        if queued * 4 < crowd * 3 {
+        self.needed = (self.needed * 4).min(MAX_STREAK);
+        if queued * 4 < expected_batch * 3 {
             self.fail();
             // The delayed entry itself does not count toward the backoff.
-            self.pause += 1;
+            self.backoff_entries += 1;
         }
     }
 
     /// Records that an entry with `writes` writes is in flight. Pass the result to [`Self::done`].
     pub(crate) fn proposed(&mut self, writes: usize) -> Sent {
-        let is_attempt = self.pause == 0 && self.on_the_way == 0 && writes >= SMALLEST;
-        self.on_the_way += writes;
-        self.pause = self.pause.saturating_sub(1);
+        let is_attempt = self.backoff_entries == 0 && self.in_flight == 0 && writes >= SMALLEST;
+        self.in_flight += writes;
+        self.backoff_entries = self.backoff_entries.saturating_sub(1);
         Sent { writes, is_attempt }
     }
 
@@ -110,8 +112,8 @@ impl Gather {
     /// clients.
     pub(crate) fn done(&mut self, sent: Sent, queued: usize) {
         let Sent { writes, is_attempt } = sent;
-        self.on_the_way -= writes;
-        self.crowd = writes + queued;
+        self.in_flight -= writes;
+        self.expected_batch = writes + queued;
         if !is_attempt {
             return;
         }
@@ -121,7 +123,7 @@ impl Gather {
         self.streak += 1;
         if self.streak >= self.needed {
             self.streak = 0;
-            self.needed = (self.needed / 2).max(STREAK);
+            self.needed = (self.needed / 2).max(MIN_STREAK);
             self.failures = self.failures.saturating_sub(1);
             self.most = self.most.saturating_add(1 + self.most / 8);
         }
@@ -129,8 +131,8 @@ impl Gather {
 
     fn fail(&mut self) {
         self.streak = 0;
-        self.failures = (self.failures + 1).min(MOST_FAILURES);
-        self.pause = (1 << self.failures) - 1;
+        self.failures = (self.failures + 1).min(MAX_FAILURES);
+        self.backoff_entries = (1 << self.failures) - 1;
     }
 }
 
@@ -185,7 +187,7 @@ mod tests {
         end: Time,
     ) -> Run {
         let mut queue = Vec::new();
-        let mut on_the_way = VecDeque::<(Time, Sent, Vec<Time>)>::new();
+        let mut in_flight = VecDeque::<(Time, Sent, Vec<Time>)>::new();
         let mut returning = Vec::new();
         let mut run = Run {
             entries: 0,
@@ -194,7 +196,7 @@ mod tests {
         };
         let (mut holding, mut done) = (None, 0);
         for now in (0..end).step_by(10) {
-            while let Some((_, sent, writes)) = on_the_way.pop_front_if(|(at, ..)| *at <= now) {
+            while let Some((_, sent, writes)) = in_flight.pop_front_if(|(at, ..)| *at <= now) {
                 gather.done(sent, queue.len());
                 done = now;
                 for came in writes {
@@ -211,28 +213,28 @@ mod tests {
                 true => 1,
                 false => IN_FLIGHT,
             };
-            if queued == 0 || on_the_way.len() >= most {
+            if queued == 0 || in_flight.len() >= most {
                 continue;
             }
             match holding {
                 None => {
                     let idle = Duration::from_micros(now - done);
                     let wanted = gather.wanted(queued, idle).filter(|_| may_gather);
-                    if let Some((crowd, most)) = wanted {
+                    if let Some((expected_batch, most)) = wanted {
                         run.held += 1;
                         // Worst case for a timer with millisecond granularity.
-                        holding = Some((crowd, now + 2 * most.as_micros() as Time));
+                        holding = Some((expected_batch, now + 2 * most.as_micros() as Time));
                         continue;
                     }
                 }
-                Some((crowd, until)) if queued < crowd && now < until => continue,
-                Some((crowd, _)) if queued < crowd => gather.missed(queued),
+                Some((expected_batch, until)) if queued < expected_batch && now < until => continue,
+                Some((expected_batch, _)) if queued < expected_batch => gather.missed(queued),
                 Some(_) => {}
             }
             holding = None;
             let sent = gather.proposed(queued);
             run.entries += 1;
-            on_the_way.push_back((now + ENTRY, sent, std::mem::take(&mut queue)));
+            in_flight.push_back((now + ENTRY, sent, std::mem::take(&mut queue)));
         }
         run
     }
@@ -403,7 +405,7 @@ mod tests {
         send(&mut gather, 11);
         assert!(gather.goes_beside_another(5), "one entry as it comes");
         send(&mut gather, 5);
-        for _ in 0..4 * STREAK {
+        for _ in 0..4 * MIN_STREAK {
             send(&mut gather, 16);
             assert!(!gather.goes_beside_another(5));
         }
@@ -412,7 +414,7 @@ mod tests {
         gather.missed(10);
         assert!(!gather.goes_beside_another(5));
         assert_eq!(gather.wanted(1, now), Some((10, MOST)));
-        for _ in 1..8 * STREAK {
+        for _ in 1..8 * MIN_STREAK {
             send(&mut gather, 16);
             assert_eq!(gather.wanted(1, now), Some((10, MOST)));
         }
@@ -421,7 +423,7 @@ mod tests {
         while gather.goes_beside_another(5) {
             send(&mut gather, 16);
         }
-        assert_eq!(gather.wanted(1, FORGOTTEN + MOST), None);
+        assert_eq!(gather.wanted(1, IDLE_RESET + MOST), None);
         assert_eq!(gather.wanted(1, now), None);
         send(&mut gather, 20);
         assert_eq!(gather.wanted(1, now), Some((20, MOST)));

@@ -23,10 +23,10 @@ use parking_lot::Mutex;
 const FILE: &str = "LAG";
 const MAGIC: &[u8; 8] = b"FIRN-LAG";
 const VERSION: u32 = 1;
-/// The file is rewritten when the offset grows by more than `STEP_MS`, or shrinks by more than both `STEP_MS` and
-/// 1/`PART` of its value.
-const STEP_MS: u64 = 100;
-const PART: u64 = 64;
+/// The file is rewritten when the offset grows by more than `MIN_CHANGE_MS`, or shrinks by more than both
+/// `MIN_CHANGE_MS` and 1/`SHRINK_DIVISOR` of its value.
+const MIN_CHANGE_MS: u64 = 100;
+const SHRINK_DIVISOR: u64 = 64;
 
 /// The saved offset between the wall clock and cluster time.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Lag {
     pub(crate) fn has_changed(&self, wall_ms: u64, time_ms: u64) -> bool {
         let lag = wall_ms.saturating_sub(time_ms);
         let kept = self.kept_ms.load(Ordering::Relaxed);
-        lag > kept + STEP_MS || lag + STEP_MS.max(kept / PART) < kept
+        lag > kept + MIN_CHANGE_MS || lag + MIN_CHANGE_MS.max(kept / SHRINK_DIVISOR) < kept
     }
 
     /// Saves the current offset durably. On error the previous offset stays in effect.

@@ -78,9 +78,10 @@ const RECORD_TRUNCATE: u8 = 18;
 
 const RECORD_VERSION: u8 = 1;
 
-/// On a full disk, the log reserves `KEPT_BYTES` or 1/`KEPT_PART` of a segment, whichever is less, for votes and marks.
-const KEPT_BYTES: u64 = 64 << 10;
-const KEPT_PART: u64 = 8;
+/// On a full disk, the log reserves `RESERVE_BYTES` or 1/`RESERVE_DIVISOR` of a segment, whichever is less, for votes
+/// and marks.
+const RESERVE_BYTES: u64 = 64 << 10;
+const RESERVE_DIVISOR: u64 = 8;
 
 /// Approximate maximum bytes of entries in one WAL append.
 const APPEND_BYTES: u64 = 64 << 20;
@@ -149,7 +150,7 @@ struct Committed {
 
 impl Committed {
     /// Advances the mark. Only one thread calls this at a time, and neither field ever decreases.
-    fn note(&self, committed: Option<LogId>) {
+    fn advance(&self, committed: Option<LogId>) {
         if let Some(id) = committed {
             // Store the index first, so that a reader that sees the term also sees an index committed in that term.
             self.index.fetch_max(id.index, Ordering::AcqRel);
@@ -320,7 +321,7 @@ impl LogStore {
             log.sync_to(end)?;
         }
         let committed = Committed::default();
-        committed.note(index.committed);
+        committed.advance(index.committed);
         let behind = Behind::new(log.synced());
         let store = Self {
             shared: Arc::new(Shared {
@@ -385,7 +386,7 @@ impl LogStore {
     /// Whether `bytes` fit in the space that the log has already allocated, leaving a reserve for votes and marks. Does
     /// not block: returns `None` during a background write.
     pub fn fits(&self, bytes: u64) -> Option<bool> {
-        let kept = (self.shared.segment_bytes / KEPT_PART).min(KEPT_BYTES);
+        let kept = (self.shared.segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES);
         let is_writing = self.shared.inner.lock().behind.is_writing();
         (!is_writing).then(|| self.shared.log.fits(std::iter::once(bytes), kept))
     }
@@ -440,7 +441,7 @@ impl LogStore {
 
     /// Updates the commit mark. It is written to disk with the next append.
     pub fn set_committed(&self, committed: Option<LogId>) {
-        self.shared.committed.note(committed);
+        self.shared.committed.advance(committed);
         let mut inner = self.shared.inner.lock();
         if inner.index.committed != committed {
             inner.index.committed = committed;
@@ -455,7 +456,7 @@ impl LogStore {
         let mut flushed = Some(early(flushed));
         loop {
             let mut inner = self.shared.inner.lock();
-            let mut piece = self.shared.take_some(&mut inner, &mut entries)?;
+            let mut piece = self.shared.next_batch(&mut inner, &mut entries)?;
             if entries.peek().is_none()
                 && let Some(flushed) = flushed.take()
             {
@@ -531,8 +532,8 @@ impl LogStore {
         let mut entries = Vec::with_capacity(found.len());
         for found in found {
             match found {
-                Found::Cached(entry) => entries.push(entry),
-                Found::At(id, slot) => match self.shared.read(id, slot) {
+                EntryLocation::Cached(entry) => entries.push(entry),
+                EntryLocation::At(id, slot) => match self.shared.read(id, slot) {
                     Ok(entry) => entries.push(entry),
                     // The entry was purged or truncated concurrently, and its segment may have been reused.
                     Err(_) if !self.shared.has(id, slot) => break,
@@ -636,7 +637,7 @@ impl LogStore {
 }
 
 /// An entry from the cache, or its location on disk.
-enum Found {
+enum EntryLocation {
     Cached(Entry),
     At(LogId, Slot),
 }
@@ -662,7 +663,7 @@ impl Inner {
     }
 
     /// Locates the entries for [`LogStore::entries`].
-    fn find(&self, start: u64, end: u64, most_bytes: usize) -> Vec<Found> {
+    fn find(&self, start: u64, end: u64, most_bytes: usize) -> Vec<EntryLocation> {
         let mut found = Vec::new();
         let mut bytes = 0;
         for index in start.max(self.index.first)..end {
@@ -675,8 +676,8 @@ impl Inner {
             }
             let term = slot.term;
             found.push(match self.index.cached(index) {
-                Some(entry) => Found::Cached(entry.clone()),
-                None => Found::At(LogId { term, index }, slot),
+                Some(entry) => EntryLocation::Cached(entry.clone()),
+                None => EntryLocation::At(LogId { term, index }, slot),
             });
         }
         found
@@ -692,7 +693,7 @@ impl Shared {
 
     /// Takes the entries for one WAL append, preceded by a state record if the commit mark is pending. Adds them to the
     /// index, which makes them readable.
-    fn take_some(
+    fn next_batch(
         &self,
         inner: &mut Inner,
         entries: &mut std::iter::Peekable<std::vec::IntoIter<Entry>>,

@@ -310,7 +310,7 @@ fn get_time(r: &mut Reader<'_>) -> Option<Option<u64>> {
 }
 
 /// Encodes writes, each followed by its possibly empty list of TTLs.
-fn put_living(out: &mut Vec<u8>, writes: &[Write]) {
+fn put_writes_with_ttls(out: &mut Vec<u8>, writes: &[Write]) {
     put_varint_u64(out, writes.len() as u64);
     for write in writes {
         put_bytes(out, write.as_bytes());
@@ -322,7 +322,7 @@ fn put_living(out: &mut Vec<u8>, writes: &[Write]) {
     }
 }
 
-fn get_living(whole: &Bytes, r: &mut Reader<'_>) -> Option<Vec<(Bytes, Vec<Lifetime>)>> {
+fn get_writes_with_ttls(whole: &Bytes, r: &mut Reader<'_>) -> Option<Vec<(Bytes, Vec<Lifetime>)>> {
     let mut writes = Vec::new();
     for _ in 0..r.varint_u64()? {
         let bytes = slice_of(whole, r.bytes()?);
@@ -503,7 +503,7 @@ impl Request {
             Self::ReadIndex => begin(5),
             Self::Propose(writes) if writes.iter().any(|w| !w.lifetimes().is_empty()) => {
                 let mut out = begin(13);
-                put_living(&mut out, writes);
+                put_writes_with_ttls(&mut out, writes);
                 out
             }
             Self::Propose(writes) => {
@@ -651,7 +651,7 @@ impl Request {
                 Some(Self::Here(r.varint_u64()?, Member::get(r)?))
             }),
             13 => {
-                let parts = decode_all(WHAT, body, |r| get_living(bytes, r))?;
+                let parts = decode_all(WHAT, body, |r| get_writes_with_ttls(bytes, r))?;
                 let write = |(bytes, lifetimes)| Write::from_bytes(bytes, lifetimes);
                 let writes: Result<_, _> = parts.into_iter().map(write).collect();
                 Ok(Self::Propose(writes?))

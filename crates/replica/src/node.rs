@@ -120,9 +120,9 @@ pub const PROMOTION_LAG: u64 = 1000;
 /// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
 /// the maximum election timeout. The silence is long enough for the followers that it still reaches to let its lease
 /// expire and hold an election.
-const STILL_ROUNDS: u32 = 6;
+const SILENT_ROUNDS: u32 = 6;
 /// Rounds without a quorum after which a leader stops reporting itself as the leader.
-const ALONE_ROUNDS: u32 = 2;
+const ISOLATED_ROUNDS: u32 = 2;
 /// Interval of log maintenance, and of checks for shutdown and loss of leadership.
 const UPKEEP: Duration = Duration::from_secs(1);
 /// The leader checks for reclaimable space once in this many [`UPKEEP`] intervals.
@@ -131,8 +131,8 @@ const SPACE_ROUNDS: u32 = 5;
 const SNAPSHOT_ROUNDS: u32 = 60;
 /// Initial and maximum backoff before retrying a write or read that found no leader. A new leader ends the backoff
 /// early.
-const RETRY_FIRST: Duration = Duration::from_millis(10);
-const RETRY_MOST: Duration = Duration::from_millis(200);
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Options for starting a node.
 #[derive(Clone)]
@@ -258,7 +258,7 @@ pub struct Counts {
 }
 
 #[derive(Debug, Default)]
-struct Tallies {
+struct Counters {
     entries: AtomicU64,
     writes: AtomicU64,
     forwarded: AtomicU64,
@@ -295,10 +295,10 @@ struct Inner {
     promised_until: Option<LocalInstant>,
     is_closed: AtomicBool,
     /// Whether this node is the leader but has lost contact with its quorum.
-    is_alone: AtomicBool,
+    is_isolated: AtomicBool,
     attention: Attention,
     room: Room,
-    tallies: Tallies,
+    tallies: Counters,
 }
 
 /// Handle to a running node. Clones are cheap and share the node, which runs until [`Node::shutdown`].
@@ -435,18 +435,18 @@ impl Node {
                 time_stuck: Mutex::default(),
                 promised_until,
                 is_closed: AtomicBool::new(false),
-                is_alone: AtomicBool::new(false),
+                is_isolated: AtomicBool::new(false),
                 attention: Attention::default(),
                 room: Room::default(),
-                tallies: Tallies::default(),
+                tallies: Counters::default(),
             }),
         };
         let inner = &node.inner;
         inner.spawn(writes::propose(Arc::clone(inner)));
-        inner.spawn(answer_reads(Arc::clone(inner)));
-        inner.spawn(keep_up(Arc::clone(inner), sending));
-        inner.spawn(keep_still(Arc::clone(inner), is_still));
-        inner.spawn(welcome_back(Arc::clone(inner), returned));
+        inner.spawn(serve_read_indexes(Arc::clone(inner)));
+        inner.spawn(run_maintenance(Arc::clone(inner), sending));
+        inner.spawn(silence_isolated_leader(Arc::clone(inner), is_still));
+        inner.spawn(reset_backoffs(Arc::clone(inner), returned));
         inner.spawn(attention::listen(Arc::clone(inner)));
         inner.spawn(room::look_after_room(Arc::clone(inner)));
         inner.spawn(refill::refill(Arc::clone(inner)));
@@ -668,7 +668,7 @@ impl Node {
         // The last attempt's error. Set only during the backoff.
         let refused = Mutex::new(None);
         let tries = async {
-            let mut pause = RETRY_FIRST;
+            let mut pause = MIN_BACKOFF;
             loop {
                 *refused.lock() = None;
                 let before = self.inner.term_and_leader();
@@ -676,14 +676,14 @@ impl Node {
                     Err(error @ (Error::NotLeader { .. } | Error::NoQuorum))
                         if !self.inner.is_closed.load(Ordering::Acquire) =>
                     {
-                        if self.inner.is_alone.load(Ordering::Relaxed) {
+                        if self.inner.is_isolated.load(Ordering::Relaxed) {
                             // This node is partitioned, and the other side may already have a leader. Fail fast.
                             return Err(error);
                         }
                         *refused.lock() = Some(error);
                         // A new leader ends the backoff early.
                         let _ = timeout(pause, self.inner.new_leader(before)).await;
-                        pause = (pause * 2).min(RETRY_MOST);
+                        pause = (pause * 2).min(MAX_BACKOFF);
                     }
                     result => return result,
                 }
@@ -732,7 +732,7 @@ impl Inner {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            Some(id) if id == self.id && self.is_alone.load(Ordering::Relaxed) => Leader::Alone,
+            Some(id) if id == self.id && self.is_isolated.load(Ordering::Relaxed) => Leader::Alone,
             Some(id) if id == self.id => Leader::Me,
             Some(id) => match metrics.membership_config.get_node(&id) {
                 Some(member) => Leader::Other(Peer {
@@ -852,7 +852,7 @@ impl Inner {
         }
     }
 
-    async fn ask_leader_for_index(&self, leader: &Peer) -> Result<u64> {
+    async fn request_read_index(&self, leader: &Peer) -> Result<u64> {
         let request = Request::ReadIndex.encode().into();
         let timeout = self.options.timing.election_max * 2;
         let call = self
@@ -916,7 +916,7 @@ impl Inner {
                 Err(error) => Answer::Refused(refusal(error)),
             },
             Request::SnapshotOffer { vote, meta, files } => {
-                if let Some(other) = self.follows_other(vote) {
+                if let Some(other) = self.higher_vote(vote) {
                     return Answer::Installed(other);
                 }
                 let (own, _) = self.machine.dirs();
@@ -967,7 +967,7 @@ impl Inner {
     }
 
     /// Returns this node's vote if it is higher than `offered`.
-    fn follows_other(&self, offered: Vote) -> Option<Vote> {
+    fn higher_vote(&self, offered: Vote) -> Option<Vote> {
         let current = self.raft.metrics().borrow_watched().vote;
         (current > raft_vote(offered)).then(|| vote(&current))
     }
@@ -975,7 +975,7 @@ impl Inner {
     /// Steps down after a failed leadership transfer. A leader stops sending heartbeats once it starts a transfer. If
     /// the target is down or lacks an entry, no node takes over, and this one must become a follower before it can
     /// campaign again.
-    async fn give_up_lead(&self) {
+    async fn step_down_after_transfer(&self) {
         let status = self.status();
         let has_handed_over = self.handed_over.load(Ordering::Acquire) >= status.term;
         let other = status.voters().into_iter().find(|id| *id != self.id);
@@ -1098,7 +1098,7 @@ impl Inner {
 }
 
 /// Task that serves read-index requests. One quorum round, or one request to the leader, serves all queued reads.
-async fn answer_reads(inner: Arc<Inner>) {
+async fn serve_read_indexes(inner: Arc<Inner>) {
     while inner.reads.some(&inner.is_closed).await.is_some() {
         let waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
         let (result, passed_on) = match inner.leader() {
@@ -1107,7 +1107,7 @@ async fn answer_reads(inner: Arc<Inner>) {
                 refused => (refused, false),
             },
             Leader::Other(peer) if waiting.iter().any(|read| !read.is_forwarded) => {
-                (inner.ask_leader_for_index(&peer).await, true)
+                (inner.request_read_index(&peer).await, true)
             }
             Leader::Other(peer) => {
                 let leader = Some(peer.id);
@@ -1131,7 +1131,7 @@ async fn answer_reads(inner: Arc<Inner>) {
 }
 
 /// Task that resets the replication backoff of followers that are reachable again.
-async fn welcome_back(inner: Arc<Inner>, returned: Arc<Returned>) {
+async fn reset_backoffs(inner: Arc<Inner>, returned: Arc<Returned>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         // Wake up periodically to notice shutdown.
         let Ok(nodes) = timeout(UPKEEP, returned.some()).await else {
@@ -1145,7 +1145,7 @@ async fn welcome_back(inner: Arc<Inner>, returned: Arc<Returned>) {
 
 /// Task that periodically silences a leader that has lost its quorum. Followers that still hear the leader would
 /// otherwise never elect a new one. openraft pauses only heartbeats, but replicated entries suppress elections too.
-async fn keep_still(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
+async fn silence_isolated_leader(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
     let mut unheard = 0_u32;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(inner.options.timing.election_max / 2).await;
@@ -1154,22 +1154,22 @@ async fn keep_still(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
             false => 0,
         };
         // Allow a few rounds, since a new leader may not have any responses yet.
-        let is_alone = unheard >= ALONE_ROUNDS;
-        if inner.is_alone.swap(is_alone, Ordering::Relaxed) != is_alone {
+        let is_isolated = unheard >= ISOLATED_ROUNDS;
+        if inner.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated {
             // Wake queued writes and reads so that they see the change.
             inner.writes.wake();
             inner.reads.came.notify_one();
         }
-        if is_alone {
-            inner.give_up_lead().await;
+        if is_isolated {
+            inner.step_down_after_transfer().await;
         }
-        let phase = unheard / STILL_ROUNDS;
+        let phase = unheard / SILENT_ROUNDS;
         is_still.store(phase % 2 == 1, Ordering::Relaxed);
     }
 }
 
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
-async fn keep_up(inner: Arc<Inner>, sending: Arc<Sending>) {
+async fn run_maintenance(inner: Arc<Inner>, sending: Arc<Sending>) {
     let (mut half_way, mut unsent) = (None, 0_u32);
     let mut rounds = 0_u32;
     let options = &inner.options;
@@ -1313,7 +1313,7 @@ impl Replicator for Node {
 
     fn status(&self) -> Status {
         let mut status = self.inner.status();
-        if status.role == Role::Leader && self.inner.is_alone.load(Ordering::Relaxed) {
+        if status.role == Role::Leader && self.inner.is_isolated.load(Ordering::Relaxed) {
             (status.role, status.leader) = (Role::Candidate, None);
         }
         status

@@ -37,7 +37,7 @@ struct State {
     waiting: Vec<Waker>,
     tasks: Vec<AbortHandle>,
     /// Length of `tasks` at which finished tasks are next pruned.
-    look_at: usize,
+    prune_at: usize,
 }
 
 /// Pauses or kills a simulated node's tasks, and sets its clock rate.
@@ -123,9 +123,9 @@ impl Pace {
         if state.has_ended {
             task.abort();
         } else {
-            if state.tasks.len() >= state.look_at {
+            if state.tasks.len() >= state.prune_at {
                 state.tasks.retain(|task| !task.is_finished());
-                state.look_at = 2 * state.tasks.len() + 64;
+                state.prune_at = 2 * state.tasks.len() + 64;
             }
             state.tasks.push(task.abort_handle());
         }

@@ -26,7 +26,7 @@ pub(crate) const NEARING: i64 = 32;
 type Micros = i64;
 
 /// One day. A gap this large means that the wall clocks were not yet set when cluster time started.
-const UNSET: Micros = 24 * 3_600_000_000;
+const STEP_THRESHOLD: Micros = 24 * 3_600_000_000;
 
 fn micros(duration: Duration) -> Micros {
     Micros::try_from(duration.as_micros()).unwrap_or(Micros::MAX)
@@ -128,7 +128,7 @@ impl ClusterTime {
         let told = told.map(|(time, then)| time.saturating_add(at.saturating_sub(then)));
         let begin = told.max().or_else(|| {
             // Of two middle values take the earlier, which expires nothing early.
-            middle(opinions, Micros::MIN).map(|wall| wall.saturating_add(at))
+            median(opinions, Micros::MIN).map(|wall| wall.saturating_add(at))
         });
         if let Some(begin) = begin {
             self.state.lock().set(begin, at);
@@ -153,9 +153,9 @@ impl ClusterTime {
         let mut state = self.state.lock();
         let Some(now) = state.now(at) else { return };
         let ahead = now.saturating_sub(at);
-        if let Some(wall) = middle(opinions, ahead) {
+        if let Some(wall) = median(opinions, ahead) {
             let gap = wall.saturating_sub(ahead);
-            if gap >= UNSET && !may_expire {
+            if gap >= STEP_THRESHOLD && !may_expire {
                 state.set(now.saturating_add(gap), at);
                 return;
             }
@@ -166,7 +166,7 @@ impl ClusterTime {
 }
 
 /// The median wall clock. With an even number of samples, `wanted` clamped between the two middle values.
-fn middle(opinions: &[Opinion], wanted: Micros) -> Option<Micros> {
+fn median(opinions: &[Opinion], wanted: Micros) -> Option<Micros> {
     let mut walls: Vec<Micros> = opinions.iter().map(|opinion| opinion.wall).collect();
     walls.sort_unstable();
     let low = *walls.get(walls.len().checked_sub(1)? / 2)?;

@@ -30,7 +30,7 @@ const PAIR: [&str; 2] = ["pair.a", "pair.b"];
 
 /// A counter value that a client observed.
 #[derive(Clone, Copy, Debug)]
-struct Told {
+struct Observation {
     number: i64,
     begin: Instant,
     end: Instant,
@@ -42,17 +42,17 @@ struct Told {
 #[derive(Debug, Default)]
 pub struct Story {
     /// Observations by counter key.
-    told: BTreeMap<String, Vec<Told>>,
+    told: BTreeMap<String, Vec<Observation>>,
     wrong: Vec<String>,
 }
 
 impl Story {
-    fn tell(&mut self, key: &str, told: Told) {
+    fn record(&mut self, key: &str, told: Observation) {
         self.told.entry(key.to_owned()).or_default().push(told);
     }
 
     /// Checks the history and returns up to five violations.
-    fn judge(mut self) -> Vec<String> {
+    fn check_history(mut self) -> Vec<String> {
         for (key, told) in &mut self.told {
             told.sort_by_key(|told| told.number);
             for (at, low) in told.iter().enumerate() {
@@ -85,7 +85,7 @@ impl Callers {
     pub fn start(door: &Arc<Mutex<Paces>>, seed: u64, clients: u64) -> Self {
         let mut callers = Self::default();
         for number in 0..clients {
-            let one = One {
+            let one = Client {
                 rng: Rng::new(seed ^ number),
                 door: Arc::clone(door),
                 story: Arc::clone(&callers.story),
@@ -103,11 +103,11 @@ impl Callers {
             // The panic hook records panics.
             let _ = task.await;
         }
-        std::mem::take(&mut *self.story.lock()).judge()
+        std::mem::take(&mut *self.story.lock()).check_history()
     }
 }
 
-struct One {
+struct Client {
     rng: Rng,
     door: Arc<Mutex<Paces>>,
     story: Arc<Mutex<Story>>,
@@ -172,7 +172,7 @@ async fn batch(service: &Service) -> Option<i64> {
     written.ok().map(|_| next)
 }
 
-impl One {
+impl Client {
     async fn run(mut self, is_over: Arc<AtomicBool>) {
         while !is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(10, 150))).await;
@@ -194,9 +194,9 @@ impl One {
             match done {
                 Ok(told) => {
                     for (key, number, is_read) in told {
-                        story.tell(
+                        story.record(
                             key,
-                            Told {
+                            Observation {
                                 number,
                                 begin,
                                 end,
@@ -257,7 +257,7 @@ mod tests {
     fn numbers_told_twice_or_backwards_are_found() {
         let zero = Instant::now();
         let at = |seconds| zero + Duration::from_secs(seconds);
-        let told = |number, begin, is_read| Told {
+        let told = |number, begin, is_read| Observation {
             number,
             begin: at(begin),
             end: at(begin + 1),
@@ -272,9 +272,9 @@ mod tests {
             (told(6, 0, true), 0),
         ] {
             let mut story = Story::default();
-            story.tell("count", told(7, 0, false));
-            story.tell("count", second);
-            assert_eq!(story.judge().len(), wrong, "{second:?}");
+            story.record("count", told(7, 0, false));
+            story.record("count", second);
+            assert_eq!(story.check_history().len(), wrong, "{second:?}");
         }
     }
 }

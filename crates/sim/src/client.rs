@@ -146,10 +146,10 @@ struct Client {
 }
 
 /// The result of a read: index within the object, value and version of each key found.
-type Found = Vec<(u8, Vec<u8>, SeqNo)>;
+type ReadResult = Vec<(u8, Vec<u8>, SeqNo)>;
 
 /// The outcome of a request.
-enum Told<T> {
+enum WriteOutcome<T> {
     Done(T),
     /// The request was rejected and had no effect.
     Refused,
@@ -183,7 +183,7 @@ impl Client {
     async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &mut self,
         work: impl FnOnce(Node) -> F,
-    ) -> Told<T> {
+    ) -> WriteOutcome<T> {
         let chosen = {
             let door = self.door.lock();
             let at = self.rng.index(door.len());
@@ -191,22 +191,22 @@ impl Client {
         };
         let Some(Served { pace, node, .. }) = chosen else {
             sleep(Duration::from_millis(20)).await;
-            return Told::Refused;
+            return WriteOutcome::Refused;
         };
         let task = pace.spawn(work(node));
         let result = timeout(self.settings.patience, task).await;
         let history = &mut *self.history.lock();
         let (told, code) = match result {
-            Ok(Ok(Ok(done))) => (Told::Done(done), 0),
-            Ok(Ok(Err(error))) if is_refusal(&error) => (Told::Refused, 1),
-            Ok(Ok(Err(_)) | Err(_)) | Err(_) => (Told::Unknown, 2),
+            Ok(Ok(Ok(done))) => (WriteOutcome::Done(done), 0),
+            Ok(Ok(Err(error))) if is_refusal(&error) => (WriteOutcome::Refused, 1),
+            Ok(Ok(Err(_)) | Err(_)) | Err(_) => (WriteOutcome::Unknown, 2),
         };
         history.counts.refused += u64::from(code == 1);
         self.net.note(&[code], 1 << 40);
         told
     }
 
-    async fn read(&mut self, object: Object, parts: u8) -> Option<(u64, u64, Found)> {
+    async fn read(&mut self, object: Object, parts: u8) -> Option<(u64, u64, ReadResult)> {
         let is_lease = self.rng.below(10) < self.settings.leases_in_ten;
         let level = match is_lease {
             true => ReadLevel::Lease,
@@ -227,7 +227,7 @@ impl Client {
             node.confirm_lease(&point).await?;
             Ok((found, point.index))
         });
-        let Told::Done((found, index)) = read.await else {
+        let WriteOutcome::Done((found, index)) = read.await else {
             return None;
         };
         let history = &mut *self.history.lock();
@@ -286,15 +286,15 @@ impl Client {
             .await;
         let history = &mut *self.history.lock();
         let written = match told {
-            Told::Done(written) => written,
-            Told::Refused => {
+            WriteOutcome::Done(written) => written,
+            WriteOutcome::Refused => {
                 let values = writes.iter().map(|(_, value)| *value);
                 values
                     .filter(|&value| value != 0)
                     .for_each(|value| history.refuse(value));
                 return None;
             }
-            Told::Unknown => {
+            WriteOutcome::Unknown => {
                 history.counts.unknown += 1;
                 return Some((begin, None, None));
             }
@@ -448,7 +448,7 @@ impl Client {
     }
 }
 
-fn read_all(db: &Db, object: Object, parts: u8) -> firn_engine::Result<Found> {
+fn read_all(db: &Db, object: Object, parts: u8) -> firn_engine::Result<ReadResult> {
     let namespace = db.default_namespace();
     if parts == 1 {
         let entry = db.get_entry(&namespace, &object.key(0))?;

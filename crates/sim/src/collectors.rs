@@ -23,9 +23,9 @@ use crate::lincheck::{Call, Model, Value, Verdict, check};
 
 /// How long each collection is used. Short histories are fast to check.
 const EPOCH: Duration = Duration::from_millis(1_500);
-const MOST_STEPS: u64 = 300_000;
+const MAX_STEPS: u64 = 300_000;
 /// The hidden namespaces for subkeys and cached replies. A real server creates them itself on its blocking pool.
-const PLACES: [&str; 2] = ["\u{1}rows/0", "\u{1}answers"];
+const HIDDEN_NAMESPACES: [&str; 2] = ["\u{1}rows/0", "\u{1}answers"];
 
 /// Two lists between which elements are moved.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,24 +118,24 @@ impl Model for Scores {
 
 /// The history of operations, by epoch.
 #[derive(Debug, Default)]
-struct Story {
+struct CollectionHistory {
     lists: BTreeMap<u64, Vec<Call<Lists>>>,
     scores: BTreeMap<u64, Vec<Call<Scores>>>,
     wrong: Vec<String>,
 }
 
-impl Story {
-    fn judge(mut self) -> Vec<String> {
+impl CollectionHistory {
+    fn check_history(mut self) -> Vec<String> {
         let mut note = |what: &str, epoch: u64, verdict: Verdict| {
             if let Verdict::Violation(text) = verdict {
                 self.wrong.push(format!("{what} of epoch {epoch}: {text}"));
             }
         };
         for (epoch, calls) in &self.lists {
-            note("lists", *epoch, check::<Lists>(calls, MOST_STEPS));
+            note("lists", *epoch, check::<Lists>(calls, MAX_STEPS));
         }
         for (epoch, calls) in &self.scores {
-            note("scores", *epoch, check::<Scores>(calls, MOST_STEPS));
+            note("scores", *epoch, check::<Scores>(calls, MAX_STEPS));
         }
         self.wrong
     }
@@ -144,7 +144,7 @@ impl Story {
 /// State shared by all clients.
 #[derive(Debug, Default)]
 struct Shared {
-    story: Mutex<Story>,
+    story: Mutex<CollectionHistory>,
     /// A logical clock that gives each event a unique timestamp.
     ticks: AtomicU64,
     is_over: AtomicBool,
@@ -169,7 +169,7 @@ impl Collectors {
     pub fn start(door: &Arc<Mutex<Paces>>, seed: u64, clients: u64) -> Self {
         let mut all = Self::default();
         for number in 0..clients {
-            let one = One {
+            let one = Client {
                 rng: Rng::new(seed ^ number),
                 door: Arc::clone(door),
                 shared: Arc::clone(&all.shared),
@@ -189,11 +189,11 @@ impl Collectors {
             // The panic hook records panics.
             let _ = task.await;
         }
-        std::mem::take(&mut *self.shared.story.lock()).judge()
+        std::mem::take(&mut *self.shared.story.lock()).check_history()
     }
 }
 
-struct One {
+struct Client {
     rng: Rng,
     door: Arc<Mutex<Paces>>,
     shared: Arc<Shared>,
@@ -204,9 +204,9 @@ struct One {
 }
 
 /// Creates the hidden namespaces, then raises the format version. Returns whether both succeeded.
-async fn raise(served: &Served) -> bool {
+async fn upgrade_cluster(served: &Served) -> bool {
     let node = &served.node;
-    for name in PLACES {
+    for name in HIDDEN_NAMESPACES {
         if node.propose(Write::create_namespace(name)).await.is_err() {
             return false;
         }
@@ -252,7 +252,7 @@ fn members(reply: &Reply) -> Option<Vec<(u8, i64)>> {
     }
 }
 
-impl One {
+impl Client {
     async fn run(mut self, is_first: bool) {
         while !self.shared.is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(5, 80))).await;
@@ -269,7 +269,7 @@ impl One {
                         served
                             .pace
                             .clone()
-                            .spawn(async move { raise(&served).await })
+                            .spawn(async move { upgrade_cluster(&served).await })
                     };
                     let raised = timeout(Duration::from_secs(4), raised).await;
                     let is_raised = matches!(raised, Ok(Ok(true)));
@@ -300,7 +300,7 @@ impl One {
         }
     }
 
-    fn strange(&self, words: &[String], reply: &Reply) {
+    fn unexpected_reply(&self, words: &[String], reply: &Reply) {
         let mut story = self.shared.story.lock();
         story.wrong.push(format!("{words:?} returned {reply:?}"));
     }
@@ -343,7 +343,7 @@ impl One {
                 let mut story = self.shared.story.lock();
                 story.lists.entry(epoch).or_default().push(call);
             }
-            (None, Some(reply)) => self.strange(&words, &reply),
+            (None, Some(reply)) => self.unexpected_reply(&words, &reply),
             (None, None) => {}
         }
     }
@@ -376,7 +376,7 @@ impl One {
                 let mut story = self.shared.story.lock();
                 story.scores.entry(epoch).or_default().push(call);
             }
-            (None, Some(reply)) => self.strange(&words, &reply),
+            (None, Some(reply)) => self.unexpected_reply(&words, &reply),
             (None, None) => {}
         }
     }
@@ -395,7 +395,7 @@ mod tests {
                 op: op.clone(),
             })
             .collect();
-        check::<M>(&calls, MOST_STEPS) == Verdict::Linearizable
+        check::<M>(&calls, MAX_STEPS) == Verdict::Linearizable
     }
 
     #[test]

@@ -15,9 +15,9 @@ use tokio::time::sleep;
 pub struct Workers {
     stepper: Stepper,
     clock: Arc<dyn Clock>,
-    came: Notify,
+    submitted: Notify,
     /// Maximum delay before each step, in milliseconds.
-    most_ms: Arc<AtomicU64>,
+    max_delay_ms: Arc<AtomicU64>,
 }
 
 impl fmt::Debug for Workers {
@@ -27,13 +27,13 @@ impl fmt::Debug for Workers {
 }
 
 impl Workers {
-    /// Creates an executor that orders jobs by `seed` and delays each step by up to `most_ms` milliseconds.
-    pub fn new(seed: u64, clock: Arc<dyn Clock>, most_ms: Arc<AtomicU64>) -> Arc<Self> {
+    /// Creates an executor that orders jobs by `seed` and delays each step by up to `max_delay_ms` milliseconds.
+    pub fn new(seed: u64, clock: Arc<dyn Clock>, max_delay_ms: Arc<AtomicU64>) -> Arc<Self> {
         Arc::new(Self {
             stepper: Stepper::new(seed, Arc::clone(&clock)),
             clock,
-            came: Notify::new(),
-            most_ms,
+            submitted: Notify::new(),
+            max_delay_ms,
         })
     }
 
@@ -42,16 +42,16 @@ impl Workers {
         let mut rng = Rng::new(seed);
         loop {
             let Some(due) = self.stepper.next_due() else {
-                self.came.notified().await;
+                self.submitted.notified().await;
                 continue;
             };
             let wait = due.saturating_sub(self.clock.monotonic());
             if !wait.is_zero() {
                 // Wake up early if a job is submitted, because it may be due sooner.
-                let _ = tokio::time::timeout(wait, self.came.notified()).await;
+                let _ = tokio::time::timeout(wait, self.submitted.notified()).await;
                 continue;
             }
-            let most = self.most_ms.load(Ordering::Relaxed).max(1);
+            let most = self.max_delay_ms.load(Ordering::Relaxed).max(1);
             sleep(Duration::from_micros(rng.between(100, most * 1000))).await;
             for _ in 0..rng.between(1, 3) {
                 if !self.stepper.run_one() {
@@ -65,12 +65,12 @@ impl Workers {
 impl Executor for Workers {
     fn submit(&self, priority: Priority, job: Job) {
         self.stepper.submit(priority, job);
-        self.came.notify_one();
+        self.submitted.notify_one();
     }
 
     fn submit_after(&self, delay: Duration, priority: Priority, job: Job) {
         self.stepper.submit_after(delay, priority, job);
-        self.came.notify_one();
+        self.submitted.notify_one();
     }
 
     fn run_one(&self) -> bool {

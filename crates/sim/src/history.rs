@@ -14,7 +14,7 @@ use firn_engine::SeqNo;
 use crate::lincheck::{Call, Map, Register, Value, Verdict, check, check_zones};
 
 /// Maximum number of steps of a linearizability search.
-const MOST_STEPS: u64 = 400_000;
+const MAX_STEPS: u64 = 400_000;
 
 /// Keys that are checked together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,7 +62,7 @@ pub fn decode(bytes: &[u8]) -> Option<Value> {
 struct Witness {
     begin: u64,
     end: u64,
-    place: u64,
+    position: u64,
 }
 
 /// Request counts by outcome.
@@ -161,19 +161,31 @@ impl History {
 
     /// Records that a key had this version at some time between `begin` and `end`.
     pub fn key_was_at(&mut self, key: Vec<u8>, begin: u64, end: u64, version: SeqNo) {
-        let place = version.0;
-        let witness = Witness { begin, end, place };
+        let position = version.0;
+        let witness = Witness {
+            begin,
+            end,
+            position,
+        };
         self.keys.entry(key).or_default().push(witness);
     }
 
-    /// Records that a write was acknowledged at log index `place`.
-    pub fn entry_was(&mut self, begin: u64, end: u64, place: u64) {
-        self.written.push(Witness { begin, end, place });
+    /// Records that a write was acknowledged at log index `position`.
+    pub fn entry_was(&mut self, begin: u64, end: u64, position: u64) {
+        self.written.push(Witness {
+            begin,
+            end,
+            position,
+        });
     }
 
-    /// Records that a read's barrier was at log index `place`.
-    pub fn barrier_was(&mut self, begin: u64, end: u64, place: u64) {
-        self.barriers.push(Witness { begin, end, place });
+    /// Records that a read's barrier was at log index `position`.
+    pub fn barrier_was(&mut self, begin: u64, end: u64, position: u64) {
+        self.barriers.push(Witness {
+            begin,
+            end,
+            position,
+        });
     }
 
     /// Records an operation on a single key.
@@ -234,12 +246,12 @@ impl History {
         for (&object, calls) in &self.registers {
             let verdict = match object {
                 Object::Long => check_zones(calls),
-                _ => check::<Register>(calls, MOST_STEPS),
+                _ => check::<Register>(calls, MAX_STEPS),
             };
             decide(object, verdict, &mut self.violations);
         }
         for (&object, calls) in &self.maps {
-            let verdict = check::<Map>(calls, MOST_STEPS);
+            let verdict = check::<Map>(calls, MAX_STEPS);
             decide(object, verdict, &mut self.violations);
         }
         (std::mem::take(&mut self.violations), undecided)
@@ -268,7 +280,7 @@ impl History {
                 let key = String::from_utf8_lossy(key);
                 found.push(format!(
                     "{key} had version {} until {} and version {} from {} on",
-                    earlier.place, earlier.end, later.place, later.begin
+                    earlier.position, earlier.end, later.position, later.begin
                 ));
             }
         }
@@ -276,7 +288,7 @@ impl History {
             if let Some((earlier, later)) = out_of_order(&self.written, later) {
                 found.push(format!(
                     "a {what} that began at {} was at entry {}, though entry {} was acknowledged at {}",
-                    later.begin, later.place, earlier.place, earlier.end
+                    later.begin, later.position, earlier.position, earlier.end
                 ));
             }
         }
@@ -294,12 +306,12 @@ fn out_of_order(earlier: &[Witness], later: &[Witness]) -> Option<(Witness, Witn
     let mut greatest: Option<Witness> = None;
     for witness in began {
         while let Some(done) = ended.next_if(|done| done.end < witness.begin) {
-            if greatest.is_none_or(|greatest| greatest.place < done.place) {
+            if greatest.is_none_or(|greatest| greatest.position < done.position) {
                 greatest = Some(done);
             }
         }
         if let Some(greatest) = greatest
-            && greatest.place > witness.place
+            && greatest.position > witness.position
         {
             return Some((greatest, witness));
         }
@@ -353,7 +365,11 @@ mod tests {
 
     #[test]
     fn places_follow_time() {
-        let witness = |begin, end, place| Witness { begin, end, place };
+        let witness = |begin, end, position| Witness {
+            begin,
+            end,
+            position,
+        };
         let fine = [witness(1, 4, 10), witness(2, 3, 12), witness(5, 6, 12)];
         assert!(out_of_order(&fine, &fine).is_none());
         let bad = [witness(1, 4, 10), witness(5, 6, 9)];

@@ -195,7 +195,7 @@ pub fn take(node: &Node, name: u8, ttl: Duration) -> Write {
 }
 
 /// Reads a lock and returns its version if it is held.
-async fn look(node: Node, name: u8) -> Result<Option<u64>, Error> {
+async fn read_lock(node: Node, name: u8) -> Result<Option<u64>, Error> {
     let point = node.read_barrier(ReadLevel::Linearizable).await?;
     let entry = point
         .db
@@ -222,7 +222,7 @@ impl Locker {
             // The outcome, if known: the lock's version, and whether this request acquired it.
             let told = pace.spawn(async move {
                 if is_look {
-                    return Ok(Some((look(node, name).await?, false)));
+                    return Ok(Some((read_lock(node, name).await?, false)));
                 }
                 let written = node.propose(take(&node, name, ttl)).await?;
                 Ok::<_, Error>(match written.outcome {

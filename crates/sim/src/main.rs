@@ -36,7 +36,7 @@ cargo xtask sim [FLAGS]     Simulate one cluster per seed, inject faults and che
 ";
 
 /// A seed that runs this long is reported as hanging. A normal seed takes less than a second.
-const HANGS: Duration = Duration::from_secs(120);
+const HANG_THRESHOLD: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug)]
 struct Args {
@@ -151,7 +151,7 @@ impl Args {
     }
 
     /// Returns the command line that reproduces a run.
-    fn again(&self, seed: u64, nodes: u64) -> String {
+    fn repro_command(&self, seed: u64, nodes: u64) -> String {
         let names = |faults: &BTreeSet<Fault>| {
             let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();
             names.join(",")
@@ -168,7 +168,7 @@ impl Args {
 }
 
 #[derive(Default)]
-struct Sum {
+struct Summary {
     seeds: u64,
     failed: u64,
     undecided: u64,
@@ -179,7 +179,7 @@ struct Sum {
     happened: BTreeMap<Fault, u64>,
 }
 
-impl Sum {
+impl Summary {
     fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.failed += u64::from(!report.violations.is_empty());
@@ -193,7 +193,7 @@ impl Sum {
         }
     }
 
-    fn tell(&self, took: Duration) {
+    fn print(&self, took: Duration) {
         let rate = self.seeds as f64 / took.as_secs_f64();
         let times = self.simulated.as_secs_f64() / took.as_secs_f64();
         println!(
@@ -235,8 +235,8 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
     let end = args.minutes.map(|m| begin + Duration::from_secs(60 * m));
     let is_alone = work.len() == 1;
     let (work, next) = (Arc::new(work), Arc::new(AtomicU64::new(0)));
-    let (sum, is_over) = (
-        Arc::new(Mutex::new(Sum::default())),
+    let (summary, is_over) = (
+        Arc::new(Mutex::new(Summary::default())),
         Arc::new(AtomicBool::new(false)),
     );
     let running: Arc<Mutex<BTreeMap<u64, (String, Instant)>>> = Arc::default();
@@ -244,7 +244,7 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
         .map(|job| {
             let running = Arc::clone(&running);
             let (args, work, next) = (Arc::clone(args), Arc::clone(&work), Arc::clone(&next));
-            let (sum, is_over) = (Arc::clone(&sum), Arc::clone(&is_over));
+            let (summary, is_over) = (Arc::clone(&summary), Arc::clone(&is_over));
             std::thread::spawn(move || {
                 while !is_over.load(Ordering::Relaxed) && end.is_none_or(|end| Instant::now() < end)
                 {
@@ -254,12 +254,12 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
                     };
                     let plan = args.plan(seed, nodes);
                     let faults: Vec<String> = plan.faults.iter().map(|f| f.name()).collect();
-                    let begun = (args.again(seed, nodes), Instant::now());
+                    let begun = (args.repro_command(seed, nodes), Instant::now());
                     running.lock().unwrap().insert(job, begun);
                     let report = perform(plan);
                     running.lock().unwrap().remove(&job);
-                    let mut sum = sum.lock().unwrap();
-                    sum.add(&report);
+                    let mut summary = summary.lock().unwrap();
+                    summary.add(&report);
                     if is_alone {
                         println!("{report:#?}");
                     }
@@ -268,7 +268,7 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
                         for violation in &report.violations {
                             println!("  {violation}");
                         }
-                        println!("again: {}", args.again(seed, nodes));
+                        println!("again: {}", args.repro_command(seed, nodes));
                         is_over.fetch_or(!args.keeps_going, Ordering::Relaxed);
                     }
                 }
@@ -278,8 +278,8 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
     while threads.iter().any(|thread| !thread.is_finished()) {
         std::thread::sleep(Duration::from_millis(50));
         for (again, begun) in running.lock().unwrap().values_mut() {
-            if begun.elapsed() > HANGS {
-                eprintln!("still running after {HANGS:?}: {again}");
+            if begun.elapsed() > HANG_THRESHOLD {
+                eprintln!("still running after {HANG_THRESHOLD:?}: {again}");
                 *begun = Instant::now();
             }
         }
@@ -287,7 +287,7 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
     for thread in threads {
         thread.join().unwrap();
     }
-    let sum = sum.lock().unwrap();
-    sum.tell(begin.elapsed());
-    ExitCode::from(u8::from(sum.failed > 0))
+    let summary = summary.lock().unwrap();
+    summary.print(begin.elapsed());
+    ExitCode::from(u8::from(summary.failed > 0))
 }

@@ -70,9 +70,9 @@ struct State {
     /// The protocol version of each node's build. Nodes without an entry have the newest.
     versions: BTreeMap<NodeId, u16>,
     /// The minimum protocol version that each node accepts from peers.
-    least: BTreeMap<NodeId, u16>,
+    min_version: BTreeMap<NodeId, u16>,
     /// The version negotiated in the last handshake between two nodes. Cleared when the first node restarts.
-    spoken: BTreeMap<(NodeId, NodeId), u16>,
+    negotiated: BTreeMap<(NodeId, NodeId), u16>,
     /// The current addresses of nodes that have moved.
     moved: BTreeMap<NodeId, String>,
     /// Addresses learned outside the membership, as `(observer, node, address)`.
@@ -93,9 +93,9 @@ impl State {
 
     /// Negotiates the protocol version between two nodes. Returns `None` if they are incompatible.
     fn common(&self, a: NodeId, b: NodeId) -> Option<u16> {
-        let least = |id| self.least.get(&id).copied().unwrap_or(0);
+        let min_version = |id| self.min_version.get(&id).copied().unwrap_or(0);
         let version = self.version(a).min(self.version(b));
-        let needed = least(a).max(least(b));
+        let needed = min_version(a).max(min_version(b));
         // Pre-release builds can talk to any node whose format version has not been raised.
         (version >= needed || needed <= formats::OLDEST).then_some(version)
     }
@@ -118,8 +118,8 @@ impl Net {
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),
             versions: BTreeMap::new(),
-            least: BTreeMap::new(),
-            spoken: BTreeMap::new(),
+            min_version: BTreeMap::new(),
+            negotiated: BTreeMap::new(),
             moved: BTreeMap::new(),
             learnt: BTreeSet::new(),
             weather: CALM,
@@ -148,7 +148,7 @@ impl Net {
     /// Connects a started node to the network.
     pub fn join(&self, id: NodeId, start: u64, node: Node) {
         let state = &mut *self.0.lock();
-        state.spoken.retain(|(from, _), _| *from != id);
+        state.negotiated.retain(|(from, _), _| *from != id);
         state.nodes.insert(id, (start, node));
     }
 
@@ -184,7 +184,7 @@ impl Net {
 
     /// Resets a starting node's minimum peer version, which its previous incarnation may have raised.
     pub fn begin(&self, id: NodeId) {
-        self.0.lock().least.remove(&id);
+        self.0.lock().min_version.remove(&id);
     }
 
     /// Moves a node to a new address. Its old address stops working.
@@ -226,10 +226,12 @@ impl Net {
     }
 
     /// Performs the handshake between two nodes and returns the negotiated version.
-    fn greet(&self, a: NodeId, b: NodeId) -> Option<u16> {
+    fn handshake(&self, a: NodeId, b: NodeId) -> Option<u16> {
         let state = &mut *self.0.lock();
         let version = state.common(a, b)?;
-        state.spoken.extend([((a, b), version), ((b, a), version)]);
+        state
+            .negotiated
+            .extend([((a, b), version), ((b, a), version)]);
         Some(version)
     }
 
@@ -289,14 +291,14 @@ impl Net {
         node.is_none_or(|(current, _)| *current == start)
     }
 
-    fn note_message(&self, bytes: &[u8], from: NodeId, to: NodeId) {
+    fn record_message(&self, bytes: &[u8], from: NodeId, to: NodeId) {
         self.note(bytes, from << 8 | to);
         self.0.lock().delivered += 1;
     }
 }
 
 /// Finds a log entry in a request that would permanently halt a build with this protocol version.
-fn poison(request: &Bytes, version: u16) -> Option<LogId> {
+fn unsupported_entry(request: &Bytes, version: u16) -> Option<LogId> {
     if version >= formats::NEWEST {
         return None;
     }
@@ -344,14 +346,14 @@ async fn deliver(
     let Some((_, node)) = net.reach(from, to) else {
         return;
     };
-    if net.greet(from, to).is_none() {
+    if net.handshake(from, to).is_none() {
         return;
     }
-    if let Some(entry) = poison(&request, version) {
+    if let Some(entry) = unsupported_entry(&request, version) {
         let text = format!("node {to} was sent entry {entry}, which its build does not support");
         watcher.violation(text);
     }
-    net.note_message(&request, from, to);
+    net.record_message(&request, from, to);
     let answer = if net.knows(to, &request) {
         node.handle(request).await
     } else {
@@ -366,7 +368,7 @@ async fn deliver(
     if net.reach(to, from).is_some_and(|(now, _)| now == start)
         && let Some(tell) = tell
     {
-        net.note_message(&answer, to, from);
+        net.record_message(&answer, to, from);
         // The caller may have timed out.
         let _ = tell.send(answer);
     }
@@ -421,7 +423,12 @@ impl Transport for Link {
     }
 
     fn speaks(&self, node: NodeId) -> Option<u16> {
-        self.net.0.lock().spoken.get(&(self.from, node)).copied()
+        self.net
+            .0
+            .lock()
+            .negotiated
+            .get(&(self.from, node))
+            .copied()
     }
 
     fn learn(&self, node: NodeId, address: &str) {
@@ -440,12 +447,12 @@ impl Transport for Link {
     }
 
     fn require(&self, version: u16) {
-        let least = &mut self.net.0.lock().least;
-        let before = least.entry(self.from).or_default();
+        let min_version = &mut self.net.0.lock().min_version;
+        let before = min_version.entry(self.from).or_default();
         *before = version.max(*before);
     }
 
     fn allow(&self, version: u16) {
-        self.net.0.lock().least.insert(self.from, version);
+        self.net.0.lock().min_version.insert(self.from, version);
     }
 }

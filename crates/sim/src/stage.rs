@@ -15,7 +15,7 @@ thread_local! {
 static HOOK: Once = Once::new();
 
 /// Installs a panic hook that records panics inside simulations and passes all others to the previous hook.
-fn listen() {
+fn install_panic_hook() {
     HOOK.call_once(|| {
         let told = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
@@ -35,7 +35,7 @@ fn listen() {
 
 /// Runs a future to completion. Returns its output (`None` if it panicked) and the messages of all panics.
 pub fn simulate<T>(work: impl Future<Output = T>) -> (Option<T>, Vec<String>) {
-    listen();
+    install_panic_hook();
     PANICS.set(Some(Vec::new()));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

@@ -244,7 +244,7 @@ pub struct Report {
 
 /// A pending membership change.
 #[derive(Clone, Copy, Debug)]
-struct Goal {
+struct PendingChange {
     add: Option<NodeId>,
     remove: Option<NodeId>,
     /// The node to remove has lost data.
@@ -261,7 +261,7 @@ struct Run {
     lost: BTreeSet<NodeId>,
     /// The lost machines that were wiped and never restart.
     wiped: BTreeSet<NodeId>,
-    goals: VecDeque<Goal>,
+    goals: VecDeque<PendingChange>,
     step: Option<Step>,
     next_id: NodeId,
     /// When each paused node resumes.
@@ -347,17 +347,17 @@ pub async fn run(plan: Plan) -> Report {
 impl Run {
     async fn phases(&mut self, load: &mut Load) -> Result<(), String> {
         self.cluster.wait_for_leader().await?;
-        self.storm().await?;
-        self.peace(load).await
+        self.fault_phase().await?;
+        self.recovery_phase(load).await
     }
 
     /// Injects faults until the fault phase ends or a violation is found.
-    async fn storm(&mut self) -> Result<(), String> {
+    async fn fault_phase(&mut self) -> Result<(), String> {
         let end = Instant::now() + self.plan.length;
         let faults: Vec<Fault> = self.plan.faults.iter().copied().collect();
         while Instant::now() < end && self.cluster.watcher.violations().is_empty() {
             let fault = faults[self.rng.index(faults.len())];
-            if self.strike(fault).await? {
+            if self.inject(fault).await? {
                 *self.happened.entry(fault).or_default() += 1;
             }
             let pause = self.rng.between(1, self.plan.pause_ms);
@@ -403,7 +403,10 @@ impl Run {
         lost.insert(id);
         let are_all_lost_known = lost.iter().all(|id| voters.contains(id));
         self.step.is_none()
-            && self.goals.iter().all(|goal| goal.is_loss)
+            && self
+                .goals
+                .iter()
+                .all(|pending_change| pending_change.is_loss)
             && are_all_lost_known
             && lost.len() <= (voters.len() - 1) / 2
     }
@@ -411,7 +414,7 @@ impl Run {
     /// Marks a machine as lost and schedules its replacement.
     fn lose(&mut self, id: NodeId) {
         if self.lost.insert(id) {
-            self.goals.push_back(Goal {
+            self.goals.push_back(PendingChange {
                 add: Some(self.next_id),
                 remove: Some(id),
                 is_loss: true,
@@ -421,7 +424,7 @@ impl Run {
     }
 
     /// Injects a fault if possible, and returns whether it did.
-    async fn strike(&mut self, fault: Fault) -> Result<bool, String> {
+    async fn inject(&mut self, fault: Fault) -> Result<bool, String> {
         let any = self.any();
         match fault {
             Fault::Kill => self.crash(any, None)?,
@@ -659,7 +662,7 @@ impl Run {
         }
         let remove = remove.filter(|_| voters.len() > 3 || add.is_some());
         self.next_id += u64::from(add.is_some());
-        self.goals.push_back(Goal {
+        self.goals.push_back(PendingChange {
             add,
             remove,
             is_loss: false,
@@ -762,9 +765,9 @@ impl Run {
             }
             let result = step.await;
             self.step = None;
-            if let (Ok(Ok(true)), Some(goal)) = (result, self.goals.front().copied()) {
+            if let (Ok(Ok(true)), Some(pending_change)) = (result, self.goals.front().copied()) {
                 self.goals.pop_front();
-                if let Some(gone) = goal.remove {
+                if let Some(gone) = pending_change.remove {
                     self.lost.remove(&gone);
                     self.wiped.remove(&gone);
                     self.full.remove(&gone);
@@ -775,10 +778,10 @@ impl Run {
             }
             return Ok(());
         }
-        let Some(goal) = self.goals.front().copied() else {
+        let Some(pending_change) = self.goals.front().copied() else {
             return Ok(());
         };
-        if let Some(new) = goal.add
+        if let Some(new) = pending_change.add
             && !self.cluster.machines.contains_key(&new)
         {
             self.cluster.add_machine(new);
@@ -788,7 +791,7 @@ impl Run {
             }
             self.start(new).await?;
         }
-        if let Some(new) = goal.add
+        if let Some(new) = pending_change.add
             && Builds::is_left_behind(&self.cluster, new)
         {
             self.crash(new, None)?;
@@ -799,7 +802,7 @@ impl Run {
             let node = self.cluster.node(leader);
             let is_first = self.rng.one_in(2);
             self.step = Some(tokio::spawn(async move {
-                let step = next_step(node, goal, is_first);
+                let step = next_step(node, pending_change, is_first);
                 let late = Err(firn_replica::Error::NoQuorum);
                 timeout(Duration::from_secs(5), step).await.unwrap_or(late)
             }));
@@ -808,7 +811,7 @@ impl Run {
     }
 
     /// Heals all faults and checks that the cluster recovers.
-    async fn peace(&mut self, load: &mut Load) -> Result<(), String> {
+    async fn recovery_phase(&mut self, load: &mut Load) -> Result<(), String> {
         self.paused.clear();
         self.full.clear();
         let dying: Vec<NodeId> = self.dying.keys().copied().collect();
@@ -866,11 +869,11 @@ impl Run {
         sleep(Duration::from_millis(300)).await;
         load.stop().await;
         self.cluster.converge().await?;
-        self.try_in_peace().await
+        self.run_recovery_checks().await
     }
 
     /// Runs the trials that need a cluster without other faults.
-    async fn try_in_peace(&mut self) -> Result<(), String> {
+    async fn run_recovery_checks(&mut self) -> Result<(), String> {
         let (cluster, rng) = (&mut self.cluster, &mut self.rng);
         let mut tried = Vec::new();
         if self.plan.faults.contains(&Fault::ShortLog)
@@ -895,13 +898,15 @@ impl Run {
 /// Performs the next step of a membership change. Returns `true` once the change is complete and committed.
 async fn next_step(
     node: Node,
-    goal: Goal,
+    pending_change: PendingChange,
     removes_first: bool,
 ) -> Result<bool, firn_replica::Error> {
     let status: Status = node.status();
     let members = &status.membership;
-    let remove = goal.remove.filter(|id| members.nodes.contains_key(id));
-    let add = goal.add.filter(|&id| !members.is_voter(id));
+    let remove = pending_change
+        .remove
+        .filter(|id| members.nodes.contains_key(id));
+    let add = pending_change.add.filter(|&id| !members.is_voter(id));
     if let (Some(old), true) = (remove, removes_first || add.is_none()) {
         if old == node.status().node {
             let other = status.voters().into_iter().find(|&id| id != old);

@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, delete_range, is_corruption, put};
 use crate::damage;
 
 /// Time limit for each recovery step.
-const WITHIN: Duration = Duration::from_secs(6);
+const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum number of writes used to fill the disks.
 const FILLING: u32 = 1200;
 /// Free space left on each disk, plus a random amount of up to `MORE`. It exceeds what is written between two
@@ -32,10 +32,10 @@ async fn write(
             told @ (Ok(_) | Err(Error::DiskFull)) => return Ok(told),
             told => told,
         };
-        if begin.elapsed() > WITHIN {
+        if begin.elapsed() > STEP_TIMEOUT {
             let statuses = cluster.statuses();
             return Err(format!(
-                "{what}: timed out after {WITHIN:?}: {told:?}, {statuses:?}"
+                "{what}: timed out after {STEP_TIMEOUT:?}: {told:?}, {statuses:?}"
             ));
         }
         sleep(Duration::from_millis(20)).await;
@@ -58,7 +58,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
         match write(cluster, what, &put(b"short", b"1", None)).await? {
             Ok(written) => break written,
             // Free space is checked only periodically, so a recently full disk may still reject writes.
-            Err(_) if begin.elapsed() < WITHIN => sleep(Duration::from_millis(20)).await,
+            Err(_) if begin.elapsed() < STEP_TIMEOUT => sleep(Duration::from_millis(20)).await,
             Err(_) => return Err("writes still fail after all faults were removed".into()),
         }
     };
@@ -68,7 +68,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
     };
     let begin = Instant::now();
     while !has_it(cluster, follower) {
-        if begin.elapsed() > WITHIN {
+        if begin.elapsed() > STEP_TIMEOUT {
             return Err(format!(
                 "node {follower} did not catch up before its log was truncated"
             ));
@@ -100,7 +100,7 @@ pub async fn shorten_a_log(cluster: &mut Cluster, rng: &mut Rng) -> Result<bool,
             // A new leader probes the logs of all followers again.
             return Ok(lost.is_some());
         }
-        if begin.elapsed() > WITHIN {
+        if begin.elapsed() > STEP_TIMEOUT {
             let has = status.progress.get(&follower);
             return Err(format!(
                 "node {follower} lost the end of its log and did not catch up; the leader \
@@ -154,7 +154,7 @@ pub async fn fill_all_disks(cluster: &mut Cluster, rng: &mut Rng) -> Result<(), 
     .await?
     .is_err()
     {
-        if begin.elapsed() > WITHIN {
+        if begin.elapsed() > STEP_TIMEOUT {
             return Err("puts are rejected although all disks have free space".into());
         }
         sleep(Duration::from_millis(20)).await;

@@ -95,21 +95,21 @@ pub enum Error {
 }
 
 /// Prefix of the [`Error::Poisoned`] detail for a write that was in flight when the WAL failed.
-const IN_DOUBT: &str = "this write may or may not be present after a restart: ";
+const OUTCOME_UNKNOWN: &str = "this write may or may not be present after a restart: ";
 
 impl Error {
     /// Whether the write may or may not have taken effect. If so, read the key after a restart or retry with a
     /// condition. Otherwise a failed write has not been applied and never will be.
     pub fn is_outcome_unknown(&self) -> bool {
-        matches!(self, Self::Poisoned(detail) if detail.starts_with(IN_DOUBT))
+        matches!(self, Self::Poisoned(detail) if detail.starts_with(OUTCOME_UNKNOWN))
     }
 
     /// Marks a WAL failure as having an unknown outcome, for writes that had already reached the WAL.
     #[must_use]
     pub(crate) fn in_doubt(self) -> Self {
         match self {
-            Self::Poisoned(detail) if !detail.starts_with(IN_DOUBT) => {
-                Self::Poisoned(format!("{IN_DOUBT}{detail}"))
+            Self::Poisoned(detail) if !detail.starts_with(OUTCOME_UNKNOWN) => {
+                Self::Poisoned(format!("{OUTCOME_UNKNOWN}{detail}"))
             }
             other => other,
         }

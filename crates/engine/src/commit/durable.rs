@@ -13,10 +13,10 @@ use crate::compaction::work;
 use crate::core::group::Write;
 use crate::core::{CommitState, Core, RECORD_BATCH};
 
-/// Maximum bytes in one WAL append. An append must fit into one segment, so it is also limited to `1 / SEGMENT_PART` of
-/// the segment size.
-const APPEND_BYTES: u64 = 1 << 20;
-const SEGMENT_PART: u64 = 8;
+/// Maximum bytes in one WAL append. An append must fit into one segment, so it is also limited to `1 / SEGMENT_DIVISOR`
+/// of the segment size.
+const MAX_APPEND_BYTES: u64 = 1 << 20;
+const SEGMENT_DIVISOR: u64 = 8;
 /// For a group of at least this size, writeback starts before the memtable inserts, which saves 8% for sixteen small
 /// puts. One system call serves the whole group, so the threshold is lower than for a single batch (see
 /// [`commit`](crate::commit)).
@@ -24,7 +24,7 @@ const EARLY_GROUP_BYTES: usize = 1 << 10;
 
 /// The outcome of writing a group's batches to the WAL and the memtables.
 #[derive(Debug, Default)]
-struct Done {
+struct GroupResult {
     /// The result of each batch, in order. Writers get them only after the fsync.
     results: Vec<Result<Commit>>,
     /// The WAL position after the last batch.
@@ -62,20 +62,20 @@ impl Core {
 
     /// Writes batches in order and gives each its result.
     fn write_group(self: &Arc<Self>, writes: &mut [Write]) {
-        let _refusal = RefuseAfterPanic {
+        let _refusal = PoisonOnPanic {
             core: self,
             was_panicking: std::thread::panicking(),
         };
-        let mut done = Done::default();
+        let mut done = GroupResult::default();
         {
             let mut commit = self.commit.lock();
             let mut rest = &mut *writes;
             while !rest.is_empty() {
-                let count = self.count_together(rest).max(1);
+                let count = self.count_batchable(rest).max(1);
                 let (now, later) = rest.split_at_mut(count);
-                if count == 1 || !self.place_together(&mut commit, now, &mut done) {
+                if count == 1 || !self.append_group(&mut commit, now, &mut done) {
                     for write in now {
-                        self.place_alone(&mut commit, write, &mut done);
+                        self.append_one(&mut commit, write, &mut done);
                     }
                 }
                 rest = later;
@@ -96,12 +96,12 @@ impl Core {
 
     /// Counts the leading writes that can share one WAL append. They must be admissible and unconditional, since a
     /// condition may depend on an earlier write of the group.
-    fn count_together(&self, writes: &[Write]) -> usize {
+    fn count_batchable(&self, writes: &[Write]) -> usize {
         if writes.len() < 2 || self.check_usable().is_err() {
             return 0;
         }
         let trees = self.trees.load();
-        let most = APPEND_BYTES.min(self.settings.log_segment_bytes / SEGMENT_PART);
+        let most = MAX_APPEND_BYTES.min(self.settings.log_segment_bytes / SEGMENT_DIVISOR);
         let mut bytes = 0;
         let goes = |write: &&Write| {
             bytes += write.batch.encoded_len() as u64;
@@ -114,11 +114,11 @@ impl Core {
 
     /// Writes batches with one WAL append. Returns false if nothing was appended; the batches may still fit one by one.
     /// If the append poisons the WAL, every batch gets that error.
-    fn place_together(
+    fn append_group(
         &self,
         commit: &mut CommitState,
         writes: &mut [Write],
-        done: &mut Done,
+        done: &mut GroupResult,
     ) -> bool {
         let use_reserve = writes.iter().all(|write| write.batch.only_deletes());
         let Ok(log) = self.log() else { return false };
@@ -168,7 +168,12 @@ impl Core {
         true
     }
 
-    fn place_alone(self: &Arc<Self>, commit: &mut CommitState, write: &mut Write, done: &mut Done) {
+    fn append_one(
+        self: &Arc<Self>,
+        commit: &mut CommitState,
+        write: &mut Write,
+        done: &mut GroupResult,
+    ) {
         let Write { batch, looks, .. } = write;
         let placed = self.place_locked(commit, batch, looks, Durability::Sync);
         done.results.push(placed.map(|(placed, rotated)| {
@@ -180,13 +185,13 @@ impl Core {
 }
 
 /// Poisons the database if a group's leader panics, since its WAL records may be missing from the memtables.
-struct RefuseAfterPanic<'a> {
+struct PoisonOnPanic<'a> {
     core: &'a Core,
     /// The thread was already unwinding: this write comes from a destructor, and the panic is unrelated.
     was_panicking: bool,
 }
 
-impl Drop for RefuseAfterPanic<'_> {
+impl Drop for PoisonOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() && !self.was_panicking {
             let text = || "a thread panicked during a write".to_string();

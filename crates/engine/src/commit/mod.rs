@@ -49,12 +49,13 @@ const EARLY_SYNC_BYTES: usize = 8 << 10;
 
 /// Operations between two yields of a buffered writer: 1 to 2 ms of small writes. Yields are rare enough not to affect
 /// the p99.9 latency of single puts.
-const TURN_OPERATIONS: u64 = 1024;
-/// A writer that takes longer than this for `TURN_OPERATIONS` is not saturating the CPU with writes and does not yield.
-const TURN: Duration = Duration::from_millis(5);
+const YIELD_OPERATIONS: u64 = 1024;
+/// A writer that takes longer than this for `YIELD_OPERATIONS` is not saturating the CPU with writes and does not
+/// yield.
+const YIELD_WINDOW: Duration = Duration::from_millis(5);
 
-/// When memtables exceed their total budget, at least `1 / RETIRED_PART` of the budget is rotated at once.
-const RETIRED_PART: usize = 8;
+/// When memtables exceed their total budget, at least `1 / ROTATE_DIVISOR` of the budget is rotated at once.
+const ROTATE_DIVISOR: usize = 8;
 
 /// How a batch is written.
 #[derive(Clone, Copy, Debug, Default)]
@@ -86,12 +87,12 @@ impl WriteOptions {
 #[must_use = "the write is not acknowledged until the ticket is waited on"]
 pub struct Ticket {
     core: Arc<Core>,
-    placed: Placed,
+    placed: Appended,
 }
 
 /// The position of a batch in the commit order.
 #[derive(Clone, Copy, Debug)]
-struct Placed {
+struct Appended {
     commit: Commit,
     /// The WAL position after the batch's record.
     lsn: Lsn,
@@ -149,15 +150,15 @@ impl Core {
         if options.durability == Durability::Sync && !batch.is_empty() {
             return self.write_durably(batch, options);
         }
-        let placed = self.place(batch, options)?;
+        let placed = self.append_batch(batch, options)?;
         if options.durability == Durability::Buffered {
             // `submit` does not yield: its callers must not wait, and may hold locks.
-            self.end_turn(placed.commit);
+            self.maybe_yield(placed.commit);
         }
         self.wait_for_ack(&placed)
     }
 
-    fn wait_for_ack(&self, placed: &Placed) -> Result<Commit> {
+    fn wait_for_ack(&self, placed: &Appended) -> Result<Commit> {
         if !placed.acked && self.snapshots.published() < placed.commit.last {
             let durable = self.make_durable(self.log()?, placed.lsn);
             durable.map_err(Error::in_doubt)?;
@@ -172,14 +173,18 @@ impl Core {
         batch: &mut WriteBatch,
         options: &WriteOptions,
     ) -> Result<Ticket> {
-        let placed = self.place(batch, options)?;
+        let placed = self.append_batch(batch, options)?;
         Ok(Ticket {
             core: Arc::clone(self),
             placed,
         })
     }
 
-    fn place(self: &Arc<Self>, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Placed> {
+    fn append_batch(
+        self: &Arc<Self>,
+        batch: &mut WriteBatch,
+        options: &WriteOptions,
+    ) -> Result<Appended> {
         let looks = self.prepare(batch, options)?;
         let mut commit = self.commit.lock();
         let result = self.place_locked(&mut commit, batch, &looks, options.durability);
@@ -211,12 +216,12 @@ impl Core {
         batch: &mut WriteBatch,
         looks: &[Look],
         durability: Durability,
-    ) -> Result<(Placed, bool)> {
+    ) -> Result<(Appended, bool)> {
         self.check_usable()?;
-        self.decide(batch.requirements(), looks)?;
+        self.check_conditions(batch.requirements(), looks)?;
         if batch.is_empty() {
             let last = commit.last_seqno;
-            let placed = Placed {
+            let placed = Appended {
                 commit: Commit { first: last, last },
                 lsn: self.log()?.appended(),
                 acked: commit.unpublished.is_empty(),
@@ -246,19 +251,19 @@ impl Core {
         if batch.requirements().is_empty() {
             error
         } else {
-            self.after_unpublished(error)
+            self.sync_before_error(error)
         }
     }
 
     /// Yields the CPU periodically while background jobs run. The jobs yield too (see `file_writer`), so a writer that
     /// never did would starve them.
     #[inline]
-    fn end_turn(&self, commit: Commit) {
-        let is_over = commit.first.0 / TURN_OPERATIONS != (commit.last.0 + 1) / TURN_OPERATIONS;
+    fn maybe_yield(&self, commit: Commit) {
+        let is_over = commit.first.0 / YIELD_OPERATIONS != (commit.last.0 + 1) / YIELD_OPERATIONS;
         if is_over && self.jobs.load(Ordering::Relaxed) > 0 {
             let now = self.env.clock.monotonic().as_micros() as u64;
             let before = self.turn_ended_micros.swap(now, Ordering::Relaxed);
-            if now.saturating_sub(before) < TURN.as_micros() as u64 {
+            if now.saturating_sub(before) < YIELD_WINDOW.as_micros() as u64 {
                 give_way();
             }
         }
@@ -269,7 +274,7 @@ impl Core {
         commit: &mut CommitState,
         batch: &mut WriteBatch,
         durability: Durability,
-    ) -> Result<(Placed, bool)> {
+    ) -> Result<(Appended, bool)> {
         let log = self.log()?;
         let trees = self.trees.load();
         self.admit(&trees, batch)?;
@@ -282,7 +287,7 @@ impl Core {
         };
         let lsn = match log.append_many(&[record], use_reserve) {
             Ok(lsn) => lsn,
-            Err(error) => return Err(self.refused_by_log(log, &error)),
+            Err(error) => return Err(self.map_wal_error(log, &error)),
         };
         // From here on the batch is in the log: nothing below may fail.
         let sync = durability == Durability::Sync;
@@ -290,7 +295,7 @@ impl Core {
             log.start_sync(start);
         }
         let (acked, rotated) = self.insert(commit, &trees, batch, numbers, &(start..lsn), sync)?;
-        let placed = Placed {
+        let placed = Appended {
             commit: numbers,
             lsn,
             acked,
@@ -395,7 +400,7 @@ impl Core {
         };
         let lsn = match log.append_many(&[entry], true) {
             Ok(lsn) => lsn,
-            Err(error) => return Err(self.refused_by_log(log, &error)),
+            Err(error) => return Err(self.map_wal_error(log, &error)),
         };
         commit.last_seqno = seqno;
         // Retain the record for recovery as long as the manifest lists the namespace.
@@ -423,7 +428,7 @@ impl Core {
             return Ok(false);
         }
         let is_filled = is_new_segment && previous != 0;
-        if is_filled && (self.overview.do_several_need() || self.is_log_followed()) {
+        if is_filled && (self.overview.do_several_need() || self.has_wal_readers()) {
             // Sync the full segment early, because flushes will wait for it (see `may_be_ahead_of_log`).
             self.log()?.request_sync_of_filled(segment);
         }
@@ -453,7 +458,7 @@ impl Core {
         filled.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
         let (mut retired, mut rotated) = (0, false);
         for (bytes, tree) in filled {
-            if retired >= self.settings.memtables_bytes / RETIRED_PART || bytes == 0 {
+            if retired >= self.settings.memtables_bytes / ROTATE_DIVISOR || bytes == 0 {
                 break;
             }
             if self.rotate(commit, tree)? {
@@ -479,7 +484,7 @@ impl Core {
 
     /// Checks conditions under the commit lock. Reuses the result of `look` unless the levels changed or a memtable has
     /// the key.
-    fn decide(&self, requirements: &[Requirement], looks: &[Look]) -> Result<()> {
+    fn check_conditions(&self, requirements: &[Requirement], looks: &[Look]) -> Result<()> {
         let trees = self.trees.load();
         for (index, (requirement, look)) in requirements.iter().zip(looks).enumerate() {
             let state = find(&trees, requirement.namespace)?.pin_state();
@@ -500,7 +505,7 @@ impl Core {
 
     /// Syncs pending writes before returning `error`. A failed condition may depend on a write that is not durable yet,
     /// and must not reveal it early.
-    fn after_unpublished(&self, error: Error) -> Error {
+    fn sync_before_error(&self, error: Error) -> Error {
         let waiting = self.commit.lock().unpublished.needs();
         let Some(lsn) = waiting else { return error };
         match self.log().and_then(|log| self.sync_log(log, lsn)) {
@@ -516,7 +521,7 @@ impl Core {
 
     /// Converts a WAL append error. A full disk and too many open files are transient. Any other error poisons the WAL,
     /// and the outcome is unknown because the record may have been written.
-    fn refused_by_log(&self, log: &firn_io::wal::Log, error: &firn_io::Error) -> Error {
+    fn map_wal_error(&self, log: &firn_io::wal::Log, error: &firn_io::Error) -> Error {
         if log.poison().is_none() {
             if error.is_out_of_space() {
                 return Error::DiskFull(error.to_string());
@@ -548,7 +553,7 @@ impl Core {
 
     /// Whether a watch is open or segments are retained for watches. Watches read the durable WAL, so an unsynced
     /// segment could leave them a hole after power loss, or be deleted before they see it.
-    fn is_log_followed(&self) -> bool {
+    fn has_wal_readers(&self) -> bool {
         self.settings.given.changefeed_bytes > 0 || self.feed.watches().0 > 0
     }
 
@@ -556,7 +561,7 @@ impl Core {
     /// the WAL, so that everything lost with it is in SSTables. No writer may be waiting for it either: a write that is
     /// reported as failed should not appear in an SSTable.
     pub fn may_be_ahead_of_log(&self, tree: &Tree, memtable: &Immutable) -> Result<bool> {
-        Ok(!self.is_log_followed()
+        Ok(!self.has_wal_readers()
             && self.snapshots.published() >= memtable.last_seqno
             && self.log()?.poison().is_none()
             && self.log_needed_from(Some((memtable.first_lsn, tree.id)))? >= memtable.end_lsn)

@@ -26,7 +26,7 @@ impl Core {
         if batch.only_deletes() && self.disk_full.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.wait_for_room_slowly(bytes as u64, delay, options)
+        self.throttle_slow(bytes as u64, delay, options)
     }
 
     /// Whether memtables use so much memory that writers must stall.
@@ -39,7 +39,7 @@ impl Core {
     }
 
     #[cold]
-    fn wait_for_room_slowly(
+    fn throttle_slow(
         self: &Arc<Self>,
         bytes: u64,
         delay: Duration,

@@ -105,7 +105,7 @@ struct State {
     incoming: Option<f64>,
     flushing: Throughput,
     /// Monotonic times of the last memtable rotation and of the start of the current flush.
-    retired: Duration,
+    last_rotation: Duration,
     flush_began: Duration,
     /// Monotonic time at which all reservations so far have elapsed.
     reserved_until: Duration,
@@ -128,7 +128,7 @@ impl Pacer {
         let now = clock.monotonic();
         let state = State {
             updated: now,
-            retired: now,
+            last_rotation: now,
             flush_began: now,
             ..State::default()
         };
@@ -192,7 +192,7 @@ impl Pacer {
         let now = self.clock.monotonic();
         self.measure(&mut state, &load, now);
         let pressure = self.pressure(&load);
-        let by_pressure = self.follow(&mut state, pressure, now);
+        let by_pressure = self.adjust_rate(&mut state, pressure, now);
         let by_flushes = self.flush_limit(&state, &load);
         state.load = load;
         state.pressure = pressure;
@@ -215,12 +215,15 @@ impl Pacer {
             load.waiting_memtable_bytes,
         );
         if after > before {
-            let (bytes, seconds) = ((after - before) as f64, now.saturating_sub(state.retired));
+            let (bytes, seconds) = (
+                (after - before) as f64,
+                now.saturating_sub(state.last_rotation),
+            );
             if bytes >= self.memtable_bytes / 2.0 && !seconds.is_zero() {
                 let rate = bytes / seconds.as_secs_f64();
                 state.incoming = Some((state.incoming.unwrap_or(0.0) * 0.8).max(rate));
             }
-            state.retired = now;
+            state.last_rotation = now;
             if before == 0 {
                 state.flush_began = now;
             }
@@ -244,7 +247,7 @@ impl Pacer {
     }
 
     /// The rate after a change of pressure; `None` for no limit.
-    fn follow(&self, state: &mut State, pressure: f64, now: Duration) -> Option<f64> {
+    fn adjust_rate(&self, state: &mut State, pressure: f64, now: Duration) -> Option<f64> {
         let seconds = now
             .saturating_sub(state.updated)
             .as_secs_f64()

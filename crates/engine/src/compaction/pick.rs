@@ -103,9 +103,9 @@ const MIN_TOMBSTONES: u64 = 64;
 /// Number of point tombstones that one range tombstone counts as.
 const RANGE_TOMBSTONE_WEIGHT: u64 = 64;
 /// An L0 file counts as a full run once it has this fraction of the largest L0 file's size. Smaller files count
-/// proportionally, but at least as `LEAST_RUN`.
-const WHOLE_RUN: f64 = 0.75;
-const LEAST_RUN: f64 = 0.5;
+/// proportionally, but at least as `MIN_RUN_WEIGHT`.
+const FULL_RUN_FRACTION: f64 = 0.75;
+const MIN_RUN_WEIGHT: f64 = 0.5;
 /// Score of a tombstone compaction: lower than that of any level over its target size.
 const TOMBSTONE_SCORE: f64 = 0.5;
 /// Tombstones trigger an L0 compaction if it rewrites at most this many entries per tombstone.
@@ -528,8 +528,10 @@ impl<'a, T, B> Picker<'a, T, B> {
         let all = self.version.files(0).iter();
         let bytes = |meta: &FileMeta| bytes_with_blobs(meta) as f64;
         let largest = all.map(|file| bytes(&file.meta)).fold(0.0, f64::max);
-        let weights = files.map(|meta| bytes(meta) / (largest * WHOLE_RUN));
-        weights.map(|weight| weight.clamp(LEAST_RUN, 1.0)).sum()
+        let weights = files.map(|meta| bytes(meta) / (largest * FULL_RUN_FRACTION));
+        weights
+            .map(|weight| weight.clamp(MIN_RUN_WEIGHT, 1.0))
+            .sum()
     }
 
     /// The levels that exceed their target, with their scores, highest score first.
@@ -664,12 +666,12 @@ impl<'a, T, B> Picker<'a, T, B> {
                 best = Some((cost, file));
             }
         }
-        self.down(level, best?.1, reason, score)
+        self.plan_file(level, best?.1, reason, score)
     }
 
     /// Plans a compaction of `file` with the files that it overlaps in the next level, unless one of them is being
     /// compacted. Adds more files of `level` if that pulls in no further files of the next level.
-    fn down(
+    fn plan_file(
         &self,
         level: usize,
         file: &Arc<LevelFile<T>>,
@@ -717,7 +719,7 @@ impl<'a, T, B> Picker<'a, T, B> {
                 if self.nothing_below(level, &KeyRange::of_file(&file.meta)) {
                     return Some(self.in_place(level, file, reason, score));
                 }
-                if let Some(plan) = self.down(level, file, reason, score) {
+                if let Some(plan) = self.plan_file(level, file, reason, score) {
                     return Some(plan);
                 }
             }
@@ -774,7 +776,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         let worthwhile = |plan: &Plan<T>| self.spares_reads(plan);
         let mut plan = plan
             .filter(worthwhile)
-            .or_else(|| self.join_l0().filter(worthwhile))?;
+            .or_else(|| self.plan_intra_l0().filter(worthwhile))?;
         plan.spares_reads = true;
         Some(plan)
     }
@@ -784,7 +786,7 @@ impl<'a, T, B> Picker<'a, T, B> {
     ///
     /// Skipped if some file overlaps no other, because it could no longer move down on its own. Also skipped if L0 is
     /// large: it should go down soon, which also lets the blob values that it overwrites be collected.
-    fn join_l0(&self) -> Option<Plan<T>> {
+    fn plan_intra_l0(&self) -> Option<Plan<T>> {
         let files = self.version.files(0);
         let overlaps = |file: &Arc<LevelFile<T>>| {
             let mut others = files.iter().filter(|other| !Arc::ptr_eq(other, file));

@@ -27,12 +27,12 @@ use crate::tree::version::KeyRange;
 use crate::tree::{Levels, TableFile, TableSlot, Tree};
 
 /// How long deletes accumulate in a memtable before a flush is considered.
-const DELETES_WAIT: Duration = Duration::from_secs(5);
+const DELETE_FLUSH_DELAY: Duration = Duration::from_secs(5);
 /// Bounds on the timer delay. The upper bound allows for adjustments of the wall clock.
-const SOONEST: Duration = Duration::from_secs(1);
-const LATEST: Duration = Duration::from_secs(600);
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(600);
 /// Minimum net gain in bytes that justifies a flush.
-const LEAST_BYTES: u64 = 64 << 10;
+const MIN_FREED_BYTES: u64 = 64 << 10;
 /// Readahead when scanning an SSTable for expiry times.
 const READAHEAD_BYTES: usize = 256 << 10;
 
@@ -47,11 +47,11 @@ pub fn set_alarm(core: &Arc<Core>) {
     let deletes = core
         .overview
         .deletes_since()
-        .map(|since| since + DELETES_WAIT);
+        .map(|since| since + DELETE_FLUSH_DELAY);
     let Some(at) = expiry.into_iter().chain(deletes).min() else {
         return;
     };
-    let at = at.clamp(now + SOONEST, now + LATEST);
+    let at = at.clamp(now + MIN_DELAY, now + MAX_DELAY);
     if !core.overview.set_alarm(at) {
         return;
     }
@@ -60,7 +60,7 @@ pub fn set_alarm(core: &Arc<Core>) {
         let Some(core) = weak.upgrade() else { return };
         core.overview.end_alarm(at);
         // Ignore errors: without a WAL nothing was written, and the next delete retries.
-        let _ = retire_deletes(&core);
+        let _ = rotate_for_deletes(&core);
         schedule(&core);
     };
     let exec = &core.env.exec;
@@ -68,9 +68,13 @@ pub fn set_alarm(core: &Arc<Core>) {
 }
 
 /// Rotates memtables whose deletes have waited long enough and would free enough space.
-fn retire_deletes(core: &Arc<Core>) -> Result<()> {
+fn rotate_for_deletes(core: &Arc<Core>) -> Result<()> {
     core.check_open()?;
-    let due = core.env.clock.monotonic().saturating_sub(DELETES_WAIT);
+    let due = core
+        .env
+        .clock
+        .monotonic()
+        .saturating_sub(DELETE_FLUSH_DELAY);
     for id in core.overview.take_deleting(due) {
         let trees = core.trees.load();
         let Some(tree) = trees.get(id) else { continue };
@@ -91,7 +95,11 @@ pub fn wants_cut(core: &Core) -> bool {
     if core.overview.next_expiry().is_some_and(has_expired) {
         return true;
     }
-    let due = core.env.clock.monotonic().saturating_sub(DELETES_WAIT);
+    let due = core
+        .env
+        .clock
+        .monotonic()
+        .saturating_sub(DELETE_FLUSH_DELAY);
     let trees = core.trees.load();
     let mut frees = false;
     for id in core.overview.take_deleting(due) {
@@ -143,7 +151,7 @@ fn frees_enough(tree: &Tree) -> bool {
         .iter()
         .map(|set| covered_bytes(&state.levels, set, true));
     let freed = ranges.fold(deleted.min(bytes), u64::saturating_add);
-    freed > LEAST_BYTES.saturating_add(memtable.memory_bytes() as u64)
+    freed > MIN_FREED_BYTES.saturating_add(memtable.memory_bytes() as u64)
 }
 
 /// Estimates the file bytes that `tombstones` delete. Fully covered files count only if `with_whole` is set.
@@ -194,11 +202,11 @@ pub fn learn_expiry(core: &Arc<Core>) {
         unknown.extend(files.map(|file| (Arc::downgrade(tree), Arc::downgrade(file))));
     }
     if !unknown.is_empty() {
-        learn_next(core, unknown);
+        backfill_next(core, unknown);
     }
 }
 
-fn learn_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFile>)>) {
+fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFile>)>) {
     let weak = Arc::downgrade(core);
     let learn = move || {
         let Some(core) = weak.upgrade() else { return };
@@ -218,7 +226,7 @@ fn learn_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFil
             }
         }
         if core.check_open().is_ok() {
-            learn_next(&core, unknown);
+            backfill_next(&core, unknown);
         }
     };
     core.env.exec.submit(Priority::Low, Box::new(learn));
@@ -226,7 +234,7 @@ fn learn_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<TableFil
 
 /// Returns a table's expiry statistics, from its properties or by scanning it. Fails if the database closes meanwhile.
 fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<Expiry>> {
-    const TURN: u32 = 4096;
+    const YIELD_ENTRIES: u32 = 4096;
     let path = crate::base::names::sstable_path(&core.dir, file.meta.id);
     let handle = core.env.fs.open(&path, firn_io::fs::OpenMode::Read)?;
     let table = Arc::new(Table::open(handle, file.meta.id, Arc::clone(&core.cache))?);
@@ -251,7 +259,7 @@ fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<Expiry>> {
         }
         entries.next()?;
         turn += 1;
-        if turn % TURN == 0 {
+        if turn % YIELD_ENTRIES == 0 {
             core.check_open()?;
             give_way();
         }

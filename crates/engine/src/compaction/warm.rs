@@ -21,11 +21,11 @@ use crate::table::sstable::Table;
 use crate::tree::{TableFile, TableSlot, Tree};
 
 /// Blocks read between two yields of the CPU: a fraction of a millisecond of work.
-const TURN_BLOCKS: usize = 64;
+const YIELD_BLOCKS: usize = 64;
 
 /// Replaces the cached blocks of a plan's inputs by the matching blocks of `outputs`, which must be in key order.
 pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<TableFile>]) {
-    let mut keys = used_keys(core, plan);
+    let mut keys = evict_inputs(core, plan);
     if keys.is_empty() {
         return;
     }
@@ -35,7 +35,7 @@ pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<Ta
     keys.sort_unstable();
     let mut last = None;
     for (count, key) in (1usize..).zip(keys) {
-        if count.is_multiple_of(TURN_BLOCKS) {
+        if count.is_multiple_of(YIELD_BLOCKS) {
             give_way();
         }
         let at = outputs.partition_point(|file| file.meta.ends_before(&key));
@@ -55,7 +55,7 @@ pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<Ta
 }
 
 /// Evicts the blocks of the inputs. Returns the last key of each evicted block of the deepest input level.
-fn used_keys(core: &Core, plan: &Plan<TableSlot>) -> Vec<Vec<u8>> {
+fn evict_inputs(core: &Core, plan: &Plan<TableSlot>) -> Vec<Vec<u8>> {
     let deepest = plan.inputs.last().map(|(level, _)| *level);
     let open = |(level, file)| Some((level, open(file)?));
     let tables: Vec<(usize, Arc<Table>)> = plan.files_with_levels().filter_map(open).collect();

@@ -39,9 +39,9 @@ pub(crate) struct Write {
 }
 
 /// How often a leader yields before it starts, per expected group member.
-const GATHER_TRIES: usize = 4;
+const YIELDS_PER_MEMBER: usize = 4;
 /// Time limit for that yielding, since other threads may be busy with long computations.
-const GATHER_MOST: Duration = Duration::from_micros(500);
+const GATHER_TIMEOUT: Duration = Duration::from_micros(500);
 
 /// A group commit queue, in which one thread processes the items of all waiting threads.
 #[derive(Debug)]
@@ -56,21 +56,21 @@ struct Queue<T> {
     has_leader: bool,
     items: Vec<T>,
     /// The signals of the group that the queued items will form.
-    round: Arc<Round<T>>,
+    round: Arc<GroupSignals<T>>,
     /// Expected group size: the last group plus the items that were queued when it finished.
     expected: usize,
 }
 
 /// What the threads of one group wait for.
 #[derive(Debug)]
-struct Round<T> {
+struct GroupSignals<T> {
     /// Tells the owner of the first item to lead.
     turn: Told<()>,
     /// The processed items, in queue order.
     done: Told<Vec<Mutex<Option<T>>>>,
 }
 
-impl<T> Round<T> {
+impl<T> GroupSignals<T> {
     /// Waits until the group is done, then takes the item at index `place`.
     fn take(&self, place: usize) -> T {
         let item = self.done.wait().get(place).and_then(|i| i.lock().take());
@@ -83,13 +83,13 @@ impl<T> Round<T> {
 }
 
 /// A leader's guard. Dropping it returns the items and signals the next leader, even after a panic.
-struct Turn<'a, T> {
+struct LeaderGuard<'a, T> {
     group: &'a Group<T>,
     items: Vec<T>,
-    round: &'a Round<T>,
+    round: &'a GroupSignals<T>,
 }
 
-impl<T> Default for Round<T> {
+impl<T> Default for GroupSignals<T> {
     fn default() -> Self {
         Self {
             turn: Told::new(),
@@ -134,12 +134,12 @@ impl<T> Group<T> {
         round.take(place)
     }
 
-    fn begin<'a>(&'a self, round: &'a Round<T>, clock: &dyn Clock) -> Turn<'a, T> {
-        self.gather(clock);
+    fn begin<'a>(&'a self, round: &'a GroupSignals<T>, clock: &dyn Clock) -> LeaderGuard<'a, T> {
+        self.wait_for_members(clock);
         let mut queue = self.queue.lock();
         self.waiting.store(0, Ordering::Relaxed);
         queue.round = Arc::default();
-        Turn {
+        LeaderGuard {
             group: self,
             items: std::mem::take(&mut queue.items),
             round,
@@ -151,15 +151,15 @@ impl<T> Group<T> {
     ///
     /// Stops when the expected number has arrived, or after a bounded number of yields. A yield takes 1 to 2 µs while
     /// other threads have a little work, and less if they are idle.
-    fn gather(&self, clock: &dyn Clock) {
+    fn wait_for_members(&self, clock: &dyn Clock) {
         let expected = self.queue.lock().expected;
         if expected < 2 {
             return;
         }
         let begin = clock.monotonic();
-        for _ in 0..GATHER_TRIES * expected {
+        for _ in 0..YIELDS_PER_MEMBER * expected {
             let is_complete = self.waiting.load(Ordering::Relaxed) >= expected;
-            if is_complete || clock.monotonic().saturating_sub(begin) > GATHER_MOST {
+            if is_complete || clock.monotonic().saturating_sub(begin) > GATHER_TIMEOUT {
                 break;
             }
             thread::yield_now();
@@ -167,7 +167,7 @@ impl<T> Group<T> {
     }
 }
 
-impl<T> Drop for Turn<'_, T> {
+impl<T> Drop for LeaderGuard<'_, T> {
     fn drop(&mut self) {
         let next = {
             let mut queue = self.group.queue.lock();

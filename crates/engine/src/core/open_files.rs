@@ -17,12 +17,12 @@ use crate::table::blob::{BlobFile, BlobPointer};
 use crate::tree::version;
 use crate::tree::{BlobSlot, Levels};
 
-/// SSTables may use `1 / TABLE_PART` of the descriptor limit, and blob files `1 / BLOB_PART`. The rest is for the WAL,
-/// flushes, compactions and other users such as connections.
-const TABLE_PART: u64 = 8;
-const BLOB_PART: u64 = 16;
+/// SSTables may use `1 / TABLE_DIVISOR` of the descriptor limit, and blob files `1 / BLOB_DIVISOR`. The rest is for the
+/// WAL, flushes, compactions and other users such as connections.
+const TABLE_DIVISOR: u64 = 8;
+const BLOB_DIVISOR: u64 = 16;
 /// Lower bound on each limit. With fewer, files would be reopened constantly.
-const LEAST: usize = 8;
+const MIN_OPEN_FILES: usize = 8;
 
 /// How many files of each kind may be open.
 #[derive(Clone, Copy, Debug)]
@@ -37,12 +37,12 @@ impl Share {
         let part = |part| match most_open_files {
             Some(most) => usize::try_from(most / part)
                 .unwrap_or(usize::MAX)
-                .max(LEAST),
+                .max(MIN_OPEN_FILES),
             None => usize::MAX,
         };
         Self {
-            tables: part(TABLE_PART),
-            blobs: part(BLOB_PART),
+            tables: part(TABLE_DIVISOR),
+            blobs: part(BLOB_DIVISOR),
         }
     }
 }

@@ -74,7 +74,7 @@ impl Removals {
             }
             state.running += 1;
         }
-        forget_pages(&self.env, path);
+        evict_page_cache(&self.env, path);
         remove_quietly(&self.env, path);
         self.state.lock().running -= 1;
         self.done.notify_all();
@@ -102,14 +102,14 @@ impl Drop for Removal {
 
 /// Evicts a file from the OS page cache in chunks, yielding between them. Unlinking would evict everything in one
 /// system call, which delayed other threads by 5 ms.
-fn forget_pages(env: &Env, path: &Path) {
-    const TURN_BYTES: u64 = 4 << 20;
+fn evict_page_cache(env: &Env, path: &Path) {
+    const CHUNK_BYTES: u64 = 4 << 20;
     let Ok(file) = env.fs.open(path, OpenMode::Read) else {
         return;
     };
     let bytes = file.len().unwrap_or(0);
-    for at in (0..bytes).step_by(TURN_BYTES as usize) {
-        file.advise(at, TURN_BYTES.min(bytes - at), Advice::DontNeed);
+    for at in (0..bytes).step_by(CHUNK_BYTES as usize) {
+        file.advise(at, CHUNK_BYTES.min(bytes - at), Advice::DontNeed);
         give_way();
     }
 }

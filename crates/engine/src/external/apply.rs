@@ -72,7 +72,7 @@ pub struct Applier {
 }
 
 /// The sequence number `count` operations after `before`.
-fn later(before: SeqNo, count: u64) -> Result<SeqNo> {
+fn seqno_after(before: SeqNo, count: u64) -> Result<SeqNo> {
     let last = SeqNo(before.0 + count);
     if last > SeqNo::MAX {
         return Err(Error::LimitExceeded {
@@ -209,10 +209,10 @@ impl Applier {
                 history.push(Arc::new(committed), limit, least);
             }
         }
-        let is_near = self.has_filled(external, 9);
+        let is_near = self.is_filled_to(external, 9);
         external.set_nearly_full(is_near);
         let cut = is_near
-            && self.has_filled(external, 10)
+            && self.is_filled_to(external, 10)
             && external.cut(core.trees.load().iter(), commit.last_seqno);
         drop(commit);
         if has_news {
@@ -225,7 +225,7 @@ impl Applier {
     }
 
     /// Whether the memtables have reached `tenths / 10` of the size that forces a cut.
-    fn has_filled(&self, external: &External, tenths: usize) -> bool {
+    fn is_filled_to(&self, external: &External, tenths: usize) -> bool {
         let core = &self.core;
         let part = |bytes: usize| bytes / 10 * tenths;
         let over_budget =
@@ -278,7 +278,7 @@ impl Applier {
                 return Ok(Outcome::ConditionFailed { index, actual });
             }
         }
-        let last = later(commit.last_seqno, u64::from(batch.count))?;
+        let last = seqno_after(commit.last_seqno, u64::from(batch.count))?;
         let before = commit.last_seqno;
         let mut seqno = before;
         let (mut bytes, mut largest) = (0, 0);
@@ -381,7 +381,7 @@ impl Applier {
             return Ok(Outcome::Refused);
         }
         // A drop consumes a sequence number, as it does in a database with its own WAL.
-        let seqno = later(commit.last_seqno, 1)?;
+        let seqno = seqno_after(commit.last_seqno, 1)?;
         commit.last_seqno = seqno;
         let names = vec![(tree.id, Arc::clone(&tree.name))];
         told.push(Committed {

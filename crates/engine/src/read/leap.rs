@@ -14,7 +14,7 @@ use crate::tree::voids::{Leap, Learning, Range, after};
 /// Number of consecutive deleted keys after which a scan pauses and tries to skip ahead.
 pub(super) const PATIENCE: u64 = 128;
 /// Upper limit of the pause interval, in keys. The interval grows while no skip is possible.
-const MOST_PATIENCE: u64 = 1 << 16;
+const MAX_PAUSE_INTERVAL: u64 = 1 << 16;
 
 /// State that a scan keeps between its pauses.
 #[derive(Debug)]
@@ -22,22 +22,22 @@ pub(super) struct Pauses {
     /// Number of entries that the scan had returned at its last pause.
     entries: u64,
     /// Target of the last skip, if no entry has been returned since.
-    leapt_to: Option<Vec<u8>>,
-    patience: u64,
+    skipped_to: Option<Vec<u8>>,
+    pause_interval: u64,
 }
 
 impl Default for Pauses {
     fn default() -> Self {
         Self {
             entries: 0,
-            leapt_to: None,
-            patience: PATIENCE,
+            skipped_to: None,
+            pause_interval: PATIENCE,
         }
     }
 }
 
 /// A deleted range that is being discovered, with the tree state, sequence number and time at which it is probed.
-struct Lesson<'a> {
+struct RangeProbe<'a> {
     learning: Learning<'a>,
     state: Arc<TreeState>,
     seqno: SeqNo,
@@ -50,7 +50,7 @@ impl Scan {
     pub(super) fn go_on(&mut self) -> Result<bool> {
         loop {
             let counters = &self.core.observer.counters;
-            counters.scan_skipped.add(self.pauses.patience);
+            counters.scan_skipped.add(self.pauses.pause_interval);
             let is_in_row = self.pauses.entries == self.entries;
             if !is_in_row {
                 self.pauses = Pauses {
@@ -58,21 +58,22 @@ impl Scan {
                     ..Pauses::default()
                 };
             }
-            let leap = if is_in_row { self.find_leap() } else { None };
+            let leap = if is_in_row { self.find_skip() } else { None };
             let more = match leap {
                 Some(Leap::End) => return Ok(false),
                 Some(Leap::To(key)) => {
-                    self.pauses.patience = PATIENCE;
+                    self.pauses.pause_interval = PATIENCE;
                     self.inner.pause_after(PATIENCE);
                     self.inner.seek(&key)?;
-                    self.pauses.leapt_to = Some(key);
+                    self.pauses.skipped_to = Some(key);
                     self.inner.next()?
                 }
                 None => {
                     if is_in_row {
-                        self.pauses.patience = (4 * self.pauses.patience).min(MOST_PATIENCE);
+                        self.pauses.pause_interval =
+                            (4 * self.pauses.pause_interval).min(MAX_PAUSE_INTERVAL);
                     }
-                    self.inner.resume(self.pauses.patience)?
+                    self.inner.resume(self.pauses.pause_interval)?
                 }
             };
             if more || !self.inner.is_paused() {
@@ -81,7 +82,7 @@ impl Scan {
         }
     }
 
-    fn find_leap(&self) -> Option<Leap> {
+    fn find_skip(&self) -> Option<Leap> {
         let View {
             snapshot,
             now_ms,
@@ -94,7 +95,7 @@ impl Scan {
         // probing the newest state is not worth the cost.
         let may_learn = now_ms > 0 && self.pin.is_none() && self.core.schedule.is_some();
         leap().or_else(|| {
-            if !may_learn || !self.learn(self.pauses.leapt_to.as_deref().unwrap_or(at)) {
+            if !may_learn || !self.discover_range(self.pauses.skipped_to.as_deref().unwrap_or(at)) {
                 return None;
             }
             leap()
@@ -104,19 +105,19 @@ impl Scan {
     /// Discovers and records the deleted range that begins at `start`. Returns `false` without doing so if another
     /// discovery is running, or if a range is already recorded here: this scan could not use that range, and would only
     /// find the same one again.
-    fn learn(&self, start: &[u8]) -> bool {
+    fn discover_range(&self, start: &[u8]) -> bool {
         let now_ms = self.core.env.clock.unix_ms();
         if self.tree.voids.is_known(self.inner.position(), now_ms) {
             return false;
         }
-        let Some(lesson) = self.begin_lesson(start) else {
+        let Some(probe) = self.begin_probe(start) else {
             return false;
         };
-        self.end_lesson(start, lesson);
+        self.finish_probe(start, probe);
         true
     }
 
-    fn begin_lesson(&self, start: &[u8]) -> Option<Lesson<'_>> {
+    fn begin_probe(&self, start: &[u8]) -> Option<RangeProbe<'_>> {
         let reverse = self.inner.view().reverse;
         let commit = self.core.lock_commit();
         let seqno = commit.last_seqno;
@@ -125,7 +126,7 @@ impl Scan {
         let state = self.tree.pin_state();
         let now_ms = self.core.env.clock.unix_ms();
         let learning = self.tree.voids.begin(start, reverse, seqno, now_ms)?;
-        Some(Lesson {
+        Some(RangeProbe {
             learning,
             state,
             seqno,
@@ -133,14 +134,14 @@ impl Scan {
         })
     }
 
-    fn end_lesson(&self, start: &[u8], lesson: Lesson<'_>) {
-        let walked = self.walk(start, &lesson);
+    fn finish_probe(&self, start: &[u8], probe: RangeProbe<'_>) {
+        let walked = self.probe_range(start, &probe);
         // Ignore errors: a read that needs the unreadable data reports them.
-        lesson.learning.end(walked.ok());
+        probe.learning.end(walked.ok());
     }
 
-    /// Returns the range from `start` that has no live key as of `lesson`, counting unpublished operations too.
-    fn walk(&self, start: &[u8], lesson: &Lesson<'_>) -> Result<Range> {
+    /// Returns the range from `start` that has no live key as of `probe`, counting unpublished operations too.
+    fn probe_range(&self, start: &[u8], probe: &RangeProbe<'_>) -> Result<Range> {
         let view = self.inner.view();
         let from = Bound::Included(start.to_vec());
         let options = ScanOptions {
@@ -153,9 +154,9 @@ impl Scan {
             reverse: view.reverse,
             keys_only: true,
         };
-        let (state, seqno) = (Arc::clone(&lesson.state), lesson.seqno);
+        let (state, seqno) = (Arc::clone(&probe.state), probe.seqno);
         let (core, tree) = (&self.core, &self.tree);
-        let mut scan = core.scan_when(tree, state, seqno, None, options, lesson.now_ms)?;
+        let mut scan = core.scan_when(tree, state, seqno, None, options, probe.now_ms)?;
         scan.inner.pause_after(u64::MAX);
         let found = scan.next()?;
         Ok(if view.reverse {
@@ -221,9 +222,9 @@ mod tests {
             let scan = || db.scan(&space, options.clone()).unwrap();
             let mut before = scan();
             let start = key(if reverse { 999 } else { 0 });
-            let lesson = before.begin_lesson(&start).unwrap();
+            let probe = before.begin_probe(&start).unwrap();
             db.delete(&key(500)).unwrap();
-            before.end_lesson(&start, lesson);
+            before.finish_probe(&start, probe);
             assert!(before.next().unwrap(), "reverse: {reverse}");
             assert_eq!(before.key(), key(500));
             assert!(!before.next().unwrap());

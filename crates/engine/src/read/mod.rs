@@ -50,7 +50,7 @@ pub enum Found<'a> {
 }
 
 /// Number of tables whose filters are prefetched together.
-const TOGETHER: usize = 4;
+const PROBE_BATCH_SIZE: usize = 4;
 
 /// A table that a point read will probe.
 struct Candidate<'s> {
@@ -77,19 +77,19 @@ impl<'s> Candidate<'s> {
     }
 
     #[inline]
-    fn way(&self, key: &[u8]) -> Option<Way> {
+    fn start_index_search(&self, key: &[u8]) -> Option<Way> {
         self.table().map(|table| table.way(key))
     }
 }
 
-/// Bound on the absolute value of [`EXPECTED`].
-const EXPECTATION: i8 = 4;
+/// Bound on the absolute value of [`FILTER_HIT_SCORE`].
+const MAX_FILTER_HIT_SCORE: i8 = 4;
 
 thread_local! {
     /// Saturating counter that is positive if the oldest table's filter has recently passed most of this thread's
     /// lookups, in any tree. Lookups then search that table's index speculatively while the filter's cache line loads.
     /// The search is wasted if the filter rejects the key.
-    static EXPECTED: Cell<i8> = const { Cell::new(0) };
+    static FILTER_HIT_SCORE: Cell<i8> = const { Cell::new(0) };
 }
 
 impl Found<'_> {
@@ -140,7 +140,7 @@ impl Core {
         let mut files = state.levels.files(0).iter().chain(deeper).peekable();
         loop {
             // Prefetch the filters of the whole batch, so that the cache misses overlap.
-            let mut candidates = [const { None }; TOGETHER];
+            let mut candidates = [const { None }; PROBE_BATCH_SIZE];
             let mut count = 0_usize;
             for (candidate, file) in candidates.iter_mut().zip(&mut files) {
                 *candidate = Some(Candidate::new(file, hash));
@@ -150,9 +150,11 @@ impl Core {
                 return Ok(None);
             };
             // Also start the index search in the oldest table, which most likely has the key.
-            let is_oldest = count < TOGETHER || files.peek().is_none();
+            let is_oldest = count < PROBE_BATCH_SIZE || files.peek().is_none();
             let mut way = match &candidates[last] {
-                Some(candidate) if is_oldest && EXPECTED.get() > 0 => candidate.way(key),
+                Some(candidate) if is_oldest && FILTER_HIT_SCORE.get() > 0 => {
+                    candidate.start_index_search(key)
+                }
                 _ => None,
             };
             for (i, candidate) in candidates.iter().flatten().enumerate() {
@@ -162,7 +164,10 @@ impl Core {
                     self.probe(candidate, key, hash, way, snapshot, &mut covered)?;
                 if i == last && is_oldest {
                     let step = if passed { 1 } else { -1 };
-                    EXPECTED.set((EXPECTED.get() + step).clamp(-EXPECTATION, EXPECTATION));
+                    FILTER_HIT_SCORE.set(
+                        (FILTER_HIT_SCORE.get() + step)
+                            .clamp(-MAX_FILTER_HIT_SCORE, MAX_FILTER_HIT_SCORE),
+                    );
                 }
                 if let Some(found) = found {
                     return Ok(uncovered(found.trailer(), covered).then_some(found));
@@ -222,8 +227,8 @@ impl Core {
         let found = self
             .newest(state, key, snapshot, &mut probed)
             .inspect_err(|e| self.note_error(e))?;
-        if probed > 1 && count.is_multiple_of(SAMPLE) {
-            self.note_read_loss(tree, SAMPLE * GET_LOSS_BYTES * (probed - 1));
+        if probed > 1 && count.is_multiple_of(SAMPLE_INTERVAL) {
+            self.note_read_loss(tree, SAMPLE_INTERVAL * GET_LOSS_BYTES * (probed - 1));
         }
         let Some(found) = found else { return Ok(None) };
         let now = Now::new(&self.env);
@@ -441,10 +446,10 @@ impl Core {
         }
         let tables = sources.iter().filter(|s| !matches!(s, Source::Memtable(_)));
         let lost = tables.count().saturating_sub(1) as u64;
-        if lost > 0 && count.is_multiple_of(SAMPLE) {
-            self.note_read_loss(tree, SAMPLE * SCAN_LOSS_BYTES * lost);
+        if lost > 0 && count.is_multiple_of(SAMPLE_INTERVAL) {
+            self.note_read_loss(tree, SAMPLE_INTERVAL * SCAN_DEBT_BYTES * lost);
         }
-        let (start, end) = bounds.give_back(range);
+        let (start, end) = bounds.restore(range);
         let view = View {
             snapshot,
             now_ms,
@@ -470,14 +475,14 @@ impl Core {
 }
 
 /// One in this many reads is sampled for read debt.
-const SAMPLE: u64 = 64;
+const SAMPLE_INTERVAL: u64 = 64;
 /// Read debt, in bytes of compaction, for one extra table probed by a point read and for one extra source in a scan.
 /// Estimated on two cores at 2.8 GHz with LZ4 and 100-byte values: compaction takes about 4 ns per byte, a negative
 /// filter probe about 0.03 us, and an extra source 2 us in a ten-entry scan (9 us with three sources, 6 us with one).
 /// The constants are four times those costs, because foreground latency matters more than background work. They affect
 /// only when compaction runs, never what a read returns.
 pub(crate) const GET_LOSS_BYTES: u64 = 32;
-const SCAN_LOSS_BYTES: u64 = 2 << 10;
+const SCAN_DEBT_BYTES: u64 = 2 << 10;
 
 /// Bytes read on a block cache miss by a seek in the deepest level: usually two blocks. More than half of all ten-entry
 /// scans need the second block, and another system call costs more than copying it.
@@ -515,7 +520,7 @@ impl Bounds {
     }
 
     /// Rebuilds the bounds that were passed to [`take`](Self::take).
-    fn give_back(&self, range: KeyRange) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    fn restore(&self, range: KeyRange) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let start = match (self.has_start, self.start_excluded) {
             (false, _) => Bound::Unbounded,
             (true, true) => Bound::Excluded(range.start),

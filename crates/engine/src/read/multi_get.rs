@@ -16,14 +16,14 @@ use crate::table::sstable::{Wanted, key_hash};
 use crate::tree::{TableFile, Tree, TreeState};
 
 /// Up to this many keys are read with individual point reads.
-const FEW: usize = 3;
+const MAX_UNBATCHED_KEYS: usize = 3;
 /// Maximum keys per batch, so that the lookup state stays in the CPU caches.
-const MANY: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 /// A key whose lookup is still pending.
-struct Open<'k> {
+struct PendingKey<'k> {
     /// Index of the key in the results.
-    place: usize,
+    result_index: usize,
     key: &'k [u8],
     hash: u64,
     /// Sequence number of the newest range tombstone over the key in the sources searched so far.
@@ -41,19 +41,19 @@ impl Core {
         keys: &[&[u8]],
         snapshot: SeqNo,
     ) -> Result<Vec<Option<Entry>>> {
-        if keys.len() <= FEW {
+        if keys.len() <= MAX_UNBATCHED_KEYS {
             let one = |key: &&[u8]| self.get_at(tree, state, key, snapshot);
             return keys.iter().map(one).collect();
         }
         let mut answers = Vec::with_capacity(keys.len());
-        for part in keys.chunks(MANY) {
-            let found = self.part(tree, state, part, snapshot);
+        for part in keys.chunks(BATCH_SIZE) {
+            let found = self.get_batch(tree, state, part, snapshot);
             answers.extend(found.inspect_err(|e| self.note_error(e))?);
         }
         Ok(answers)
     }
 
-    fn part(
+    fn get_batch(
         self: &Arc<Self>,
         tree: &Tree,
         state: &TreeState,
@@ -69,8 +69,9 @@ impl Core {
         let memtables: Vec<_> = memtables.filter(|m| !m.is_empty()).collect();
         // Keys not yet found in a memtable, each with its result index and its newest covering range tombstone.
         let mut left: Vec<&[u8]> = keys.to_vec();
-        let mut places: Vec<(usize, SeqNo)> =
-            (0..keys.len()).map(|place| (place, SeqNo::ZERO)).collect();
+        let mut places: Vec<(usize, SeqNo)> = (0..keys.len())
+            .map(|result_index| (result_index, SeqNo::ZERO))
+            .collect();
         let mut ways = Vec::new();
         for memtable in &memtables {
             if memtable.has_range_tombstones() {
@@ -87,11 +88,11 @@ impl Core {
                     misses.push(at);
                     return;
                 };
-                let (place, covered) = places[at];
+                let (result_index, covered) = places[at];
                 if trailer.seqno() > covered {
                     let found = Found::Memtable(trailer, value);
-                    match self.materialize(&state.levels, keys[place], found, &now) {
-                        Ok(answer) => answers[place] = answer,
+                    match self.materialize(&state.levels, keys[result_index], found, &now) {
+                        Ok(answer) => answers[result_index] = answer,
                         Err(error) => failed = Some(error),
                     }
                 }
@@ -112,8 +113,8 @@ impl Core {
         open.extend(
             left.into_iter()
                 .zip(places)
-                .map(|(key, (place, covered))| Open {
-                    place,
+                .map(|(key, (result_index, covered))| PendingKey {
+                    result_index,
                     key,
                     hash: key_hash(key),
                     covered,
@@ -122,8 +123,9 @@ impl Core {
         );
         if !state.levels.is_empty() {
             open.sort_unstable_by_key(|o| o.key);
-            self.ask_tables(state, &mut open, snapshot, &mut |open, found| {
-                answers[open.place] = self.materialize(&state.levels, open.key, found, &now)?;
+            self.search_tables(state, &mut open, snapshot, &mut |open, found| {
+                answers[open.result_index] =
+                    self.materialize(&state.levels, open.key, found, &now)?;
                 Ok(())
             })?;
         }
@@ -139,17 +141,17 @@ impl Core {
 
     /// Searches the SSTables for the pending keys, which must be sorted. Calls `answer` for each version found that no
     /// range tombstone covers.
-    fn ask_tables<'k>(
+    fn search_tables<'k>(
         &self,
         state: &TreeState,
-        open: &mut [Open<'k>],
+        open: &mut [PendingKey<'k>],
         snapshot: SeqNo,
-        answer: &mut impl FnMut(&Open<'k>, Found<'static>) -> Result<()>,
+        answer: &mut impl FnMut(&PendingKey<'k>, Found<'static>) -> Result<()>,
     ) -> Result<()> {
         // The first `left` elements of `open` are the pending keys, in order.
         let mut left = open.len();
         let mut wanted = Vec::with_capacity(left);
-        let mut ask = |file: &Arc<TableFile>, open: &mut [Open<'k>]| -> Result<bool> {
+        let mut ask = |file: &Arc<TableFile>, open: &mut [PendingKey<'k>]| -> Result<bool> {
             let table = self.table(file)?;
             let tombstones = table.range_tombstones();
             for o in &mut *open {
@@ -171,7 +173,7 @@ impl Core {
                 if entry.trailer.seqno() > o.covered {
                     answer(o, Found::Table(entry.trailer, entry.value.into()))?;
                 }
-                o.place = DONE;
+                o.result_index = DONE;
             }
             Ok(any)
         };
@@ -179,7 +181,7 @@ impl Core {
             let from = open[..left].partition_point(|o| *o.key < *file.meta.smallest);
             let len = open[from..left].partition_point(|o| file.meta.covers(o.key));
             if len > 0 && ask(file, &mut open[from..from + len])? {
-                left = keep_open(&mut open[..left]);
+                left = retain_pending(&mut open[..left]);
             }
         }
         for level in state.levels.levels().iter().skip(1).take(LEVELS - 1) {
@@ -192,8 +194,8 @@ impl Core {
                 let Some(file) = level.files().get(level.position(open[at].key)) else {
                     break;
                 };
-                let inside = |o: &Open<'_>| file.meta.covers(o.key);
-                let before = |o: &Open<'_>| *o.key < *file.meta.smallest;
+                let inside = |o: &PendingKey<'_>| file.meta.covers(o.key);
+                let before = |o: &PendingKey<'_>| *o.key < *file.meta.smallest;
                 let from = at + open[at..left].partition_point(before);
                 let to = from + open[from..left].partition_point(inside);
                 if from < to {
@@ -202,21 +204,21 @@ impl Core {
                 at = to;
             }
             if any {
-                left = keep_open(&mut open[..left]);
+                left = retain_pending(&mut open[..left]);
             }
         }
         Ok(())
     }
 }
 
-/// Value of `Open::place` for a key that has been resolved.
+/// Value of `PendingKey::result_index` for a key that has been resolved.
 const DONE: usize = usize::MAX;
 
 /// Moves the pending keys to the front, preserving their order, and returns their count.
-fn keep_open(open: &mut [Open<'_>]) -> usize {
+fn retain_pending(open: &mut [PendingKey<'_>]) -> usize {
     let mut left = 0;
     for i in 0..open.len() {
-        if open[i].place != DONE {
+        if open[i].result_index != DONE {
             open.swap(i, left);
             left += 1;
         }

@@ -133,7 +133,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn wants(&self, event: &WatchEvent<'_>) -> bool {
+    fn matches(&self, event: &WatchEvent<'_>) -> bool {
         if self
             .namespace
             .as_deref()
@@ -191,10 +191,10 @@ impl WatchBatch {
     /// Resumes iteration at a cursor returned by [`Events::place`].
     pub fn events_at(&self, place: Place) -> Events<'_> {
         let source = match place.0 {
-            PlaceIn::Batch(next, left) => {
+            CursorState::Batch(next, left) => {
                 Source::Batch(next, Operations::resume(&self.record.payload, left))
             }
-            PlaceIn::Drop(id) => Source::Drop(id),
+            CursorState::Drop(id) => Source::Drop(id),
         };
         Events {
             source,
@@ -206,10 +206,10 @@ impl WatchBatch {
 
 /// A cursor into the events of a batch, for callers that cannot hold an iterator while they wait.
 #[derive(Clone, Copy, Debug)]
-pub struct Place(PlaceIn);
+pub struct Place(CursorState);
 
 #[derive(Clone, Copy, Debug)]
-enum PlaceIn {
+enum CursorState {
     Batch(SeqNo, (usize, u32)),
     Drop(Option<NamespaceId>),
 }
@@ -238,8 +238,8 @@ impl Events<'_> {
     /// Returns a cursor for the iterator's current position.
     pub fn place(&self) -> Place {
         Place(match &self.source {
-            Source::Batch(next, operations) => PlaceIn::Batch(*next, operations.left()),
-            Source::Drop(id) => PlaceIn::Drop(*id),
+            Source::Batch(next, operations) => CursorState::Batch(*next, operations.left()),
+            Source::Drop(id) => CursorState::Drop(*id),
         })
     }
 }
@@ -310,7 +310,7 @@ impl<'a> Iterator for Events<'a> {
         loop {
             let (event, is_typed) = self.source.next(&batch.record)?;
             self.is_typed = is_typed;
-            if event.version >= batch.from && batch.filter.wants(&event) {
+            if event.version >= batch.from && batch.filter.matches(&event) {
                 return Some(event);
             }
         }
@@ -367,9 +367,9 @@ pub struct Watch {
     /// Whether that record is the first one at `at`.
     exact: bool,
     /// Reads the WAL segments while the ring buffer does not have the next record.
-    behind: Option<Tail>,
+    segment_reader: Option<Tail>,
     /// The feed's epoch at the start of the last step.
-    seen: u64,
+    seen_epoch: u64,
     position: Arc<AtomicU64>,
 }
 
@@ -405,8 +405,8 @@ impl Watch {
                 "the start of the range to watch must be before its end".into(),
             ));
         }
-        let (next, at, behind) = core.locate(options.from)?;
-        if !behind && at > core.feed.durable() && core.poisoned.lock().is_none() {
+        let (next, at, segment_reader) = core.locate(options.from)?;
+        if !segment_reader && at > core.feed.durable() && core.poisoned.lock().is_none() {
             // Make the start position durable. Otherwise a crash could reassign earlier versions, and a client that
             // resumes from here would miss those writes.
             core.sync_log(core.log()?, at)?;
@@ -418,9 +418,9 @@ impl Watch {
             filter: Arc::new(filter),
             next,
             at,
-            exact: !behind,
-            behind: behind.then(|| Tail::new(at)),
-            seen: 0,
+            exact: !segment_reader,
+            segment_reader: segment_reader.then(|| Tail::new(at)),
+            seen_epoch: 0,
             position,
         })
     }
@@ -435,7 +435,7 @@ impl Watch {
     ///
     /// Errors: see [`Watch`](Watch#errors).
     pub fn step(&mut self) -> Result<Step> {
-        self.seen = self.core.feed.epoch();
+        self.seen_epoch = self.core.feed.epoch();
         let fetched = self.fetch();
         let counters = &self.core.observer.counters;
         let record = match fetched {
@@ -475,10 +475,10 @@ impl Watch {
     pub fn wait(&self, time: Option<Duration>) -> bool {
         let (feed, env) = (&self.core.feed, &self.core.env);
         if !env.exec.is_stepped() {
-            return feed.wait(self.seen, time);
+            return feed.wait(self.seen_epoch, time);
         }
         let begin = env.clock.monotonic();
-        while feed.epoch() == self.seen {
+        while feed.epoch() == self.seen_epoch {
             if time.is_some_and(|time| env.clock.monotonic().saturating_sub(begin) >= time) {
                 return false;
             }
@@ -493,12 +493,12 @@ impl Watch {
     /// so, otherwise on the thread that syncs the WAL or applies an entry. `wake` must not block. It replaces any
     /// earlier callback and is dropped with the watch.
     pub fn on_ready(&self, wake: WakeFn) {
-        self.core.feed.on_wake(self.id, self.seen, wake);
+        self.core.feed.on_wake(self.id, self.seen_epoch, wake);
     }
 
     /// Frees the read buffer. Call this when the watch will be idle for a while.
     pub fn rest(&mut self) {
-        if let Some(tail) = &mut self.behind {
+        if let Some(tail) = &mut self.segment_reader {
             tail.rest();
         }
     }
@@ -520,15 +520,15 @@ impl Watch {
         }
         let log = core.log()?;
         let durable = core.feed.durable();
-        if self.behind.is_some() && core.feed.ring_may_have(self.next) {
-            self.behind = None;
+        if self.segment_reader.is_some() && core.feed.ring_may_have(self.next) {
+            self.segment_reader = None;
         }
         loop {
-            let Some(tail) = &mut self.behind else {
+            let Some(tail) = &mut self.segment_reader else {
                 match core.ring_record(log, self.at, self.next, self.exact, durable)? {
                     FromRing::Record(record) => return Ok(Some(record)),
                     FromRing::End => return Ok(None),
-                    FromRing::Behind => self.behind = Some(Tail::new(self.at)),
+                    FromRing::Behind => self.segment_reader = Some(Tail::new(self.at)),
                 }
                 continue;
             };
@@ -538,7 +538,7 @@ impl Watch {
                     // Caught up: the next record starts here, so switch to the ring buffer.
                     if self.exact {
                         self.at = tail.at();
-                        self.behind = None;
+                        self.segment_reader = None;
                     }
                     return Ok(None);
                 }

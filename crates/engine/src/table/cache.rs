@@ -36,7 +36,7 @@ use crate::base::key::FileId;
 use crate::base::prefetch::{prefetch_lines, prefetch_span};
 
 /// Memory overhead per block, in bytes: that of the allocation, and the block's share of the shard's tables.
-const WEIGHT_BESIDE: usize = 32 + 64;
+const ENTRY_OVERHEAD_BYTES: usize = 32 + 64;
 
 /// Bytes prefetched from the end of a block. The block's index is there (eight bytes per entry) and is searched first.
 const INDEX_BYTES: usize = 256;
@@ -69,7 +69,7 @@ impl Block {
 
     /// Memory charged for this block, in bytes.
     pub fn weight(&self) -> usize {
-        self.0.len() + WEIGHT_BESIDE
+        self.0.len() + ENTRY_OVERHEAD_BYTES
     }
 }
 
@@ -156,7 +156,7 @@ pub struct Hint(AtomicU16);
 
 /// The decoded value of a [`Hint`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Hinted {
+enum HintState {
     /// No information: probe the shard's index.
     Unknown,
     /// The block was last seen in this slot.
@@ -171,22 +171,22 @@ impl Hint {
     const ABSENT: u16 = u16::MAX;
 
     #[inline]
-    fn read(&self) -> Hinted {
+    fn read(&self) -> HintState {
         match self.0.load(Ordering::Relaxed) {
-            Self::UNKNOWN => Hinted::Unknown,
-            Self::ABSENT => Hinted::Absent,
-            slot => Hinted::Slot(usize::from(slot - 1)),
+            Self::UNKNOWN => HintState::Unknown,
+            Self::ABSENT => HintState::Absent,
+            slot => HintState::Slot(usize::from(slot - 1)),
         }
     }
 
     /// Whether the block was cached at its last lookup.
     pub(crate) fn was_here(&self) -> bool {
-        matches!(self.read(), Hinted::Slot(_))
+        matches!(self.read(), HintState::Slot(_))
     }
 
     /// Records the block's slot, or `None` for absent. A slot number that does not fit is stored as unknown.
     #[inline]
-    fn note(&self, slot: Option<usize>) {
+    fn set(&self, slot: Option<usize>) {
         let new = match slot {
             None => Self::ABSENT,
             Some(slot) => match u16::try_from(slot + 1) {
@@ -297,18 +297,18 @@ impl Shard {
         });
         let slot = match guess {
             Some(slot) => Some(slot),
-            None if hint.read() == Hinted::Absent => return None,
+            None if hint.read() == HintState::Absent => return None,
             None => self.find(key, tag),
         };
-        hint.note(slot);
+        hint.set(slot);
         slot
     }
 
     #[inline]
     fn get(&self, key: Key, tag: u32, hint: &Hint) -> Option<Block> {
         let guess = match hint.read() {
-            Hinted::Slot(slot) => Some(slot),
-            Hinted::Unknown | Hinted::Absent => None,
+            HintState::Slot(slot) => Some(slot),
+            HintState::Unknown | HintState::Absent => None,
         };
         let Some(slot) = self.confirm(guess, key, tag, hint) else {
             self.prefetch_admission(tag);
@@ -527,7 +527,7 @@ impl Shard {
 
     /// Whether a new block of this weight may displace the next eviction candidate. A candidate that has been used is
     /// requeued instead.
-    fn makes_way(&mut self, tag: u32, weight: u64) -> bool {
+    fn can_evict_next(&mut self, tag: u32, weight: u64) -> bool {
         if self.weight + weight > self.capacity
             && let Some(&slot) = self.queue.front()
         {
@@ -575,7 +575,7 @@ impl Lookup<'_> {
 }
 
 /// Number of interleaved lookups: about as many cache misses as the CPU can have outstanding.
-const TOGETHER: usize = 16;
+const LOOKUP_BATCH_SIZE: usize = 16;
 
 /// Number of counter stripes, so that threads rarely share a cache line.
 const STRIPES: usize = 8;
@@ -618,17 +618,17 @@ pub struct BlockCache {
 /// Minimum shard capacity if there are several shards. A block is cached only if it fits in its shard.
 const MIN_SHARD_BYTES: u64 = 2 << 20;
 /// The shard count exceeds this only to keep each shard within [`MAX_SHARD_BYTES`].
-const MAX_SHARDS: u64 = 64;
+const SOFT_MAX_SHARDS: u64 = 64;
 /// Keeps slot numbers small enough for a [`Hint`], unless blocks are far smaller than usual.
 const MAX_SHARD_BYTES: u64 = 64 << 20;
 /// Hard limit on the shard count: enough for a terabyte.
-const MOST_SHARDS: u64 = 16 << 10;
+const HARD_MAX_SHARDS: u64 = 16 << 10;
 
 impl BlockCache {
     /// A cache that holds at most `capacity_bytes`; 0 holds nothing.
     pub fn new(capacity_bytes: u64) -> Self {
         let most = capacity_bytes.div_ceil(MAX_SHARD_BYTES).next_power_of_two();
-        let most = most.clamp(MAX_SHARDS, MOST_SHARDS);
+        let most = most.clamp(SOFT_MAX_SHARDS, HARD_MAX_SHARDS);
         let shards = (capacity_bytes / MIN_SHARD_BYTES).clamp(1, most);
         let shards = 1 << shards.ilog2();
         let cache = Self {
@@ -653,7 +653,7 @@ impl BlockCache {
     /// Returns the block at `offset` of `file`, if it is cached.
     #[inline]
     pub fn get(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
-        let found = self.look(file, offset, hint);
+        let found = self.get_uncounted(file, offset, hint);
         let hits = u64::from(found.is_some());
         self.count(offset, hits, 1 - hits);
         found
@@ -661,7 +661,7 @@ impl BlockCache {
 
     /// Like [`get`](Self::get), but does not update the hit and miss counters.
     #[inline]
-    fn look(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
+    fn get_uncounted(&self, file: FileId, offset: u64, hint: &Hint) -> Option<Block> {
         let key = Key { file, offset };
         let (shard, tag) = self.shard(key.hash());
         shard.read().get(key, tag, hint)
@@ -680,25 +680,26 @@ impl BlockCache {
     }
 
     /// Like [`get`](Self::get) for several blocks of one file, given by offset. Runs each lookup step for up to
-    /// [`TOGETHER`] blocks before the next step, so that CPU cache misses overlap. Calls `found` with the index and
-    /// result of each block, in order.
+    /// [`LOOKUP_BATCH_SIZE`] blocks before the next step, so that CPU cache misses overlap. Calls `found` with the
+    /// index and result of each block, in order.
     pub(crate) fn get_many(
         &self,
         file: FileId,
         blocks: &[(u64, &Hint)],
         mut found: impl FnMut(usize, Option<Block>),
     ) {
-        for (chunk, blocks) in blocks.chunks(TOGETHER).enumerate() {
-            let mut lookups: [Option<Lookup<'_>>; TOGETHER] = [const { None }; TOGETHER];
+        for (chunk, blocks) in blocks.chunks(LOOKUP_BATCH_SIZE).enumerate() {
+            let mut lookups: [Option<Lookup<'_>>; LOOKUP_BATCH_SIZE] =
+                [const { None }; LOOKUP_BATCH_SIZE];
             for (lookup, &(offset, hint)) in lookups.iter_mut().zip(blocks) {
                 let key = Key { file, offset };
                 let (shard, tag) = self.shard(key.hash());
                 // Must not block: a writer may be waiting for a shard that this call has locked for another block.
                 *lookup = shard.try_read().map(|shard| {
                     let slot = match hint.read() {
-                        Hinted::Slot(slot) => Some(slot),
-                        Hinted::Absent => None,
-                        Hinted::Unknown => {
+                        HintState::Slot(slot) => Some(slot),
+                        HintState::Absent => None,
+                        HintState::Unknown => {
                             prefetch_lines(&shard.index[tag as usize & shard.mask()], 1);
                             None
                         }
@@ -715,7 +716,7 @@ impl BlockCache {
                 });
             }
             for lookup in lookups.iter_mut().flatten() {
-                if lookup.hint.read() == Hinted::Unknown {
+                if lookup.hint.read() == HintState::Unknown {
                     lookup.slot = lookup.shard.probe(lookup.tag).next();
                     lookup.prefetch();
                 }
@@ -736,13 +737,13 @@ impl BlockCache {
             for (i, (block, &(offset, hint))) in taken.into_iter().zip(blocks).enumerate() {
                 let block = match block {
                     Some(block) => block,
-                    None => self.look(file, offset, hint),
+                    None => self.get_uncounted(file, offset, hint),
                 };
                 match block {
                     Some(_) => hits += 1,
                     None => misses += 1,
                 }
-                found(TOGETHER * chunk + i, block);
+                found(LOOKUP_BATCH_SIZE * chunk + i, block);
             }
             self.count(blocks[0].0, hits, misses);
         }
@@ -755,7 +756,7 @@ impl BlockCache {
         let mut evicted = Vec::new();
         let mut shard = shard.write();
         let slot = shard.insert(key, tag, block, &mut evicted);
-        hint.note(slot);
+        hint.set(slot);
         drop(shard);
     }
 
@@ -792,21 +793,21 @@ impl BlockCache {
     #[inline]
     pub(crate) fn admits(&self, file: FileId, offset: u64, bytes: usize) -> bool {
         let (shard, tag) = self.shard(Key { file, offset }.hash());
-        let weight = (bytes + WEIGHT_BESIDE) as u64;
-        shard.read().admits(tag, weight) && shard.write().makes_way(tag, weight)
+        let weight = (bytes + ENTRY_OVERHEAD_BYTES) as u64;
+        shard.read().admits(tag, weight) && shard.write().can_evict_next(tag, weight)
     }
 
     /// Whether a block is cached. Does not count as a use.
     pub(crate) fn has(&self, file: FileId, offset: u64, hint: &Hint) -> bool {
         let key = Key { file, offset };
         let (shard, tag) = self.shard(key.hash());
-        hint.read() != Hinted::Absent && shard.read().find(key, tag).is_some()
+        hint.read() != HintState::Absent && shard.read().find(key, tag).is_some()
     }
 
     /// Whether a block of this size fits without an eviction.
     pub(crate) fn has_room(&self, file: FileId, offset: u64, bytes: usize) -> bool {
         let (shard, _) = self.shard(Key { file, offset }.hash());
-        let weight = (bytes + WEIGHT_BESIDE) as u64;
+        let weight = (bytes + ENTRY_OVERHEAD_BYTES) as u64;
         let shard = shard.read();
         shard.weight + weight <= shard.capacity
     }
@@ -930,37 +931,37 @@ mod tests {
         let cache = BlockCache::new(1 << 20);
         let (file, hint) = (FileId(1), Hint::default());
         assert!(cache.get(file, 0, &hint).is_none());
-        assert!(hint.read() == Hinted::Absent);
+        assert!(hint.read() == HintState::Absent);
         cache.insert(file, 0, &hint, block(1000));
-        assert!(hint.read() == Hinted::Slot(0));
+        assert!(hint.read() == HintState::Slot(0));
         assert!(cache.get(file, 0, &hint).is_some());
         // Another block takes the slot.
         cache.set_capacity(0);
         cache.set_capacity(1 << 20);
         put(&cache, 2, 0, block(1000));
-        assert!(hint.read() == Hinted::Slot(0));
+        assert!(hint.read() == HintState::Slot(0));
         assert!(cache.get(file, 0, &hint).is_none());
-        assert!(hint.read() == Hinted::Absent);
+        assert!(hint.read() == HintState::Absent);
         // The hint gets the new slot, even if another caller inserted the block first.
         let late = Hint::default();
         for hint in [&hint, &late] {
             cache.insert(file, 0, hint, block(1000));
-            assert!(hint.read() == Hinted::Slot(1));
+            assert!(hint.read() == HintState::Slot(1));
         }
         cache.clear();
         assert!(cache.get(file, 0, &hint).is_none());
         // A hint that points to a freed slot is a miss.
         put(&cache, 1, 0, block(1000));
         cache.set_capacity(0);
-        hint.note(Some(0));
+        hint.set(Some(0));
         assert!(cache.get(file, 0, &hint).is_none());
         // A slot number too large for a hint is stored as unknown.
         for (slot, hinted) in [
-            (65_533, Hinted::Slot(65_533)),
-            (65_534, Hinted::Unknown),
-            (1 << 20, Hinted::Unknown),
+            (65_533, HintState::Slot(65_533)),
+            (65_534, HintState::Unknown),
+            (1 << 20, HintState::Unknown),
         ] {
-            hint.note(Some(slot));
+            hint.set(Some(slot));
             assert!(hint.read() == hinted);
         }
     }
@@ -973,7 +974,7 @@ mod tests {
             (1 << 30, 64),
             (5 << 30, 128),
             (8 << 30, 128),
-            (u64::MAX / 4, MOST_SHARDS as usize),
+            (u64::MAX / 4, HARD_MAX_SHARDS as usize),
         ] {
             assert_eq!(BlockCache::new(capacity).shards.len(), shards, "{capacity}");
         }
@@ -1002,7 +1003,7 @@ mod tests {
         for round in 0..3 {
             if round == 2 {
                 for (i, hint) in hints.iter().enumerate() {
-                    hint.note(Some(i * 7 % 300));
+                    hint.set(Some(i * 7 % 300));
                 }
             }
             let before = cache.stats();
@@ -1103,7 +1104,7 @@ mod tests {
                     1..10 => {
                         let block = Block::new(&vec![n as u8; len as usize]);
                         let slot = shard.insert(key, tag(n), block, &mut Vec::new());
-                        hints[n as usize].note(slot);
+                        hints[n as usize].set(slot);
                     }
                     10 => {
                         let keys = (n..n + u64::from(len % 5)).map(|n| {

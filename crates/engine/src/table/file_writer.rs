@@ -4,9 +4,9 @@
 //! Aligned writes let the kernel use large folios in the page cache, which makes small reads of a cached file 10 to 14%
 //! faster. They also avoid writing a page twice because two chunks share it.
 //!
-//! The writer yields the CPU every [`TURN_BYTES`]. Flushes and compactions are the only work that runs for many
-//! milliseconds, and foreground writers on the same CPU would otherwise wait for the scheduler tick (usually 4 ms).
-//! Foreground writers yield too (see `commit`), so that each side gets about its share.
+//! The writer yields the CPU every [`YIELD_INTERVAL_BYTES`]. Flushes and compactions are the only work that runs for
+//! many milliseconds, and foreground writers on the same CPU would otherwise wait for the scheduler tick (usually 4
+//! ms). Foreground writers yield too (see `commit`), so that each side gets about its share.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use firn_io::fs::File;
 use crate::base::error::Result;
 
 /// Bytes written between two yields: about half a millisecond of compaction.
-const TURN_BYTES: u64 = 64 << 10;
+const YIELD_INTERVAL_BYTES: u64 = 64 << 10;
 
 /// A file that is being written.
 pub(crate) struct FileWriter {
@@ -25,20 +25,20 @@ pub(crate) struct FileWriter {
     pub(crate) buf: Vec<u8>,
     /// File offset of the start of `buf`.
     written: u64,
-    piece: usize,
+    chunk_bytes: usize,
     /// File position at which to yield next.
-    turn_ends: u64,
+    next_yield: u64,
 }
 
 impl FileWriter {
-    /// Creates a writer for an empty file, with a chunk size of `piece` bytes.
-    pub(crate) fn new(file: Arc<dyn File>, piece: usize) -> Self {
+    /// Creates a writer for an empty file, with a chunk size of `chunk_bytes` bytes.
+    pub(crate) fn new(file: Arc<dyn File>, chunk_bytes: usize) -> Self {
         Self {
             file,
             buf: Vec::new(),
             written: 0,
-            piece,
-            turn_ends: TURN_BYTES,
+            chunk_bytes,
+            next_yield: YIELD_INTERVAL_BYTES,
         }
     }
 
@@ -50,16 +50,16 @@ impl FileWriter {
     /// Writes the buffer up to the last chunk boundary, if it holds at least one chunk's worth of data.
     #[inline]
     pub(crate) fn write_pieces(&mut self) -> Result<()> {
-        if self.position() >= self.turn_ends {
-            self.turn_ends = self.position() + TURN_BYTES;
+        if self.position() >= self.next_yield {
+            self.next_yield = self.position() + YIELD_INTERVAL_BYTES;
             give_way();
         }
-        if self.buf.len() < self.piece {
+        if self.buf.len() < self.chunk_bytes {
             return Ok(());
         }
         let end = self.position();
-        let end = end - end % self.piece as u64;
-        // `end > self.written`: the buffer holds at least `piece` bytes, so it reaches a chunk boundary.
+        let end = end - end % self.chunk_bytes as u64;
+        // `end > self.written`: the buffer holds at least `chunk_bytes` bytes, so it reaches a chunk boundary.
         self.write_until((end - self.written) as usize)
     }
 
@@ -77,13 +77,13 @@ impl FileWriter {
         self.written += len as u64;
         self.buf.drain(..len);
         // Shrink the buffer after an oversized append.
-        self.buf.shrink_to(2 * self.piece);
+        self.buf.shrink_to(2 * self.chunk_bytes);
         Ok(())
     }
 
     /// Appends bytes. Slices of a chunk or more are written directly, without a copy.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<()> {
-        if bytes.len() < self.piece {
+        if bytes.len() < self.chunk_bytes {
             self.buf.extend_from_slice(bytes);
             return self.write_pieces();
         }

@@ -20,7 +20,7 @@ use crate::compaction::pick::Later;
 use crate::tree::Tree;
 
 /// Maximum number of candidate trees examined at once. The most urgent of them is compacted first.
-const LOOKED_AT: usize = 64;
+const MAX_CANDIDATES: usize = 64;
 
 /// The compaction backlog of a tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ struct Inner {
     by_time: BTreeSet<(u64, NamespaceId)>,
     by_seqno: BTreeSet<(SeqNo, NamespaceId)>,
     /// Each tree's entries in `by_time` and `by_seqno`. A tree has at most one entry in each.
-    rests: BTreeMap<NamespaceId, Later>,
+    deferrals: BTreeMap<NamespaceId, Later>,
     /// Trees with immutable memtables, with the size of those memtables in bytes.
     retired: BTreeMap<NamespaceId, (Arc<Tree>, u64)>,
     retired_bytes: u64,
@@ -68,8 +68,8 @@ impl Inner {
         }
     }
 
-    fn end_rest(&mut self, id: NamespaceId) {
-        let later = self.rests.remove(&id).unwrap_or_default();
+    fn cancel_deferral(&mut self, id: NamespaceId) {
+        let later = self.deferrals.remove(&id).unwrap_or_default();
         if let Some(at_ms) = later.at_ms {
             self.by_time.remove(&(at_ms, id));
         }
@@ -155,7 +155,7 @@ impl Overview {
             inner.by_seqno.pop_first();
             inner.look_at(id);
         }
-        let count = inner.candidates.len().min(LOOKED_AT);
+        let count = inner.candidates.len().min(MAX_CANDIDATES);
         let taken: Vec<_> = inner.candidates.drain(..count).collect();
         for id in &taken {
             inner.is_candidate.remove(id);
@@ -166,11 +166,11 @@ impl Overview {
     /// Defers a tree's next compaction check until `later`, replacing any earlier deferral.
     pub fn rest_until(&self, id: NamespaceId, later: Later) {
         let mut inner = self.0.lock();
-        inner.end_rest(id);
+        inner.cancel_deferral(id);
         inner.by_time.extend(later.at_ms.map(|at| (at, id)));
         inner.by_seqno.extend(later.at_seqno.map(|at| (at, id)));
         if later != Later::default() {
-            inner.rests.insert(id, later);
+            inner.deferrals.insert(id, later);
         }
     }
 
@@ -281,9 +281,9 @@ impl Overview {
     /// Returns `true` if the caller must start a timer for `at`, because no pending timer fires earlier or within a
     /// second after it.
     pub fn set_alarm(&self, at: Duration) -> bool {
-        const ABOUT: Duration = Duration::from_secs(1);
+        const TIMER_SLACK: Duration = Duration::from_secs(1);
         let mut inner = self.0.lock();
-        let is_set = inner.alarm.is_some_and(|alarm| alarm <= at + ABOUT);
+        let is_set = inner.alarm.is_some_and(|alarm| alarm <= at + TIMER_SLACK);
         if !is_set {
             inner.alarm = Some(at);
         }
@@ -300,7 +300,7 @@ impl Overview {
     pub fn forget(&self, tree: &Arc<Tree>) {
         let mut inner = self.0.lock();
         inner.set_shape(tree.id, Shape::default());
-        inner.end_rest(tree.id);
+        inner.cancel_deferral(tree.id);
         inner.set_retired(tree);
     }
 
@@ -335,6 +335,6 @@ mod tests {
         assert_eq!(overview.take_candidates(1999, SeqNo(1998)), [id]);
         overview.rest_until(id, Later::default());
         assert_eq!(overview.take_candidates(u64::MAX, SeqNo::MAX), []);
-        assert!(overview.0.lock().rests.is_empty());
+        assert!(overview.0.lock().deferrals.is_empty());
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Minimum debt, in bytes, that triggers a compaction check.
-const LEAST_DEBT: u64 = 32 << 10;
+const MIN_DEBT_BYTES: u64 = 32 << 10;
 
 /// The read debt of one tree. Updated concurrently by readers.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ impl Default for ReadDebt {
     fn default() -> Self {
         Self {
             bytes: AtomicU64::new(0),
-            due: AtomicU64::new(LEAST_DEBT),
+            due: AtomicU64::new(MIN_DEBT_BYTES),
         }
     }
 }
@@ -49,7 +49,7 @@ impl ReadDebt {
         let left = left(self.bytes());
         self.bytes.store(left, Ordering::Relaxed);
         self.due
-            .store(LEAST_DEBT.max(left + left / 2), Ordering::Relaxed);
+            .store(MIN_DEBT_BYTES.max(left + left / 2), Ordering::Relaxed);
     }
 }
 
@@ -61,18 +61,18 @@ mod tests {
     fn it_is_time_to_look_when_the_debt_has_grown_by_half() {
         let debt = ReadDebt::default();
         for _ in 0..2 {
-            assert!(!debt.add(LEAST_DEBT - 1));
+            assert!(!debt.add(MIN_DEBT_BYTES - 1));
             assert!(debt.add(1));
-            assert!(!debt.add(LEAST_DEBT / 2 - 1));
+            assert!(!debt.add(MIN_DEBT_BYTES / 2 - 1));
             assert!(debt.add(1));
             assert!(!debt.add(1));
-            assert_eq!(debt.bytes(), LEAST_DEBT + LEAST_DEBT / 2 + 1);
+            assert_eq!(debt.bytes(), MIN_DEBT_BYTES + MIN_DEBT_BYTES / 2 + 1);
             debt.settle(|_| 0);
             assert_eq!(debt.bytes(), 0);
         }
-        debt.add(4 * LEAST_DEBT);
+        debt.add(4 * MIN_DEBT_BYTES);
         debt.settle(|debt| debt / 2);
-        assert!(!debt.add(LEAST_DEBT - 1));
+        assert!(!debt.add(MIN_DEBT_BYTES - 1));
         assert!(debt.add(1));
     }
 }

@@ -10,32 +10,35 @@ use crate::table::sstable::key_hash;
 use crate::tree::Tree;
 
 /// Number of IDs per partition, and number of partitions of the name index.
-const PART: usize = 256;
+const PARTITION_SIZE: usize = 256;
 /// Up to this many trees, the name index has a single partition.
-const FEW: usize = 64;
+const MAX_UNPARTITIONED: usize = 64;
 
 /// A partition of the name index, sorted by name.
-type Part = Arc<[Arc<Tree>]>;
+type Partition = Arc<[Arc<Tree>]>;
 
 /// The trees of a database, indexed by ID and by name.
 #[derive(Clone, Debug, Default)]
 pub struct Trees {
-    /// Partition `n` holds the IDs from `n * PART` on, up to the highest one in use.
+    /// Partition `n` holds the IDs from `n * PARTITION_SIZE` on, up to the highest one in use.
     by_id: Vec<Arc<[Option<Arc<Tree>>]>>,
-    /// A single partition, or [`PART`] partitions selected by the hash of the name.
-    by_name: Vec<Part>,
+    /// A single partition, or [`PARTITION_SIZE`] partitions selected by the hash of the name.
+    by_name: Vec<Partition>,
     count: usize,
 }
 
-fn place(id: NamespaceId) -> (usize, usize) {
-    (id.0 as usize / PART, id.0 as usize % PART)
+fn id_position(id: NamespaceId) -> (usize, usize) {
+    (
+        id.0 as usize / PARTITION_SIZE,
+        id.0 as usize % PARTITION_SIZE,
+    )
 }
 
 impl Trees {
     /// Looks up a tree by ID.
     #[inline]
     pub fn get(&self, id: NamespaceId) -> Option<&Arc<Tree>> {
-        let (part, at) = place(id);
+        let (part, at) = id_position(id);
         self.by_id.get(part)?.get(at)?.as_ref()
     }
 
@@ -71,7 +74,7 @@ impl Trees {
     /// Adds a tree.
     pub fn insert(&mut self, tree: Arc<Tree>) {
         self.remove(tree.id);
-        let (part, at) = place(tree.id);
+        let (part, at) = id_position(tree.id);
         if self.by_id.len() <= part {
             self.by_id.resize_with(part + 1, || Arc::new([]));
         }
@@ -81,10 +84,10 @@ impl Trees {
         self.by_id[part] = slots.into();
         self.count += 1;
 
-        if self.by_name.len() == 1 && self.count > FEW {
+        if self.by_name.len() == 1 && self.count > MAX_UNPARTITIONED {
             let all = std::mem::take(&mut self.by_name);
             let none = Arc::new([]);
-            self.by_name = vec![none; PART];
+            self.by_name = vec![none; PARTITION_SIZE];
             for tree in all.iter().flat_map(|part| part.iter()) {
                 self.add_name(Arc::clone(tree));
             }
@@ -108,7 +111,7 @@ impl Trees {
         let Some(tree) = self.get(id).cloned() else {
             return;
         };
-        let (part, at) = place(id);
+        let (part, at) = id_position(id);
         let mut slots = self.by_id[part].to_vec();
         slots[at] = None;
         // IDs are never reused, so trim trailing empty slots to keep dropped namespaces from leaking memory.

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use crate::base::key::{SeqNo, window};
 
 /// Maximum number of recorded ranges per tree.
-const MOST: usize = 16;
+const MAX_RANGES: usize = 16;
 
 /// Start key (inclusive) and end key (exclusive). `None` means unbounded.
 pub type Range = (Vec<u8>, Option<Vec<u8>>);
@@ -33,7 +33,7 @@ fn is_before_end(key: &[u8], end: Option<&[u8]>) -> bool {
 }
 
 #[derive(Clone, Debug)]
-struct Void {
+struct DeletedRange {
     range: Range,
     seqno: SeqNo,
     now_ms: u64,
@@ -43,7 +43,7 @@ struct Void {
     used: u64,
 }
 
-impl Void {
+impl DeletedRange {
     fn contains(&self, key: &[u8]) -> bool {
         self.range.0[..] <= *key && is_before_end(key, self.range.1.as_deref())
     }
@@ -52,16 +52,16 @@ impl Void {
         is_before_end(&self.range.0, self.range.1.as_deref())
     }
 
-    fn holds_for(&self, seqno: SeqNo, now_ms: u64) -> bool {
+    fn is_valid_for(&self, seqno: SeqNo, now_ms: u64) -> bool {
         self.seqno <= seqno && self.now_ms <= now_ms
     }
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    known: Vec<Void>,
+    known: Vec<DeletedRange>,
     /// The range being discovered. It can only shrink.
-    learning: Option<Void>,
+    learning: Option<DeletedRange>,
     uses: u64,
 }
 
@@ -113,7 +113,7 @@ impl Voids {
             true => (Vec::new(), Some(after(start))),
         };
         let seqno = last;
-        inner.learning = Some(Void {
+        inner.learning = Some(DeletedRange {
             range,
             seqno,
             now_ms,
@@ -146,7 +146,7 @@ impl Voids {
     pub fn is_known(&self, key: &[u8], now_ms: u64) -> bool {
         let inner = self.inner.lock();
         // Ignore ranges from the future: they were recorded before the clock was set back.
-        let is_of_use = |void: &Void| void.now_ms <= now_ms && void.contains(key);
+        let is_of_use = |void: &DeletedRange| void.now_ms <= now_ms && void.contains(key);
         inner.known.iter().any(is_of_use)
     }
 
@@ -164,8 +164,8 @@ impl Voids {
         let mut at = key.to_vec();
         // Follow adjacent ranges, using each at most once.
         for _ in 0..inner.known.len() {
-            let holds = |void: &&mut Void| {
-                void.used != uses && void.holds_for(seqno, now_ms) && void.contains(&at)
+            let holds = |void: &&mut DeletedRange| {
+                void.used != uses && void.is_valid_for(seqno, now_ms) && void.contains(&at)
             };
             let Some(void) = inner.known.iter_mut().find(holds) else {
                 break;
@@ -275,8 +275,8 @@ impl Inner {
         }
     }
 
-    fn add(&mut self, void: Void) {
-        if self.known.len() >= MOST {
+    fn add(&mut self, void: DeletedRange) {
+        if self.known.len() >= MAX_RANGES {
             let used = self.known.iter().map(|void| void.used).enumerate();
             if let Some((oldest, _)) = used.min_by_key(|(_, used)| *used) {
                 self.known.swap_remove(oldest);
@@ -289,11 +289,11 @@ impl Inner {
     /// published yet, and until it is, readers still need the older ranges.
     fn join(&mut self) {
         self.known.sort_by(|a, b| a.range.0.cmp(&b.range.0));
-        let mut joined: Vec<Void> = Vec::new();
+        let mut joined: Vec<DeletedRange> = Vec::new();
         for void in self.known.drain(..) {
             match joined.last_mut() {
-                Some(last) if !is_behind(&void.range.0, last.range.1.as_deref()) => {
-                    if !is_behind_end(last.range.1.as_deref(), void.range.1.as_deref()) {
+                Some(last) if !has_gap(&void.range.0, last.range.1.as_deref()) => {
+                    if !ends_later(last.range.1.as_deref(), void.range.1.as_deref()) {
                         last.range.1 = void.range.1;
                     }
                     last.seqno = last.seqno.max(void.seqno);
@@ -308,12 +308,12 @@ impl Inner {
 }
 
 /// Whether there is a gap between a range that ends at `end` and one that begins at `start`.
-fn is_behind(start: &[u8], end: Option<&[u8]>) -> bool {
+fn has_gap(start: &[u8], end: Option<&[u8]>) -> bool {
     end.is_some_and(|end| start > end)
 }
 
 /// Whether end bound `a` is at or after end bound `b`.
-fn is_behind_end(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
+fn ends_later(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
     match (a, b) {
         (None, _) => true,
         (Some(_), None) => false,

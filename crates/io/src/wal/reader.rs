@@ -34,7 +34,7 @@ use crate::wal::segment::{FileName, Listing, SEGMENT_HEADER_BYTES, SegmentHeader
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes between two progress callbacks of [`walk`].
-const TOLD_BYTES: u64 = 4 << 20;
+const PROGRESS_BYTES: u64 = 4 << 20;
 
 /// One record of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -253,7 +253,7 @@ impl SegmentReader {
 }
 
 /// The classification of an invalid frame.
-enum Broken {
+enum InvalidFrame {
     /// A torn tail: the log ends here.
     Torn { stale_end: u64 },
     /// Corruption: a later frame records the synced position `stated`, which is beyond the invalid frame. `resume` is
@@ -261,15 +261,15 @@ enum Broken {
     Damaged { stated: Lsn, resume: Option<u64> },
 }
 
-struct Walker<'a> {
+struct GapClassifier<'a> {
     fs: &'a dyn Fs,
     dir: &'a Path,
     listing: &'a Listing,
 }
 
-impl Walker<'_> {
+impl GapClassifier<'_> {
     /// Decides whether the invalid frame at `offset` is a torn tail or corruption.
-    fn judge(&self, reader: &mut SegmentReader, offset: u64) -> Result<Broken> {
+    fn classify(&self, reader: &mut SegmentReader, offset: u64) -> Result<InvalidFrame> {
         let header = reader.header;
         let here = Lsn::new(header.number, offset as u32);
         // The header may have reached the disk without its payload.
@@ -285,7 +285,7 @@ impl Walker<'_> {
             stale_end = stale_end.max(frame.end());
             stated = stated.max(frame.header.synced.position(header.number, header.previous));
             if stated > here {
-                return Ok(Broken::Damaged { stated, resume });
+                return Ok(InvalidFrame::Damaged { stated, resume });
             }
             at = frame.end();
         }
@@ -303,13 +303,13 @@ impl Walker<'_> {
                 let later = later.header;
                 stated = frame.header.synced.position(later.number, later.previous);
                 if stated > here {
-                    return Ok(Broken::Damaged { stated, resume });
+                    return Ok(InvalidFrame::Damaged { stated, resume });
                 }
                 at = frame.end();
             }
             reader.buf = later.buf;
         }
-        Ok(Broken::Torn { stale_end })
+        Ok(InvalidFrame::Torn { stale_end })
     }
 }
 
@@ -355,7 +355,7 @@ pub(crate) fn walk<E: From<Error>>(
     let listing = Listing::read(fs, dir)?;
     let from = from.unwrap_or(Lsn::ZERO);
     let mut walk = Walk::default();
-    let walker = Walker {
+    let classifier = GapClassifier {
         fs,
         dir,
         listing: &listing,
@@ -432,7 +432,7 @@ pub(crate) fn walk<E: From<Error>>(
         let mut told = offset;
         loop {
             let Some(frame) = reader.frame_at(offset)? else {
-                let broken = match walker.judge(&mut reader, offset) {
+                let broken = match classifier.classify(&mut reader, offset) {
                     Ok(broken) => broken,
                     Err(error) => {
                         problem(&mut walk.report, error)?;
@@ -441,12 +441,12 @@ pub(crate) fn walk<E: From<Error>>(
                     }
                 };
                 match broken {
-                    Broken::Torn { stale_end } => {
+                    InvalidFrame::Torn { stale_end } => {
                         walk.stale_end = stale_end;
                         walk.report.torn_bytes += stale_end - offset;
                         break;
                     }
-                    Broken::Damaged { stated, resume } => {
+                    InvalidFrame::Damaged { stated, resume } => {
                         let detail = format!(
                             "no valid record here, although the log was synced up to {stated}"
                         );
@@ -471,7 +471,7 @@ pub(crate) fn walk<E: From<Error>>(
             walk.report.bytes += frame.end() - frame.offset;
             let stated = frame.header.synced.position(number, header.previous);
             walk.report.stated = walk.report.stated.max(stated);
-            if offset - told >= TOLD_BYTES {
+            if offset - told >= PROGRESS_BYTES {
                 read(&header, offset, walk.report.stated)?;
                 told = offset;
             }

@@ -25,7 +25,7 @@ use crate::wal::writer::Log;
 /// Bytes read at a time, if the limit allows.
 const CHUNK_BYTES: u64 = 256 << 10;
 /// Maximum buffer size retained between reads.
-const KEPT_BYTES: usize = 1 << 20;
+const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// A failure to read the next record.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl std::fmt::Debug for Tail {
 }
 
 /// A record whose payload is a range of the buffer.
-struct Found {
+struct BufferedRecord {
     start: Lsn,
     kind: u8,
     payload: std::ops::Range<usize>,
@@ -112,8 +112,8 @@ impl Tail {
         }))
     }
 
-    fn find(&mut self, log: &Log, limit: Lsn) -> Result<Option<Found>, TailError> {
-        if self.buf.len() > KEPT_BYTES {
+    fn find(&mut self, log: &Log, limit: Lsn) -> Result<Option<BufferedRecord>, TailError> {
+        if self.buf.len() > MAX_RETAINED_BYTES {
             self.rest();
         }
         loop {
@@ -168,7 +168,7 @@ impl Tail {
                     self.at = Lsn::new(number, end as u32);
                     if kind <= MAX_KIND {
                         let start = Lsn::new(number, offset as u32);
-                        return Ok(Some(Found {
+                        return Ok(Some(BufferedRecord {
                             start,
                             kind,
                             payload,

@@ -49,13 +49,13 @@ use crate::wal::writer::next::{Next, Renewal, Second};
 use crate::wal::writer::rewrite::Rewrites;
 
 /// Appends up to this size are assembled in a buffer and written at once.
-const GATHER_BYTES: u64 = 128 << 10;
-/// The limit of `GATHER_BYTES` for unmapped segments, where buffering turns many small records into one system call.
-const GATHER_FOR_CALL_BYTES: u64 = 4 << 20;
+const COALESCE_BYTES: u64 = 128 << 10;
+/// The limit of `COALESCE_BYTES` for unmapped segments, where buffering turns many small records into one system call.
+const COALESCE_SYSCALL_BYTES: u64 = 4 << 20;
 /// Maximum bytes of writeback started by [`Log::start_sync`].
-const EARLY_BYTES: u64 = 1 << 20;
+const MAX_WRITEBACK_BYTES: u64 = 1 << 20;
 /// Maximum capacity of the scratch buffer retained between appends.
-const SCRATCH_KEPT_BYTES: usize = 1 << 20;
+const MAX_SCRATCH_BYTES: usize = 1 << 20;
 
 /// Called after every sync, on the syncing thread, with the durable position or the error that poisoned the log. Calls
 /// are serialized and ordered, and happen before [`Log::synced`] advances and before waiting [`Log::sync_to`] calls
@@ -541,7 +541,7 @@ impl Log {
         };
         if start < end {
             let len = u64::from(end.offset() - start.offset());
-            file.start_writeback(start.offset().into(), len.min(EARLY_BYTES));
+            file.start_writeback(start.offset().into(), len.min(MAX_WRITEBACK_BYTES));
         }
     }
 
@@ -760,7 +760,7 @@ impl Inner {
     }
 
     /// Rolls back an out-of-space write of frames with these payload lengths by zeroing every header that was written.
-    fn take_back(&self, payloads: impl Iterator<Item = u64>) -> Result<()> {
+    fn roll_back(&self, payloads: impl Iterator<Item = u64>) -> Result<()> {
         let (file, key) = (&self.current.file, self.current.key);
         let mut at = self.position;
         let mut was_there = false;
@@ -821,7 +821,7 @@ impl Shared {
         payloads: impl Iterator<Item = u64>,
         error: Error,
     ) -> Error {
-        if error.is_out_of_space() && inner.take_back(payloads).is_ok() {
+        if error.is_out_of_space() && inner.roll_back(payloads).is_ok() {
             return error;
         }
         let error = self.fail(&mut inner, error);
@@ -878,8 +878,8 @@ impl Shared {
             .map(|entry| frame_bytes(len_of(entry) as u64))
             .sum();
         let gather = match segment.is_mapped() {
-            true => GATHER_BYTES,
-            false => GATHER_FOR_CALL_BYTES,
+            true => COALESCE_BYTES,
+            false => COALESCE_SYSCALL_BYTES,
         };
         if total <= gather {
             let scratch = &mut inner.scratch;
@@ -894,7 +894,7 @@ impl Shared {
                 scratch.resize((position - start) as usize, 0);
             }
             segment.write(start, scratch)?;
-            if scratch.capacity() > SCRATCH_KEPT_BYTES {
+            if scratch.capacity() > MAX_SCRATCH_BYTES {
                 *scratch = Vec::new();
             }
         } else {
@@ -994,7 +994,7 @@ impl Shared {
                 let mut inner = self.inner.lock();
                 self.fail(&mut inner, error)
             };
-            self.tell(Err(error.duplicate()));
+            self.notify_listener(Err(error.duplicate()));
             return Err(error);
         }
         let (synced, arm_marker, renew) = {
@@ -1010,7 +1010,7 @@ impl Shared {
             inner.marker_armed |= arm && self.options.idle_marker.is_some();
             (synced, arm, self.should_renew(&mut inner))
         };
-        self.tell(Ok(target));
+        self.notify_listener(Ok(target));
         self.synced_bytes.store(target_bytes, Ordering::Relaxed);
         self.synced.store(target.0, Ordering::Release);
         // Unmap the synced segments here, outside the lock and off the append path.
@@ -1024,7 +1024,7 @@ impl Shared {
         Ok(())
     }
 
-    fn tell(&self, result: Result<Lsn>) {
+    fn notify_listener(&self, result: Result<Lsn>) {
         let listener = self.listener.lock().clone();
         if let Some(listener) = listener {
             listener(result);
@@ -1042,7 +1042,7 @@ impl Shared {
         if let Some(shared) = self.me() {
             shared.submit(Priority::High, |shared| {
                 if let Some(error) = shared.poison() {
-                    shared.tell(Err(error));
+                    shared.notify_listener(Err(error));
                 }
             });
         }

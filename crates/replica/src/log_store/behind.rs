@@ -24,7 +24,7 @@ use crate::log_store::{Flushed, Inner, RECORD_ENTRY, Shared};
 use crate::types::{ENTRY_HEADER_BYTES, Entry, LogId};
 
 /// Retry interval after running out of disk space or file descriptors.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An encoded log record.
 pub(super) struct Record {
@@ -90,7 +90,7 @@ pub(super) struct Behind {
     /// Whether a thread has dequeued a batch and is writing it.
     is_writing: bool,
     /// The first index that was truncated during the current write.
-    cut_from: Option<u64>,
+    truncated_from: Option<u64>,
     /// Whether a background job is scheduled to drain the queue.
     is_submitted: bool,
     /// Whether the last write failed for lack of disk space.
@@ -121,7 +121,10 @@ impl Behind {
         for entry in entries {
             *entry = entry.filter(|id| id.index < first);
         }
-        self.cut_from = Some(self.cut_from.map_or(first, |before| before.min(first)));
+        self.truncated_from = Some(
+            self.truncated_from
+                .map_or(first, |before| before.min(first)),
+        );
     }
 
     /// Whether a queued batch is being written, which may take a long time.
@@ -133,7 +136,7 @@ impl Behind {
 impl Inner {
     /// Records the entry positions of a batch that was written up to `end`. Returns its callback if the batch is
     /// already durable, for the caller to run.
-    fn note_written(&mut self, shared: &Arc<Shared>, piece: Piece, end: Lsn) -> Option<Flushed> {
+    fn record_written(&mut self, shared: &Arc<Shared>, piece: Piece, end: Lsn) -> Option<Flushed> {
         let first = piece.records.len() - piece.entries.len();
         let lens = piece.records[first..].iter().map(Record::len);
         let starts = starts_of(end, lens);
@@ -198,10 +201,10 @@ impl Shared {
             && is_next
             && self.log.has_room(piece.records.iter().map(Record::len));
         if is_short_work {
-            match self.append_piece(&piece) {
+            match self.append_batch(&piece) {
                 Ok(end) => {
                     let needs_sync = !matches!(piece.then, Then::Nothing);
-                    let told = inner.note_written(self, piece, end);
+                    let told = inner.record_written(self, piece, end);
                     drop(inner);
                     if let Some(flushed) = told {
                         flushed(Ok(()));
@@ -211,7 +214,7 @@ impl Shared {
                     }
                     return Ok(());
                 }
-                Err(error) if self.is_passing(&error) => {}
+                Err(error) if self.is_transient(&error) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -219,18 +222,18 @@ impl Shared {
         let is_submitted = std::mem::replace(&mut inner.behind.is_submitted, true);
         drop(inner);
         if !is_submitted {
-            self.catch_up_soon(Duration::ZERO);
+            self.schedule_drain(Duration::ZERO);
         }
         Ok(())
     }
 
     /// Whether `error` is transient and the failed append left the log intact.
-    fn is_passing(&self, error: &firn_io::Error) -> bool {
+    fn is_transient(&self, error: &firn_io::Error) -> bool {
         let passes = error.is_out_of_space() || error.is_out_of_files();
         passes && self.log.poison().is_none()
     }
 
-    fn append_piece(&self, piece: &Piece) -> firn_io::Result<Lsn> {
+    fn append_batch(&self, piece: &Piece) -> firn_io::Result<Lsn> {
         if piece.records.is_empty() {
             return Ok(self.log.appended());
         }
@@ -262,21 +265,21 @@ impl Shared {
                     return Ok(());
                 };
                 behind.is_writing = true;
-                behind.cut_from = None;
+                behind.truncated_from = None;
                 piece
             };
-            let appended = self.append_piece(&piece);
+            let appended = self.append_batch(&piece);
             let needs_sync = !matches!(piece.then, Then::Nothing);
             let mut inner = self.inner.lock();
             inner.behind.is_writing = false;
-            if let Some(first) = inner.behind.cut_from.take() {
+            if let Some(first) = inner.behind.truncated_from.take() {
                 let entries = piece.entries.iter_mut();
                 entries.for_each(|entry| *entry = entry.filter(|id| id.index < first));
             }
             match appended {
                 Ok(end) => {
                     inner.behind.is_short = false;
-                    let told = inner.note_written(self, piece, end);
+                    let told = inner.record_written(self, piece, end);
                     drop(inner);
                     if let Some(flushed) = told {
                         flushed(Ok(()));
@@ -285,7 +288,7 @@ impl Shared {
                         self.log.request_sync();
                     }
                 }
-                Err(error) if self.is_passing(&error) => {
+                Err(error) if self.is_transient(&error) => {
                     inner.behind.is_short = error.is_out_of_space();
                     inner.behind.pieces.push_front(piece);
                     return Err(error);
@@ -302,16 +305,16 @@ impl Shared {
     }
 
     /// Schedules a background job to drain the queue. The caller must have set `is_submitted`.
-    fn catch_up_soon(self: &Arc<Self>, delay: Duration) {
+    fn schedule_drain(self: &Arc<Self>, delay: Duration) {
         let weak = Arc::downgrade(self);
         let job = Box::new(move || {
             let Some(shared) = weak.upgrade() else { return };
             shared.inner.lock().behind.is_submitted = false;
             let waits = shared
                 .catch_up()
-                .is_err_and(|error| shared.is_passing(&error));
+                .is_err_and(|error| shared.is_transient(&error));
             if waits && !std::mem::replace(&mut shared.inner.lock().behind.is_submitted, true) {
-                shared.catch_up_soon(AGAIN);
+                shared.schedule_drain(RETRY_INTERVAL);
             }
         });
         match delay.is_zero() {

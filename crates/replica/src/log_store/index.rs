@@ -12,7 +12,7 @@ use crate::types::{Entry, GROUP, LogId, NodeId, Payload, Vote};
 
 /// Commands smaller than this are copied into the cache. Larger ones occupy most of their receive buffer, so sharing it
 /// wastes little.
-const COPIED_BYTES: usize = 32 << 10;
+const MAX_COPY_BYTES: usize = 32 << 10;
 
 /// An entry's location in the WAL.
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +82,7 @@ impl Index {
 
     pub(super) fn push(&mut self, mut entry: Entry, lsn: Lsn, len: u32) {
         if let Payload::Command(bytes) = &mut entry.payload
-            && bytes.len() < COPIED_BYTES
+            && bytes.len() < MAX_COPY_BYTES
         {
             // A small slice would keep its whole receive buffer alive.
             *bytes = Bytes::copy_from_slice(bytes);
@@ -98,11 +98,11 @@ impl Index {
         });
         self.cached_bytes += memory_of(&entry);
         self.cache.push_back(entry);
-        self.forget_some();
+        self.evict();
     }
 
     /// Evicts the oldest entries until the cache is within its limit. Never evicts entries that are not written yet.
-    fn forget_some(&mut self) {
+    fn evict(&mut self) {
         while self.cached_bytes > self.cache_bytes {
             let first = self.slots.len() - self.cache.len();
             if self
@@ -127,7 +127,7 @@ impl Index {
                 slot.lsn = lsn;
             }
         }
-        self.forget_some();
+        self.evict();
     }
 
     fn clear_cache(&mut self) {

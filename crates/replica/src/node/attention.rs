@@ -15,7 +15,7 @@ use crate::node::Inner;
 use crate::raft::rt::{self, LocalInstant};
 
 /// Consecutive on-time ticks that end a stall. Pending messages are read between them.
-const LOOKS: u32 = 2;
+const RECOVERY_TICKS: u32 = 2;
 
 /// State of the stall detector.
 pub(super) struct Attention {
@@ -29,7 +29,7 @@ impl Default for Attention {
     fn default() -> Self {
         Self {
             heard: Mutex::default(),
-            looks: AtomicU32::new(LOOKS),
+            looks: AtomicU32::new(RECOVERY_TICKS),
         }
     }
 }
@@ -42,10 +42,10 @@ impl Attention {
 
     /// Whether the node has caught up on its messages since the last stall.
     pub(super) fn listens(&self) -> bool {
-        self.looks.load(Ordering::Relaxed) >= LOOKS
+        self.looks.load(Ordering::Relaxed) >= RECOVERY_TICKS
     }
 
-    fn look(&self, is_late: bool) {
+    fn tick(&self, is_late: bool) {
         match is_late {
             true => self.looks.store(0, Ordering::Relaxed),
             false => {
@@ -73,7 +73,7 @@ pub(super) async fn listen(inner: Arc<Inner>) {
         rt::Runtime::sleep_until(due).await;
         let now = now();
         let late = if now > due { now - due } else { Duration::ZERO };
-        inner.attention.look(late > timing.heartbeat / 2);
+        inner.attention.tick(late > timing.heartbeat / 2);
         let silence = inner.attention.silence(now);
         let may = inner.promise().is_none() && inner.listens() && silence > timing.election_min / 2;
         if may != may_elect {

@@ -19,10 +19,10 @@ pub type ServeCall = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Se
 /// The first protocol version that supports calls.
 const VERSION: u16 = 2;
 /// How long calls to a leader are suspended after one failed to reach it.
-const PAUSE: Duration = Duration::from_secs(10);
+const FORWARD_BACKOFF: Duration = Duration::from_secs(10);
 /// Maximum number of queued broadcasts per peer, and the timeout for each.
-const MOST_TOLD: usize = 1 << 10;
-const PATIENCE: Duration = Duration::from_secs(1);
+const BROADCAST_QUEUE_LEN: usize = 1 << 10;
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Whether this node is the leader.
@@ -37,7 +37,7 @@ impl Node {
 
     /// Whether the leader is another node that accepts calls.
     pub fn may_call_leader(&self) -> bool {
-        self.inner.callee().is_some()
+        self.inner.forward_target().is_some()
     }
 
     /// Forwards a call to the leader. Returns `None` if it was not executed because it was undeliverable or refused.
@@ -45,7 +45,7 @@ impl Node {
     /// # Errors
     /// The outcome of the call is unknown.
     pub async fn call_leader(&self, call: Bytes) -> Result<Option<Bytes>> {
-        let Some(leader) = self.inner.callee() else {
+        let Some(leader) = self.inner.forward_target() else {
             return Ok(None);
         };
         let request = Request::Call(call).encode().into();
@@ -58,7 +58,7 @@ impl Node {
             Err(TransportError::Unreachable(_)) => {
                 // Pre-release builds negotiate the same protocol version but do not support calls.
                 let now = self.inner.world.env.clock.monotonic();
-                *self.inner.no_calls.lock() = Some((leader.id, now + PAUSE));
+                *self.inner.no_calls.lock() = Some((leader.id, now + FORWARD_BACKOFF));
                 return Ok(None);
             }
             Err(error) => {
@@ -89,8 +89,8 @@ impl Node {
                 address: member.address.clone(),
             };
             let queue = told.entry(id).or_insert_with(|| {
-                let (queue, told) = mpsc::channel(MOST_TOLD);
-                let _task = inner.spawn(Arc::clone(inner).tell(told));
+                let (queue, told) = mpsc::channel(BROADCAST_QUEUE_LEN);
+                let _task = inner.spawn(Arc::clone(inner).send_broadcasts(told));
                 queue
             });
             let _ = queue.try_send((peer, call.clone()));
@@ -104,19 +104,21 @@ impl Node {
 }
 
 impl Inner {
-    async fn tell(self: Arc<Self>, mut told: mpsc::Receiver<(Peer, Bytes)>) {
+    async fn send_broadcasts(self: Arc<Self>, mut told: mpsc::Receiver<(Peer, Bytes)>) {
         while let Some((peer, call)) = told.recv().await {
             let speaks = self.world.transport.speaks(peer.id);
             if speaks.is_none_or(|version| version >= VERSION) {
                 let request = Request::Call(call).encode().into();
                 let transport = &self.world.transport;
-                let _ = transport.call(&peer, Class::Call, request, PATIENCE).await;
+                let _ = transport
+                    .call(&peer, Class::Call, request, BROADCAST_TIMEOUT)
+                    .await;
             }
         }
     }
 
     /// The leader, if it is another node and accepts calls.
-    fn callee(&self) -> Option<Peer> {
+    fn forward_target(&self) -> Option<Peer> {
         match self.leader() {
             Leader::Other(peer) => {
                 let speaks = self.world.transport.speaks(peer.id);

@@ -15,7 +15,7 @@ use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 
 /// Timeout for an announcement. Allows for the leader's reachability check and for committing the change.
-const PATIENCE: Duration = Duration::from_secs(5);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Announces this node's addresses to the member `to`. Returns `None` if that member's build does not support the
@@ -34,7 +34,7 @@ impl Node {
         };
         let request = Request::Here(self.inner.id, here).encode().into();
         let transport = &self.inner.world.transport;
-        let answer = transport.call(&peer, Class::Urgent, request, PATIENCE);
+        let answer = transport.call(&peer, Class::Urgent, request, ANNOUNCE_TIMEOUT);
         let answer = answer
             .await
             .map_err(|error| Error::Unknown(error.to_string()))?;

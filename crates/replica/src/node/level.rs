@@ -66,7 +66,7 @@ impl Inner {
             self.world.transport.require(formats::NEWEST);
         }
         // Upgrade in one entry, so that a caller who is told that nothing was written can still downgrade to any build.
-        let raised = self.propose_level(formats::NEWEST).await;
+        let raised = self.propose_upgrade(formats::NEWEST).await;
         if matches!(raised, Err(Error::NotLeader { .. })) {
             self.world.transport.allow(self.machine.level());
         }
@@ -78,7 +78,7 @@ impl Inner {
     async fn check_builds(&self, level: u16) -> Result<()> {
         let (begun, most) = (Instant::now(), self.options.timing.election_max * 2);
         loop {
-            let lacking = self.lacking(level, begun.elapsed());
+            let lacking = self.upgrade_blockers(level, begun.elapsed());
             if lacking.is_empty() {
                 return Ok(());
             }
@@ -95,7 +95,7 @@ impl Inner {
     }
 
     /// Describes each member that does not support `level` or has not responded `within` this duration.
-    fn lacking(&self, level: u16, within: Duration) -> Vec<String> {
+    fn upgrade_blockers(&self, level: u16, within: Duration) -> Vec<String> {
         let status = self.status();
         let others = status.membership.nodes.iter();
         let others = others.filter(|(id, _)| **id != self.id);
@@ -116,7 +116,7 @@ impl Inner {
     }
 
     /// Proposes the upgrade entry and waits until this node has applied it.
-    async fn propose_level(&self, level: u16) -> Result<()> {
+    async fn propose_upgrade(&self, level: u16) -> Result<()> {
         let (tell, told) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
             // The caller may have dropped the receiver.

@@ -8,8 +8,8 @@
 //!
 //! Not repaired:
 //!
-//! * tables whose corruption is so poorly localized that more than [`MOST_BYTES`] would have to be fetched. This shows
-//!   only while fetching, and is retried after [`LONG_REST`] attempts;
+//! * tables whose corruption is so poorly localized that more than [`MAX_FETCH_BYTES`] would have to be fetched. This
+//!   shows only while fetching, and is retried after [`OVERSIZED_SKIP_ATTEMPTS`] attempts;
 //! * blob files;
 //! * tables whose missing data is also missing from another corrupt table on the same node.
 
@@ -31,29 +31,29 @@ use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 
 /// Interval between checks for corruption, and the initial retry backoff.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum retry backoff.
-const REST: Duration = Duration::from_secs(600);
-/// Attempts to skip after a repair exceeded [`MOST_BYTES`]: about a day at the maximum backoff. The range may hold less
-/// data by then.
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// Attempts to skip after a repair exceeded [`MAX_FETCH_BYTES`]: about a day at the maximum backoff. The range may hold
+/// less data by then.
 ///
 /// A prime, so that each retry starts with a different peer.
-const LONG_REST: usize = 149;
+const OVERSIZED_SKIP_ATTEMPTS: usize = 149;
 /// Poll interval and maximum number of polls while waiting for the local files to become recent enough.
-const WAIT: Duration = Duration::from_millis(100);
-const WAITS: usize = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_POLLS: usize = 100;
 /// Maximum bytes fetched to repair one table.
-const MOST_BYTES: usize = 128 << 20;
+const MAX_FETCH_BYTES: usize = 128 << 20;
 /// Approximate size of one response.
 pub(super) const ANSWER_BYTES: usize = 1 << 20;
 
 /// Task that repairs corrupt tables while the node runs.
 pub(super) async fn refill(inner: Arc<Inner>) {
-    let mut pace = Pace::default();
+    let mut pace = RepairBackoff::default();
     let mut tries = 0;
-    let mut too_much = TooMuch::default();
+    let mut too_much = OversizedRepairs::default();
     while !inner.is_closed.load(Ordering::Acquire) {
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         let db = inner.machine.db();
         if !pace.is_due(db.damaged_files()) {
             continue;
@@ -61,26 +61,26 @@ pub(super) async fn refill(inner: Arc<Inner>) {
         tries += 1;
         // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
         let all = inner.refill_all(db, tries, &mut too_much).await;
-        pace.came_to(all.unwrap_or(false));
+        pace.record_result(all.unwrap_or(false));
     }
 }
 
 /// Exponential backoff for failed repairs. Newly found corruption resets it.
 #[derive(Debug, Default)]
-struct Pace {
+struct RepairBackoff {
     tried: BTreeSet<FileId>,
     pause: Duration,
     rested: Duration,
 }
 
-impl Pace {
-    /// Whether to attempt a repair now. REQUIRES: called once per [`LOOK`].
+impl RepairBackoff {
+    /// Whether to attempt a repair now. REQUIRES: called once per [`CHECK_INTERVAL`].
     fn is_due(&mut self, damaged: BTreeSet<FileId>) -> bool {
         self.tried.retain(|file| damaged.contains(file));
         if !damaged.is_subset(&self.tried) {
-            self.pause = LOOK;
+            self.pause = CHECK_INTERVAL;
         }
-        self.rested += LOOK;
+        self.rested += CHECK_INTERVAL;
         if damaged.is_empty() || self.rested < self.pause {
             return false;
         }
@@ -89,19 +89,19 @@ impl Pace {
         true
     }
 
-    fn came_to(&mut self, all: bool) {
+    fn record_result(&mut self, all: bool) {
         self.pause = match all {
-            true => LOOK,
-            false => (self.pause * 2).clamp(LOOK, REST),
+            true => CHECK_INTERVAL,
+            false => (self.pause * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF),
         };
     }
 }
 
-/// Corruptions whose repair exceeded [`MOST_BYTES`], each with the attempt number at which to retry it.
+/// Corruptions whose repair exceeded [`MAX_FETCH_BYTES`], each with the attempt number at which to retry it.
 #[derive(Debug, Default)]
-struct TooMuch(Vec<(Damage, usize)>);
+struct OversizedRepairs(Vec<(Damage, usize)>);
 
-impl TooMuch {
+impl OversizedRepairs {
     /// Removes the corruptions that are gone or due for a retry.
     fn keep(&mut self, damages: &[Damage], tries: usize) {
         self.0
@@ -113,38 +113,38 @@ impl TooMuch {
     }
 
     fn add(&mut self, damage: Damage, tries: usize) {
-        self.0.push((damage, tries + LONG_REST));
+        self.0.push((damage, tries + OVERSIZED_SKIP_ATTEMPTS));
     }
 }
 
 /// Why a repair failed.
-enum Not {
+enum RepairError {
     /// No peer could supply the data.
     Known,
-    TooMuch,
+    TooLarge,
     /// The wait for the engine timed out in this state.
-    Waited(Refill),
+    TimedOut(Refill),
     Failed(Error),
 }
 
-impl From<Error> for Not {
+impl From<Error> for RepairError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
-impl Not {
+impl RepairError {
     /// A message for the operator. `None` if the node is closed.
     fn reason(&self) -> Option<String> {
         Some(match self {
             Self::Known => {
                 "no other node is reachable, up to date and able to read the key range".into()
             }
-            Self::TooMuch => {
-                format!("the missing data exceeds the repair limit of {MOST_BYTES} bytes")
+            Self::TooLarge => {
+                format!("the missing data exceeds the repair limit of {MAX_FETCH_BYTES} bytes")
             }
-            Self::Waited(Refill::Busy) => "snapshots are held or a compaction is running".into(),
-            Self::Waited(_) => {
+            Self::TimedOut(Refill::Busy) => "snapshots are held or a compaction is running".into(),
+            Self::TimedOut(_) => {
                 "the local files did not catch up with the other nodes in time".into()
             }
             Self::Failed(Error::Closed | Error::Engine(firn_engine::Error::Closed(_))) => {
@@ -161,7 +161,7 @@ impl Inner {
         self: &Arc<Self>,
         db: Db,
         tries: usize,
-        too_much: &mut TooMuch,
+        too_much: &mut OversizedRepairs,
     ) -> Result<bool> {
         let engine = db.clone();
         let damages = self.machine_job(move |_| Ok(engine.damages()?)).await?;
@@ -180,9 +180,9 @@ impl Inner {
                 db.note_not_refilled(&damage, &reason);
             }
             match not {
-                Not::TooMuch => too_much.add(damage, tries),
+                RepairError::TooLarge => too_much.add(damage, tries),
                 // The whole disk may be failing or full. Do not fetch data for the other tables.
-                Not::Failed(Error::Engine(
+                RepairError::Failed(Error::Engine(
                     firn_engine::Error::Io(_) | firn_engine::Error::DiskFull(_),
                 )) => return Ok(false),
                 _ => {}
@@ -196,13 +196,13 @@ impl Inner {
         db: &Db,
         damage: &Damage,
         tries: usize,
-    ) -> std::result::Result<(), Not> {
+    ) -> std::result::Result<(), RepairError> {
         let views = Arc::new(self.views(damage, tries).await?);
         let newest = views.iter().map(|view| view.seqno).max();
         let damage = Arc::new(damage.clone());
         let mut is_flushed = false;
         let mut last = Refill::NotYet;
-        for _ in 0..WAITS {
+        for _ in 0..MAX_POLLS {
             let (engine, damage, views) = (db.clone(), Arc::clone(&damage), Arc::clone(&views));
             let refilled = self.machine_job(move |_| Ok(engine.refill(&damage, &views)?));
             last = refilled.await?;
@@ -215,9 +215,9 @@ impl Inner {
                 }
                 Refill::NotYet | Refill::Busy => {}
             }
-            sleep(WAIT).await;
+            sleep(POLL_INTERVAL).await;
         }
-        Err(Not::Waited(last))
+        Err(RepairError::TimedOut(last))
     }
 
     /// Fetches the table's unreadable key ranges from peers.
@@ -225,7 +225,7 @@ impl Inner {
         &self,
         damage: &Damage,
         tries: usize,
-    ) -> std::result::Result<Vec<RangeView>, Not> {
+    ) -> std::result::Result<Vec<RangeView>, RepairError> {
         let mut others = self.others();
         let first = tries % others.len().max(1);
         others.rotate_left(first);
@@ -235,7 +235,7 @@ impl Inner {
             let mut rest = range.clone();
             loop {
                 let view = self.view(damage, rest.clone(), &mut others).await;
-                let view = view.ok_or(Not::Known)?;
+                let view = view.ok_or(RepairError::Known)?;
                 let entries = view.entries.iter();
                 // Include the memory overhead of each entry.
                 let size = |e: &ViewEntry| e.key.len() + e.value.len() + 2 * size_of::<ViewEntry>();
@@ -243,8 +243,8 @@ impl Inner {
                 // Count the view itself too, since there may be many empty ones. Each holds three keys.
                 let next = view.next.as_ref().map_or(0, Vec::len);
                 bytes += 3 * next + 2 * size_of::<RangeView>();
-                if bytes > MOST_BYTES {
-                    return Err(Not::TooMuch);
+                if bytes > MAX_FETCH_BYTES {
+                    return Err(RepairError::TooLarge);
                 }
                 let next = view.next.clone();
                 views.push(view);
@@ -321,11 +321,11 @@ mod tests {
     #[test]
     fn pauses_become_longer_until_there_is_new_damage() {
         let files = |ids: &[u64]| -> BTreeSet<FileId> { ids.iter().copied().map(FileId).collect() };
-        let mut pace = Pace::default();
+        let mut pace = RepairBackoff::default();
         // Counts the checks until the next attempt, and fails that attempt.
         let mut wait = |ids: &[u64]| {
             let looks = (1..1000).find(|_| pace.is_due(files(ids)));
-            pace.came_to(false);
+            pace.record_result(false);
             looks
         };
         let alone: Vec<_> = (0..11).filter_map(|_| wait(&[1])).collect();
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(wait(&[2]), Some(4), "one of them was mended");
         assert_eq!(wait(&[]), None);
         assert!(pace.is_due(files(&[3])));
-        pace.came_to(true);
+        pace.record_result(true);
         assert!(pace.is_due(files(&[3])), "it is damaged again");
     }
 
@@ -348,16 +348,16 @@ mod tests {
             ranges: Vec::new(),
         };
         let damages = [damage(1), damage(2)];
-        let mut too_much = TooMuch::default();
+        let mut too_much = OversizedRepairs::default();
         too_much.add(damage(1), 3);
         too_much.add(damage(2), 4);
         too_much.add(damage(3), 4);
-        for tries in 4..3 + LONG_REST {
+        for tries in 4..3 + OVERSIZED_SKIP_ATTEMPTS {
             too_much.keep(&damages, tries);
             assert!(too_much.has(&damage(1)) && too_much.has(&damage(2)));
             assert!(!too_much.has(&damage(3)), "it is gone");
         }
-        too_much.keep(&damages, 3 + LONG_REST);
+        too_much.keep(&damages, 3 + OVERSIZED_SKIP_ATTEMPTS);
         assert!(!too_much.has(&damage(1)) && too_much.has(&damage(2)));
     }
 }

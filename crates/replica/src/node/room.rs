@@ -35,20 +35,20 @@ use crate::transport::{Class, Peer};
 use crate::types::NodeId;
 
 /// Interval at which each node polls its free space and the leader recomputes the write limit.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Poll interval while waiting for a background log write to finish.
-const SHORT: Duration = Duration::from_millis(2);
-/// The leader queries the other voters on every `ASK`th poll, and on every poll while the write limit is below `NEAR`
-/// bytes.
-const ASK: u32 = 3;
-const NEAR: u64 = 1 << 30;
-/// A node's write limit is 1/`PARTS` of its free space. A write is stored twice (log and SSTable), and a peer's report
-/// may be two polls old.
-const PARTS: u64 = 2 * 3;
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The leader queries the other voters on every `POLLS_PER_QUERY`th poll, and on every poll while the write limit is
+/// below `LOW_SPACE_BYTES` bytes.
+const POLLS_PER_QUERY: u32 = 3;
+const LOW_SPACE_BYTES: u64 = 1 << 30;
+/// A node's write limit is 1/`SAFETY_FACTOR` of its free space. A write is stored twice (log and SSTable), and a peer's
+/// report may be two polls old.
+const SAFETY_FACTOR: u64 = 2 * 3;
 /// The first protocol version that supports disk space requests.
 const PROTOCOL: u16 = 2;
 /// Minimum interval between attempts to transfer leadership.
-const HANDOVER: Duration = Duration::from_secs(1);
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Disk space limits of this node and of the cluster.
 #[derive(Default)]
@@ -98,7 +98,7 @@ impl Room {
 
     /// Whether space is low enough that writes may soon be rejected.
     pub(super) fn is_scarce(&self) -> bool {
-        self.cluster.get() < NEAR
+        self.cluster.get() < LOW_SPACE_BYTES
     }
 
     /// Whether a write of `bytes` exceeds the cluster's last known limit.
@@ -121,7 +121,7 @@ impl Drop for Entering {
 
 /// The largest write that a majority of `voters` has space for. Unreachable voters count as full. If no majority is
 /// reachable the result is unlimited, so that writes fail for lack of a quorum and not for a full disk.
-fn majority_has(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>) -> u64 {
+fn quorum_limit(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>) -> u64 {
     let mut each: Vec<u64> = voters.iter().filter_map(room).collect();
     each.sort_unstable_by(|a, b| b.cmp(a));
     each.get(voters.len() / 2).copied().unwrap_or(u64::MAX)
@@ -129,7 +129,7 @@ fn majority_has(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>
 
 impl Inner {
     /// Polls this node's free space and updates its limit. Returns whether the disk is full.
-    async fn look_at_disk(self: &Arc<Self>) -> bool {
+    async fn poll_disk(self: &Arc<Self>) -> bool {
         let looked = self.machine_job(|inner| {
             let segment = inner.options.log.segment_bytes;
             let shortages = inner.log.shortages();
@@ -141,7 +141,7 @@ impl Inner {
             let is_full = is_full || was_full && planted::is(Bug::FullForGood);
             let own = match is_full {
                 true => 0,
-                false => left / PARTS,
+                false => left / SAFETY_FACTOR,
             };
             inner.room.own.set(own);
             // On failure the next poll retries.
@@ -153,7 +153,7 @@ impl Inner {
     }
 
     /// Announces the cluster's write limit to the other voters and collects their own limits.
-    async fn ask_for_room(&self, status: &Status) {
+    async fn query_limits(&self, status: &Status) {
         let request: Bytes = Request::Room(self.room.cluster.get()).encode().into();
         let timeout = self.options.timing.election_max;
         // Builds that do not support the request are assumed to have space.
@@ -222,7 +222,7 @@ impl Inner {
     }
 
     /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
-    fn decide_on_room(&self, status: &Status, is_full: bool) -> Option<NodeId> {
+    fn update_write_limit(&self, status: &Status, is_full: bool) -> Option<NodeId> {
         let fresh = self.options.timing.election_max * 2;
         let others = self.room.others.lock();
         let has = |id: &NodeId| {
@@ -234,7 +234,7 @@ impl Inner {
             Some(others.get(id).copied().unwrap_or(u64::MAX))
         };
         let sets = status.membership.voters.iter();
-        let majority = sets.map(|voters| majority_has(voters, has)).min();
+        let majority = sets.map(|voters| quorum_limit(voters, has)).min();
         let majority = majority.unwrap_or(u64::MAX);
         // New entries would block in the leader's own log, even if the followers accepted them.
         let is_stuck = is_full && self.log.is_short();
@@ -263,12 +263,12 @@ impl Inner {
     /// remaining space is known.
     pub(super) async fn wait_for_look(&self) {
         let begun = Instant::now();
-        while self.has_room_in_log(0).is_none() && begun.elapsed() < LOOK * 2 {
-            sleep(SHORT).await;
+        while self.has_room_in_log(0).is_none() && begun.elapsed() < POLL_INTERVAL * 2 {
+            sleep(LOG_POLL_INTERVAL).await;
         }
         if self.room.left.get() == 0 && self.room.cluster.get() > 0 {
             // A timeout means that the disk is unresponsive, which is not handled here.
-            let _ = timeout(LOOK * 2, self.room.looked.notified()).await;
+            let _ = timeout(POLL_INTERVAL * 2, self.room.looked.notified()).await;
         }
     }
 
@@ -304,8 +304,8 @@ pub(super) async fn look_after_room(inner: Arc<Inner>) {
     let mut looks = 0_u32;
     let (mut handed_over, mut asked_in): (Option<Instant>, _) = (None, 0);
     while !inner.is_closed.load(Ordering::Acquire) {
-        sleep(LOOK).await;
-        let is_full = inner.look_at_disk().await;
+        sleep(POLL_INTERVAL).await;
+        let is_full = inner.poll_disk().await;
         let status = inner.status();
         if status.role != Role::Leader {
             continue;
@@ -313,13 +313,13 @@ pub(super) async fn look_after_room(inner: Arc<Inner>) {
         looks = looks.wrapping_add(1);
         // A new leader has no current reports, so it queries immediately.
         let is_new = std::mem::replace(&mut asked_in, status.term) != status.term;
-        if is_new || looks.is_multiple_of(ASK) || is_full || inner.room.is_scarce() {
-            inner.ask_for_room(&status).await;
+        if is_new || looks.is_multiple_of(POLLS_PER_QUERY) || is_full || inner.room.is_scarce() {
+            inner.query_limits(&status).await;
         }
-        let Some(to) = inner.decide_on_room(&inner.status(), is_full) else {
+        let Some(to) = inner.update_write_limit(&inner.status(), is_full) else {
             continue;
         };
-        if handed_over.is_none_or(|at| at.elapsed() >= HANDOVER) {
+        if handed_over.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL) {
             handed_over = Some(Instant::now());
             // If the transfer fails, a later poll retries.
             let _ = inner.raft.trigger().transfer_leader(to).await;
@@ -335,7 +335,7 @@ mod tests {
     fn a_majority_decides_how_large_a_write_may_be() {
         let most = |room: &[Option<u64>]| {
             let voters = (0..room.len() as u64).collect();
-            majority_has(&voters, |id| room[*id as usize])
+            quorum_limit(&voters, |id| room[*id as usize])
         };
         assert_eq!(most(&[Some(5), Some(0), Some(9)]), 5);
         assert_eq!(most(&[Some(0), Some(0), Some(9)]), 0);

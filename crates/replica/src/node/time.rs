@@ -20,13 +20,13 @@ use crate::transport::{Class, Peer};
 use crate::types::NodeId;
 
 /// Interval at which the leader sends cluster time and samples the other voters' clocks.
-const TELL: Duration = Duration::from_secs(2);
+const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// A read waits for a time entry if the state machine's time lags by this much.
-const LATE: Duration = TIME_STEP.saturating_mul(2);
+const MAX_READ_LAG: Duration = TIME_STEP.saturating_mul(2);
 /// Maximum lag of the state machine's time when there are no reads, or only stale ones.
-const IDLE: Duration = Duration::from_secs(30);
+const MAX_IDLE_LAG: Duration = Duration::from_secs(30);
 /// After a time entry fails to commit, reads do not wait for another one for this long.
-const STUCK: Duration = Duration::from_secs(10);
+const TIME_ENTRY_BACKOFF: Duration = Duration::from_secs(10);
 /// The first protocol version that supports time requests and TTLs.
 const VERSION: u16 = 2;
 
@@ -43,15 +43,15 @@ impl Inner {
             && !matches!(self.leader(), Leader::Me)
         {
             self.time.told(time_ms);
-            self.keep_lag().await;
+            self.save_clock_offset().await;
         }
-        let (wall_ms, time_ms) = self.say_time();
+        let (wall_ms, time_ms) = self.local_clocks();
         Answer::Time { wall_ms, time_ms }
     }
 
     /// Returns this node's wall clock and cluster time. If cluster time is unknown, the saved offset is subtracted from
     /// the wall clock.
-    fn say_time(&self) -> (u64, Option<u64>) {
+    fn local_clocks(&self) -> (u64, Option<u64>) {
         let (wall_ms, time_ms) = (self.time.wall_ms(), self.time.now_ms());
         match time_ms {
             Some(_) => (wall_ms, time_ms),
@@ -61,8 +61,8 @@ impl Inner {
 
     /// Saves the offset between the wall clock and cluster time if it has changed. Write errors are ignored, because
     /// the offset matters only after a full cluster restart with skewed clocks.
-    async fn keep_lag(&self) {
-        let (wall_ms, Some(time_ms)) = self.say_time() else {
+    async fn save_clock_offset(&self) {
+        let (wall_ms, Some(time_ms)) = self.local_clocks() else {
             return;
         };
         if !self.lag.has_changed(wall_ms, time_ms) {
@@ -82,12 +82,12 @@ impl Inner {
     /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a
     /// quorum. Older builds count toward the quorum but give no sample. If `waits` is set, waits briefly for more
     /// responses after reaching a quorum.
-    async fn ask_time(&self, waits: bool) -> Option<Vec<Opinion>> {
+    async fn sample_clocks(&self, waits: bool) -> Option<Vec<Opinion>> {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
         let request: bytes::Bytes = Request::Time(self.time.now_ms()).encode().into();
         let most = self.options.timing.election_max * 2;
-        let (wall_ms, time_ms) = self.say_time();
+        let (wall_ms, time_ms) = self.local_clocks();
         let mut opinions = vec![self.time.opinion(wall_ms, time_ms)];
         let (mut answers, mut calls) = (1, FuturesUnordered::new());
         for &id in voters.iter().filter(|id| **id != self.id) {
@@ -157,9 +157,9 @@ impl Inner {
             let is_known = self.time.now_ms().is_some();
             if is_known {
                 self.time.not_before(self.machine.time_ms());
-                self.keep_lag().await;
+                self.save_clock_offset().await;
             }
-            match self.ask_time(!is_known).await {
+            match self.sample_clocks(!is_known).await {
                 Some(_) if is_known => is_told = true,
                 Some(opinions) => self.time.begin(&opinions),
                 // Calls to unreachable nodes fail immediately, so back off.
@@ -171,7 +171,7 @@ impl Inner {
     }
 
     /// How far the state machine's time lags behind cluster time. Zero if no value can expire.
-    fn lateness(&self) -> Duration {
+    fn time_lag(&self) -> Duration {
         if !self.machine.may_expire() {
             return Duration::ZERO;
         }
@@ -180,8 +180,8 @@ impl Inner {
     }
 
     /// On an idle leader, proposes an empty entry if the state machine's time lags by at least `step`.
-    fn pass_time(&self, step: Duration) {
-        if self.writes.is_quiet() && self.lateness() >= step && self.still_leads() {
+    fn propose_time_entry(&self, step: Duration) {
+        if self.writes.is_quiet() && self.time_lag() >= step && self.still_leads() {
             self.writes.push_nothing();
         }
     }
@@ -189,11 +189,11 @@ impl Inner {
     /// Whether the state machine's time is recent enough for a read on the leader. Proposes a time entry early if it
     /// soon will not be.
     pub(super) fn is_in_time(&self) -> bool {
-        let lateness = self.lateness();
-        if lateness >= TIME_STEP && lateness < LATE {
-            self.pass_time(TIME_STEP);
+        let lateness = self.time_lag();
+        if lateness >= TIME_STEP && lateness < MAX_READ_LAG {
+            self.propose_time_entry(TIME_STEP);
         }
-        lateness < LATE
+        lateness < MAX_READ_LAG
     }
 
     /// Returns a read index of at least `index` at which expired values are no longer visible. Commits a time entry
@@ -208,7 +208,7 @@ impl Inner {
             Ok(Ok((id, _))) => index.max(id.index),
             // A leader that cannot write still serves reads. Spare later reads the same wait.
             _ => {
-                *self.time_stuck.lock() = now() + STUCK;
+                *self.time_stuck.lock() = now() + TIME_ENTRY_BACKOFF;
                 index
             }
         }
@@ -249,13 +249,13 @@ impl Inner {
 /// there are no reads.
 pub(super) async fn keep_time(inner: Arc<Inner>) {
     while !inner.is_closed.load(Ordering::Acquire) {
-        sleep(TELL).await;
+        sleep(SYNC_INTERVAL).await;
         if !inner.still_leads() {
             continue;
         }
-        inner.pass_time(IDLE);
+        inner.propose_time_entry(MAX_IDLE_LAG);
         if inner.time.now_ms().is_some()
-            && let Some(opinions) = inner.ask_time(true).await
+            && let Some(opinions) = inner.sample_clocks(true).await
             && inner.still_leads()
         {
             // Entries of earlier terms, which may hold expiring values, may not be applied yet.
@@ -264,7 +264,7 @@ pub(super) async fn keep_time(inner: Arc<Inner>) {
                 || inner.machine.may_expire()
                 || inner.has_lifetimes.load(Ordering::Relaxed);
             inner.time.near(&opinions, may_expire);
-            inner.keep_lag().await;
+            inner.save_clock_offset().await;
         }
     }
 }

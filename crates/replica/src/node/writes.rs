@@ -153,7 +153,7 @@ impl Inner {
             }
             (bytes, count) = (bytes + next.bytes, count + next.writes.len());
             taken.push(next);
-            if is_whole_entry(bytes, count) {
+            if is_batch_full(bytes, count) {
                 break;
             }
         }
@@ -165,7 +165,7 @@ impl Inner {
     }
 
     /// Waits until another entry may be in flight, or this node is no longer the leader.
-    async fn wait_for_turn(&self) {
+    async fn wait_for_slot(&self) {
         let is_next = || {
             let gather = self.writes.gather.lock();
             let most = match gather.goes_beside_another(self.writes.count()) {
@@ -181,7 +181,7 @@ impl Inner {
     }
 
     /// Waits briefly for expected writes, to form a larger batch (see [`Gather`]).
-    async fn gather_writes(&self) {
+    async fn wait_for_batch(&self) {
         let writes = &self.writes;
         let idle = writes
             .done
@@ -191,7 +191,7 @@ impl Inner {
         let Some((crowd, most)) = wanted else { return };
         let is_there = || {
             let bytes = writes.bytes.load(Ordering::Acquire);
-            writes.count() >= crowd || is_whole_entry(bytes, writes.count())
+            writes.count() >= crowd || is_batch_full(bytes, writes.count())
         };
         let all = async {
             while !is_there() && !self.is_closed.load(Ordering::Acquire) {
@@ -226,7 +226,7 @@ impl Inner {
     }
 
     /// Builds a command from the writes, in the background if they are large. Returns `None` if the node is closing.
-    async fn put_together(self: &Arc<Self>, pending: &[PendingWrite]) -> Option<CommandBuilder> {
+    async fn build_command(self: &Arc<Self>, pending: &[PendingWrite]) -> Option<CommandBuilder> {
         let writes = pending.iter().flat_map(|pending| &pending.writes);
         if writes.clone().any(|write| !write.lifetimes().is_empty()) {
             // Set this before the TTLs are converted to expiry times.
@@ -250,7 +250,7 @@ impl Inner {
     /// Proposes writes as one entry.
     async fn propose_entry(self: &Arc<Self>, pending: Vec<PendingWrite>) {
         let count: usize = pending.iter().map(|pending| pending.writes.len()).sum();
-        let builder = self.put_together(&pending).await;
+        let builder = self.build_command(&pending).await;
         self.tallies
             .writes
             .fetch_add(count as u64, Ordering::Relaxed);
@@ -333,7 +333,7 @@ impl Inner {
     }
 
     /// Like `call_leader`, but encodes the request in the background. For large writes.
-    fn call_with_many_bytes(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
+    fn forward_large(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
             let encode = move |_: &Self| Ok(Bytes::from(Request::Propose(writes).encode()));
@@ -347,7 +347,7 @@ impl Inner {
 
     /// Like `call_leader`, for a leader whose build does not support TTLs. Gets the leader's time first and sends
     /// absolute expiry times.
-    fn call_older(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
+    fn forward_without_ttls(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
             let time_ms = inner.time_of_older(&leader).await;
@@ -380,12 +380,12 @@ impl Inner {
             .fetch_add(count as u64, Ordering::Relaxed);
         let bytes: usize = own.iter().map(|pending| pending.bytes).sum();
         let call = if are_living && self.knows_moments_only(leader.id) {
-            self.call_older(leader, writes)
+            self.forward_without_ttls(leader, writes)
         } else if bytes <= INLINE_BYTES {
             // Call the transport synchronously, which fixes the request's order.
             self.call_leader(leader, writes)
         } else {
-            self.call_with_many_bytes(leader, writes)
+            self.forward_large(leader, writes)
         };
         let inner = Arc::clone(self);
         self.spawn(async move {
@@ -436,7 +436,7 @@ impl Inner {
 }
 
 /// Whether an entry of this size is full.
-fn is_whole_entry(bytes: usize, writes: usize) -> bool {
+fn is_batch_full(bytes: usize, writes: usize) -> bool {
     bytes >= ENTRY_BYTES || writes >= ENTRY_WRITES
 }
 
@@ -445,11 +445,11 @@ pub(super) async fn propose(inner: Arc<Inner>) {
     while inner.writes.queue.some(&inner.is_closed).await.is_some() {
         match inner.leader() {
             Leader::Me => {
-                inner.wait_for_turn().await;
+                inner.wait_for_slot().await;
                 if inner.still_leads() {
-                    inner.gather_writes().await;
+                    inner.wait_for_batch().await;
                     // The batch may have grown too large to be sent alongside another entry.
-                    inner.wait_for_turn().await;
+                    inner.wait_for_slot().await;
                 }
                 if !inner.take_over_time().await {
                     continue;

@@ -21,13 +21,13 @@ pub(crate) type RaftSnapshot =
     openraft::Snapshot<CommittedLeaderId, NodeId, Member, Option<Snapshot>>;
 
 /// Poll interval while a write stall in the engine blocks applying.
-const ROOM_PAUSE: Duration = Duration::from_millis(1);
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The node stops if a flush still fails this many polls after it first failed, unless the cause is a full disk. A
 /// leader that cannot apply would keep sending heartbeats without answering writes, and a follower's Raft task blocks
 /// once too many entries are unapplied. Stopping lets another node lead, and leaves the log intact for a restart.
-const STUCK_PAUSES: u32 = 5000;
+const MAX_FAILED_FLUSH_POLLS: u32 = 5000;
 /// Entries to apply between two yields to other tasks.
-const ENTRIES_AT_ONCE: usize = 64;
+const ENTRIES_PER_YIELD: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) struct RaftMachine(pub(crate) Machine);
@@ -91,13 +91,13 @@ impl RaftStateMachine<Types> for RaftMachine {
                 let error = self.0.flush_error();
                 // Keep counting without an error, because it is cleared while the flush is retried.
                 stuck += u32::from(stuck > 0 || error.is_some());
-                if stuck > STUCK_PAUSES
+                if stuck > MAX_FAILED_FLUSH_POLLS
                     && let Some(error) = error
                 {
                     let detail = format!("memtables are full and cannot be flushed: {error}");
                     return Err(io::Error::other(detail));
                 }
-                tokio::time::sleep(ROOM_PAUSE).await;
+                tokio::time::sleep(STALL_POLL_INTERVAL).await;
             }
             let outcomes: Result<Vec<Outcome>, _> = self.0.apply_in_turn(entry(&raft_entry)).await;
             let outcomes = outcomes.map_err(io_error)?;
@@ -105,7 +105,7 @@ impl RaftStateMachine<Types> for RaftMachine {
                 responder.send(outcomes);
             }
             applied += 1;
-            if applied % ENTRIES_AT_ONCE == 0 {
+            if applied % ENTRIES_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }

@@ -87,7 +87,7 @@ pub(crate) struct RaftPeer {
     returned: Arc<Returned>,
     sending: Arc<Sending>,
     /// Whether the last append or heartbeat failed.
-    is_away: Arc<AtomicBool>,
+    is_unreachable: Arc<AtomicBool>,
     machine: Machine,
     env: Env,
     transfer: TransferOptions,
@@ -131,18 +131,18 @@ impl Sending {
     /// Registers a transfer until the returned guard is dropped.
     fn begin(&self, to: NodeId, last: u64) -> impl Drop + '_ {
         self.0.lock().insert(to, last);
-        Sent { of: self, to, last }
+        TransferGuard { of: self, to, last }
     }
 }
 
 /// Guard that removes a transfer from [`Sending`].
-struct Sent<'s> {
+struct TransferGuard<'s> {
     of: &'s Sending,
     to: NodeId,
     last: u64,
 }
 
-impl Drop for Sent<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         // A newer transfer may have replaced this one, if leadership was lost and regained.
         let mut sending = self.of.0.lock();
@@ -167,7 +167,7 @@ impl RaftNet {
             handed_over: Arc::clone(&self.handed_over),
             returned: Arc::clone(&self.returned),
             sending: Arc::clone(&self.sending),
-            is_away: Arc::default(),
+            is_unreachable: Arc::default(),
             machine: self.machine.clone(),
             env: self.env.clone(),
             transfer: self.transfer,
@@ -191,7 +191,7 @@ impl RaftNetworkFactory<Types> for RaftNet {
     }
 }
 
-fn nonsense(answer: &Answer) -> RPCError<Types> {
+fn unexpected_response(answer: &Answer) -> RPCError<Types> {
     match answer {
         // `Unreachable` makes openraft back off. An immediate retry would be refused too.
         Answer::Refused(refusal) => Unreachable::from_string(format!("{refusal:?}")).into(),
@@ -215,7 +215,7 @@ fn raises_to(entry: &RaftEntry) -> Option<u16> {
 }
 
 /// Extra timeout for a request of `bytes`, assuming at least 16 MB/s of network and disk throughput.
-fn time_on_the_way(bytes: usize) -> Duration {
+fn transfer_time(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 / 16)
 }
 
@@ -312,15 +312,16 @@ impl RaftPeer {
         let timeout = match self.class {
             Class::Urgent => option.soft_ttl(),
             Class::Log | Class::Bulk | Class::Call => {
-                self.log_timeout + time_on_the_way(prepared.bytes)
+                self.log_timeout + transfer_time(prepared.bytes)
             }
         };
         let had_previous = prepared.previous.is_some();
         let answer = self.call_encoded(self.class, request, timeout, RPCTypes::AppendEntries);
-        let (is_away, returned) = (Arc::clone(&self.is_away), Arc::clone(&self.returned));
+        let (is_unreachable, returned) =
+            (Arc::clone(&self.is_unreachable), Arc::clone(&self.returned));
         let (class, to) = (self.class, self.peer.id);
         let note = move |answer: &Result<Answer, RPCError<Types>>| {
-            let was_away = is_away.swap(answer.is_err(), Ordering::Relaxed);
+            let was_away = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
             if was_away && answer.is_ok() && class == Class::Urgent {
                 returned.push(to);
             }
@@ -337,12 +338,12 @@ impl RaftPeer {
             Answer::Append(AppendAnswer::HigherVote(vote)) => {
                 Ok(AppendEntriesResponse::HigherVote(raft_vote(vote)))
             }
-            answer => Err(nonsense(&answer)),
+            answer => Err(unexpected_response(&answer)),
         };
         answer.inspect(note).map(convert).boxed()
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         request: Request,
         option: &RPCOption,
@@ -354,7 +355,7 @@ impl RaftPeer {
                 answer.last.map(raft_log_id),
                 answer.granted,
             )),
-            answer => Err(nonsense(&answer)),
+            answer => Err(unexpected_response(&answer)),
         }
     }
 }
@@ -453,7 +454,7 @@ struct Appended {
 impl Appended {
     /// Returns the result for openraft and whether the stream continues. `taken` is the last entry that the follower
     /// has acknowledged on this stream.
-    fn judge(
+    fn into_stream_item(
         self,
         taken: &mut Option<RaftLogId>,
     ) -> (Result<StreamAppendResult<Types>, RPCError<Types>>, bool) {
@@ -530,7 +531,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let take = |state: Option<_>| async move {
             let (mut answers, mut taken) = state?;
             let next: Option<Appended> = StreamExt::next(&mut answers).await;
-            let (item, goes_on) = next?.judge(&mut taken);
+            let (item, goes_on) = next?.into_stream_item(&mut taken);
             Some((item, goes_on.then_some((answers, taken))))
         };
         let stream = stream::unfold(Some((answers, None)), take).boxed();
@@ -543,7 +544,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = Request::Vote(vote_request(&rpc));
-        self.ask_vote(request, &option).await
+        self.request_vote(request, &option).await
     }
 
     async fn pre_vote(
@@ -552,7 +553,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = Request::PreVote(vote_request(&rpc));
-        self.ask_vote(request, &option).await
+        self.request_vote(request, &option).await
     }
 
     async fn full_snapshot(
@@ -624,7 +625,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
                 let expected = last;
                 Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
             }
-            answer => Err(nonsense(&answer)),
+            answer => Err(unexpected_response(&answer)),
         }
     }
 }
@@ -667,13 +668,17 @@ mod tests {
             answer: Ok(answer),
         };
         let mut taken = None;
-        let (item, goes_on) = appended(4, 5, AppendEntriesResponse::Conflict).judge(&mut taken);
+        let (item, goes_on) =
+            appended(4, 5, AppendEntriesResponse::Conflict).into_stream_item(&mut taken);
         assert!(item.unwrap().is_err() && !goes_on, "the first is believed");
-        let (item, goes_on) = appended(4, 5, AppendEntriesResponse::Success).judge(&mut taken);
+        let (item, goes_on) =
+            appended(4, 5, AppendEntriesResponse::Success).into_stream_item(&mut taken);
         assert!(item.unwrap().is_ok() && goes_on);
-        let (item, goes_on) = appended(5, 6, AppendEntriesResponse::Conflict).judge(&mut taken);
+        let (item, goes_on) =
+            appended(5, 6, AppendEntriesResponse::Conflict).into_stream_item(&mut taken);
         assert!(matches!(item, Err(RPCError::Network(_))) && !goes_on);
-        let (item, goes_on) = appended(7, 8, AppendEntriesResponse::Conflict).judge(&mut taken);
+        let (item, goes_on) =
+            appended(7, 8, AppendEntriesResponse::Conflict).into_stream_item(&mut taken);
         assert!(item.unwrap().is_err() && !goes_on, "that was not taken");
     }
 

@@ -19,8 +19,8 @@ use crate::base::options::LEVELS;
 use crate::table::range_del::RangeTombstones;
 use crate::tree::version::{FileMeta, KeyRange, LevelFile, Version};
 
-/// A file is rewritten once `1 / EXPIRED_PART` of its bytes have expired.
-const EXPIRED_PART: u64 = 2;
+/// A file is rewritten once `1 / EXPIRED_DIVISOR` of its bytes have expired.
+const EXPIRED_DIVISOR: u64 = 2;
 
 fn is_half_expired<'f, T: 'f>(
     files: impl Iterator<Item = &'f Arc<LevelFile<T>>>,
@@ -32,7 +32,7 @@ fn is_half_expired<'f, T: 'f>(
         (expired.saturating_add(gone), all.saturating_add(bytes))
     };
     let (expired, all) = files.fold((0, 0), sum);
-    expired > 0 && expired.saturating_mul(EXPIRED_PART) >= all
+    expired > 0 && expired.saturating_mul(EXPIRED_DIVISOR) >= all
 }
 
 /// Computes when to re-examine a tree that needs no compaction now: the first time after `now_ms` at which half or all

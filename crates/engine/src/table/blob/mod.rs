@@ -61,18 +61,18 @@ mod tests;
 const HEADER_BYTES: u64 = 16;
 const FOOTER_BYTES: u64 = 32;
 const FOOTER_MAGIC: [u8; 8] = *b"FIRNEND\0";
-const RECORD_HEAD_BYTES: usize = 17;
+const RECORD_HEADER_BYTES: usize = 17;
 /// Size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 512 << 10;
 /// Bytes per read when iterating over records.
-const WALK_BYTES: usize = 512 << 10;
+const SCAN_BUFFER_BYTES: usize = 512 << 10;
 
 /// Maximum size of the read buffer that a thread keeps between reads, in bytes.
-const STORED_KEPT_BYTES: usize = 256 << 10;
+const MAX_READ_BUFFER_BYTES: usize = 256 << 10;
 
 thread_local! {
     /// Read buffer for compressed records. Reusing it avoids zeroing and page faults.
-    static STORED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static READ_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The location of a value in a blob file.
@@ -114,7 +114,7 @@ impl BlobPointer {
 
     /// Bytes of the whole record, for a key of this length.
     pub fn record_bytes(&self, key_len: usize) -> u64 {
-        (RECORD_HEAD_BYTES + key_len) as u64 + u64::from(self.stored_len)
+        (RECORD_HEADER_BYTES + key_len) as u64 + u64::from(self.stored_len)
     }
 }
 
@@ -166,7 +166,7 @@ pub struct BlobSummary {
     pub file_bytes: u64,
 }
 
-fn seal(file: FileId, offset: u64, bytes: &[u8]) -> u32 {
+fn compute_checksum(file: FileId, offset: u64, bytes: &[u8]) -> u32 {
     let seed = crc32c_append(crc32c(&file.0.to_le_bytes()), &offset.to_le_bytes());
     mask(crc32c_append(seed, bytes))
 }
@@ -272,7 +272,7 @@ impl BlobWriter {
         out.push(compression);
         out.extend_from_slice(key);
         out.extend_from_slice(stored);
-        let crc = seal(id, offset, &out[start + 4..]);
+        let crc = compute_checksum(id, offset, &out[start + 4..]);
         out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
         summary.count += 1;
         summary.record_bytes += (out.len() - start) as u64;
@@ -305,7 +305,7 @@ impl BlobWriter {
         put_u64(out, self.summary.count);
         put_u64(out, self.summary.value_bytes);
         put_u32(out, 0);
-        let crc = seal(self.id, offset, &out[start..]);
+        let crc = compute_checksum(self.id, offset, &out[start..]);
         put_u32(out, crc);
         self.summary.file_bytes = self.out.finish()?;
         Ok(self.summary)
@@ -341,13 +341,13 @@ impl BlobRecord<'_> {
 }
 
 /// The lengths in a record's header.
-struct Head {
+struct RecordHeader {
     key_len: usize,
     stored_len: usize,
     value_len: u32,
 }
 
-impl Head {
+impl RecordHeader {
     /// Returns `None` if the header is truncated or a length exceeds its limit.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let head = Self {
@@ -362,7 +362,7 @@ impl Head {
     }
 
     fn record_bytes(&self) -> usize {
-        RECORD_HEAD_BYTES + self.key_len + self.stored_len
+        RECORD_HEADER_BYTES + self.key_len + self.stored_len
     }
 }
 
@@ -400,7 +400,7 @@ impl BlobFile {
         if magic != FOOTER_MAGIC {
             return Err(damaged(end, "the blob file has no valid footer"));
         }
-        if crc != seal(id, end, &footer[..FOOTER_BYTES as usize - 4]) {
+        if crc != compute_checksum(id, end, &footer[..FOOTER_BYTES as usize - 4]) {
             return Err(damaged(end, "footer checksum mismatch"));
         }
         file.advise(0, 0, Advice::Random);
@@ -475,7 +475,7 @@ impl BlobFile {
         self.check_inside(pointer, key)?;
         if pointer.stored_len < pointer.value_len {
             // The record is compressed, so read it into the reusable buffer and decompress from there.
-            return STORED.with_borrow_mut(|stored| {
+            return READ_BUFFER.with_borrow_mut(|stored| {
                 if stored.len() < len as usize {
                     stored.resize(len as usize, 0);
                 }
@@ -483,7 +483,7 @@ impl BlobFile {
                 let value = read_exact(&*self.file, bytes, offset)
                     .and_then(|()| self.checked(bytes, pointer, key))
                     .and_then(|record| self.value(&record));
-                if stored.len() > STORED_KEPT_BYTES {
+                if stored.len() > MAX_READ_BUFFER_BYTES {
                     *stored = Vec::new();
                 }
                 Ok(BlobValue {
@@ -498,7 +498,7 @@ impl BlobFile {
         if record.compression == Compression::None as u8 {
             return Ok(BlobValue {
                 bytes,
-                start: RECORD_HEAD_BYTES + key.len(),
+                start: RECORD_HEADER_BYTES + key.len(),
             });
         }
         Ok(BlobValue {
@@ -529,14 +529,14 @@ impl BlobFile {
     pub fn check_pointer(&self, pointer: &BlobPointer, key: &[u8]) -> Result<()> {
         let offset = pointer.offset;
         self.check_inside(pointer, key)?;
-        let mut bytes = vec![0; RECORD_HEAD_BYTES + key.len()];
+        let mut bytes = vec![0; RECORD_HEADER_BYTES + key.len()];
         read_exact(&*self.file, &mut bytes, offset)?;
-        let fits = Head::decode(&bytes).is_some_and(|head| {
+        let fits = RecordHeader::decode(&bytes).is_some_and(|head| {
             head.key_len == key.len()
                 && head.stored_len == pointer.stored_len as usize
                 && head.value_len == pointer.value_len
         });
-        if !fits || bytes[RECORD_HEAD_BYTES..] != *key {
+        if !fits || bytes[RECORD_HEADER_BYTES..] != *key {
             return Err(self.damaged(offset, "the record does not match its blob pointer"));
         }
         Ok(())
@@ -574,15 +574,15 @@ impl BlobFile {
 
     /// Checks the bytes of one record.
     fn check<'a>(&self, bytes: &'a [u8], offset: u64) -> Result<BlobRecord<'a>> {
-        let head = Head::decode(bytes).filter(|head| head.record_bytes() == bytes.len());
+        let head = RecordHeader::decode(bytes).filter(|head| head.record_bytes() == bytes.len());
         let (Some(head), Some(crc)) = (head, get_u32(bytes, 0)) else {
             return Err(self.damaged(offset, "invalid record lengths"));
         };
-        if crc != seal(self.id, offset, &bytes[4..]) {
+        if crc != compute_checksum(self.id, offset, &bytes[4..]) {
             return Err(self.damaged(offset, "record checksum mismatch"));
         }
-        let compression = bytes[RECORD_HEAD_BYTES - 1];
-        let (key, stored) = bytes[RECORD_HEAD_BYTES..].split_at(head.key_len);
+        let compression = bytes[RECORD_HEADER_BYTES - 1];
+        let (key, stored) = bytes[RECORD_HEADER_BYTES..].split_at(head.key_len);
         if compression == Compression::None as u8 && stored.len() != head.value_len as usize {
             return Err(self.damaged(offset, "invalid record lengths"));
         }
@@ -613,7 +613,7 @@ impl BlobFile {
         let mut records = self.records();
         while let Some(record) = records.next()? {
             self.value(&record)?;
-            let bytes = RECORD_HEAD_BYTES + record.key.len() + record.stored.len();
+            let bytes = RECORD_HEADER_BYTES + record.key.len() + record.stored.len();
             progress(bytes as u64);
         }
         let seen = records.seen;
@@ -675,9 +675,9 @@ impl BlobRecords<'_> {
         if offset == blob.end {
             return Ok(None);
         }
-        self.fill(RECORD_HEAD_BYTES)?;
+        self.fill(RECORD_HEADER_BYTES)?;
         let from = (offset - self.buf_offset) as usize;
-        let head = Head::decode(&self.buf[from..])
+        let head = RecordHeader::decode(&self.buf[from..])
             .ok_or_else(|| blob.damaged(offset, "invalid record lengths"))?;
         let len = head.record_bytes();
         self.fill(len)?;
@@ -697,7 +697,7 @@ impl BlobRecords<'_> {
             return Err(self.blob.damaged(self.next, "a record is truncated"));
         }
         if self.next < self.buf_offset || need > self.buf_offset + self.buf.len() as u64 {
-            let read = (len.max(WALK_BYTES) as u64).min(self.blob.end - self.next);
+            let read = (len.max(SCAN_BUFFER_BYTES) as u64).min(self.blob.end - self.next);
             self.buf.resize(read as usize, 0);
             self.buf_offset = self.next;
             if let Err(error) = read_exact(&*self.blob.file, &mut self.buf, self.next) {

@@ -59,15 +59,15 @@ const MIN_NODE_CHUNK: usize = 256;
 /// Chunks of at least this size are mapped from the OS instead of the heap.
 const PAGES_CHUNK: usize = 64 << 10;
 /// Keys up to this length are copied into each version; longer keys are shared by pointer.
-const COPY_KEY: usize = 32;
+const MAX_INLINE_KEY_BYTES: usize = 32;
 
 /// The version has `Links` before its header.
 const LINKED: u64 = 0x80;
 /// Key and value are not in the entry but at the two addresses that follow the header.
 const TWIN: u64 = 0x40;
 /// The key is not in the entry but at the address that follows the header.
-const KEY_ELSEWHERE: u64 = 0x20;
-const FLAGS: u64 = LINKED | TWIN | KEY_ELSEWHERE;
+const KEY_INDIRECT: u64 = 0x20;
+const FLAGS: u64 = LINKED | TWIN | KEY_INDIRECT;
 
 #[repr(C)]
 pub(super) struct Header {
@@ -234,7 +234,7 @@ impl Arena {
     ) -> NonNull<Header> {
         let key = next.key();
         let (key_len, value_len) = lengths(key, value);
-        let elsewhere = key.len() > COPY_KEY;
+        let elsewhere = key.len() > MAX_INLINE_KEY_BYTES;
         let key_bytes = if elsewhere {
             size_of::<*const u8>()
         } else {
@@ -243,7 +243,7 @@ impl Arena {
         let bytes = key_bytes + value[0].len() + value[1].len();
         let entry = self.entry(size_of::<Links>() + size_of::<Header>() + bytes);
         let flags = if elsewhere {
-            LINKED | KEY_ELSEWHERE
+            LINKED | KEY_INDIRECT
         } else {
             LINKED
         };
@@ -472,7 +472,7 @@ impl<'a> Entry<'a> {
         // the header in its allocation and do not change.
         unsafe {
             let rest = self.header.add(1);
-            let bytes = if header.trailer & (TWIN | KEY_ELSEWHERE) == 0 {
+            let bytes = if header.trailer & (TWIN | KEY_INDIRECT) == 0 {
                 rest.cast::<u8>().as_ptr().cast_const()
             } else {
                 rest.cast::<*const u8>().read()
@@ -488,7 +488,7 @@ impl<'a> Entry<'a> {
         // address.
         unsafe {
             let rest = self.header.add(1).cast::<u8>();
-            let bytes = if header.trailer & (TWIN | KEY_ELSEWHERE) == 0 {
+            let bytes = if header.trailer & (TWIN | KEY_INDIRECT) == 0 {
                 rest.add(header.key_len as usize).as_ptr().cast_const()
             } else if header.trailer & TWIN == 0 {
                 rest.add(size_of::<*const u8>()).as_ptr().cast_const()

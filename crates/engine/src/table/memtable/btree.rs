@@ -63,7 +63,7 @@ const MAX_HEIGHT: usize = 24;
 /// A node with this generation is not recycled again.
 const LAST_GENERATION: u32 = 127;
 /// A replaced node is recycled only after this many more have been replaced, so that readers rarely have to restart.
-const RESTING: usize = if cfg!(all(test, loom)) { 0 } else { 4 };
+const RECYCLE_DELAY: usize = if cfg!(all(test, loom)) { 0 } else { 4 };
 /// Flag in an inner node's `skip`: a search must first compare the skipped bytes.
 const VERIFY: u32 = 1 << 31;
 
@@ -147,7 +147,7 @@ fn order_sorted(len: usize) -> u64 {
 
 /// The position of a key in a leaf, or its insertion point.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct LeafPosition<'a> {
     /// Number of keys in the leaf that are smaller.
     rank: usize,
     /// The key's slot and newest version, if the leaf has the key.
@@ -182,7 +182,7 @@ impl<const L: usize> Leaf<L> {
 
     /// Searches the leaf for `key`. May return `None` if the node is being recycled.
     #[inline]
-    fn find(&self, order: u64, key: &[u8]) -> Option<Place<'_>> {
+    fn find(&self, order: u64, key: &[u8]) -> Option<LeafPosition<'_>> {
         let len = order_len(order).min(L);
         let wanted = window(key, self.skip.load(Ordering::Relaxed) as usize);
         let (mut less, mut equal) = (0, 0_u32);
@@ -192,7 +192,7 @@ impl<const L: usize> Leaf<L> {
             equal |= u32::from(window == wanted) << slot;
         }
         if equal == 0 {
-            return Some(Place {
+            return Some(LeafPosition {
                 rank: less,
                 found: None,
             });
@@ -205,7 +205,7 @@ impl<const L: usize> Leaf<L> {
             let entry = self.entry(slot)?;
             match entry.cmp_key(key) {
                 Order::Equal => {
-                    return Some(Place {
+                    return Some(LeafPosition {
                         rank: middle,
                         found: Some((slot, entry)),
                     });
@@ -214,7 +214,7 @@ impl<const L: usize> Leaf<L> {
                 Order::Greater => low = middle + 1,
             }
         }
-        Some(Place {
+        Some(LeafPosition {
             rank: low,
             found: None,
         })
@@ -368,8 +368,8 @@ impl Bounds<'_> {
 /// State protected by the writer lock.
 struct Writer<const L: usize, const I: usize> {
     arena: Arena,
-    resting_leaves: VecDeque<NonNull<Leaf<L>>>,
-    resting_inners: VecDeque<NonNull<Inner<I>>>,
+    free_leaves: VecDeque<NonNull<Leaf<L>>>,
+    free_inners: VecDeque<NonNull<Inner<I>>>,
     /// The rightmost leaf and the greatest key in it: ascending inserts need no descent.
     last: Option<(NonNull<Leaf<L>>, NonNull<Header>)>,
 }
@@ -417,8 +417,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             },
             writer: Mutex::new(Writer {
                 arena: Arena::new(pool),
-                resting_leaves: VecDeque::new(),
-                resting_inners: VecDeque::new(),
+                free_leaves: VecDeque::new(),
+                free_inners: VecDeque::new(),
                 last: None,
             }),
         }
@@ -761,8 +761,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         skip: usize,
         entries: &[NonNull<Header>],
     ) -> &'a Leaf<L> {
-        let leaf = if writer.resting_leaves.len() > RESTING
-            && let Some(leaf) = writer.resting_leaves.pop_front()
+        let leaf = if writer.free_leaves.len() > RECYCLE_DELAY
+            && let Some(leaf) = writer.free_leaves.pop_front()
         {
             // SAFETY: a leaf of this tree's arena; its fields are atomic.
             let leaf = unsafe { leaf.as_ref() };
@@ -797,8 +797,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         bounds: &Bounds<'_>,
         children: &[(*mut Header, Link)],
     ) -> &'a Inner<I> {
-        let inner = if writer.resting_inners.len() > RESTING
-            && let Some(inner) = writer.resting_inners.pop_front()
+        let inner = if writer.free_inners.len() > RECYCLE_DELAY
+            && let Some(inner) = writer.free_inners.pop_front()
         {
             // SAFETY: an inner node of this tree's arena; its fields are atomic.
             let inner = unsafe { inner.as_ref() };
@@ -934,12 +934,12 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         let replaced_inners = self.publish(writer, path, left, separator, right);
         // Recycle only after publishing: a node must not be reused while it is reachable from the root.
         if replaced && leaf.generation.load(Ordering::Relaxed) < LAST_GENERATION {
-            writer.resting_leaves.push_back(NonNull::from(leaf));
+            writer.free_leaves.push_back(NonNull::from(leaf));
         }
         for step in replaced_inners {
             let inner = self.inner(step.inner);
             if inner.generation.load(Ordering::Relaxed) < LAST_GENERATION {
-                writer.resting_inners.push_back(NonNull::from(inner));
+                writer.free_inners.push_back(NonNull::from(inner));
             }
         }
     }
@@ -1176,8 +1176,8 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         loop {
             match self.step_leaf(true) {
                 Some(true) => {
-                    self.look_ahead();
-                    break self.stand();
+                    self.prefetch_next_leaf();
+                    break self.select_newest();
                 }
                 Some(false) => break self.current = None,
                 None => {}
@@ -1190,14 +1190,14 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
             // Keys are never removed, so the cursor is now at `last`.
             self.position += 1;
             if self.position < self.len {
-                break self.stand();
+                break self.select_newest();
             }
         }
     }
 
     /// Copies the next leaf's entry pointers and prefetches the leaf after it. Entries are laid out in insertion order,
     /// so a full scan such as a flush would otherwise take a CPU cache miss on each.
-    fn look_ahead(&mut self) {
+    fn prefetch_next_leaf(&mut self) {
         self.ahead = [ptr::null(); L];
         self.is_ahead = true;
         let Some(above) = self.height.checked_sub(1) else {
@@ -1242,7 +1242,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
 
     /// Moves to the newest version of the key at `position`, which must be less than `len`.
     #[inline]
-    fn stand(&mut self) {
+    fn select_newest(&mut self) {
         self.current = self.heads[self.position];
         self.newer.clear();
         self.newer_known = false;
@@ -1252,8 +1252,8 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
     }
 
     /// Moves to the oldest version of the key at `position`, which must be less than `len`.
-    fn stand_on_oldest(&mut self) {
-        self.stand();
+    fn select_oldest(&mut self) {
+        self.select_newest();
         let Some(mut raw) = self.current else { return };
         self.newer_known = true;
         while let Some(older) = self.tree.entry(raw).next() {
@@ -1265,7 +1265,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
 
     pub(super) fn seek_to_first(&mut self) {
         if self.descend_from_root(Target::First) {
-            self.stand()
+            self.select_newest()
         } else {
             self.current = None
         }
@@ -1273,7 +1273,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
 
     pub(super) fn seek_to_last(&mut self) {
         if self.descend_from_root(Target::Last) {
-            self.stand_on_oldest();
+            self.select_oldest();
         } else {
             self.current = None;
         }
@@ -1283,7 +1283,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         if !self.descend_from_root(Target::At(key)) {
             self.current = None;
         } else if self.position < self.len {
-            self.stand();
+            self.select_newest();
         } else {
             self.next_leaf();
         }
@@ -1291,7 +1291,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
 
     pub(super) fn seek_before(&mut self, key: &[u8]) {
         if self.descend_from_root(Target::At(key)) && self.step_back() {
-            self.stand_on_oldest();
+            self.select_oldest();
         } else {
             self.current = None;
         }
@@ -1325,7 +1325,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         }
         self.position += 1;
         if self.position < self.len {
-            self.stand();
+            self.select_newest();
         } else {
             self.next_leaf();
         }
@@ -1347,7 +1347,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
         if let Some(newer) = self.newer.pop() {
             self.current = Some(newer);
         } else if self.step_back() {
-            self.stand_on_oldest();
+            self.select_oldest();
         } else {
             self.current = None;
         }
@@ -1359,7 +1359,7 @@ impl<const L: usize, const I: usize> Cursor<L, I> {
             return;
         }
         if self.step_back() {
-            self.stand()
+            self.select_newest()
         } else {
             self.current = None
         }

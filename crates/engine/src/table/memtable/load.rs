@@ -21,9 +21,9 @@ use crate::table::memtable::btree::{Counts, Sorted, Tree};
 use crate::table::memtable::{INNER, LEAF, Memtable};
 
 /// Entries per run: few enough that their addresses and windows fit in the CPU cache.
-const RUN: usize = 1 << 16;
+const RUN_ENTRIES: usize = 1 << 16;
 /// Up to this many entries, windows are recomputed as soon as the common prefix shrinks.
-const FEW: usize = 1 << 10;
+const MAX_EAGER_RECOMPUTE: usize = 1 << 10;
 
 /// An entry that was written and is not yet in the tree.
 #[derive(Clone, Copy)]
@@ -135,7 +135,7 @@ impl Loader {
             }
         };
         if shared < run.common {
-            if run.entries.len() <= FEW {
+            if run.entries.len() <= MAX_EAGER_RECOMPUTE {
                 run.set_common(shared);
             } else {
                 run.common = shared;
@@ -153,7 +153,7 @@ impl Loader {
     /// Returns a run once enough entries have accumulated. The caller must sort it and pass it to
     /// [`finish`](Self::finish).
     pub fn take_run(&mut self) -> Option<Run> {
-        (self.run.entries.len() >= RUN).then(|| self.take_any_run())
+        (self.run.entries.len() >= RUN_ENTRIES).then(|| self.take_any_run())
     }
 
     pub(super) fn take_any_run(&mut self) -> Run {

@@ -3,8 +3,8 @@
 //! Getting a chunk from the OS costs zeroing its pages, and returning one takes the lock that every page fault of the
 //! process needs. A [`ChunkPool`] passes a flushed memtable's chunks to the active memtable instead. It holds at most
 //! one memtable's worth, which the process was already using. (Large values that get their own chunks bypass the pool,
-//! so pooled chunks then add to memory use.) Every [`LINGER`], chunks that were not needed since the previous trim
-//! return to the OS, until the pool is empty.
+//! so pooled chunks then add to memory use.) Every [`TRIM_INTERVAL`], chunks that were not needed since the previous
+//! trim return to the OS, until the pool is empty.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 /// Size of pooled chunks, in bytes. Chunks of other sizes are rare and are not pooled.
 pub(super) const POOLED_BYTES: usize = 1 << 20;
 /// Interval between trims of unused chunks.
-const LINGER: Duration = Duration::from_millis(500);
+const TRIM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Memory for the memtables of one database, shared by all of them.
 pub struct ChunkPool {
     exec: Arc<dyn Executor>,
     /// Maximum number of pooled chunks.
-    most: usize,
+    max_chunks: usize,
     state: Mutex<State>,
 }
 
@@ -40,7 +40,7 @@ impl fmt::Debug for ChunkPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChunkPool")
             .field("chunks", &self.state.lock().chunks.len())
-            .field("most", &self.most)
+            .field("most", &self.max_chunks)
             .finish_non_exhaustive()
     }
 }
@@ -50,7 +50,7 @@ impl ChunkPool {
     pub fn new(bytes: usize, exec: Arc<dyn Executor>) -> Arc<Self> {
         Arc::new(Self {
             exec,
-            most: bytes / POOLED_BYTES,
+            max_chunks: bytes / POOLED_BYTES,
             state: Mutex::default(),
         })
     }
@@ -67,14 +67,14 @@ impl ChunkPool {
     pub(super) fn give(self: &Arc<Self>, mut chunks: Vec<Pages>) {
         let arm = {
             let mut state = self.state.lock();
-            let room = self.most.saturating_sub(state.chunks.len());
+            let room = self.max_chunks.saturating_sub(state.chunks.len());
             let kept = chunks.len().min(room);
             let surplus = chunks.split_off(kept);
             state.chunks.append(&mut chunks);
             chunks = surplus;
             !state.chunks.is_empty() && !std::mem::replace(&mut state.armed, true)
         };
-        give_back(chunks);
+        free_chunks(chunks);
         if arm {
             self.arm();
         }
@@ -83,7 +83,8 @@ impl ChunkPool {
     fn arm(self: &Arc<Self>) {
         let pool = Arc::downgrade(self);
         let job = move || Self::trim(&pool);
-        self.exec.submit_after(LINGER, Priority::Low, Box::new(job));
+        self.exec
+            .submit_after(TRIM_INTERVAL, Priority::Low, Box::new(job));
     }
 
     /// Frees the chunks that were not needed since the last trim.
@@ -97,7 +98,7 @@ impl ChunkPool {
             state.armed = rest > 0;
             (idle, state.armed)
         };
-        give_back(idle);
+        free_chunks(idle);
         if arm {
             pool.arm();
         }
@@ -105,7 +106,7 @@ impl ChunkPool {
 }
 
 /// Frees chunks one by one, yielding in between, because each takes the OS about 0.1 ms. Call without the lock.
-fn give_back(chunks: Vec<Pages>) {
+fn free_chunks(chunks: Vec<Pages>) {
     for chunk in chunks {
         drop(chunk);
         give_way();
@@ -137,7 +138,7 @@ mod tests {
         let taken = pool.take().unwrap();
         assert_eq!(held(&pool), 3);
         let pass = || {
-            clock.advance(LINGER);
+            clock.advance(TRIM_INTERVAL);
             while exec.run_one() {}
         };
         // Chunks added since the last trim are kept.

@@ -26,13 +26,13 @@ use crate::base::key::SeqNo;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 
 /// A recent set with this many tombstones is full, and is not merged further until it is settled.
-const WHOLE: usize = if cfg!(test) { 4 } else { 64 };
+const FULL_SET_SIZE: usize = if cfg!(test) { 4 } else { 64 };
 /// Maximum number of full sets that remain recent.
-const RECENT: usize = 3;
+const MAX_RECENT_SETS: usize = 3;
 /// Minimum size ratio between a set and the next newer one.
 const RATIO: usize = 4;
 /// Number of old snapshots for which a dedicated set is cached.
-const PAST: usize = 4;
+const SNAPSHOT_CACHE_SIZE: usize = 4;
 
 /// The range tombstones of one memtable.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ struct Run {
 
 impl Run {
     /// Whether this set is too small relative to `next`, so that the two must be merged.
-    fn yields_to(&self, next: &Self) -> bool {
+    fn must_merge_with(&self, next: &Self) -> bool {
         self.count < RATIO * next.count
     }
 }
@@ -83,7 +83,7 @@ fn settle(
 ) {
     while let [.., before, last] = &runs[..]
         && before.count < limit
-        && before.yields_to(last)
+        && before.must_merge_with(last)
     {
         let merged = Run {
             count: before.count + last.count,
@@ -109,8 +109,14 @@ impl Ranges {
             count: 1,
             set: Arc::new(RangeTombstones::from_unfragmented(vec![tombstone.clone()])),
         });
-        settle(&mut runs.recent, WHOLE, RangeTombstones::merge);
-        if runs.recent.iter().filter(|run| run.count >= WHOLE).count() > RECENT {
+        settle(&mut runs.recent, FULL_SET_SIZE, RangeTombstones::merge);
+        if runs
+            .recent
+            .iter()
+            .filter(|run| run.count >= FULL_SET_SIZE)
+            .count()
+            > MAX_RECENT_SETS
+        {
             let oldest = runs.recent.remove(0);
             let newest = oldest.set.max_seqno().unwrap_or_default();
             runs.settled_at = runs.settled_at.max(newest);
@@ -161,7 +167,7 @@ impl Ranges {
                 (snapshot, Arc::new(set))
             }
         };
-        if all.past.len() == PAST {
+        if all.past.len() == SNAPSHOT_CACHE_SIZE {
             all.past.remove(0);
         }
         let set = Arc::clone(&entry.1);

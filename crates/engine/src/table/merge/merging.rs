@@ -60,7 +60,7 @@ struct RankedTombstones {
 }
 
 /// The result of checking an entry against the range tombstones.
-enum Verdict {
+enum Coverage {
     Live,
     /// A tombstone from the entry's own source deletes it.
     Deleted,
@@ -97,7 +97,7 @@ pub struct MergingIter<I> {
     /// current direction. Keys below it need no tombstone lookup.
     clear: Vec<u64>,
     /// Remaining budget of deleted entries and ranges to skip; see [`MergingIter::allow`].
-    allowance: u64,
+    budget: u64,
     /// Whether the iterator becomes invalid when the budget is spent; see [`MergingIter::pause_after`].
     pauses: bool,
     /// Holds `order` during a pause.
@@ -137,7 +137,7 @@ impl<I: InternalIterator> MergingIter<I> {
             hints: vec![0; children.len() * sets.len()],
             clear: vec![0; if sets.is_empty() { 0 } else { children.len() }],
             sets,
-            allowance: u64::MAX,
+            budget: u64::MAX,
             pauses: false,
             paused: Vec::new(),
             pivot: Vec::new(),
@@ -159,7 +159,7 @@ impl<I: InternalIterator> MergingIter<I> {
     /// or repositioned, it is not valid, but its current key can still be read.
     pub fn pause_after(&mut self, steps: u64) {
         self.pauses = true;
-        self.allowance = steps;
+        self.budget = steps;
     }
 
     /// Whether the iterator is paused.
@@ -172,7 +172,7 @@ impl<I: InternalIterator> MergingIter<I> {
     /// # Errors
     /// Propagates errors from the children.
     pub fn resume(&mut self, steps: u64) -> Result<()> {
-        self.allowance = steps;
+        self.budget = steps;
         if self.is_paused() {
             self.order = std::mem::take(&mut self.paused);
         }
@@ -181,12 +181,12 @@ impl<I: InternalIterator> MergingIter<I> {
 
     /// Deducts one step from the budget.
     pub fn spend(&mut self) {
-        self.allowance = self.allowance.saturating_sub(1);
+        self.budget = self.budget.saturating_sub(1);
     }
 
     /// Whether the budget is spent.
     pub fn is_spent(&self) -> bool {
-        self.allowance == 0
+        self.budget == 0
     }
 
     /// The children, newest first.
@@ -296,7 +296,7 @@ impl<I: InternalIterator> MergingIter<I> {
         self.paused.clear();
         if self.pauses {
             // Allow at least one step, so that the iterator is never valid on a deleted entry.
-            self.allowance = self.allowance.max(1);
+            self.budget = self.budget.max(1);
         }
         let valid = (0..self.children.len()).filter(|&child| self.children[child].valid());
         // `find_common` fills in the prefixes below.
@@ -325,13 +325,13 @@ impl<I: InternalIterator> MergingIter<I> {
     #[inline]
     fn check<T>(&mut self, result: Result<T>) -> Result<T> {
         if result.is_err() {
-            self.stand_nowhere();
+            self.invalidate();
         }
         result
     }
 
     #[cold]
-    fn stand_nowhere(&mut self) {
+    fn invalidate(&mut self) {
         self.order.clear();
         self.paused.clear();
     }
@@ -349,18 +349,18 @@ impl<I: InternalIterator> MergingIter<I> {
     }
 
     /// Changes the direction. The first child stays where it is, and stays first.
-    fn turn(&mut self) -> Result<()> {
+    fn switch_direction(&mut self) -> Result<()> {
         let reverse = !self.reverse;
         let trailer = self.children[self.top].trailer();
         self.pivot.clear();
         self.pivot.extend_from_slice(self.children[self.top].key());
-        let turned = self.turn_others(reverse, trailer);
+        let turned = self.reverse_others(reverse, trailer);
         self.check(turned)?;
         self.rebuild(reverse);
         Ok(())
     }
 
-    fn turn_others(&mut self, reverse: bool, trailer: Trailer) -> Result<()> {
+    fn reverse_others(&mut self, reverse: bool, trailer: Trailer) -> Result<()> {
         for (i, child) in self.children.iter_mut().enumerate() {
             if i == self.top {
                 continue;
@@ -399,20 +399,20 @@ impl<I: InternalIterator> MergingIter<I> {
     }
 
     fn skip_deleted_entries(&mut self) -> Result<()> {
-        while !self.order.is_empty() && self.allowance > 0 {
-            let verdict = self.verdict(self.top);
+        while !self.order.is_empty() && self.budget > 0 {
+            let coverage = self.coverage(self.top);
             let child = &mut self.children[self.top];
-            match verdict {
-                Verdict::Live => break,
-                Verdict::Deleted if self.reverse => child.prev()?,
+            match coverage {
+                Coverage::Live => break,
+                Coverage::Deleted if self.reverse => child.prev()?,
                 // The tombstone also deletes the key's older versions.
-                Verdict::Deleted => child.next_key()?,
-                Verdict::RangeDeleted { set, first, last } => {
+                Coverage::Deleted => child.next_key()?,
+                Coverage::RangeDeleted { set, first, last } => {
                     let fragments = self.sets[set].set.fragments();
                     if self.reverse {
-                        leave_backward(child, &fragments[first].start)?;
+                        skip_backward(child, &fragments[first].start)?;
                     } else {
-                        leave_forward(child, &fragments[last].end)?;
+                        skip_forward(child, &fragments[last].end)?;
                     }
                 }
             }
@@ -426,17 +426,17 @@ impl<I: InternalIterator> MergingIter<I> {
     }
 
     #[inline]
-    fn verdict(&mut self, child: usize) -> Verdict {
+    fn coverage(&mut self, child: usize) -> Coverage {
         let prefix = prefix_of(self.children[child].key());
         let prefix = if self.reverse { !prefix } else { prefix };
         if prefix < self.clear[child] {
-            Verdict::Live
+            Coverage::Live
         } else {
-            self.look_up_verdict(child)
+            self.look_up_coverage(child)
         }
     }
 
-    fn look_up_verdict(&mut self, child: usize) -> Verdict {
+    fn look_up_coverage(&mut self, child: usize) -> Coverage {
         let (key, seqno) = (
             self.children[child].key(),
             self.children[child].trailer().seqno(),
@@ -467,21 +467,21 @@ impl<I: InternalIterator> MergingIter<I> {
                 continue;
             }
             if *rank == child {
-                return Verdict::Deleted;
+                return Coverage::Deleted;
             }
             let (first, last) = if self.reverse {
                 (run_start(fragments, *hint, self.snapshot), *hint)
             } else {
                 (*hint, run_end(fragments, *hint, self.snapshot))
             };
-            return Verdict::RangeDeleted {
+            return Coverage::RangeDeleted {
                 set: i,
                 first,
                 last,
             };
         }
         self.clear[child] = clear;
-        Verdict::Live
+        Coverage::Live
     }
 }
 
@@ -522,7 +522,7 @@ fn run_start(fragments: &[Fragment], mut i: usize, snapshot: SeqNo) -> usize {
 }
 
 /// Moves `child` to the first entry at or after `end`.
-fn leave_forward(child: &mut impl InternalIterator, end: &[u8]) -> Result<()> {
+fn skip_forward(child: &mut impl InternalIterator, end: &[u8]) -> Result<()> {
     for _ in 0..STEPS_BEFORE_SEEK {
         child.next()?;
         if !child.valid() || child.key() >= end {
@@ -533,7 +533,7 @@ fn leave_forward(child: &mut impl InternalIterator, end: &[u8]) -> Result<()> {
 }
 
 /// Moves `child` to the last entry before `start`.
-fn leave_backward(child: &mut impl InternalIterator, start: &[u8]) -> Result<()> {
+fn skip_backward(child: &mut impl InternalIterator, start: &[u8]) -> Result<()> {
     for _ in 0..STEPS_BEFORE_SEEK {
         child.prev()?;
         if !child.valid() || child.key() < start {
@@ -613,7 +613,7 @@ impl<I: InternalIterator> InternalIterator for MergingIter<I> {
             return self.children[0].next();
         }
         if self.reverse {
-            self.turn()?;
+            self.switch_direction()?;
         }
         let moved = self.children[self.top].next();
         self.check(moved)?;
@@ -627,7 +627,7 @@ impl<I: InternalIterator> InternalIterator for MergingIter<I> {
             return self.children[0].prev();
         }
         if !self.reverse {
-            self.turn()?;
+            self.switch_direction()?;
         }
         let moved = self.children[self.top].prev();
         self.check(moved)?;
@@ -656,7 +656,7 @@ impl<I: InternalIterator> InternalIterator for MergingIter<I> {
             return self.children[0].next_key();
         }
         if self.reverse {
-            self.turn()?;
+            self.switch_direction()?;
         }
         // The children positioned at the current key are at the front. Advance and reinsert them from last to first, so
         // that the rest of the array is always sorted.

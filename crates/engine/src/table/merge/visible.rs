@@ -89,7 +89,7 @@ pub struct VisibleIter<I> {
     key: Vec<u8>,
     value: Vec<u8>,
     /// Deleted or expired keys to skip before the next pause; see [`VisibleIter::pause_after`].
-    patience: u64,
+    steps_until_pause: u64,
     is_paused: bool,
 }
 
@@ -110,7 +110,7 @@ impl<I: InternalIterator> VisibleIter<I> {
             expires_at_ms: 0,
             key: Vec::new(),
             value: Vec::new(),
-            patience: u64::MAX,
+            steps_until_pause: u64::MAX,
             is_paused: false,
         }
     }
@@ -232,7 +232,7 @@ impl<I: InternalIterator> VisibleIter<I> {
         }
         while self.iter.valid() {
             let key = self.iter.key();
-            if prefix_of(key) >= self.end_prefix && self.is_behind_end(key) {
+            if prefix_of(key) >= self.end_prefix && self.is_past_end(key) {
                 return Ok(false);
             }
             let trailer = self.iter.trailer();
@@ -255,7 +255,7 @@ impl<I: InternalIterator> VisibleIter<I> {
                 return Ok(true);
             }
             self.iter.next_key()?;
-            if self.loses_patience() {
+            if self.count_skip() {
                 return Ok(false);
             }
         }
@@ -264,9 +264,9 @@ impl<I: InternalIterator> VisibleIter<I> {
 
     /// Counts a skipped key and returns whether the iterator must pause.
     #[inline]
-    fn loses_patience(&mut self) -> bool {
-        self.patience = self.patience.saturating_sub(1);
-        self.is_paused = self.patience == 0 && self.iter.valid();
+    fn count_skip(&mut self) -> bool {
+        self.steps_until_pause = self.steps_until_pause.saturating_sub(1);
+        self.is_paused = self.steps_until_pause == 0 && self.iter.valid();
         self.is_paused
     }
 
@@ -285,7 +285,7 @@ impl<I: InternalIterator> VisibleIter<I> {
         }
     }
 
-    fn is_behind_end(&self, key: &[u8]) -> bool {
+    fn is_past_end(&self, key: &[u8]) -> bool {
         match &self.view.end {
             Bound::Unbounded => false,
             Bound::Included(end) => key > end.as_slice(),
@@ -333,7 +333,7 @@ impl<I: InternalIterator> VisibleIter<I> {
                 self.state = State::Returned;
                 return Ok(true);
             }
-            if self.loses_patience() {
+            if self.count_skip() {
                 return Ok(false);
             }
         }
@@ -372,7 +372,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     /// Makes [`next`](Self::next) return `false` early, after skipping about `steps` deleted or expired keys in total.
     /// [`is_paused`](Self::is_paused) distinguishes a pause from the end, and [`resume`](Self::resume) continues.
     pub fn pause_after(&mut self, steps: u64) {
-        self.patience = steps;
+        self.steps_until_pause = steps;
         self.iter.pause_after(steps);
     }
 
@@ -392,7 +392,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     /// As for [`next`](Self::next).
     pub fn resume(&mut self, steps: u64) -> Result<bool> {
         self.is_paused = false;
-        self.patience = steps;
+        self.steps_until_pause = steps;
         let resumed = self.iter.resume(steps);
         self.state = match resumed {
             Ok(()) => State::Positioned,
@@ -434,7 +434,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
         }
         while self.iter.valid() {
             let key = self.iter.key();
-            if self.is_behind_end(key) {
+            if self.is_past_end(key) {
                 break;
             }
             if self.iter.is_spent() {

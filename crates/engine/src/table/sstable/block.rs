@@ -515,7 +515,7 @@ pub(crate) enum Found {
 }
 
 /// A buffer larger than this is freed instead of reused.
-const KEPT_BYTES: usize = 1 << 20;
+const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// A reusable buffer for decoding blocks.
 #[derive(Default)]
@@ -550,7 +550,7 @@ impl BlockBuf {
     #[inline]
     fn room_for(&mut self, len: usize) -> &mut [u8] {
         self.len = 0;
-        if self.bytes.len() > KEPT_BYTES {
+        if self.bytes.len() > MAX_RETAINED_BYTES {
             self.bytes = Vec::new();
         }
         let end = IMAGE_HEADER_BYTES + len;
@@ -798,7 +798,7 @@ impl<'a> View<'a> {
     /// Binary-searches `low..high` for the first entry at or after (common prefix + `tail`, `trailer`). Returns its
     /// index and, if that is below `high`, the entry and whether its key matches.
     #[inline]
-    fn halve(
+    fn binary_search(
         &self,
         (mut low, mut high): (usize, usize),
         tail: &[u8],
@@ -837,7 +837,7 @@ impl<'a> View<'a> {
         match head.cmp(prefix) {
             Ordering::Less => 0,
             Ordering::Greater => n,
-            Ordering::Equal => self.halve(self.same_prefix(key), tail, trailer).0,
+            Ordering::Equal => self.binary_search(self.same_prefix(key), tail, trailer).0,
         }
     }
 
@@ -894,7 +894,7 @@ impl<'a> View<'a> {
         if range.0 == range.1 {
             return Found::Nothing;
         }
-        match self.halve(range, tail, trailer) {
+        match self.binary_search(range, tail, trailer) {
             (i, Some((entry, true))) => {
                 let whole = if entry.shared == 0 {
                     self.suffix(&entry)

@@ -55,29 +55,33 @@ fn line_of(hash: u64, lines: usize) -> usize {
 /// is copied and the allocator retains the old buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Hashes {
-    pieces: Vec<Vec<u64>>,
+    chunks: Vec<Vec<u64>>,
 }
 
 /// Hashes per chunk.
-const PIECE: usize = 16 << 10;
+const CHUNK_LEN: usize = 16 << 10;
 
 impl Hashes {
     pub(crate) fn push(&mut self, hash: u64) {
-        match self.pieces.last_mut() {
-            Some(piece) if piece.len() < PIECE => piece.push(hash),
+        match self.chunks.last_mut() {
+            Some(piece) if piece.len() < CHUNK_LEN => piece.push(hash),
             _ => {
                 // The first chunk starts small: most tables of a small database have few keys.
-                let room = if self.pieces.is_empty() { 64 } else { PIECE };
+                let room = if self.chunks.is_empty() {
+                    64
+                } else {
+                    CHUNK_LEN
+                };
                 let mut piece = Vec::with_capacity(room);
                 piece.push(hash);
-                self.pieces.push(piece);
+                self.chunks.push(piece);
             }
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        let full = self.pieces.len().saturating_sub(1) * PIECE;
-        full + self.pieces.last().map_or(0, Vec::len)
+        let full = self.chunks.len().saturating_sub(1) * CHUNK_LEN;
+        full + self.chunks.last().map_or(0, Vec::len)
     }
 }
 
@@ -93,7 +97,7 @@ impl Filter {
             lines: vec![Line([0; 8]); count],
             probes,
         };
-        for piece in &hashes.pieces {
+        for piece in &hashes.chunks {
             for &hash in piece {
                 let line = &mut filter.lines[line_of(hash, count)].0;
                 let mut word = hash;
@@ -205,7 +209,7 @@ mod tests {
             assert_eq!(kept.len(), len);
             kept.push(hash);
         }
-        assert!(kept.pieces.iter().flatten().eq(hashes));
+        assert!(kept.chunks.iter().flatten().eq(hashes));
         kept
     }
 

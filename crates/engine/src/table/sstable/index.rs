@@ -136,7 +136,7 @@ pub(crate) struct Index {
     common: Vec<u8>,
     groups: Vec<Group>,
     /// The first prefix of every group, of every eighth group and so on. The smallest level comes first.
-    pyramid: Vec<Vec<Line>>,
+    levels: Vec<Vec<Line>>,
     len: usize,
     data_end: u64,
     /// The tail bytes beyond the first eight, concatenated. Those of block `i` end at `long_ends[i]`. Both vectors are
@@ -201,17 +201,17 @@ impl Index {
             return Err("the index does not cover the data");
         }
         long.shrink_to_fit();
-        let mut pyramid = Vec::new();
+        let mut levels = Vec::new();
         let mut below: Vec<u64> = groups.iter().map(|group| group.prefixes[0]).collect();
         while below.len() > FANOUT {
-            pyramid.insert(0, Line::all_of(&below));
+            levels.insert(0, Line::all_of(&below));
             below = below.into_iter().step_by(FANOUT).collect();
         }
-        pyramid.insert(0, Line::all_of(&below));
+        levels.insert(0, Line::all_of(&below));
         Ok(Self {
             common,
             groups,
-            pyramid,
+            levels,
             len: n,
             data_end: data_bytes,
             long,
@@ -348,7 +348,7 @@ impl Index {
         let wanted = window(key, self.common.len());
         // At each level, follow the last entry that is smaller than the key: all earlier subtrees are smaller too.
         let mut from = 0;
-        for step in &self.pyramid {
+        for step in &self.levels {
             // The pyramid of a table without blocks has no lines.
             let Some(Line(part)) = step.get(from / FANOUT) else {
                 break;
@@ -374,14 +374,14 @@ impl Index {
         let smaller = group.prefixes.iter().filter(|&&p| p < wanted).count();
         let low = (from + smaller).min(n);
         if low < n && self.prefix(low) == wanted {
-            self.find_among_equals(low, wanted, tail)
+            self.break_ties(low, wanted, tail)
         } else {
             low
         }
     }
 
     /// Breaks ties among the blocks from `low` on whose tails have the same first eight bytes as `tail`.
-    fn find_among_equals(&self, low: usize, wanted: u64, tail: &[u8]) -> usize {
+    fn break_ties(&self, low: usize, wanted: u64, tail: &[u8]) -> usize {
         let rest = rest_of(tail);
         if self.rest(low) >= rest {
             return low;
@@ -393,10 +393,10 @@ impl Index {
 
     /// Memory, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let pyramid: usize = self.pyramid.iter().map(Vec::capacity).sum();
+        let levels: usize = self.levels.iter().map(Vec::capacity).sum();
         self.common.capacity()
             + size_of::<Group>() * self.groups.capacity()
-            + size_of::<Line>() * pyramid
+            + size_of::<Line>() * levels
             + self.long.capacity()
             + 4 * self.long_ends.capacity()
     }

@@ -27,9 +27,9 @@ use crate::table::sstable::reader::Table;
 const MIN_WINDOW_BYTES: usize = 8 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 10;
 /// From this window size on, the kernel is advised to prefetch the next window.
-const ANNOUNCED_BYTES: usize = 64 << 10;
+const MIN_ADVISE_BYTES: usize = 64 << 10;
 /// A scan that has crossed this many blocks caches further blocks only in free space.
-const LONG_WALK_BLOCKS: u32 = 128;
+const LONG_SCAN_BLOCKS: u32 = 128;
 
 /// Caching and readahead options of an iterator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ pub struct TableIter {
     entry: Entry,
     key: Vec<u8>,
     /// The readahead buffer: its first `ahead_len` bytes are the file's contents at `ahead_offset`.
-    ahead: Vec<u8>,
+    readahead: Vec<u8>,
     ahead_len: usize,
     ahead_offset: u64,
     /// Size of the next readahead window, in bytes; 0 if access is not sequential.
@@ -110,7 +110,7 @@ impl fmt::Debug for TableIter {
 #[derive(Default)]
 struct Buffers {
     buf: BlockBuf,
-    ahead: Vec<u8>,
+    readahead: Vec<u8>,
     key: Vec<u8>,
 }
 
@@ -126,16 +126,25 @@ impl Drop for TableIter {
     fn drop(&mut self) {
         let mut buf = std::mem::take(&mut self.buf);
         buf.clear();
-        let ahead = std::mem::take(&mut self.ahead);
+        let readahead = std::mem::take(&mut self.readahead);
         let key = std::mem::take(&mut self.key);
-        if buf.memory_bytes().max(ahead.capacity()).max(key.capacity()) > POOLED_BYTES {
+        if buf
+            .memory_bytes()
+            .max(readahead.capacity())
+            .max(key.capacity())
+            > POOLED_BYTES
+        {
             return;
         }
         // The pool may already be destroyed if the thread is exiting.
         let _ = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
             if pool.len() < POOLED {
-                pool.push(Buffers { buf, ahead, key });
+                pool.push(Buffers {
+                    buf,
+                    readahead,
+                    key,
+                });
             }
         });
     }
@@ -143,7 +152,11 @@ impl Drop for TableIter {
 
 impl TableIter {
     pub(crate) fn new(table: Arc<Table>, options: ReadOptions) -> Self {
-        let Buffers { buf, ahead, key } = POOL
+        let Buffers {
+            buf,
+            readahead,
+            key,
+        } = POOL
             .try_with(|pool| pool.borrow_mut().pop().unwrap_or_default())
             .unwrap_or_default();
         Self {
@@ -157,7 +170,7 @@ impl TableIter {
             valid: false,
             entry: Entry::default(),
             key,
-            ahead,
+            readahead,
             ahead_len: 0,
             ahead_offset: 0,
             window: 0,
@@ -227,17 +240,17 @@ impl TableIter {
                 return Ok(());
             }
             self.read_ahead(no, offset, len)?;
-        } else if self.options.fill_cache && self.run < LONG_WALK_BLOCKS {
+        } else if self.options.fill_cache && self.run < LONG_SCAN_BLOCKS {
             let table = &self.table;
             table.cache().prefetch_admission(table.id(), offset);
         }
         let from = (offset - self.ahead_offset) as usize;
-        let bytes = &self.ahead[from..from + len];
+        let bytes = &self.readahead[from..from + len];
         self.current = Current::Own;
         self.table.decode_block(bytes, offset, &mut self.buf)?;
         if self.options.fill_cache {
             let (cache, id, image) = (self.table.cache(), self.table.id(), self.buf.image());
-            let keep = if self.run < LONG_WALK_BLOCKS {
+            let keep = if self.run < LONG_SCAN_BLOCKS {
                 cache.admits(id, offset, image.len())
             } else {
                 cache.has_room(id, offset, image.len())
@@ -281,16 +294,16 @@ impl TableIter {
             }
         }
         let wanted = (to - from) as usize;
-        if self.ahead.len() < wanted {
-            self.ahead.resize(wanted, 0);
+        if self.readahead.len() < wanted {
+            self.readahead.resize(wanted, 0);
         }
         self.ahead_len = 0;
         self.ahead_offset = from;
-        let result = self.table.read_data(&mut self.ahead[..wanted], from);
+        let result = self.table.read_data(&mut self.readahead[..wanted], from);
         if result.is_ok() {
             self.ahead_len = wanted;
         }
-        if result.is_ok() && window >= ANNOUNCED_BYTES {
+        if result.is_ok() && window >= MIN_ADVISE_BYTES {
             let next = if self.forward {
                 to..to + window as u64
             } else {
@@ -311,7 +324,7 @@ impl TableIter {
 
     /// Positions the iterator at entry `i` of the current block.
     #[inline]
-    fn stand(&mut self, i: usize) {
+    fn set_position(&mut self, i: usize) {
         self.i = i;
         let mut key = std::mem::take(&mut self.key);
         let view = self.view();
@@ -341,7 +354,7 @@ impl TableIter {
         let no = self.block_no + 1;
         if no < self.blocks() {
             self.load(no, true)?;
-            self.stand(0);
+            self.set_position(0);
         }
         Ok(())
     }
@@ -351,7 +364,7 @@ impl TableIter {
         self.valid = false;
         if let Some(no) = self.block_no.checked_sub(1) {
             self.load(no, false)?;
-            self.stand(self.layout.count() - 1);
+            self.set_position(self.layout.count() - 1);
         }
         Ok(())
     }
@@ -367,7 +380,7 @@ impl InternalIterator for TableIter {
         self.valid = false;
         if self.blocks() > 0 {
             self.load(0, true)?;
-            self.stand(0);
+            self.set_position(0);
         }
         Ok(())
     }
@@ -376,7 +389,7 @@ impl InternalIterator for TableIter {
         self.valid = false;
         if let Some(last) = self.blocks().checked_sub(1) {
             self.load(last, false)?;
-            self.stand(self.layout.count() - 1);
+            self.set_position(self.layout.count() - 1);
         }
         Ok(())
     }
@@ -388,7 +401,7 @@ impl InternalIterator for TableIter {
             self.load(no, true)?;
             let i = self.view().lower_bound(key, u64::MAX);
             if i < self.layout.count() {
-                self.stand(i);
+                self.set_position(i);
             } else {
                 self.next_block()?;
             }
@@ -403,7 +416,7 @@ impl InternalIterator for TableIter {
         };
         self.load(self.table.index().find(key).min(last), false)?;
         match self.view().lower_bound(key, u64::MAX).checked_sub(1) {
-            Some(i) => self.stand(i),
+            Some(i) => self.set_position(i),
             None => self.prev_block()?,
         }
         Ok(())
@@ -433,7 +446,7 @@ impl InternalIterator for TableIter {
             self.i = i;
             self.step(entry);
         } else {
-            self.stand(i);
+            self.set_position(i);
         }
         Ok(())
     }

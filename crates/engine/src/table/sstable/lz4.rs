@@ -22,9 +22,9 @@
 /// Literals and matches up to this length are copied in fixed-size chunks, if there is room.
 const SHORT: usize = 64;
 /// Chunk size for copies. With larger chunks the CPU stalls when one load spans several recent stores.
-const PIECE: usize = 16;
-/// Chunk size for matches whose offset is less than `PIECE`.
-const NEAR: usize = 8;
+const CHUNK: usize = 16;
+/// Chunk size for matches whose offset is less than `CHUNK`.
+const SMALL_CHUNK: usize = 8;
 
 /// Decompresses `bytes` to the front of `out` and returns the output length. Returns `None` if the input is not a valid
 /// LZ4 block or the output does not fit.
@@ -51,15 +51,15 @@ pub(super) fn decompress_on(
 ) -> Option<Reached> {
     // Below these limits the fast loop has room to read a token, `SHORT` literals and an offset, and to write `SHORT`
     // literals and a `SHORT`-byte match in whole chunks.
-    let roomy_in = bytes.len().saturating_sub(SHORT + PIECE);
-    let roomy_out = out.len().saturating_sub(2 * SHORT + PIECE);
+    let roomy_in = bytes.len().saturating_sub(SHORT + CHUNK);
+    let roomy_out = out.len().saturating_sub(2 * SHORT + CHUNK);
     while at < roomy_in && end < roomy_out.min(wanted) {
         let token = bytes[at];
         at += 1;
         let mut literals = usize::from(token >> 4);
-        copy::<PIECE>(bytes, at, out, end)?;
+        copy::<CHUNK>(bytes, at, out, end)?;
         if literals == MORE_LITERALS {
-            literals = more(bytes, &mut at, literals)?;
+            literals = read_length(bytes, &mut at, literals)?;
             if literals <= SHORT && at < roomy_in {
                 copy::<SHORT>(bytes, at, out, end)?;
             } else {
@@ -72,11 +72,11 @@ pub(super) fn decompress_on(
         }
         at += literals;
         end += literals;
-        let (start, repeated) = repetition(bytes, &mut at, token, end)?;
+        let (start, repeated) = read_match(bytes, &mut at, token, end)?;
         if repeated <= SHORT && end < roomy_out + SHORT {
-            repeat_short(out, start, end, repeated)?;
+            copy_short_match(out, start, end, repeated)?;
         } else {
-            repeat(out, start, end, repeated)?;
+            copy_match(out, start, end, repeated)?;
         }
         end += repeated;
     }
@@ -85,7 +85,7 @@ pub(super) fn decompress_on(
         at += 1;
         let mut literals = usize::from(token >> 4);
         if literals == MORE_LITERALS {
-            literals = more(bytes, &mut at, literals)?;
+            literals = read_length(bytes, &mut at, literals)?;
         }
         copy_all(bytes, at, literals, out, end)?;
         at += literals;
@@ -93,8 +93,8 @@ pub(super) fn decompress_on(
         if at == bytes.len() {
             break;
         }
-        let (start, repeated) = repetition(bytes, &mut at, token, end)?;
-        repeat(out, start, end, repeated)?;
+        let (start, repeated) = read_match(bytes, &mut at, token, end)?;
+        copy_match(out, start, end, repeated)?;
         end += repeated;
     }
     Some(Reached { at, end })
@@ -107,7 +107,7 @@ const MORE_MATCH: usize = 15 + MIN_MATCH;
 
 /// Adds the extra length bytes at `at` to `first`, the length from the token.
 #[inline(always)]
-fn more(bytes: &[u8], at: &mut usize, first: usize) -> Option<usize> {
+fn read_length(bytes: &[u8], at: &mut usize, first: usize) -> Option<usize> {
     let mut length = first;
     loop {
         let more = *bytes.get(*at)?;
@@ -121,13 +121,13 @@ fn more(bytes: &[u8], at: &mut usize, first: usize) -> Option<usize> {
 
 /// Decodes the match at `at` and returns its source position and length. `end` is the current output position.
 #[inline(always)]
-fn repetition(bytes: &[u8], at: &mut usize, token: u8, end: usize) -> Option<(usize, usize)> {
+fn read_match(bytes: &[u8], at: &mut usize, token: u8, end: usize) -> Option<(usize, usize)> {
     let offset = u16::from_le_bytes(*bytes.get(*at..)?.first_chunk()?);
     *at += 2;
     let start = end.checked_sub(usize::from(offset))?;
     let mut length = usize::from(token & 15) + MIN_MATCH;
     if length == MORE_MATCH {
-        length = more(bytes, at, length)?;
+        length = read_length(bytes, at, length)?;
     }
     Some((start, length))
 }
@@ -149,32 +149,32 @@ fn copy_all(bytes: &[u8], at: usize, len: usize, out: &mut [u8], end: usize) -> 
 /// Copies a match of `len` bytes, at most [`SHORT`], from `start` to `end`. Returns `None` for offset 0. There must be
 /// room for [`SHORT`] bytes and one more chunk after `end`.
 #[inline(always)]
-fn repeat_short(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
+fn copy_short_match(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
     let distance = end - start;
-    if distance >= PIECE {
+    if distance >= CHUNK {
         let both = out.get_mut(start..end + SHORT)?;
-        repeat_piece::<PIECE>(both, 0, distance)?;
-        if len > PIECE {
-            repeat_piece::<PIECE>(both, PIECE, distance)?;
-            if len > 2 * PIECE {
-                repeat_piece::<PIECE>(both, 2 * PIECE, distance)?;
-                repeat_piece::<PIECE>(both, 3 * PIECE, distance)?;
+        copy_chunk::<CHUNK>(both, 0, distance)?;
+        if len > CHUNK {
+            copy_chunk::<CHUNK>(both, CHUNK, distance)?;
+            if len > 2 * CHUNK {
+                copy_chunk::<CHUNK>(both, 2 * CHUNK, distance)?;
+                copy_chunk::<CHUNK>(both, 3 * CHUNK, distance)?;
             }
         }
-    } else if distance >= NEAR {
+    } else if distance >= SMALL_CHUNK {
         let both = out.get_mut(start..end + SHORT)?;
         let mut done = 0;
         while done < len {
-            repeat_piece::<NEAR>(both, done, distance)?;
-            done += NEAR;
+            copy_chunk::<SMALL_CHUNK>(both, done, distance)?;
+            done += SMALL_CHUNK;
         }
     } else if distance > 0 {
         let (before, after) = out.split_at_mut_checked(end)?;
         let mut from = before[start..].iter().cycle();
-        let mut pattern = [0; NEAR];
+        let mut pattern = [0; SMALL_CHUNK];
         pattern.fill_with(|| *from.next().unwrap_or(&0));
         // Advance by a multiple of the period, so that each copy starts at the beginning of the pattern.
-        let step = NEAR - NEAR % distance;
+        let step = SMALL_CHUNK - SMALL_CHUNK % distance;
         let mut done = 0;
         while done < len {
             *after.get_mut(done..)?.first_chunk_mut()? = pattern;
@@ -188,14 +188,14 @@ fn repeat_short(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<
 
 /// Copies `N` bytes from `at` to `at + distance`. `distance` must be at least `N`.
 #[inline(always)]
-fn repeat_piece<const N: usize>(both: &mut [u8], at: usize, distance: usize) -> Option<()> {
+fn copy_chunk<const N: usize>(both: &mut [u8], at: usize, distance: usize) -> Option<()> {
     let piece: [u8; N] = *both.get(at..)?.first_chunk()?;
     *both.get_mut(at + distance..)?.first_chunk_mut()? = piece;
     Some(())
 }
 
 /// Copies a match of `len` bytes from `start` to `end`. Returns `None` for offset 0 or if it does not fit.
-fn repeat(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
+fn copy_match(out: &mut [u8], start: usize, end: usize, len: usize) -> Option<()> {
     let distance = end - start;
     if distance == 0 || len > out.len().checked_sub(end)? {
         return None;

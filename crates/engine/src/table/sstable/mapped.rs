@@ -15,22 +15,22 @@ use firn_io::fs::{File, MappedReads};
 use crate::base::error::Result;
 
 /// Consecutive page cache hits required before the mapping is used.
-const TRIALS: u32 = 256;
+const MIN_CONSECUTIVE_HITS: u32 = 256;
 /// Number of mapped reads between two sampling system calls.
-const SAMPLE: u32 = 32;
+const SAMPLE_INTERVAL: u32 = 32;
 /// Maximum size of a mapped read. Larger reads gain little, and come from scans, whose pages are not needed again soon.
-const MOST_BYTES: usize = 16 << 10;
+const MAX_MAPPED_READ_BYTES: usize = 16 << 10;
 
 thread_local! {
     /// Mapped reads remaining until the next sampling system call.
-    static LEFT: Cell<u32> = const { Cell::new(SAMPLE) };
+    static LEFT: Cell<u32> = const { Cell::new(SAMPLE_INTERVAL) };
 }
 
 /// A file mapping, with the state that decides whether to read through it.
 #[derive(Debug)]
 pub(crate) struct Mapped {
     map: Box<dyn MappedReads>,
-    /// Consecutive reads that hit the page cache, capped at [`TRIALS`].
+    /// Consecutive reads that hit the page cache, capped at [`MIN_CONSECUTIVE_HITS`].
     found: AtomicU32,
 }
 
@@ -52,9 +52,9 @@ impl Mapped {
         offset: u64,
     ) -> Result<bool> {
         let found = self.found.load(Ordering::Relaxed);
-        if found >= TRIALS && buf.len() <= MOST_BYTES {
+        if found >= MIN_CONSECUTIVE_HITS && buf.len() <= MAX_MAPPED_READ_BYTES {
             let left = LEFT.get();
-            LEFT.set(left.checked_sub(1).unwrap_or(SAMPLE));
+            LEFT.set(left.checked_sub(1).unwrap_or(SAMPLE_INTERVAL));
             if left == 0 {
                 self.map.check();
             } else if self.map.read(buf, offset) {
@@ -63,7 +63,7 @@ impl Mapped {
         }
         let is_read = file.read_at_once(buf, offset)?;
         let now = if is_read {
-            found.saturating_add(1).min(TRIALS)
+            found.saturating_add(1).min(MIN_CONSECUTIVE_HITS)
         } else {
             0
         };

@@ -86,7 +86,7 @@ impl Table {
         for w in wanted.iter_mut() {
             if let Some(block) = w.cached.take() {
                 let found = block.search_among(w.candidates, w.key, newest);
-                self.take(w, found, snapshot)?;
+                self.finish_lookup(w, found, snapshot)?;
             }
         }
         if missing.is_empty() {
@@ -104,7 +104,7 @@ impl Table {
     }
 
     /// Stores the result of a block search in `w`, continuing into later blocks if needed.
-    fn take(&self, w: &mut Wanted<'_>, found: Search, snapshot: SeqNo) -> Result<()> {
+    fn finish_lookup(&self, w: &mut Wanted<'_>, found: Search, snapshot: SeqNo) -> Result<()> {
         w.found = match found {
             Search::Entry(entry) => Some(entry),
             // There are more versions in the next block.
@@ -140,7 +140,7 @@ impl Table {
                 continue;
             }
             for (&(_, i), found) in same.iter().zip(found) {
-                self.take(&mut wanted[i], found, snapshot)?;
+                self.finish_lookup(&mut wanted[i], found, snapshot)?;
             }
         }
         Ok(waits)

@@ -99,7 +99,7 @@ pub(crate) const fn newest_trailer(snapshot: SeqNo) -> u64 {
 }
 
 /// A read buffer larger than this is freed instead of reused.
-const KEPT_SCRATCH_BYTES: usize = 1 << 20;
+const MAX_SCRATCH_BYTES: usize = 1 << 20;
 
 /// A partly completed index search; see [`Table::way`].
 #[derive(Clone, Copy, Debug)]
@@ -565,7 +565,7 @@ impl Table {
     ) -> Result<Option<T>> {
         let (offset, len) = self.index.block(i);
         SCRATCH.with_borrow_mut(|Scratch { stored, buf }| {
-            if stored.len() > KEPT_SCRATCH_BYTES {
+            if stored.len() > MAX_SCRATCH_BYTES {
                 *stored = Vec::new();
             }
             if stored.len() < len {

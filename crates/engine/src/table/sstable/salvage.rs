@@ -76,7 +76,7 @@ impl Parts {
             damage: Vec::new(),
         };
         match read_footer(&*parts.file, file_bytes) {
-            Ok(footer) => parts.follow(footer),
+            Ok(footer) => parts.read_from_footer(footer),
             Err(error) => {
                 parts.damage.push(error);
                 let end = parts.find_blocks(file_bytes);
@@ -87,7 +87,7 @@ impl Parts {
     }
 
     /// Reads the metadata blocks that the footer points to.
-    fn follow(&mut self, footer: Footer) {
+    fn read_from_footer(&mut self, footer: Footer) {
         self.footer = Some(footer);
         self.properties = self.part(footer.properties, Properties::decode);
         let data_bytes = footer.data_bytes();
@@ -383,7 +383,7 @@ impl Walk {
             while self.next_entry < self.block.view().count() {
                 let i = self.next_entry;
                 self.next_entry += 1;
-                match self.stand(i) {
+                match self.load_entry(i) {
                     Ok(()) => return true,
                     Err(detail) => {
                         self.incomplete = true;
@@ -457,7 +457,7 @@ impl Walk {
     }
 
     /// Validates entry `i` of the block and makes it the current entry.
-    fn stand(&mut self, i: usize) -> std::result::Result<(), &'static str> {
+    fn load_entry(&mut self, i: usize) -> std::result::Result<(), &'static str> {
         let entry = self.block.view().entry(i);
         let mut key = std::mem::take(&mut self.room);
         self.block.view().key_into(i, &entry, &mut key);

@@ -311,7 +311,7 @@ impl KeyRange {
 }
 
 /// Maximum number of range tombstone fragments that a `LevelFile` caches.
-const MOST_KNOWN_RANGES: usize = 4096;
+const MAX_CACHED_FRAGMENTS: usize = 4096;
 
 /// An SSTable that belongs to one or more versions. `T` is its reader type; see [`LevelFile::table`].
 pub struct LevelFile<T = ()> {
@@ -402,7 +402,7 @@ impl<T> LevelFile<T> {
 
     /// Caches the file's range tombstones in memory, unless there are too many.
     pub fn set_range_tombstones(&self, set: &Arc<RangeTombstones>) {
-        if !set.is_empty() && set.len() <= MOST_KNOWN_RANGES {
+        if !set.is_empty() && set.len() <= MAX_CACHED_FRAGMENTS {
             self.range_tombstones.get_or_init(|| Arc::clone(set));
         }
     }
@@ -590,14 +590,14 @@ pub struct Level<T = ()> {
 }
 
 /// Up to this many files, a branch-free linear count is faster than a binary search, whose branches are mispredicted.
-const COUNTED: usize = 32;
+const LINEAR_SEARCH_MAX: usize = 32;
 
 /// Compares two byte strings of equal length, which are usually short and equal.
 ///
 /// Avoids slice comparison where possible. The C library's `memcmp` uses a masked 32-byte load, which took about 80 ns
 /// on an EPYC for the dangling pointer of an empty slice.
 #[inline]
-fn order_of_heads(a: &[u8], b: &[u8]) -> Ordering {
+fn cmp_prefixes(a: &[u8], b: &[u8]) -> Ordering {
     match (a.last_chunk::<8>(), b.last_chunk::<8>()) {
         (Some(end_a), Some(end_b)) if a.len() <= 16 => {
             let same_end = u64::from_le_bytes(*end_a) == u64::from_le_bytes(*end_b);
@@ -691,7 +691,7 @@ impl<T> Level<T> {
     #[inline]
     pub fn position(&self, key: &[u8]) -> usize {
         match self.look_up(key) {
-            Ok((low, wanted)) => self.among_equal(low, wanted, key),
+            Ok((low, wanted)) => self.break_ties(low, wanted, key),
             Err(outside) => outside,
         }
     }
@@ -702,7 +702,7 @@ impl<T> Level<T> {
     fn look_up(&self, key: &[u8]) -> Result<(usize, u64), usize> {
         debug_assert!(self.sorted || self.files.is_empty());
         let head = key.len().min(self.common.len());
-        match order_of_heads(&key[..head], &self.common[..head]) {
+        match cmp_prefixes(&key[..head], &self.common[..head]) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.files.len()),
             // A proper prefix of `common` sorts before every file bound.
@@ -710,7 +710,7 @@ impl<T> Level<T> {
             Ordering::Equal => {}
         }
         let wanted = window(key, head);
-        let low = if self.ends.len() <= COUNTED {
+        let low = if self.ends.len() <= LINEAR_SEARCH_MAX {
             self.ends.iter().filter(|&&end| end < wanted).count()
         } else {
             self.ends.partition_point(|&end| end < wanted)
@@ -721,7 +721,7 @@ impl<T> Level<T> {
     /// Returns the position of the first file from `low` on that does not end before `key`, comparing full keys where
     /// `ends` equals `wanted`, the key's prefix. No `ends` value from `low` on may be below `wanted`.
     #[inline]
-    fn among_equal(&self, low: usize, wanted: u64, key: &[u8]) -> usize {
+    fn break_ties(&self, low: usize, wanted: u64, key: &[u8]) -> usize {
         if self.ends.get(low) != Some(&wanted) {
             return low;
         }
@@ -742,7 +742,7 @@ impl<T> Level<T> {
                 return (file.meta.smallest[..] <= *key).then_some(file);
             }
         };
-        let at = self.among_equal(low, wanted, key);
+        let at = self.break_ties(low, wanted, key);
         let file = self.files.get(at)?;
         let starts = match self.starts[at].cmp(&wanted) {
             Ordering::Equal => file.meta.smallest[..] <= *key,

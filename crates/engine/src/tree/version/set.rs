@@ -59,7 +59,7 @@ impl<T, B> Clone for NamespaceState<T, B> {
 
 /// Database-wide fields that edits change.
 #[derive(Clone, Default)]
-struct Numbers {
+struct GlobalState {
     next_namespace: NamespaceId,
     last_seqno: SeqNo,
     log_start: Option<u64>,
@@ -74,7 +74,7 @@ struct Numbers {
 struct State<T, B> {
     namespaces: BTreeMap<NamespaceId, NamespaceState<T, B>>,
     names: BTreeMap<Arc<str>, NamespaceId>,
-    numbers: Numbers,
+    numbers: GlobalState,
     /// The version shared by all namespaces without files.
     empty: Arc<Version<T, B>>,
 }
@@ -84,7 +84,7 @@ impl<T, B> Default for State<T, B> {
         Self {
             namespaces: BTreeMap::new(),
             names: BTreeMap::new(),
-            numbers: Numbers::default(),
+            numbers: GlobalState::default(),
             empty: Arc::new(Version::empty()),
         }
     }
@@ -100,7 +100,7 @@ struct Change<T, B> {
     /// `None` means that the namespace is dropped.
     namespaces: BTreeMap<NamespaceId, Option<NamespaceState<T, B>>>,
     names: BTreeMap<Arc<str>, Option<NamespaceId>>,
-    numbers: Numbers,
+    numbers: GlobalState,
     removed: Vec<Arc<LevelFile<T>>>,
     removed_blobs: Vec<Arc<BlobFile<B>>>,
 }
@@ -148,7 +148,7 @@ impl<T, B> State<T, B> {
     }
 
     /// Applies a staged change and returns the files that it removes.
-    fn put(&mut self, change: Change<T, B>) -> Gone<T, B> {
+    fn commit(&mut self, change: Change<T, B>) -> RemovedFiles<T, B> {
         for (id, namespace) in change.namespaces {
             match namespace {
                 Some(namespace) => self.namespaces.insert(id, namespace),
@@ -166,7 +166,7 @@ impl<T, B> State<T, B> {
     }
 
     /// Returns an edit that recreates this state from an empty one.
-    fn describe(&self, next_file: FileId) -> VersionEdit {
+    fn snapshot_edit(&self, next_file: FileId) -> VersionEdit {
         let mut ops = Vec::new();
         for (&namespace, tree) in &self.namespaces {
             ops.push(Op::CreateNamespace {
@@ -206,7 +206,7 @@ impl<T, B> State<T, B> {
 }
 
 /// Removed SSTables and blob files.
-type Gone<T, B> = (Vec<Arc<LevelFile<T>>>, Vec<Arc<BlobFile<B>>>);
+type RemovedFiles<T, B> = (Vec<Arc<LevelFile<T>>>, Vec<Arc<BlobFile<B>>>);
 
 impl<T, B> Staged<'_, T, B> {
     /// Returns a namespace with the changes staged so far.
@@ -322,7 +322,7 @@ struct Inner<T, B> {
     /// Manifests to delete once a new one is active.
     old_manifests: Vec<FileId>,
     /// New files of failed edits that may or may not be durable.
-    doubtful: Vec<(FileId, FileClass)>,
+    in_doubt: Vec<(FileId, FileClass)>,
 }
 
 /// The current versions of all namespaces, and the manifest. `T` is the SSTable reader type, `B` the blob reader type.
@@ -380,7 +380,7 @@ impl<T, B> VersionSet<T, B> {
             };
             let edit = VersionEdit::of(vec![create]);
             if let Ok(change) = state.stage(&edit, None) {
-                state.put(change);
+                state.commit(change);
             }
             Self::new(env, dir, purger, false, state, FileId(1), FileId(0))
         })
@@ -406,7 +406,7 @@ impl<T, B> VersionSet<T, B> {
             manifest: None,
             manifest_id,
             old_manifests: Vec::new(),
-            doubtful: Vec::new(),
+            in_doubt: Vec::new(),
         };
         Self {
             env,
@@ -462,7 +462,7 @@ impl<T, B> VersionSet<T, B> {
             let change = state
                 .stage(&edit, purger)
                 .map_err(|detail| Error::corruption(&path, offset, detail))?;
-            state.put(change);
+            state.commit(change);
             Ok(())
         })?;
         for tree in state.namespaces.values() {
@@ -537,10 +537,10 @@ impl<T, B> VersionSet<T, B> {
         *is_logged = true;
         if let Err(error) = manifest.append(edit) {
             inner.manifest = None;
-            inner.doubtful.extend(new_files(edit));
+            inner.in_doubt.extend(new_files(edit));
             return Err(error);
         }
-        let (files, blobs) = inner.state.put(change);
+        let (files, blobs) = inner.state.commit(change);
         let level = inner.state.numbers.format_level.unwrap_or(formats::OLDEST);
         self.format_level.store(level, Ordering::Release);
         files.iter().for_each(|file| file.mark_obsolete());
@@ -556,7 +556,7 @@ impl<T, B> VersionSet<T, B> {
         inner.manifest = None;
         let fs = &*self.env.fs;
         let id = self.next_file_id();
-        let state = inner.state.describe(self.peek_file_id());
+        let state = inner.state.snapshot_edit(self.peek_file_id());
         let writer = match ManifestWriter::create(fs, &self.dir, id, state) {
             Ok(writer) => writer,
             Err(error) => {
@@ -577,7 +577,7 @@ impl<T, B> VersionSet<T, B> {
             // A leftover manifest is harmless; the next open tries again.
             let _ = fs.remove_file(&self.dir.join(names::manifest_name(old)));
         }
-        for (file, class) in inner.doubtful.drain(..) {
+        for (file, class) in inner.in_doubt.drain(..) {
             (self.purger)(file, class);
         }
         Ok(())
@@ -790,7 +790,7 @@ impl<T, B> VersionSet<T, B> {
 
 impl<T, B> Inner<T, B> {
     fn live_files(&self) -> Vec<FileId> {
-        let mut ids: Vec<FileId> = self.doubtful.iter().map(|&(id, _)| id).collect();
+        let mut ids: Vec<FileId> = self.in_doubt.iter().map(|&(id, _)| id).collect();
         for tree in self.state.namespaces.values() {
             ids.extend(tree.version.all_files().map(|(_, file)| file.meta.id));
             ids.extend(tree.version.blobs().iter().map(|blob| blob.file.meta.id));
@@ -929,9 +929,9 @@ mod tests {
         let failing = |kind| fs.add_rule(Rule::new(Fault::Io).on(kind).path_contains("MANIFEST"));
         failing(OpKind::Write);
         failing(OpKind::Sync);
-        let doubtful = next();
-        assert!(set.apply(add(0, doubtful)).is_err());
-        assert!(is_there(doubtful), "a restart may find it");
+        let in_doubt = next();
+        assert!(set.apply(add(0, in_doubt)).is_err());
+        assert!(is_there(in_doubt), "a restart may find it");
         let refused = next();
         assert!(set.apply(add(0, refused)).is_err());
         assert!(!is_there(refused), "there is no manifest to log it in");
@@ -939,7 +939,7 @@ mod tests {
         fs.clear_rules();
         let last = next();
         set.apply(add(0, last)).unwrap();
-        assert_eq!(*later.lock(), [doubtful]);
+        assert_eq!(*later.lock(), [in_doubt]);
         assert_eq!(set.live_files().len(), 2);
     }
 }

@@ -26,16 +26,17 @@ use crate::wal::writer::{Inner, Shared};
 const SYNCED_OFTEN_BYTES: u64 = 256 << 10;
 /// After this many syncs in a segment with unwritten blocks, the log switches to a zero-filled one. Syncs of unwritten
 /// blocks also write metadata and take about 50% longer.
-const RENEWED_SYNCS: u64 = 32;
+const EARLY_SWITCH_SYNCS: u64 = 32;
 
-/// Preparation of the next segment may start once 1/`PREPARE` of the current one is filled. It starts early because
-/// filling a segment can take little longer than making one durable, especially while segments are still growing.
-const PREPARE: u64 = 16;
+/// Preparation of the next segment may start once 1/`PREPARE_DIVISOR` of the current one is filled. It starts early
+/// because filling a segment can take little longer than making one durable, especially while segments are still
+/// growing.
+const PREPARE_DIVISOR: u64 = 16;
 /// Safety factor for unmapped segments, as in a frequently synced log. Preparation starts when the current segment is
-/// expected to be full within `EARLY` times the preparation time, or is half full.
-const EARLY: f64 = 4.0;
+/// expected to be full within `PREPARE_SAFETY_FACTOR` times the preparation time, or is half full.
+const PREPARE_SAFETY_FACTOR: f64 = 4.0;
 /// A full-size segment that fills in less than this time may not leave enough time to prepare the next one.
-const FAST: Duration = Duration::from_millis(250);
+const FAST_FILL_TIME: Duration = Duration::from_millis(250);
 
 /// State of the segment after the next one. It is prepared once the next one is ready, and replaces it at a switch.
 #[derive(Debug)]
@@ -84,9 +85,9 @@ impl Inner {
 
     /// Returns whether a segment should be prepared now. If so, marks it as queued, and the caller must submit the job.
     pub(super) fn queue_prepare(&mut self, log: &Shared) -> bool {
-        let has_begun = self.position * PREPARE > self.current.header.capacity;
+        let has_begun = self.position * PREPARE_DIVISOR > self.current.header.capacity;
         match (&self.next, &self.second) {
-            (Next::None, _) if has_begun && !self.has_time(log) => self.next = Next::Queued,
+            (Next::None, _) if has_begun && !self.can_postpone(log) => self.next = Next::Queued,
             (Next::Ready(_), Second::None) if has_begun && self.fills_fast => {
                 self.second = Second::Queued;
             }
@@ -97,11 +98,11 @@ impl Inner {
 
     /// Whether preparing the next segment can be postponed. Zero-filling delays syncs, and a writer that syncs often
     /// now may stop soon.
-    fn has_time(&self, log: &Shared) -> bool {
+    fn can_postpone(&self, log: &Shared) -> bool {
         let capacity = self.current.header.capacity;
         // Never postpone beyond half full, because the write rate may rise sharply.
         let is_half_full = self.position * 2 > capacity;
-        if self.current.is_mapped() || self.slowest_making == 0.0 || is_half_full {
+        if self.current.is_mapped() || self.max_prepare_secs_per_byte == 0.0 || is_half_full {
             return false;
         }
         let next = log.next_capacity(capacity) as f64;
@@ -111,7 +112,7 @@ impl Inner {
             .monotonic()
             .saturating_sub(self.segment_began_at);
         let left = (capacity - self.position) as f64 / self.position as f64;
-        elapsed.as_secs_f64() * left > EARLY * self.slowest_making * next
+        elapsed.as_secs_f64() * left > PREPARE_SAFETY_FACTOR * self.max_prepare_secs_per_byte * next
     }
 
     /// Returns the segments to retire when `next` is unusable: `next` and its prepared successor, if any.
@@ -228,7 +229,7 @@ impl Shared {
         let took = self.env.clock.monotonic().saturating_sub(begin);
         let for_each_byte = took.as_secs_f64() / segment.header.capacity as f64;
         let mut inner = self.inner.lock();
-        inner.slowest_making = inner.slowest_making.max(for_each_byte);
+        inner.max_prepare_secs_per_byte = inner.max_prepare_secs_per_byte.max(for_each_byte);
         drop(inner);
         Ok(segment)
     }
@@ -281,7 +282,7 @@ impl Shared {
         let syncs = self.syncs.load(Ordering::Relaxed) - inner.segment_began.1;
         let should = inner.renewal == Renewal::Possible
             && !inner.closed
-            && syncs >= RENEWED_SYNCS
+            && syncs >= EARLY_SWITCH_SYNCS
             && self.counts_as_synced_often(inner);
         if should {
             inner.renewal = Renewal::Wanted;
@@ -375,7 +376,7 @@ impl Shared {
         let is_filled = old.header.capacity >= self.options.segment_bytes
             && inner.position * 2 > old.header.capacity
             && inner.renewal != Renewal::Wanted;
-        inner.fills_fast = is_filled && now.saturating_sub(inner.segment_began_at) < FAST;
+        inner.fills_fast = is_filled && now.saturating_sub(inner.segment_began_at) < FAST_FILL_TIME;
         inner.segment_began_at = now;
         inner.older.push_back(old.kept(inner.position));
         inner.position = SEGMENT_HEADER_BYTES;

@@ -20,13 +20,13 @@ pub(super) struct Rewrites {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     /// Rewrites in progress, by segment number.
-    begun: BTreeMap<u32, Rewrite>,
+    in_progress: BTreeMap<u32, Rewrite>,
     /// The first segment that later segments do not record as synced. Computed lazily.
     unsynced: Option<u32>,
 }
 
 /// Maximum number of segments rewritten during replay. Each holds a file descriptor.
-const MOST_BEGUN: usize = 64;
+const MAX_OPEN_REWRITES: usize = 64;
 
 #[derive(Debug)]
 struct Rewrite {
@@ -41,7 +41,7 @@ impl Rewrites {
         Self {
             fs: Arc::clone(fs),
             dir: dir.to_path_buf(),
-            begun: BTreeMap::new(),
+            in_progress: BTreeMap::new(),
             unsynced: None,
         }
     }
@@ -50,12 +50,16 @@ impl Rewrites {
     /// recorded so far.
     pub(super) fn read(&mut self, segment: &SegmentHeader, end: u64, stated: Lsn) -> Result<()> {
         let number = segment.number;
-        let is_begun = self.begun.contains_key(&number);
+        let is_begun = self.in_progress.contains_key(&number);
         // If syncs kept up with appends, later frames will record this segment as synced, so do not rewrite it yet.
         let is_behind = stated.segment() < segment.previous;
-        if is_begun || (is_behind && self.begun.len() < MOST_BEGUN && number >= self.unsynced()) {
+        if is_begun
+            || (is_behind
+                && self.in_progress.len() < MAX_OPEN_REWRITES
+                && number >= self.unsynced())
+        {
             let begin = self.write(number, end, stated)?;
-            let file = self.begun.get(&number).map(|rewrite| &rewrite.file);
+            let file = self.in_progress.get(&number).map(|rewrite| &rewrite.file);
             if let Some(file) = file.filter(|_| begin < end) {
                 file.start_writeback(begin, end - begin);
             }
@@ -73,11 +77,11 @@ impl Rewrites {
     /// Rewrites and syncs the frames of a segment up to `end` that are not recorded as synced.
     pub(super) fn sync(&mut self, number: u32, end: u64, stated: Lsn) -> Result<()> {
         if number < stated.segment() {
-            self.begun.remove(&number);
+            self.in_progress.remove(&number);
             return Ok(());
         }
         self.write(number, end, stated)?;
-        match self.begun.remove(&number) {
+        match self.in_progress.remove(&number) {
             Some(rewrite) => rewrite.file.sync_data(),
             None => Ok(()),
         }
@@ -86,8 +90,8 @@ impl Rewrites {
     /// Rewrites the remaining frames up to `end` and returns the offset at which it started.
     fn write(&mut self, number: u32, end: u64, stated: Lsn) -> Result<u64> {
         const BUFFER_BYTES: u64 = 1 << 20;
-        let Rewrite { file, position } = match self.begun.remove(&number) {
-            Some(begun) => begun,
+        let Rewrite { file, position } = match self.in_progress.remove(&number) {
+            Some(in_progress) => in_progress,
             None => {
                 let path = FileName::Segment(number).path(&self.dir);
                 Rewrite {
@@ -109,7 +113,7 @@ impl Rewrites {
             at += len as u64;
         }
         let position = at;
-        self.begun.insert(number, Rewrite { file, position });
+        self.in_progress.insert(number, Rewrite { file, position });
         Ok(begin)
     }
 }

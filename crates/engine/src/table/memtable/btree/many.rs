@@ -61,37 +61,40 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             }
         }
         let mut first = 0;
-        for (ways, keys) in ways.chunks(AHEAD).zip(keys.chunks(AHEAD)) {
-            let mut seen = [Seen::Unsure; AHEAD];
+        for (ways, keys) in ways
+            .chunks(PREFETCH_BATCH_SIZE)
+            .zip(keys.chunks(PREFETCH_BATCH_SIZE))
+        {
+            let mut seen = [WindowMatch::Unsure; PREFETCH_BATCH_SIZE];
             for ((way, key), seen) in ways.iter().zip(keys).zip(&mut seen) {
                 if !way.link.is_null() {
-                    *seen = self.leaf(way.link).see(key);
+                    *seen = self.leaf(way.link).match_window(key);
                 }
-                if let Seen::One(entry) = seen {
+                if let WindowMatch::One(entry) = seen {
                     prefetch_span(entry.raw().as_ptr().cast(), ENTRY_BYTES);
                 }
             }
             for (at, ((way, key), seen)) in ways.iter().zip(keys).zip(seen).enumerate() {
                 let head = match seen {
-                    Seen::None if self.leaf_unchanged(way.link) => None,
-                    Seen::One(entry) if self.leaf_unchanged(way.link) => {
+                    WindowMatch::None if self.leaf_unchanged(way.link) => None,
+                    WindowMatch::One(entry) if self.leaf_unchanged(way.link) => {
                         (entry.cmp_key(key) == Order::Equal).then_some(entry)
                     }
                     _ => self.head(key),
                 };
                 found(first + at, head);
             }
-            first += AHEAD;
+            first += PREFETCH_BATCH_SIZE;
         }
     }
 }
 
 /// Number of keys whose entries are prefetched together: few enough to stay in the L1 cache until they are read.
-const AHEAD: usize = 32;
+const PREFETCH_BATCH_SIZE: usize = 32;
 
 /// The result of matching a key's window against a leaf.
 #[derive(Clone, Copy)]
-enum Seen<'a> {
+enum WindowMatch<'a> {
     None,
     /// Exactly one entry matches. It may still belong to another key.
     One(Entry<'a>),
@@ -101,7 +104,7 @@ enum Seen<'a> {
 impl<const L: usize> Leaf<L> {
     /// Matches `key` by window only. The result is valid only if the leaf's generation is unchanged afterwards.
     #[inline]
-    fn see(&self, key: &[u8]) -> Seen<'_> {
+    fn match_window(&self, key: &[u8]) -> WindowMatch<'_> {
         let len = order_len(self.order.load(Ordering::Acquire)).min(L);
         let wanted = window(key, self.skip.load(Ordering::Relaxed) as usize);
         let mut equal = 0_u32;
@@ -109,12 +112,12 @@ impl<const L: usize> Leaf<L> {
             equal |= u32::from(window.load(Ordering::Relaxed) == wanted) << slot;
         }
         match equal.count_ones() {
-            0 => Seen::None,
+            0 => WindowMatch::None,
             1 => match self.entry(equal.trailing_zeros() as usize) {
-                Some(entry) => Seen::One(entry),
-                None => Seen::Unsure,
+                Some(entry) => WindowMatch::One(entry),
+                None => WindowMatch::Unsure,
             },
-            _ => Seen::Unsure,
+            _ => WindowMatch::Unsure,
         }
     }
 }

@@ -23,13 +23,13 @@ impl BlockBuf {
     ) -> Result<(Found, &'a [u8]), Bad> {
         let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
         let mut block = Unpacking::new(payload, compression, self.room_for(len))?;
-        let found = walk(&mut block, len, key, trailer)?;
+        let found = scan(&mut block, len, key, trailer)?;
         Ok((found, block.into_bytes()))
     }
 }
 
 #[inline]
-fn walk(block: &mut Unpacking<'_>, len: usize, key: &[u8], trailer: u64) -> Result<Found, Bad> {
+fn scan(block: &mut Unpacking<'_>, len: usize, key: &[u8], trailer: u64) -> Result<Found, Bad> {
     let head = block.at_least(MAX_HEAD_BYTES.min(len))?;
     let layout = Layout::read(head, len).map_err(Bad::Damaged)?;
     let mut end = layout.bodies as usize;
