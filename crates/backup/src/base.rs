@@ -1,13 +1,13 @@
-//! The list of a base: the files of a copy of the database, and the pieces of each.
+//! The file list of a base backup: the database files and the chunks of each.
 //!
 //! ```text
-//! list := version u8, 1 | newest write varint | time u64, Unix milliseconds | level of formats varint
-//!       | piece bytes varint | n varint | n * file
-//! file := name bytes | length varint | last written u64, nanoseconds (0: not known) | pieces, 32 bytes each
+//! list := version u8, 1 | newest write varint | time u64, Unix milliseconds | format version varint
+//!       | chunk bytes varint | n varint | n * file
+//! file := name bytes | length varint | modification time u64, nanoseconds (0: unknown) | chunk IDs, 32 bytes each
 //! ```
 //!
-//! An SSTable never changes, and its number is never given again within a store. Two stores may give the same number:
-//! so a file is known again by its name, its length and the moment of its last write.
+//! An SSTable never changes, and a store never reuses its number. Two stores may use the same number, so a file is
+//! identified by its name, length and modification time.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -19,45 +19,45 @@ use crate::error::{Error, Result};
 use crate::names;
 use crate::vault::{PieceId, Vault};
 
-/// Bytes of a piece.
+/// Maximum size of a chunk in bytes.
 pub const PIECE_BYTES: u64 = 16 << 20;
 const VERSION: u8 = 1;
 
-/// A file of the database.
+/// Identifies a database file.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FileName {
-    /// Its name.
+    /// File name, without a directory.
     pub name: String,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
-    /// When it was last written to, in nanoseconds; 0: not known.
+    /// Modification time in nanoseconds, or 0 if unknown.
     pub modified_ns: u64,
 }
 
-/// A file with its pieces.
+/// A file and its chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// Which.
+    /// The file's identity.
     pub file: FileName,
-    /// In order.
+    /// Chunk IDs in file order.
     pub pieces: Vec<PieceId>,
 }
 
-/// See the module's page.
+/// The file list of a base backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Base {
-    /// The newest write in it.
+    /// Version of the newest write in the base.
     pub version: SeqNo,
-    /// When that was, in Unix milliseconds.
+    /// Time of that version, in Unix milliseconds.
     pub time_ms: u64,
-    /// The level of formats of the database.
+    /// Format version of the database.
     pub level: u16,
-    /// The files.
+    /// The database files.
     pub files: Vec<File>,
 }
 
 impl Base {
-    /// Its bytes.
+    /// Serializes the file list.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_u8(&mut out, VERSION);
@@ -77,10 +77,10 @@ impl Base {
         out
     }
 
-    /// Reads them; says what is wrong.
+    /// Parses a file list.
     ///
     /// # Errors
-    /// They are of a newer build, or no list.
+    /// A newer build wrote the bytes, or they are not a file list.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let mut r = Reader::new(bytes);
         if r.u8() != Some(VERSION) {
@@ -99,7 +99,7 @@ impl Base {
         let piece_bytes = r.varint_u64()?.max(1);
         for _ in 0..r.varint_u64()? {
             let name = std::str::from_utf8(r.bytes()?).ok()?.to_owned();
-            // A restore writes a file of this name, which must stay in its directory.
+            // A restore creates a file with this name, so the name must not escape the target directory.
             if Path::new(&name).file_name() != Some(name.as_ref()) {
                 return None;
             }
@@ -119,16 +119,16 @@ impl Base {
         r.is_empty().then_some(base)
     }
 
-    /// Bytes of all files.
+    /// Total size of the files in bytes.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.file.len).sum()
     }
 }
 
-/// The content of a piece, which its name confirms.
+/// Reads a chunk and checks its content against its ID.
 ///
 /// # Errors
-/// It is missing or damaged; the place.
+/// The chunk is missing or damaged, or the destination failed.
 pub fn need_piece(vault: &Vault, piece: PieceId) -> Result<Vec<u8>> {
     let name = names::piece(piece);
     let content = vault.need(&name)?;
@@ -139,17 +139,17 @@ pub fn need_piece(vault: &Vault, piece: PieceId) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Files and pieces that a place has.
+/// Files and chunks that the destination already has.
 #[derive(Debug, Default)]
 pub struct Known {
     files: HashMap<FileName, Vec<PieceId>>,
     pieces: HashSet<PieceId>,
-    /// The lengths of objects that have the name of a piece and are in none of the lists.
+    /// Lengths of objects that have a chunk's name but are in none of the added file lists.
     unlisted: HashMap<PieceId, u64>,
 }
 
 impl Known {
-    /// Those of a list, too.
+    /// Adds the files and chunks of `base`.
     pub fn add(&mut self, base: &Base) {
         for File { file, pieces } in &base.files {
             self.pieces.extend(pieces);
@@ -159,8 +159,8 @@ impl Known {
         }
     }
 
-    /// Takes the lengths of the objects that exist under names of pieces. Forgets all other pieces, and the files that
-    /// need them.
+    /// Forgets the chunks that are not in `there`, and the files that need them. `there` has the length of each object
+    /// in the destination that has a chunk's name.
     pub fn keep_only(&mut self, mut there: HashMap<PieceId, u64>) {
         self.pieces.retain(|piece| there.contains_key(piece));
         self.files
@@ -169,17 +169,17 @@ impl Known {
         self.unlisted = there;
     }
 
-    /// The length of the object that sending a new piece would replace.
+    /// Length of the existing object that an upload of this chunk would replace.
     pub fn replaced_len(&self, piece: PieceId) -> Option<u64> {
         self.unlisted.get(&piece).copied()
     }
 
-    /// The pieces of a file that need not be read.
+    /// The chunks of an already uploaded file, which need not be read again.
     pub fn file(&self, file: &FileName) -> Option<&Vec<PieceId>> {
         self.files.get(file)
     }
 
-    /// Notes a piece; whether it is new.
+    /// Records a chunk. Returns whether it is new.
     pub fn note(&mut self, piece: PieceId) -> bool {
         self.pieces.insert(piece)
     }

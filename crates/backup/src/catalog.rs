@@ -1,4 +1,4 @@
-//! What a place has: chains with their bases, and which of them a moment belongs to.
+//! Lists the chains and bases in a destination, and chooses the bases for a point-in-time restore.
 
 use firn_engine::SeqNo;
 
@@ -9,35 +9,35 @@ use crate::names::{self, BaseName};
 use crate::place::Listed;
 use crate::vault::Vault;
 
-/// How long two who send may overlap, as when a cluster changes its leader.
+/// How long two chains of one store may overlap, for example during a leader change.
 const OVERLAP_MS: u64 = 60_000;
 
-/// A chain.
+/// A continuous log and the bases taken along it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
-    /// Its folder.
+    /// The chain's folder in the destination.
     pub name: String,
-    /// Oldest first, with their bytes.
+    /// The bases, oldest first.
     pub bases: Vec<BaseName>,
 }
 
-/// The log behind a base.
+/// Extent of the log after a base.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogSize {
-    /// Objects.
+    /// Number of segments.
     pub objects: u64,
-    /// Their bytes.
+    /// Total size of the segments in bytes.
     pub bytes: u64,
-    /// When the last batch in it was written, in Unix milliseconds; 0: there is none.
+    /// Time of the last batch in Unix milliseconds, or 0 if there is none.
     pub until_ms: u64,
-    /// Its last write.
+    /// Version of the last write.
     pub last: SeqNo,
 }
 
-/// All chains, oldest first.
+/// Lists all chains, oldest first.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn chains(vault: &Vault) -> Result<Vec<Chain>> {
     let mut chains = Vec::new();
     let folders = vault.place().folders(names::CHAINS)?.into_iter();
@@ -49,10 +49,10 @@ pub fn chains(vault: &Vault) -> Result<Vec<Chain>> {
     Ok(chains)
 }
 
-/// The bases of a chain, oldest first.
+/// Lists the bases of a chain, oldest first.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn bases(vault: &Vault, chain: &str) -> Result<Vec<BaseName>> {
     let mut bases = Vec::new();
     vault
@@ -64,10 +64,10 @@ pub fn bases(vault: &Vault, chain: &str) -> Result<Vec<BaseName>> {
     Ok(bases)
 }
 
-/// The objects of the log of a chain from this version on.
+/// Lists the log segments of a chain that start at or after version `from`.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn log(vault: &Vault, chain: &str, from: SeqNo) -> Result<Vec<Listed>> {
     let mut found = Vec::new();
     let before = from.0.checked_sub(1).map(SeqNo);
@@ -82,10 +82,10 @@ pub fn log(vault: &Vault, chain: &str, from: SeqNo) -> Result<Vec<Listed>> {
     Ok(found)
 }
 
-/// The first version in the log of a chain, if it has a log.
+/// The first version in a chain's log, or `None` if the chain has no log.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn log_start(vault: &Vault, chain: &str) -> Result<Option<SeqNo>> {
     let mut first = None;
     let place = vault.place();
@@ -96,18 +96,18 @@ pub fn log_start(vault: &Vault, chain: &str) -> Result<Option<SeqNo>> {
     Ok(first)
 }
 
-/// The objects of the log that may have something behind a base.
+/// Lists the log segments that may hold writes newer than `base`.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn log_behind(vault: &Vault, base: &BaseName) -> Result<Vec<Listed>> {
     log(vault, &base.chain, base.log_from)
 }
 
-/// How much log there is behind a base.
+/// Measures the log after `base`.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn log_size(vault: &Vault, base: &BaseName) -> Result<LogSize> {
     let all = log_behind(vault, base)?;
     let mut size = LogSize {
@@ -123,7 +123,7 @@ pub fn log_size(vault: &Vault, base: &BaseName) -> Result<LogSize> {
             Ok((until_ms, segment.last))
         });
         (size.until_ms, size.last) = match read {
-            // Whoever needs it is told then.
+            // The damage is reported when a restore needs this segment.
             Err(Error::Damaged(_)) => (last.modified_ms, SeqNo::MAX),
             read => read?,
         };
@@ -131,7 +131,7 @@ pub fn log_size(vault: &Vault, base: &BaseName) -> Result<LogSize> {
     Ok(size)
 }
 
-/// What a chain can restore.
+/// The time range that a chain can restore.
 struct Reach<'a> {
     bases: &'a [BaseName],
     begun_ms: u64,
@@ -146,8 +146,8 @@ impl Reach<'_> {
         name.unwrap_or_default()
     }
 
-    /// Whether something may have been written between its end and a moment before `next`, the first base of the next
-    /// chain.
+    /// Whether writes may have happened between the end of this chain and `at_ms`. `next` is the first base of the next
+    /// chain, and is later than `at_ms`.
     fn may_lack_writes(&self, vault: &Vault, next: &BaseName, at_ms: u64) -> Result<bool> {
         if next.log_from.0 > self.last.0.saturating_add(1) {
             return Ok(true);
@@ -155,7 +155,7 @@ impl Reach<'_> {
         for listed in log_behind(vault, next)? {
             let bytes = vault.need(&listed.name)?;
             for record in Segment::read_object(&listed.name, &bytes)?.records {
-                // A store that was restored to an earlier moment has lower versions.
+                // A store that was restored to an earlier time has lower versions, so compare times too.
                 if record.last > self.last || record.time_ms > self.until_ms {
                     return Ok(record.time_ms <= at_ms);
                 }
@@ -164,22 +164,22 @@ impl Reach<'_> {
         Ok(next.version > self.last)
     }
 
-    /// MiB of the files of the newest base.
+    /// Size of the newest base in MiB.
     fn mib(&self, vault: &Vault) -> Result<u64> {
         let newest = self.bases[self.bases.len() - 1].object();
         match vault.need(&newest) {
-            // An unreadable list in another chain must not prevent a restore.
+            // An unreadable file list in another chain must not prevent a restore.
             Err(Error::Damaged(_)) => Ok(0),
             list => Ok(Base::decode(&list?).map_or(0, |list| list.bytes() >> 20)),
         }
     }
 }
 
-/// The bases from which the state of a moment can be made, the best one first: those of the chain that goes furthest.
-/// `at_ms`: the moment; `None`: the last one that there is.
+/// Returns the bases from which the state at `at_ms` can be restored, newest first. They come from the chain that gets
+/// closest to that time. `None` means the latest state.
 ///
 /// # Errors
-/// There is none; it cannot be known which of several stores is meant.
+/// No backup covers the time, or several stores wrote to the destination and the choice is ambiguous.
 pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<Vec<BaseName>> {
     let all = chains(vault)?;
     let mut reaches = Vec::new();
@@ -194,7 +194,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
             begun_ms: own.bases[0].time_ms,
             until_ms: last.time_ms.max(log.until_ms),
             last: last.version.max(log.last),
-            // A backup that was made by hand is a chain without a log.
+            // A manual backup is a chain without a log.
             has_log: log.objects > 0 || own.bases.len() > 1,
         });
     }
@@ -206,7 +206,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
     };
     let until_ms = at_ms.unwrap_or(u64::MAX);
     let before = reaches.iter().filter(|reach| reach.begun_ms <= until_ms);
-    // Of those that go beyond the moment any will do, else the one that ends last.
+    // Any chain that extends past the requested time will do. Otherwise take the one that ends last.
     let best = before.max_by_key(|reach| (reach.until_ms.min(until_ms), reach.has_log));
     let Some(best) = best else {
         let detail = format!(
@@ -261,7 +261,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
         .collect())
 }
 
-/// A moment for people, in UTC.
+/// Formats Unix milliseconds as a UTC date and time.
 pub fn utc(ms: u64) -> String {
     let (days, second) = (ms / 86_400_000, ms / 1_000 % 86_400);
     // Days are counted from 1 March of the year 0, so that the leap day is the last of a year.

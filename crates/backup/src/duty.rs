@@ -1,46 +1,48 @@
-//! Which node of a cluster sends the log while the leader changes.
+//! Decides which nodes upload the log during a leader change.
 //!
-//! A node knows only the newest changes, and after a restart only those since its last flush. So a new leader may lack
-//! what comes next in the place while a follower has it. Two rules keep a chain whole where that is possible:
+//! A node retains only recent changes, and after a restart only those since its last flush. So a new leader may lack
+//! the next changes that the destination needs while a follower has them. Two rules keep the chain unbroken where
+//! possible:
 //!
-//! * After a change of leader every node sends what it has. It stops no sooner than it has reached the place.
-//! * A new leader that lacks what comes next waits for the others, then begins a new chain. Only time in which the
-//!   node reaches the place counts as waited, and further elections do not begin the wait anew.
+//! * After a leader change every node uploads what it has, and keeps trying until it has reached the destination.
+//! * A new leader that lacks the next changes waits for the other nodes, then starts a new chain. Only time in which
+//!   the destination is reachable counts toward the wait, and further elections do not restart it.
 
 use std::time::Duration;
 
-/// For how long a leader counts as new, and how long it waits for others to send what it lacks.
+/// How long a leader counts as new, and how long it waits for other nodes to upload the changes that it lacks.
 pub const HANDOVER: Duration = Duration::from_secs(15);
-/// Of the time between two looks at the place no more than this counts as waited: the rest was an outage.
+/// Maximum time between two attempts that counts toward the wait. The rest of a longer gap was an outage.
 const MOST_COUNTED: Duration = Duration::from_secs(5);
 
-/// What a server has to do with the backups of its store now.
+/// A server's current role in backing up its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// It sends them.
+    /// This server uploads the backups.
     Sends {
-        /// It leads for a short time, and others may have changes that it lacks.
+        /// This node was elected recently, so other nodes may have changes that it lacks.
         is_new: bool,
     },
-    /// Another one leads for a short time. This one sends what it knows from before.
+    /// Another node was elected recently. This node uploads the changes that it still has.
     Helps,
-    /// Another one sends them.
+    /// Another node uploads the backups.
     Rests,
 }
 
-/// What a node remembers of a change of leader, until it has gone on with the log.
+/// State that a node keeps from a leader change until it has resumed the log.
 #[derive(Debug, Default)]
 pub(crate) struct Handover {
     is_open: bool,
-    /// Its last attempt reached the place, and it lacked what comes next there.
+    /// The last attempt reached the destination, but this node lacked the next changes.
     has_lacked: bool,
-    /// When it last found that, by the monotonic clock.
+    /// Monotonic time of the last attempt that lacked the next changes.
     lacked_at: Option<Duration>,
     waited: Duration,
 }
 
 impl Handover {
-    /// Begins an attempt. Returns the duty of a node whose role in the cluster alone would give it this one.
+    /// Starts an attempt and returns the effective duty. `by_role` is the duty that follows from the cluster role
+    /// alone.
     pub(crate) fn duty(&mut self, by_role: Duty) -> Duty {
         self.is_open |= matches!(by_role, Duty::Helps | Duty::Sends { is_new: true });
         let has_lacked = std::mem::take(&mut self.has_lacked);
@@ -56,14 +58,14 @@ impl Handover {
         }
     }
 
-    /// The node has reached the place, and lacks what comes next there.
+    /// Records that the node reached the destination but lacks the next changes.
     pub(crate) fn lacks(&mut self, now: Duration) {
         let before = self.lacked_at.replace(now).unwrap_or(now);
         self.waited += now.saturating_sub(before).min(MOST_COUNTED);
         self.has_lacked = true;
     }
 
-    /// The node has gone on with the log.
+    /// Ends the handover.
     pub(crate) fn end(&mut self) {
         *self = Self::default();
     }

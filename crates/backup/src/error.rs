@@ -1,20 +1,20 @@
-//! What can go wrong with a backup.
+//! Backup errors.
 
 use std::fmt;
 
-/// What went wrong, in words for the operator.
+/// A backup error, with a message for the operator.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// What was asked for makes no sense, or is not there.
+    /// The request or configuration is invalid, or the requested backup does not exist.
     Usage(String),
-    /// The place where backups are cannot be reached, or refuses. It may pass.
+    /// The destination is unreachable or rejected a request. The failure may be temporary.
     Place(String),
-    /// An object is damaged, missing, or of a newer build.
+    /// An object is damaged, missing, or from a newer build.
     Damaged(String),
-    /// The database.
+    /// The database or the local disk failed.
     Engine(firn_engine::Error),
-    /// It was told to stop.
+    /// The operation was cancelled.
     Stopped,
 }
 
@@ -45,5 +45,5 @@ impl From<firn_engine::Error> for Error {
     }
 }
 
-/// Of this crate.
+/// Result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

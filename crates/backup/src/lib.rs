@@ -1,49 +1,48 @@
-//! Backups: copies of a database, the log between them, and any moment of the past.
+//! Continuous backups and point-in-time restore.
 //!
-//! # What there is
+//! # Layout
 //!
-//! A **place** holds the backups of one store: a directory, or a bucket with a path ([`place`]). Every object in it has
-//! a checksum, and is encrypted if the user has a key ([`vault`]).
+//! A **destination** holds the backups of one store. It is a directory, or a prefix in an object store ([`place`]).
+//! Every object has a checksum, and is encrypted if the user supplies a key ([`vault`]).
 //!
 //! ```text
-//! firn-backups                             what this is, and how to know the key
-//! data/ab/ab12...                          a piece of a file, at most 16 MiB, named by its content
-//! chains/C/base/VERSION-TIME-VERSION       a copy of the database: its files, and the pieces of each
-//! chains/C/part                            the same of a copy that is on its way
-//! chains/C/log/VERSION                     batches from this version on, with the time of each
+//! firn-backups                             header: marks the destination, holds the salt and a key check
+//! data/ab/ab12...                          a chunk of a file, at most 16 MiB, named by its content
+//! chains/C/base/VERSION-TIME-VERSION       the file list of a base: each file with its chunks
+//! chains/C/part                            the partial file list of an upload in progress
+//! chains/C/log/VERSION                     a log segment: timestamped batches from this version on
 //! ```
 //!
-//! A **base** is a copy of the whole database at one version. It is made from a checkpoint, so its files never change.
-//! A file that the newest base has too is not read again, and a piece that the place has is not sent again ([`base`]).
-//! The **log** has every batch after it, in order and without a gap ([`log`]). A base and the log behind it are a
-//! **chain**. Whoever sends the log must know that its store is the one whose log the chain ends with. If it cannot
-//! show that, it begins a new chain with a new base ([`sender`]).
+//! A **base** is a full backup of the database at one version. It is made from a checkpoint, so its files never change.
+//! Files that are in the newest base are not read again, and chunks that the destination has are not uploaded again
+//! ([`base`]). The **log** holds every later batch, in order and without gaps ([`log`]). A **chain** is a continuous
+//! log together with the bases taken along it. A server continues a chain only if it can prove that the chain ends with
+//! its own history. Otherwise it starts a new chain with a new base ([`sender`]).
 //!
-//! A restore takes the last base before the moment that is asked for, and applies the log up to that moment
-//! ([`restore`]).
+//! A restore downloads the last base before the requested time and replays the log up to that time ([`restore`]).
 //!
-//! # After a crash between any two steps
+//! # Crash safety
 //!
-//! * *Of the server, while a base is sent*: its pieces are there, its list is not. `part` names those that are, and
-//!   the next base takes them as its own. The log up to a base is sent before it.
-//! * *While log is sent*: an object is there whole or not at all. The next start reads the last one, finds the same
-//!   batches in its own log, and goes on behind them.
-//! * *Of a leader*: the new one does the same. If both send for a moment, the second finds the name taken, and goes on
-//!   behind what is there.
-//! * *While old backups are removed*: lists go first, then the log, then pieces that no list names. What is left over
-//!   is removed the next time.
-//! * *While a store is restored*: the target does not exist. What was fetched lies beside it, and is used again.
+//! * *During a base upload*: some chunks exist, but the file list does not. `part` lists the uploaded chunks, and the
+//!   next base reuses them. The log up to a base is uploaded before the base.
+//! * *During a log upload*: a segment exists completely or not at all. After a restart the server reads the last
+//!   segment, finds the same batches in its own log, and continues after them.
+//! * *Of a leader*: the new leader resumes like a restarted server. If both upload briefly, the slower one finds the
+//!   segment name taken and continues after that segment.
+//! * *During pruning*: file lists are removed first, then the log, then unreferenced chunks. The next run removes any
+//!   leftovers.
+//! * *During a restore*: the target does not exist yet. Downloaded files stay next to it for the next attempt.
 //!
-//! # Who removes what
+//! # Safe removal
 //!
-//! Nobody holds a lock in the place. A piece is removed only if no list names it and it was written more than a day
-//! ago. Whoever sends a base takes pieces from the newest base only, which is never removed, or from `part`, which is
-//! renewed while it sends.
+//! The destination has no locks. A chunk is removed only if no file list references it and it is more than a day old.
+//! An upload reuses chunks only from the newest base, which is never removed, or from `part`, which is refreshed during
+//! the upload.
 //!
-//! Nothing is removed or replaced that FirnDB did not write:
+//! FirnDB never removes or replaces data that it did not write:
 //!
 //! * A destination that holds other data is not claimed ([`vault`]). One that is in use may hold foreign objects, so
-//!   [`prune`] needs proof for each object, and [`send`] replaces only pieces that have FirnDB's head.
+//!   [`prune`] needs proof of ownership for each object, and [`send`] replaces only chunks that have FirnDB's header.
 //! * Listing, verifying, restoring and a dry run write nothing to the destination.
 //! * Local working files are in [scratch directories](firn_io::fs::scratch).
 

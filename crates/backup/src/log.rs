@@ -1,16 +1,16 @@
-//! Objects of the log: batches in their order, each with its time.
+//! Log segments: objects that hold consecutive batches, each with its time.
 //!
 //! ```text
-//! log    := version u8, 1 | level of formats varint | first write varint | last write varint
-//!         | when all namespaces were listed u64 (0: they are those of the object before)
-//!         | n varint | n * (namespace varint | name bytes | 1 u8: it is one of these, else 0)
+//! log    := version u8, 1 | format version varint | first write varint | last write varint
+//!         | time of the full namespace list u64 (0: unchanged since the previous segment)
+//!         | n varint | n * (namespace varint | name bytes | 1 u8 if it is in the full list, else 0)
 //!         | n varint | n * record
 //! record := time u64, Unix milliseconds | kind u8 | payload bytes
 //! ```
 //!
-//! Kind and payload are those of the engine's own log: 1 is a batch, 2 a dropped namespace. Namespaces have the same
-//! numbers in a store that is made from it, because others of its entries may name them. The list is how a restore
-//! knows of a namespace in which nothing was written yet.
+//! Kind and payload are those of the engine's WAL: 1 is a batch, 2 a dropped namespace. A restored store keeps the
+//! namespace IDs, because its entries may refer to them. The full list lets a restore create namespaces that have no
+//! writes yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,10 +27,10 @@ use crate::error::{Error, Result};
 const VERSION: u8 = 1;
 const BATCH: u8 = 1;
 const DROP: u8 = 2;
-/// Keys of an object that are looked up to see whether a store is its own.
+/// Maximum number of keys that are looked up to check that a segment came from a store.
 const MOST_COMPARED: usize = 1_000;
 
-/// An object that is being made.
+/// Builds a log segment.
 #[derive(Debug, Default)]
 pub struct Builder {
     first: Option<SeqNo>,
@@ -41,27 +41,27 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Whether there is nothing in it.
+    /// Whether the segment has no records.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Its bytes, about.
+    /// Approximate size in bytes.
     pub fn bytes(&self) -> usize {
         self.records.len()
     }
 
-    /// The first write in it.
+    /// Version of the first write.
     pub fn first(&self) -> Option<SeqNo> {
         self.first
     }
 
-    /// The last write in it.
+    /// Version of the last write.
     pub fn last(&self) -> SeqNo {
         self.last
     }
 
-    /// Takes one more batch.
+    /// Appends a record that was written at `time_ms`.
     pub fn push(&mut self, record: &Committed, time_ms: u64) {
         put_u64(&mut self.records, time_ms);
         put_u8(&mut self.records, record.kind);
@@ -71,7 +71,7 @@ impl Builder {
             }
         }
         match record.names.first() {
-            // One that was applied and never logged has no payload.
+            // A drop that was applied without being logged has no payload, so encode one.
             Some((id, name)) if record.kind == DROP => {
                 let dropped = DropRecord {
                     seqno: record.last,
@@ -87,7 +87,8 @@ impl Builder {
         self.count += 1;
     }
 
-    /// The bytes of the object. `listed` has all namespaces of a moment, if they have changed.
+    /// Serializes the segment. `listed` is a time and all namespaces at that time, if they changed since the last
+    /// segment.
     pub fn finish(self, level: u16, listed: Option<(u64, &Spaces)>) -> Vec<u8> {
         let mut names: BTreeMap<NamespaceId, (&str, bool)> = BTreeMap::new();
         names.extend(self.names.iter().map(|(id, name)| (*id, (&**name, false))));
@@ -111,22 +112,22 @@ impl Builder {
     }
 }
 
-/// Namespaces by their numbers.
+/// Namespace names by ID.
 pub type Spaces = BTreeMap<NamespaceId, String>;
 
-/// How far the log was applied to a store.
+/// Progress of a log replay.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// The newest write in the store.
+    /// Version of the newest write in the store.
     pub last: SeqNo,
-    /// When it was written, in Unix milliseconds.
+    /// Time of that write, in Unix milliseconds.
     pub time_ms: u64,
     dropped: BTreeSet<NamespaceId>,
     listed: Spaces,
 }
 
 impl Applied {
-    /// Nothing yet, to a store with this newest write.
+    /// Starts a replay onto a store whose newest write is `last`.
     pub fn begin(last: SeqNo, time_ms: u64) -> Self {
         Self {
             last,
@@ -135,10 +136,10 @@ impl Applied {
         }
     }
 
-    /// Makes the namespaces in which nothing was written yet.
+    /// Creates the namespaces that have no writes yet.
     ///
     /// # Errors
-    /// The database.
+    /// The database failed.
     pub fn finish(&self, db: &Db) -> Result<()> {
         for (&id, name) in &self.listed {
             let is_gone = self.dropped.contains(&id);
@@ -153,34 +154,34 @@ impl Applied {
 /// A batch, or a dropped namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// When it was written, in Unix milliseconds.
+    /// Time of the write, in Unix milliseconds.
     pub time_ms: u64,
-    /// Its last write.
+    /// Version of the record's last write.
     pub last: SeqNo,
     kind: u8,
     payload: &'a [u8],
 }
 
-/// An object that was read.
+/// A parsed log segment.
 #[derive(Debug)]
 pub struct Segment<'a> {
-    /// The level of formats of the database.
+    /// Format version of the database.
     pub level: u16,
-    /// The first write in it.
+    /// Version of the first write.
     pub first: SeqNo,
-    /// The last write in it.
+    /// Version of the last write.
     pub last: SeqNo,
     listed_ms: u64,
     names: BTreeMap<NamespaceId, (&'a str, bool)>,
-    /// In their order.
+    /// The records in version order.
     pub records: Vec<Record<'a>>,
 }
 
 impl<'a> Segment<'a> {
-    /// Reads an object; says what is wrong with it.
+    /// Parses a segment.
     ///
     /// # Errors
-    /// It is of a newer build, or no log.
+    /// A newer build wrote the bytes, or they are not a log segment.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, &'static str> {
         let mut r = Reader::new(bytes);
         if r.u8() != Some(VERSION) {
@@ -223,15 +224,15 @@ impl<'a> Segment<'a> {
         r.is_empty().then_some(segment)
     }
 
-    /// Reads the object of this name.
+    /// Parses a segment, and includes its object name in any error.
     ///
     /// # Errors
-    /// It is damaged, or of a newer build.
+    /// The segment is damaged or from a newer build.
     pub fn read_object(name: &str, bytes: &'a [u8]) -> Result<Self> {
         Self::decode(bytes).map_err(|what| Error::Damaged(format!("{name}: {what}")))
     }
 
-    /// Whether a batch of a running store is what this object has in its place; `None`: it ends before.
+    /// Whether this segment has the same record as a live store at that version. `None` if the segment ends earlier.
     pub fn has(&self, record: &Committed) -> Option<bool> {
         let at = self.records.partition_point(|own| own.last < record.last);
         let own = self.records.get(at)?;
@@ -241,11 +242,11 @@ impl<'a> Segment<'a> {
         Some(is_same)
     }
 
-    /// Whether a store has what was written last here, as far as that was not written again: for a store whose own log
-    /// begins behind this object. `false` also if nothing of it is left to be compared.
+    /// Whether `db` holds the last values that this segment wrote, ignoring keys that were overwritten later. Used when
+    /// the store's own log starts after this segment. Returns `false` if no key is left to compare.
     ///
     /// # Errors
-    /// The database.
+    /// The database failed.
     pub fn is_in(&self, db: &Db) -> Result<bool> {
         let mut seen = BTreeSet::new();
         let mut found = false;
@@ -258,7 +259,7 @@ impl<'a> Segment<'a> {
             for (version, op) in operations.into_iter().rev() {
                 let value = match op.kind {
                     Kind::Put | Kind::PutTyped => Some(op.value),
-                    // Behind the time at which it expires.
+                    // Skip the expiry time.
                     kind if kind.is_expiring() => op.value.get(8..),
                     _ => None,
                 };
@@ -276,10 +277,10 @@ impl<'a> Segment<'a> {
                         }
                         found = true;
                     }
-                    // It was written again later.
+                    // The key was overwritten later.
                     Some(entry) if entry.version > self.last => {}
                     Some(_) => return Ok(false),
-                    // A later delete leaves nothing to be seen.
+                    // The key may have been deleted later, which proves nothing.
                     None => {}
                 }
                 if seen.len() > MOST_COMPARED {
@@ -290,11 +291,11 @@ impl<'a> Segment<'a> {
         Ok(found)
     }
 
-    /// Writes to `db` what is behind the newest write in it, and not later than `until_ms`. Returns whether that was
-    /// everything.
+    /// Replays the records that are newer than `applied.last` and not later than `until_ms`. Returns whether it reached
+    /// the end of the segment.
     ///
     /// # Errors
-    /// Something is missing between the two; the database.
+    /// There is a gap before this segment, or the database failed.
     pub fn apply(&self, db: &Db, applied: &mut Applied, until_ms: u64) -> Result<bool> {
         if db.format_level() < self.level {
             db.need_format_level(self.level)?;
@@ -306,7 +307,7 @@ impl<'a> Segment<'a> {
             )));
         }
         let mut batch = WriteBatch::new();
-        // The disk may be slower than the log is long.
+        // Wait out write stalls: replay may outrun the disk.
         let options = WriteOptions {
             max_delay: Some(Duration::MAX),
             ..WriteOptions::buffered()
@@ -323,7 +324,7 @@ impl<'a> Segment<'a> {
                 let dropped = dropped.map_err(|what| Error::Damaged(what.into()))?;
                 applied.dropped.insert(dropped.namespace);
                 match db.drop_namespace(dropped.name) {
-                    // It was made and dropped again without a write.
+                    // The namespace was created and dropped without a write.
                     Err(EngineError::NamespaceNotFound(_)) => {}
                     done => done?,
                 }

@@ -1,7 +1,7 @@
-//! Names of objects.
+//! Object names.
 //!
-//! Numbers in them have all their digits, so that the order of names is that of numbers. The parsers accept
-//! exactly the names that this module makes, so that other objects in a destination are not taken for backups.
+//! Numbers are zero-padded, so names sort in numeric order. The parsers accept exactly the names that this module
+//! generates, so that other objects in a destination are not mistaken for backups.
 
 use std::fmt;
 
@@ -9,10 +9,10 @@ use firn_engine::SeqNo;
 
 /// The folder of chains.
 pub const CHAINS: &str = "chains";
-/// The folder of pieces.
+/// The folder of chunks.
 pub const DATA: &str = "data";
 
-/// The name of a piece: SHA-256 of its content, or an HMAC of it if there is a key.
+/// Identifies a chunk: the SHA-256 of its content, or an HMAC if backups are encrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PieceId(pub [u8; 32]);
 
@@ -28,13 +28,13 @@ impl fmt::Debug for PieceId {
     }
 }
 
-/// The name of a piece.
+/// The object name of a chunk.
 pub fn piece(id: PieceId) -> String {
     let id = id.to_string();
     format!("{DATA}/{}/{id}", &id[..2])
 }
 
-/// The piece of this name.
+/// Parses the object name of a chunk.
 pub fn parse_piece(name: &str) -> Option<PieceId> {
     let digits = name.rsplit('/').next()?;
     if digits.len() != 64 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -47,7 +47,7 @@ pub fn parse_piece(name: &str) -> Option<PieceId> {
     Some(PieceId(id)).filter(|&id| piece(id) == name)
 }
 
-/// A chain that begins now.
+/// The folder name of a chain that starts at `begun_ms`.
 pub fn chain(begun_ms: u64, random: u64) -> String {
     format!("{CHAINS}/{begun_ms:013}-{:08x}", random as u32)
 }
@@ -62,61 +62,61 @@ pub fn is_chain(name: &str) -> bool {
     parts.is_some_and(|(begun_ms, random)| chain(begun_ms, random) == name)
 }
 
-/// When a chain began.
+/// The start time of a chain, in Unix milliseconds.
 pub fn begun_ms(chain: &str) -> Option<u64> {
     let name = chain.rsplit('/').next()?;
     name.split('-').next()?.parse().ok()
 }
 
-/// The folder of the log of a chain.
+/// The folder of a chain's log.
 pub fn logs(chain: &str) -> String {
     format!("{chain}/log")
 }
 
-/// The object with the log from this version on.
+/// The name of the log segment that starts at version `first`.
 pub fn log(chain: &str, first: SeqNo) -> String {
     format!("{chain}/log/{:016x}", first.0)
 }
 
-/// The version that an object of the log begins with.
+/// Parses the name of a log segment and returns its first version.
 pub fn parse_log(name: &str) -> Option<SeqNo> {
     let (chain, digits) = name.rsplit_once("/log/")?;
     let first = SeqNo(u64::from_str_radix(digits, 16).ok()?);
     (is_chain(chain) && log(chain, first) == name).then_some(first)
 }
 
-/// The folder of the bases of a chain.
+/// The folder of a chain's bases.
 pub fn bases(chain: &str) -> String {
     format!("{chain}/base")
 }
 
-/// The list of a copy that is on its way.
+/// The name of the partial file list of an upload in progress.
 pub fn part(chain: &str) -> String {
     format!("{chain}/part")
 }
 
-/// A base, as its name has it.
+/// The fields in the object name of a base.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BaseName {
-    /// Its chain.
+    /// The chain's folder.
     pub chain: String,
-    /// Its newest write.
+    /// Version of the newest write in the base.
     pub version: SeqNo,
-    /// When that was, in Unix milliseconds.
+    /// Time of that version, in Unix milliseconds.
     pub time_ms: u64,
-    /// The first object of the log that may have something behind it.
+    /// Start of the first log segment that may hold writes newer than the base.
     pub log_from: SeqNo,
 }
 
 impl BaseName {
-    /// The name of the object.
+    /// The object name of the base's file list.
     pub fn object(&self) -> String {
         let folder = bases(&self.chain);
         let (version, from) = (self.version.0, self.log_from.0);
         format!("{folder}/{version:016x}-{:013}-{from:016x}", self.time_ms)
     }
 
-    /// Reads the name of an object.
+    /// Parses an object name.
     pub fn parse(name: &str) -> Option<Self> {
         let (folder, last) = name.rsplit_once('/')?;
         let (version, rest) = last.split_once('-')?;

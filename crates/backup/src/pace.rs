@@ -1,4 +1,4 @@
-//! How fast, and until when.
+//! Rate limiting and cancellation of transfers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 
-/// The longest sleep: whoever stops does not wait longer.
+/// Longest single sleep, which bounds the delay of a cancellation.
 const NAP: Duration = Duration::from_millis(100);
 
-/// Limits bytes a second, and is asked whether to stop. Shared by threads.
+/// A byte rate limiter with a cancellation flag. Shared between threads.
 pub struct Pace {
     clock: Arc<dyn Clock>,
-    /// Bytes a second; 0: no limit.
+    /// Bytes per second, or 0 for no limit.
     rate: u64,
-    /// Until when those who went before have the line to themselves.
+    /// Monotonic time until which earlier callers have used up the rate.
     busy_until: Mutex<Duration>,
     stopped: Arc<AtomicBool>,
 }
@@ -32,7 +32,7 @@ impl fmt::Debug for Pace {
 }
 
 impl Pace {
-    /// At most `rate` bytes a second; 0: no limit. `stopped` ends the work.
+    /// Limits transfers to `rate` bytes per second, where 0 means no limit. Setting `stopped` cancels them.
     pub fn new(clock: Arc<dyn Clock>, rate: u64, stopped: Arc<AtomicBool>) -> Self {
         Self {
             clock,
@@ -42,15 +42,15 @@ impl Pace {
         }
     }
 
-    /// Whether there is a limit.
+    /// Whether a rate limit is set.
     pub(crate) fn is_limited(&self) -> bool {
         self.rate != 0
     }
 
-    /// Returns when so many bytes may be sent.
+    /// Blocks until the caller may transfer `bytes`.
     ///
     /// # Errors
-    /// It was told to stop.
+    /// The operation was cancelled.
     pub fn take(&self, bytes: u64) -> Result<()> {
         self.check()?;
         if !self.is_limited() {
@@ -72,10 +72,10 @@ impl Pace {
         }
     }
 
-    /// Waits, unless it is told to stop.
+    /// Sleeps for `time`.
     ///
     /// # Errors
-    /// It was told to stop.
+    /// The operation was cancelled.
     pub fn rest(&self, time: Duration) -> Result<()> {
         let end = self.clock.monotonic() + time;
         loop {
@@ -88,10 +88,10 @@ impl Pace {
         }
     }
 
-    /// Whether to go on.
+    /// Checks for cancellation.
     ///
     /// # Errors
-    /// It was told to stop.
+    /// The operation was cancelled.
     pub fn check(&self) -> Result<()> {
         match self.stopped.load(Ordering::Relaxed) {
             true => Err(Error::Stopped),

@@ -1,24 +1,24 @@
-//! Removes what is older than it need be.
+//! Applies the retention policy.
 //!
-//! A base goes if it is neither young enough nor one of the newest. In each chain that reaches into the time that is
-//! kept, the last base before it stays, because its oldest moments are made from that. So does the newest base of the
-//! newest chain with a log, behind which a server may be writing. Then goes the log that no base needs, then pieces
-//! that no list names.
+//! A base is removed if it is neither within the retention period nor one of the newest. Each chain that extends into
+//! the period keeps its last base before the period, because restores to the start of the period need it. The newest
+//! base of the newest chain with a log also stays, because a server may be appending to that chain. Next the log that
+//! no base needs is removed, then the chunks that no file list references.
 //!
 //! # Proof of ownership
 //!
 //! A destination may hold foreign objects under any name. An object is removed only if it has exactly a name that
-//! FirnDB makes, and:
+//! FirnDB generates, and this proof:
 //!
 //! | Object | Proof |
 //! |---|---|
-//! | list of a base, `part` | its checksum or tag, which covers its name |
-//! | log | its head, and an authentic list or log object in the same chain |
-//! | piece | its head, and an authentic list that names it; without such a list its own checksum or tag |
+//! | file list of a base, `part` | its checksum or tag, which covers its name |
+//! | log segment | its header, and an authentic file list or segment in the same chain |
+//! | chunk | its header, and an authentic file list that references it, or else its own checksum or tag |
 //!
-//! Everything else stays, including a list or an unlisted piece of FirnDB's that is damaged. All lists are read before
-//! anything is removed. Removal goes from lists to the log to pieces, so a crash leaves only unreferenced objects, and
-//! the next run removes those.
+//! Everything else stays, including FirnDB's own damaged file lists and damaged unreferenced chunks. All file lists are
+//! read before anything is removed. Removal goes from file lists to the log to chunks, so a crash leaves only
+//! unreferenced objects, and the next run removes those.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -32,17 +32,17 @@ use crate::names::{self, BaseName};
 use crate::place::{Listed, OBJECT_MAGIC};
 use crate::vault::{PieceId, Vault};
 
-/// How old a piece is that goes when no list names it: somebody may be about to write the list.
+/// Minimum age of an unreferenced chunk before it is removed: an upload may be about to write its file list.
 const GRACE_MS: u64 = 24 * 3_600_000;
-/// Names that are removed together.
+/// Objects per delete call.
 const TOGETHER: usize = 1_000;
 
-/// What is kept.
+/// The retention policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keep {
-    /// Every moment of this time back from now; `None`: everything.
+    /// Any time within this period before now stays restorable. `None` keeps everything.
     pub age: Option<Duration>,
-    /// Bases that stay whatever their age.
+    /// Number of newest bases that are kept regardless of age.
     pub count: usize,
 }
 
@@ -55,20 +55,20 @@ impl Default for Keep {
     }
 }
 
-/// What was removed, or would be.
+/// Counts of the objects that were removed, or that a dry run would remove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// Bases.
+    /// Number of bases.
     pub bases: u64,
-    /// Objects of the log.
+    /// Number of log segments.
     pub logs: u64,
-    /// Pieces.
+    /// Number of chunks.
     pub pieces: u64,
-    /// Bytes of all of them.
+    /// Total size of the log segments and chunks in bytes.
     pub bytes: u64,
 }
 
-/// The bases that nobody needs.
+/// The bases that the retention policy does not keep.
 fn gone(vault: &Vault, chains: &[Chain], keep: &Keep, now_ms: u64) -> Result<HashSet<BaseName>> {
     let Some(age) = keep.age else {
         return Ok(HashSet::new());
@@ -105,8 +105,8 @@ fn pieces_of(list: Base) -> impl Iterator<Item = PieceId> {
     list.files.into_iter().flat_map(|file| file.pieces)
 }
 
-/// All chains, without the bases of those in which no base has FirnDB's magic number. Counted as backups, such foreign
-/// objects would take the place of real ones among those that are kept.
+/// Lists all chains, but clears the bases of any chain in which no base has FirnDB's magic number. Such foreign objects
+/// would otherwise count toward retention and displace real backups.
 fn own_chains(vault: &Vault) -> Result<Vec<Chain>> {
     let mut chains = catalog::chains(vault)?;
     for chain in &mut chains {
@@ -140,7 +140,7 @@ impl Remover<'_> {
         }
     }
 
-    /// Removes those of `objects` that have FirnDB's head and for which `is_proven` holds. Returns how many.
+    /// Removes the `objects` that have FirnDB's header and satisfy `is_proven`. Returns their number.
     fn remove_own(
         &mut self,
         objects: Vec<Listed>,
@@ -157,8 +157,8 @@ impl Remover<'_> {
         Ok(names.len() as u64)
     }
 
-    /// Removes the log of a chain that ends before `needed_from`, or all of it. `is_own`: a list has shown that the
-    /// chain is FirnDB's.
+    /// Removes a chain's log segments before `needed_from`, or all of them for `None`. `is_own` says that a file list
+    /// has proved the chain to be FirnDB's.
     fn remove_log(
         &mut self,
         chain: &str,
@@ -186,13 +186,13 @@ impl Remover<'_> {
                 }
                 Ok(!is_needed)
             })?;
-        // By the last object a server that is started again knows that the chain is its own.
+        // Keep the last segment before `needed_from`: a restarted server may need it to recognize its chain.
         batch.extend(before.filter(|_| needed_from.is_none()));
         self.pruned.logs += self.remove_own(batch, &mut is_proven)?;
         Ok(())
     }
 
-    /// Removes old pieces that are not `needed`. Those that an authentic list names are in `listed`.
+    /// Removes old chunks that are not `needed`. `listed` has the chunks that an authentic file list references.
     fn remove_pieces(
         &mut self,
         needed: &HashSet<PieceId>,
@@ -222,12 +222,12 @@ impl Remover<'_> {
     }
 }
 
-/// Removes what is not kept; `dry`: only counts.
+/// Removes the backups that `keep` does not retain. With `dry`, only counts them.
 ///
 /// # Errors
-/// A list that is to be kept is damaged: then nothing is removed. The destination cannot be reached.
+/// A retained file list is damaged, in which case nothing is removed. The destination failed.
 pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Pruned> {
-    // Before the lists are read: what is new behind this moment is young.
+    // Chunks uploaded after this listing are protected by the grace period.
     let chains = own_chains(vault)?;
     let gone = gone(vault, &chains, keep, now_ms)?;
     let mut remover = Remover {
@@ -269,7 +269,7 @@ pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Prune
                 old_lists.push(names::part(&chain.name));
             }
         }
-        // Its first base may be on its way.
+        // The chain's first base may still be uploading.
         let is_begun = at + 1 == chains.len()
             || names::begun_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
         if !kept.is_empty() || !(is_begun || is_sending) {

@@ -1,14 +1,14 @@
-//! Makes a store again, as it was at a moment.
+//! Point-in-time restore.
 //!
-//! 1. The files of the last base before it are fetched into `files` in the [scratch directory](ScratchDir)
-//!    `TARGET.restoring`. The file `BASE` there names the base, so that another attempt takes what is there.
-//! 2. `store` beside it gets them as hard links, and copies of those that a database writes to. They are opened
-//!    with a clock that stands still at the moment: nothing expires.
-//! 3. The log is applied up to the moment.
-//! 4. Times of expiry are moved by what has passed since, and the caller changes what it likes.
-//! 5. The store gets its name, and the rest is removed.
+//! 1. The files of the last base before the requested time are downloaded to `files` in the [scratch
+//!    directory](ScratchDir) `TARGET.restoring`. The file `BASE` there names the base, so that a retry can reuse them.
+//! 2. The sibling directory `store` gets hard links to the immutable files and copies of the others. It is opened with
+//!    a clock frozen at the requested time, so that nothing expires.
+//! 3. The log is replayed up to that time.
+//! 4. Expiry times are shifted by the time elapsed since then, and the caller applies its own changes.
+//! 5. `store` is renamed to the target, and the scratch directory is removed.
 //!
-//! A crash before 5 leaves no target. Another attempt begins with what was fetched. A foreign directory named
+//! A crash before step 5 leaves no target, and a retry reuses the downloaded files. A foreign directory named
 //! `TARGET.restoring` is left alone. Only its owner can access the target.
 
 use std::path::Path;
@@ -31,23 +31,23 @@ use crate::send::Progress;
 use crate::vault::Vault;
 
 const MARK: &str = "BASE";
-/// Bytes of entries that are written together.
+/// Size in bytes of the batches that shift expiry times.
 const TOGETHER: usize = 1 << 20;
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moment {
-    /// The newest write in it.
+    /// Version of the newest restored write.
     pub version: SeqNo,
-    /// When that was, in Unix milliseconds.
+    /// Time of that write, in Unix milliseconds.
     pub time_ms: u64,
-    /// The log goes on behind the moment that was asked for. Otherwise it ends with this write.
+    /// Whether the log extends past the requested time. Otherwise it ends with this write.
     pub is_reached: bool,
-    /// Newer backups of files that are damaged, and why.
+    /// One message for each newer base that was skipped because it is damaged.
     pub skipped: Vec<String>,
 }
 
-/// A clock whose wall time stands still.
+/// A clock whose wall time is frozen.
 #[derive(Debug)]
 struct Still {
     at_ms: u64,
@@ -72,7 +72,7 @@ fn io<T>(result: firn_io::error::Result<T>) -> Result<T> {
     result.map_err(|error| Error::Engine(error.into()))
 }
 
-/// Fetches the files of a base into a directory, but for those that are there.
+/// Downloads the files of a base into `dir`, skipping those that are already there.
 fn fetch(
     vault: &Vault,
     env: &Env,
@@ -115,11 +115,11 @@ fn fetch(
             pace.take(PIECE_BYTES.min(file.len.saturating_sub(offset)))?;
             let content = need_piece(vault, piece)?;
             if pace.is_limited() {
-                // As in a rehearsal, beside a store that serves clients.
+                // A rate limit suggests a live store on the same disk, as in a test restore.
                 io(out.write_gently(&content, offset))?;
             } else {
                 io(out.write_at(&content, offset))?;
-                // The disk takes it while the next piece is fetched.
+                // Let the disk write this chunk while the next one downloads.
                 out.start_writeback(offset, content.len() as u64);
             }
             offset += content.len() as u64;
@@ -142,12 +142,12 @@ fn fetch(
     Ok(base)
 }
 
-/// When the last batch behind a base was written.
+/// Time of the last batch after `base`, or of the base itself if there is none.
 fn end_ms(vault: &Vault, base: &BaseName) -> Result<u64> {
     Ok(log_size(vault, base)?.until_ms.max(base.time_ms))
 }
 
-/// Applies the log behind a base up to a moment.
+/// Replays the log after `base` up to `until_ms`.
 fn roll(vault: &Vault, db: &Db, base: &BaseName, until_ms: u64, pace: &Pace) -> Result<Moment> {
     let mut applied = Applied::begin(base.version, base.time_ms);
     let mut is_reached = false;
@@ -169,7 +169,7 @@ fn roll(vault: &Vault, db: &Db, base: &BaseName, until_ms: u64, pace: &Pace) -> 
     })
 }
 
-/// Gives a database of its own the files of a list, which stay as they are.
+/// Links or copies the downloaded `files` into a new database directory, leaving the originals unchanged.
 fn lay_out(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
     let fs = &env.fs;
     if io(fs.exists(store))? {
@@ -189,7 +189,7 @@ fn lay_out(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
     io(fs.sync_dir(store))
 }
 
-/// Moves the time at which entries expire.
+/// Postpones the expiry of every entry by `by_ms`.
 fn live_on(db: &Db, by_ms: u64) -> Result<()> {
     for space in db.namespaces() {
         let mut scan = db.scan(&space, ScanOptions::all())?;
@@ -223,23 +223,23 @@ fn patient() -> WriteOptions {
     }
 }
 
-/// The time of a store that is being made.
+/// The time frame of a store that is being restored.
 #[derive(Clone, Debug)]
 pub struct Era {
-    /// Stands still at the moment that is restored.
+    /// A clock frozen at the restored time.
     pub clock: Arc<dyn Clock>,
-    /// What has passed since, in milliseconds. Expiry was moved by it.
+    /// Milliseconds between the restored time and now. Expiry times were shifted by this amount.
     pub passed_ms: u64,
 }
 
-/// What becomes of a store before it gets its name.
+/// Callback that modifies the restored store before it is renamed to the target.
 pub type Finish<'a> = dyn FnMut(&Db, &Era) -> Result<()> + 'a;
 
-/// Makes the store of a moment in `target`, which must not exist; `None`: of the last write that there is. `bases` are
-/// those that it can be made from: if the first one is damaged, the next one is taken, and more log.
+/// Restores the state at `at_ms`, or the latest state for `None`, into `target`, which must not exist. `bases` are the
+/// candidates, newest first. If one is damaged, the restore uses the next one and replays more log.
 ///
 /// # Errors
-/// The target exists; the backups are damaged; the place, the disk; it was told to stop.
+/// The target exists, the backups are damaged, the destination or disk failed, or the restore was cancelled.
 #[allow(clippy::too_many_arguments, reason = "each is a thing of its own")]
 pub fn restore(
     vault: &Vault,
@@ -313,7 +313,7 @@ pub fn restore(
 }
 
 impl Moment {
-    /// For people.
+    /// The restored time and version, for display.
     pub fn describe(&self) -> String {
         format!("{}, version {}", utc(self.time_ms), self.version.0)
     }

@@ -1,4 +1,4 @@
-//! Sends a copy of the database: the pieces of its files that the place does not have yet, then their list.
+//! Uploads a base backup: first the chunks that the destination lacks, then the file list.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -15,24 +15,24 @@ use crate::pace::Pace;
 use crate::place::Listed;
 use crate::vault::{HEAD_BYTES, Vault};
 
-/// How often the pieces that are there are noted, so that the next attempt need not send them again.
+/// Interval between writes of the partial file list, which lets a retry skip the uploaded chunks.
 const NOTE_EVERY: Duration = Duration::from_secs(60);
-/// How long such a list is good for: pieces that no list names are removed after a day.
+/// How long a partial file list can be reused. Unreferenced chunks are pruned after a day.
 const PART_MS: u64 = 12 * 3_600_000;
-/// Chains whose newest base is looked at for files that need not be sent.
+/// Number of recent chains whose newest base is searched for already uploaded files.
 const CHAINS_KNOWN: usize = 3;
 
-/// The files of a copy of the database.
+/// The files of a checkpoint.
 pub trait Files: Sync {
-    /// Their names. They do not change.
+    /// Lists the files, which must not change afterwards.
     ///
     /// # Errors
-    /// They cannot be listed.
+    /// The files cannot be listed.
     fn list(&self) -> Result<Vec<FileName>>;
-    /// Appends `len` bytes of a file from `offset` on.
+    /// Appends `len` bytes of `file`, starting at `offset`, to `into`.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The file cannot be read.
     fn read(&self, file: &FileName, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()>;
 }
 
@@ -40,12 +40,12 @@ fn disk(error: firn_io::error::Error) -> Error {
     Error::Engine(error.into())
 }
 
-/// The files of a directory.
+/// The files in a local directory.
 #[derive(Debug)]
 pub struct Local<'a> {
-    /// Where the directory is.
+    /// Provides the file system.
     pub env: &'a Env,
-    /// Its path.
+    /// Path of the directory.
     pub dir: &'a Path,
 }
 
@@ -71,27 +71,28 @@ impl Files for Local<'_> {
         let file = self.env.fs.open(&path, OpenMode::Read).map_err(disk)?;
         let begin = into.len();
         into.resize(begin + len, 0);
-        // Its pages stay in the page cache: the file is a hard link to one that clients read.
+        // Do not evict these pages from the page cache: the file is a hard link to one that clients read.
         file.read_exact_at(&mut into[begin..], offset).map_err(disk)
     }
 }
 
-/// How far it is.
+/// Progress of a transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes of files that are there.
+    /// Bytes of files that are done, including skipped ones.
     pub done: u64,
-    /// Bytes of all files.
+    /// Total bytes of all files.
     pub total: u64,
-    /// Bytes that were sent for it.
+    /// Bytes actually transferred.
     pub sent: u64,
 }
 
-/// What the place has and will keep: the newest base of the chain, those of the newest chains, and what was sent of
-/// those that did not get ready. Pieces that the place has lost are left out, so that they are sent again.
+/// Finds the files and chunks that an upload can reuse: those in the newest base and the partial file list of `chain`
+/// and of the newest chains. Chunks that are missing from the destination are left out, so that they are uploaded
+/// again.
 ///
 /// # Errors
-/// The place.
+/// The destination failed.
 pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
     let mut known = Known::default();
     let chains = catalog::chains(vault)?;
@@ -102,7 +103,7 @@ pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
         for name in newest.into_iter().chain([names::part(&chain.name)]) {
             let is_part = name.ends_with("/part");
             let bytes = match vault.get(&name) {
-                // It is sent again.
+                // Files that only a damaged list references are uploaded again.
                 Err(Error::Damaged(_)) => continue,
                 read => read?,
             };
@@ -122,7 +123,7 @@ pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
     Ok(known)
 }
 
-/// Refuses to replace an object of `len` bytes that has the name of a piece but was not written by FirnDB.
+/// Refuses to replace an object of `len` bytes that has a chunk's name but was not written by FirnDB.
 fn check_replaceable(vault: &Vault, name: String, len: u64) -> Result<()> {
     let object = Listed {
         name: name.clone(),
@@ -139,10 +140,10 @@ fn check_replaceable(vault: &Vault, name: String, len: u64) -> Result<()> {
     )))
 }
 
-/// Sends a copy of a database with this level of formats, as a base of this name.
+/// Uploads `files` as the base `name`. `level` is the format version of the database.
 ///
 /// # Errors
-/// The files, the place; it was told to stop.
+/// A file cannot be read, the destination failed, or the upload was cancelled.
 pub fn send(
     vault: &Vault,
     env: &Env,
@@ -179,7 +180,7 @@ pub fn send(
         let pieces = known.file(&file).cloned().unwrap_or_default();
         base.files.push(File { file, pieces });
     }
-    // From now on nobody removes them.
+    // The partial file list protects the reused chunks from pruning.
     note(&base)?;
     tell(progress);
     let mut send_file = |file: &FileName| -> Result<Vec<_>> {
@@ -210,7 +211,7 @@ pub fn send(
     let mut noted = env.clock.monotonic();
     for file in fresh {
         let pieces = send_file(&file).inspect_err(|error| {
-            // A server that stops does not wait for it. If it fails too, the next attempt has the last note.
+            // Save progress, except at shutdown. If that fails too, the retry uses the previous partial list.
             if !matches!(error, Error::Stopped) {
                 let _ = note(&base);
             }
@@ -236,7 +237,7 @@ mod tests {
         let (path, mut bytes) = (dir.path().join("000001.sst"), vec![7; 4 << 20]);
         env.fs.write_whole(&path, &bytes).unwrap();
         let live = env.fs.open(&path, OpenMode::Read).unwrap();
-        // Some file systems do not tell.
+        // Some file systems cannot report whether a page is cached.
         let was_cached = live.read_at_once(&mut bytes, 0).unwrap();
         let dir = dir.path();
         let (files, mut read) = (Local { env, dir }, Vec::new());

@@ -1,14 +1,14 @@
-//! What a server does to be backed up: it sends its log all the time, and a base now and then.
+//! Continuous backup of a running server: uploads the log all the time, and a base periodically.
 //!
-//! Two threads call [`Sender::send_log`] and [`Sender::send_base`], a third [`Sender::note_time`]. In a cluster all
-//! nodes do, and the one that leads sends. [`duty`](crate::duty) says what happens when another one leads.
+//! Three threads call [`Sender::send_log`], [`Sender::send_base`] and [`Sender::note_time`]. In a cluster every node
+//! makes these calls, and the leader uploads. [`duty`](crate::duty) describes leader changes.
 //!
-//! **A chain goes on only if the store is its own.** Whoever begins a chain writes its name into the store, where
-//! every node finds it and a restored store has none. To go on with it, the sender reads the last object of its log.
-//! If the store's own log still has these batches, and they are the same, it goes on behind them. So it does if that
-//! log begins right behind them and the entries are those that they wrote. Otherwise it begins a new chain, and a base
-//! for it. That is so after a restore, after a cluster was recovered from one node, when the log was given up before
-//! it was sent, when the clock was put back, and where a copy of the store has written to the same chain.
+//! **A store continues only its own chain.** The server that starts a chain writes the chain's name into the store,
+//! where every node can read it. A restored store has no such entry. To resume, the sender reads the chain's last log
+//! segment. It continues after that segment if the store's own log has identical batches, or if that log starts right
+//! after the segment and the store holds the values that the segment wrote. Otherwise it starts a new chain with a new
+//! base. This happens after a restore, after a cluster was recovered from one node, when the log was discarded before
+//! it was uploaded, when the clock was set back, and when a copy of the store wrote to the same chain.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -33,112 +33,112 @@ use crate::send::{self, Local, Progress};
 use crate::times::{self, Times};
 use crate::vault::Vault;
 
-/// Bytes of batches that are sent before their time has come.
+/// Segment size in bytes that triggers an upload before the lag limit does.
 const LOG_BYTES: usize = 8 << 20;
-/// How long a base waits for the note that says when it was made.
+/// Interval between polls for the timestamp of a new base.
 const NOTE_WAIT: Duration = Duration::from_millis(50);
 const NOTE_WAITS: usize = 40;
 
 /// The store that is backed up.
 pub trait Store: Send + Sync {
-    /// As it is now.
+    /// The current database.
     fn db(&self) -> Db;
-    /// What this server has to do by its role.
+    /// The duty that follows from this server's role in the cluster.
     fn duty(&self) -> Duty;
-    /// The time by which entries expire, in Unix milliseconds.
+    /// The time that decides expiry, in Unix milliseconds.
     fn time_ms(&self) -> u64;
-    /// What [`set_note`](Self::set_note) has written into it; a store that was restored has none.
+    /// Reads the value stored by [`set_note`](Self::set_note). A restored store has none.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The read failed.
     fn note(&self) -> Result<Option<Vec<u8>>>;
-    /// Writes a note into the store.
+    /// Stores the value that names the store's destination and chain.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The write failed.
     fn set_note(&self, note: &[u8]) -> Result<()>;
 }
 
-/// How it is done.
+/// Settings of continuous backups.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The place, as the user names it.
+    /// The destination as the user wrote it.
     pub place: String,
-    /// How old a write may be that is not in the place yet.
+    /// Maximum age of a write that has not been uploaded.
     pub lag: Duration,
-    /// Bytes of log that the store keeps while they cannot be sent, and those that it keeps for others. Until a sender
-    /// is there to say what it needs, the store must be opened with the greater of both.
+    /// Bytes of log that the store retains while uploads fail, and bytes that it retains for other readers. The store
+    /// must be opened with the larger value, until a sender reports which part of the log it needs.
     pub log_bytes: (u64, u64),
-    /// How often a base is made.
+    /// Interval between bases.
     pub every: Duration,
-    /// The name of the scratch directory that holds a checkpoint while it is sent, on the file system of the data.
+    /// Scratch directory that holds a checkpoint during its upload. Must be on the same file system as the data.
     pub copy_dir: PathBuf,
-    /// Where the times of versions are noted, for a server whose log outlives it.
+    /// File that records the time of each version, for a server whose log survives a restart.
     pub times_file: Option<PathBuf>,
-    /// What is kept.
+    /// The retention policy.
     pub keep: Keep,
 }
 
-/// How it stands.
+/// Backup progress and failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Whether this server sends.
+    /// Whether this server uploads the backups.
     pub sends: bool,
-    /// When the newest base was made, in Unix milliseconds; 0: there is none.
+    /// Time of the newest base in Unix milliseconds, or 0 if there is none.
     pub base_ms: u64,
-    /// Everything that was written before is in the place. In Unix milliseconds; 0: not known.
+    /// All writes before this time are backed up. Unix milliseconds, or 0 if unknown.
     pub safe_ms: u64,
-    /// Bytes that were sent.
+    /// Bytes uploaded.
     pub sent_bytes: u64,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     pub failures: u64,
-    /// How often it could not go on with the store's chain, and began another.
+    /// How often the store's chain could not be continued and a new one was started.
     pub broken_chains: u64,
-    /// Why the last attempt failed, until one does not.
+    /// Error of the last attempt. Cleared by a success.
     pub error: Option<String>,
-    /// The base that is being sent.
+    /// Progress of the base that is being uploaded.
     pub progress: Option<Progress>,
 }
 
-/// The end of a chain, where this server writes.
+/// The position at which this server appends to a chain's log.
 struct Line {
     chain: String,
-    /// The first write that its log has.
+    /// First version in the chain's log.
     begun: SeqNo,
     watch: Watch,
     builder: Builder,
-    /// Since when there is something in `builder`, by the monotonic clock.
+    /// Monotonic time since which `builder` has held records.
     since: Option<Duration>,
-    /// What was gathered, until it is in the place.
+    /// A finished segment, kept until its upload succeeds.
     ready: Option<Ready>,
-    /// The namespaces that the log was told last.
+    /// The namespace list that was last written to the log.
     listed: Spaces,
 }
 
-/// An object of the log.
+/// A serialized log segment.
 struct Ready {
     first: SeqNo,
     last: SeqNo,
     body: Vec<u8>,
 }
 
-/// Opens the place; told whether to make one for backups of it.
+/// Opens the destination. The argument says whether an empty destination may be claimed.
 type Open = dyn Fn(bool) -> Result<Vault> + Send + Sync;
 
-/// See the module's page.
+/// Uploads the log and periodic bases of one store.
 pub struct Sender {
     env: Env,
     store: Arc<dyn Store>,
     settings: Settings,
-    /// The log is not held up by the limit on bases.
+    /// Limits the rate of bases. Log uploads are not limited.
     pace: Pace,
     times: Times,
-    /// The next chain is a new one.
+    /// The store's chain must not be continued.
     is_astray: AtomicBool,
     open: Box<Open>,
     vault: Mutex<Option<Arc<Vault>>>,
     line: Mutex<Option<Line>>,
-    /// Taken with `line`.
+    /// Locked after `line`.
     handover: Mutex<Handover>,
     status: Mutex<Status>,
 }
@@ -152,7 +152,7 @@ impl fmt::Debug for Sender {
 }
 
 impl Sender {
-    /// Sends nothing yet. `open` opens the place, when it can be reached.
+    /// Creates a sender without uploading anything. `open` is called later to open the destination.
     pub fn new(
         env: Env,
         store: Arc<dyn Store>,
@@ -161,7 +161,7 @@ impl Sender {
         open: Box<Open>,
     ) -> Self {
         let db = store.db();
-        // Until the place can be asked from where on it is needed.
+        // Retain the whole log until the destination shows which part is needed.
         let _ = db.keep_log(SeqNo::ZERO, settings.log_bytes);
         let newest = db.snapshot().seqno();
         let times = match &settings.times_file {
@@ -187,7 +187,7 @@ impl Sender {
         }
     }
 
-    /// How it stands.
+    /// Backup progress and failures.
     pub fn status(&self) -> Status {
         Status {
             sends: matches!(self.store.duty(), Duty::Sends { .. }),
@@ -195,13 +195,13 @@ impl Sender {
         }
     }
 
-    /// Notes which version is the newest now. To be called every [`EVERY`](crate::times::EVERY).
+    /// Records the newest version with the current time. Call it at intervals of [`EVERY`](crate::times::EVERY).
     pub fn note_time(&self) {
         let version = self.store.db().snapshot().seqno();
         self.times.note(version, self.store.time_ms());
     }
 
-    /// The chain that the store had begun in this place.
+    /// The chain that the store has recorded for this destination.
     fn own_chain(&self) -> Result<Option<String>> {
         let note = self.store.note()?;
         let note = note.and_then(|note| String::from_utf8(note).ok());
@@ -211,15 +211,15 @@ impl Sender {
         }))
     }
 
-    /// The chain that the store writes to now.
+    /// The chain that the sender is appending to.
     pub fn chain(&self) -> Option<String> {
         self.line.lock().as_ref().map(|line| line.chain.clone())
     }
 
-    /// The place, opened.
+    /// Returns the destination, and opens it on first use.
     ///
     /// # Errors
-    /// It cannot be reached, is not for this store, or lacks the backups that this store has there.
+    /// The destination is unreachable, cannot be used by this store, or has lost this store's backups.
     pub fn vault(&self) -> Result<Arc<Vault>> {
         let mut vault = self.vault.lock();
         if let Some(vault) = &*vault {
@@ -237,7 +237,7 @@ impl Sender {
         Ok(opened)
     }
 
-    /// The same, and it is still there.
+    /// Returns the destination after checking that it is still the one that was opened.
     fn checked_vault(&self) -> Result<Arc<Vault>> {
         let vault = self.vault()?;
         if let Err(error) = vault.check() {
@@ -260,10 +260,10 @@ impl Sender {
         result
     }
 
-    /// Sends what the log has if it is time for it, or all that there is.
+    /// Uploads pending log records if they are due, or regardless of age if `all` is set.
     ///
     /// # Errors
-    /// The place, the store. Another call goes on where this one ended.
+    /// The destination or the store failed. The next call resumes where this one stopped.
     pub fn send_log(&self, all: bool) -> Result<()> {
         let done = self.try_send_log(all);
         self.note(done)
@@ -278,7 +278,7 @@ impl Sender {
             return Ok(());
         }
         if self.times.went_back() {
-            // What was sent has times of the future.
+            // The uploaded records now have timestamps in the future.
             self.is_astray.store(true, Ordering::Relaxed);
             *line = None;
         }
@@ -293,7 +293,7 @@ impl Sender {
         let sent = self.go_on(open, all || duty == Duty::Helps);
         match &sent {
             Ok(true) => handover.end(),
-            // What is left of it is sent by another chain, or found again.
+            // The next call finds the position again, or starts a new chain.
             Ok(false) | Err(Error::Engine(_)) => *line = None,
             Err(_) => {}
         }
@@ -303,27 +303,27 @@ impl Sender {
         }
     }
 
-    /// Goes on with the store's chain, or begins one. `None`: this server lacks what comes next, and another one may
-    /// send it.
+    /// Resumes the store's chain or starts a new one. Returns `None` if this server lacks the next changes and another
+    /// node may upload them.
     fn find_line(&self, vault: &Vault, duty: Duty) -> Result<Option<Line>> {
         let db = self.store.db();
         let own = match self.is_astray.load(Ordering::Relaxed) {
             false => self.own_chain()?,
             true => None,
         };
-        // Nobody can go on with a chain that has no log.
+        // No node can resume a chain that has no log.
         let mut has_log = false;
         if let Some(chain) = own {
             let bases = catalog::bases(vault, &chain)?;
             let newest = bases.last().map_or(SeqNo(0), |base| base.log_from);
             let mut last = catalog::log(vault, &chain, newest)?.pop();
             if last.is_none() {
-                // Nothing was sent since the newest base.
+                // No segment was uploaded since the newest base.
                 last = catalog::log(vault, &chain, SeqNo(0))?.pop();
             }
             has_log = last.is_some();
             let watch = match last.map(|last| follow(vault, &db, &last.name)).transpose() {
-                // Nobody can go on behind it.
+                // A chain cannot be resumed after a damaged segment.
                 Err(Error::Damaged(_)) => None,
                 watch => watch?.flatten(),
             };
@@ -338,7 +338,7 @@ impl Sender {
             return Ok(None);
         }
         let chain = names::chain(self.env.clock.unix_ms(), self.env.entropy.next_u64());
-        // A node of a cluster can back up what its files had, and all that it knows since.
+        // On a cluster node, start from the oldest change that the node still has.
         let watch = db.watch(match duty {
             Duty::Sends { .. } if db.knows_another_log() => {
                 WatchOptions::from(db.oldest_watchable()?)
@@ -355,11 +355,11 @@ impl Sender {
         Ok(Some(Line::new(chain, watch, begun)))
     }
 
-    /// Returns whether the chain is still this store's.
+    /// Collects new records and uploads the segments that are due. Returns whether the chain is still this store's.
     fn go_on(&self, line: &mut Line, all: bool) -> Result<bool> {
         let begun_ms = self.store.time_ms();
         loop {
-            // Another node has begun a new one while this one did not reach the place.
+            // Another node started a new chain while this one could not reach the destination.
             if line.ready.is_none() && self.own_chain()?.is_some_and(|own| own != line.chain) {
                 return Ok(false);
             }
@@ -397,7 +397,7 @@ impl Sender {
             }
             match self.send_segment(line)? {
                 None => return Ok(false),
-                // What comes behind it is gathered anew.
+                // If the segment already existed, the records after it must be collected again.
                 Some(was_there) => is_caught_up &= !was_there,
             }
             if is_caught_up {
@@ -408,7 +408,7 @@ impl Sender {
         }
     }
 
-    /// The first version that is not in the place says since when something is missing there.
+    /// Updates `safe_ms` from `next`, the first version that has not been uploaded.
     fn note_safe(&self, next: SeqNo, now_ms: u64) {
         let written_ms = self.times.of(next).unwrap_or(now_ms);
         let every_ms = times::EVERY.as_millis() as u64;
@@ -419,8 +419,8 @@ impl Sender {
         }
     }
 
-    /// Sends what was gathered. Returns whether the place had it already; `None`: the chain is not this store's any
-    /// more.
+    /// Uploads the collected records as a segment. Returns whether the segment already existed, or `None` if the chain
+    /// is no longer this store's.
     fn send_segment(&self, line: &mut Line) -> Result<Option<bool>> {
         let db = self.store.db();
         let ready = line.ready.take().unwrap_or_else(|| {
@@ -457,28 +457,28 @@ impl Sender {
             self.times.forget_before(ready.last);
             return Ok(Some(false));
         }
-        // This server wrote it and did not hear of it, or another one that led for a moment, or a copy of the store.
+        // The segment exists. It came from this server (the response was lost), another leader, or a copy of the store.
         match follow(&vault, &db, &name)? {
             Some(watch) => line.watch = watch,
             None => return Ok(None),
         }
         line.builder = Builder::default();
-        // The other may have listed fewer.
+        // The existing segment may list fewer namespaces.
         line.listed.clear();
         Ok(Some(true))
     }
 
-    /// Sends a base if it is time for one, or at once. Returns whether it did.
+    /// Uploads a base if one is due or `now` is set. Returns whether it did.
     ///
     /// # Errors
-    /// The place, the store. Another call sends only what is missing.
+    /// The destination or the store failed. The next call uploads only what is missing.
     pub fn send_base(&self, now: bool) -> Result<bool> {
         if !matches!(self.store.duty(), Duty::Sends { .. }) {
             return Ok(false);
         }
-        // What is written from now on is in this object of the log, or in a later one.
+        // Writes from now on go into the segment that starts at `log_from`, or a later one.
         let base_ms = self.status.lock().base_ms;
-        // The first base of a chain may be older than what was sent last.
+        // The first base of a chain may be older than the last uploaded segment.
         let end = |line: &Line| match base_ms {
             0 => (line.chain.clone(), line.begun),
             _ => (line.chain.clone(), line.next()),
@@ -505,7 +505,7 @@ impl Sender {
         scratch.remove().map_err(disk)?;
         let time_ms = sent?;
         let is_current = |line: &Line| line.chain == chain;
-        // Whoever has this lock may take that of the status, and not the other way round.
+        // Lock order: `line` before `status`.
         let is_current = self.line.lock().as_ref().is_some_and(is_current);
         {
             let mut status = self.status.lock();
@@ -518,7 +518,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Makes a checkpoint in `dir` and sends it as a base. Returns the time of the base, in Unix milliseconds.
+    /// Creates a checkpoint in `dir` and uploads it as a base. Returns the time of the base, in Unix milliseconds.
     fn send_checkpoint(
         &self,
         vault: &Vault,
@@ -550,7 +550,7 @@ impl Sender {
         let level = db.format_level();
         drop(db);
         let tell = |progress| self.status.lock().progress = Some(progress);
-        // A chain stands for every moment up to its newest base, so the log goes first.
+        // A chain must cover every point in time up to its newest base, so upload the log first.
         let sent = self.try_send_log(true).and_then(|()| {
             let is_sent = |line: &Line| line.chain == chain && line.next() > version;
             if !self.line.lock().as_ref().is_some_and(is_sent) {
@@ -576,7 +576,7 @@ impl Line {
         }
     }
 
-    /// The first version that is not in the place.
+    /// The first version that has not been uploaded.
     fn next(&self) -> SeqNo {
         let ready = self.ready.as_ref().map(|ready| ready.first);
         let next = ready.or_else(|| self.builder.first());
@@ -584,8 +584,8 @@ impl Line {
     }
 }
 
-/// What comes behind an object of the log, if the store's own log has the same batches; `None`: it does not, or has
-/// them no more.
+/// Returns a watch positioned after the segment `name`, if the store's own log has the same batches. Returns `None` if
+/// the batches differ or are no longer available.
 fn follow(vault: &Vault, db: &Db, name: &str) -> Result<Option<Watch>> {
     let bytes = vault.need(name)?;
     let segment = Segment::read_object(name, &bytes)?;
@@ -594,13 +594,13 @@ fn follow(vault: &Vault, db: &Db, name: &str) -> Result<Option<Watch>> {
     if oldest > next || db.snapshot().seqno() < segment.last {
         return Ok(None);
     }
-    // The node of a cluster that was started again knows what it wrote, but not in which batches.
+    // A restarted cluster node has its data but no longer the batches, so compare values.
     if oldest == next && !segment.is_in(db)? {
         return Ok(None);
     }
     let from = segment.first.max(oldest);
     let mut watch = match db.watch(WatchOptions::from(from)) {
-        // It is not durable yet, or belongs to another store.
+        // The version is not durable yet, or belongs to another store.
         Err(EngineError::WatchTooOld { .. } | EngineError::InvalidArgument(_)) => return Ok(None),
         watch => watch?,
     };
@@ -609,7 +609,7 @@ fn follow(vault: &Vault, db: &Db, name: &str) -> Result<Option<Watch>> {
         match watch.step()? {
             Step::Batch(batch) if segment.has(batch.record()) == Some(true) => {}
             Step::Passed => {}
-            // What a killed process had written is there, but may not be durable yet.
+            // Writes of a killed process were recovered, but may not be durable yet.
             Step::CaughtUp if !is_synced => {
                 db.sync()?;
                 is_synced = true;

@@ -1,14 +1,14 @@
-//! When each version was written: a log has no times of its own.
+//! Maps versions to the times when they were written, because the WAL has no timestamps.
 //!
-//! The server notes every [`EVERY`] which version is the newest. A version has the time of the first note that has it,
-//! so a moment is exact to that interval.
+//! The server samples the newest version at intervals of [`EVERY`]. A version gets the time of the first sample that
+//! includes it, so restore times are accurate to that interval.
 //!
-//! The notes of a server by itself are in a file, so that a killed one knows the times of what it had not sent yet. It
-//! is not synced: after a power cut versions may have the time of the next start.
+//! A standalone server keeps the samples in a file, so that after a kill it knows the times of writes that it has not
+//! uploaded. The file is not synced: after a power loss, versions may get the time of the next start.
 //!
 //! ```text
-//! times  := when the machine started u64 | crc u32 over it | record*
-//! record := version u64 | first noted u64 | last noted u64 | crc u32 over these       times in Unix milliseconds
+//! times  := boot time of the machine u64 | crc u32 over it | record*
+//! record := version u64 | first seen u64 | last seen u64 | crc u32 over these       times in Unix milliseconds
 //! ```
 
 use std::collections::VecDeque;
@@ -23,16 +23,16 @@ use firn_io::fs::owner::{has_magic_or_is_torn, read_prefix};
 use firn_io::fs::{File, Fs, OpenMode};
 use parking_lot::Mutex;
 
-/// How often to note.
+/// The sampling interval.
 pub const EVERY: Duration = Duration::from_millis(100);
 const EVERY_MS: u64 = EVERY.as_millis() as u64;
-/// Notes that are kept. Beyond it every second one of the older half goes.
+/// Maximum number of samples. Beyond it, every second sample in the older half is dropped.
 const MOST: usize = 65_536;
 const RECORD_BYTES: usize = 28;
-/// A clock that is put back by less does not matter: the times of versions stand still until it has caught up.
+/// A smaller backward clock step is tolerated: version times stand still until the clock catches up.
 const BACK_MS: u64 = 60_000;
 const HEAD_BYTES: usize = 12;
-/// The moment when the machine started is known to this, because its wall clock is set now and then.
+/// Tolerance for comparing boot times, which shift when the wall clock is adjusted.
 const SAME_BOOT_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,10 +66,10 @@ impl Note {
 #[derive(Debug, Default)]
 struct Inner {
     notes: VecDeque<Note>,
-    /// The file, and how many records it has.
+    /// The file and its number of records.
     file: Option<(Arc<dyn File>, usize)>,
     boot_ms: u64,
-    /// The last time that was noted, whatever was forgotten since.
+    /// Time of the latest sample, even if that sample has been dropped.
     latest_ms: u64,
     went_back: bool,
 }
@@ -89,16 +89,17 @@ fn is_own(fs: &dyn Fs, path: &Path) -> firn_io::error::Result<bool> {
     Ok(is_valid || has_magic_or_is_torn(fs, path, &[0; 512])?)
 }
 
-/// Removes the file of notes, which is outdated once the store is written to without them. A foreign file stays.
+/// Removes the file of samples, which becomes stale once the store is written without sampling. A foreign file stays.
 pub fn remove(fs: &dyn Fs, path: &Path) {
     if matches!(is_own(fs, path), Ok(true)) {
-        // Outdated notes only make the times of a later backup less exact.
+        // Stale samples only make the times in a later backup less accurate.
         let _ = fs.remove_file(path);
     }
 }
 
 impl Inner {
-    /// Writes the last note to its record. A file that fails is given up: times are then less exact after a kill.
+    /// Writes the last sample to the file. After an I/O error the file is abandoned, so times are less accurate after a
+    /// kill.
     fn save(&mut self, is_new: bool) {
         let Some((file, count)) = &mut self.file else {
             return;
@@ -131,16 +132,16 @@ impl Inner {
     }
 }
 
-/// See the module's page.
+/// An index from versions to the times when they were written.
 #[derive(Debug, Default)]
 pub struct Times(Mutex<Inner>);
 
 impl Times {
-    /// With the notes of a file, which is made if it is not there. `newest` is the newest version of the store. It is
-    /// `now_ms`, and the machine started at `boot_ms`.
+    /// Loads the samples from `path`, and creates the file if it is missing. `newest` is the store's newest version,
+    /// `boot_ms` the machine's boot time and `now_ms` the current time.
     pub fn open(fs: &dyn Fs, path: &Path, newest: SeqNo, (boot_ms, now_ms): (u64, u64)) -> Self {
         if matches!(is_own(fs, path), Ok(false)) {
-            // A foreign file is not overwritten: the notes are kept in memory only.
+            // Do not overwrite a foreign file. Keep the samples in memory only.
             return Self::default();
         }
         let read = || -> firn_io::error::Result<(Arc<dyn File>, Vec<u8>)> {
@@ -167,7 +168,7 @@ impl Times {
         let went_back = notes
             .back()
             .is_some_and(|last| last.last_ms > now_ms + BACK_MS);
-        // After a power cut versions are given again that were lost.
+        // Versions that were lost in a power loss will be assigned again.
         notes.truncate(notes.partition_point(|note| note.version <= newest));
         if went_back {
             notes.clear();
@@ -176,7 +177,7 @@ impl Times {
             && last.version < newest
             && is_same_boot
         {
-            // The process ended before it could note them. Where power was lost, notes may be missing.
+            // The process died before it sampled these versions. After a reboot, samples may be missing instead.
             let at_ms = last.last_ms + EVERY_MS;
             notes.push_back(Note {
                 version: newest,
@@ -195,7 +196,7 @@ impl Times {
         Self(Mutex::new(inner))
     }
 
-    /// Notes that `version` is the newest at this time, in Unix milliseconds.
+    /// Records that `version` is the newest at `ms`, in Unix milliseconds.
     pub fn note(&self, version: SeqNo, ms: u64) {
         let inner = &mut *self.0.lock();
         if inner.latest_ms > ms + BACK_MS {
@@ -211,7 +212,7 @@ impl Times {
                 inner.save(false);
                 return;
             }
-            // The clock may have gone back; the history does not.
+            // Keep times monotonic even if the clock went back.
             first_ms = ms.max(last.last_ms);
         }
         inner.notes.push_back(Note {
@@ -229,12 +230,12 @@ impl Times {
         inner.save(true);
     }
 
-    /// Whether the clock was put back, so that what was sent has times of the future. Answers so once.
+    /// Whether the clock was set back, which leaves uploaded records with future timestamps. Clears the flag.
     pub fn went_back(&self) -> bool {
         std::mem::take(&mut self.0.lock().went_back)
     }
 
-    /// The last moment of which it is known that `version` was the newest, or when it was written.
+    /// The last time at which `version` was seen as the newest, or else the time when it was written.
     pub fn last_of(&self, version: SeqNo) -> Option<u64> {
         let notes = &self.0.lock().notes;
         let at = notes.partition_point(|note| note.version < version);
@@ -245,14 +246,14 @@ impl Times {
         })
     }
 
-    /// When `version` was written; `None`: later than the last note.
+    /// The time when `version` was written, or `None` if it is newer than the last sample.
     pub fn of(&self, version: SeqNo) -> Option<u64> {
         let notes = &self.0.lock().notes;
         let at = notes.partition_point(|note| note.version < version);
         notes.get(at).map(|note| note.first_ms)
     }
 
-    /// Forgets what is older than a version that is safe.
+    /// Drops the samples before `version`, which has been uploaded.
     pub fn forget_before(&self, version: SeqNo) {
         let notes = &mut self.0.lock().notes;
         let keep = notes.partition_point(|note| note.version < version);
@@ -322,12 +323,12 @@ mod tests {
         let open = |newest| boot(newest, 500);
         let times = open(0);
         note(&times, &[(5, 1_000), (5, 9_000), (9, 9_100), (9, 20_000)]);
-        // Versions 10 and 11 were written behind the last note.
+        // Versions 10 and 11 were written after the last sample.
         let times = open(11);
         let of = |version| times.of(SeqNo(version));
         assert_eq!([of(5), of(6), of(11)], [1_000, 9_100, 20_100].map(Some));
         note(&times, &[(12, 50_000)]);
-        // Power was lost, and with it 10 to 12: they are given again.
+        // A power loss took versions 10 to 12, so they are assigned again.
         let times = boot(9, 55_000_000);
         note(&times, &[(10, 60_000)]);
         assert_eq!(open(10).of(SeqNo(10)), Some(60_000));

@@ -1,26 +1,26 @@
-//! Objects with checksums, encrypted if there is a key.
+//! Reads and writes backup objects, with checksums and optional encryption.
 //!
 //! ```text
-//! firn-backups := "FIRNBACK" | version u32, 1 | 0 u8                               | crc u32
-//!                                             | 1 u8 | salt, 16 | check of the key, 16 | crc u32
-//! object := "FIRNOBJ\0" | version u16, 1 | form u16 | salt, 16 | random, 12 | body | seal
+//! firn-backups := "FIRNBACK" | version u32, 1 | 0 u8                            | crc u32
+//!                                             | 1 u8 | salt, 16 | key check, 16 | crc u32
+//! object := "FIRNOBJ\0" | version u16, 1 | flags u16 | salt, 16 | random, 12 | body | trailer
 //!           salt, random: zeros without a key
-//!           form: bit 0: body is its length u32 and an LZ4 block; bit 1: body is encrypted
-//!           seal: a crc u32 over name, head, body; or the tag, 16
+//!           flags: bit 0: body is its length u32 and an LZ4 block; bit 1: body is encrypted
+//!           trailer: a crc u32 over name, header, body; or the authentication tag, 16
 //! ```
 //!
-//! The key is Argon2id of the user's secret with the salt. A second one for names is derived from it, so that the names
-//! of pieces tell nothing about their content to who does not have it. The cipher is XChaCha20-Poly1305; the name
-//! and the head of an object are authenticated, too. The nonce is the last 24 bytes of the head, of which 96 bits are
-//! random: safe for 2^32 objects under one key.
+//! The key is derived from the user's secret and the salt with Argon2id. Chunk names use a second key derived from it,
+//! so they reveal nothing about the content to anyone without the key. The cipher is XChaCha20-Poly1305, which also
+//! authenticates the object's name and header. The nonce is the last 24 bytes of the header. 96 of its bits are random,
+//! which is safe for 2^32 objects under one key.
 //!
 //! # The key alone is enough
 //!
-//! `firn-backups` is written once, so a lifecycle rule or a clean-up by age removes it first. It therefore holds
-//! nothing of its own: it follows from the secret and any object. If it is missing or damaged, readers derive it from
-//! an object that they can authenticate. Writers create it again if it is missing, and never replace it.
+//! `firn-backups` is written once, so a lifecycle rule or a cleanup by age removes it first. It therefore holds no
+//! unique information: it can be rebuilt from the secret and any object. If it is missing or damaged, readers derive it
+//! from an object that they can authenticate. Writers create it again if it is missing, and never replace it.
 //!
-//! Earlier releases wrote four zeros and 24 random bytes in place of the salt and the random bytes. They authenticate
+//! Earlier releases wrote four zeros and 24 random bytes instead of the salt and the random bytes. They authenticate
 //! these bytes and do not interpret them, so both forms are version 1 and every build reads both.
 //!
 //! # Claiming a destination
@@ -43,13 +43,13 @@ use crate::place::{HEADER_MAGIC, Listed, OBJECT_MAGIC as MAGIC, Place, dir, is_s
 
 pub use crate::names::PieceId;
 
-/// The object that makes a place one of backups.
+/// Name of the object that marks a destination as holding FirnDB backups.
 pub const HEADER: &str = "firn-backups";
 const HEADER_VERSION: u32 = 1;
 /// The length of [`HEADER`] with a key.
 const MAX_HEADER_BYTES: u64 = 49;
 const VERSION: u16 = 1;
-/// Bytes before the body of an object.
+/// Length of an object's header in bytes.
 pub const HEAD_BYTES: usize = 40;
 const SALT_AT: usize = 12;
 const NONCE_AT: usize = 16;
@@ -58,16 +58,16 @@ const TAG_BYTES: usize = 16;
 const CRC_BYTES: usize = 4;
 const PACKED: u16 = 1;
 const ENCRYPTED: u16 = 2;
-/// The shortest secret.
+/// Minimum length of the secret in bytes.
 pub const LEAST_SECRET: usize = 16;
-/// The largest body that a reader unpacks: a batch is at most 256 MiB.
+/// Largest body that a reader decompresses. A batch is at most 256 MiB.
 const MOST_UNPACKED: usize = 1 << 30;
 
 type Salt = [u8; 16];
 
 struct Key {
     salt: Salt,
-    /// Shows in [`HEADER`] that a secret is the right one.
+    /// Stored in [`HEADER`] to detect a wrong secret.
     check: [u8; 16],
     cipher: XChaCha20Poly1305,
     names: [u8; 32],
@@ -112,7 +112,7 @@ impl Key {
     }
 }
 
-/// A place that holds backups, with the key to them.
+/// A backup repository: a destination and its optional encryption key.
 pub struct Vault {
     place: Arc<dyn Place>,
     key: Option<Key>,
@@ -133,7 +133,7 @@ fn damaged(name: &str, what: &str) -> Error {
     Error::Damaged(format!("{name}: {what}"))
 }
 
-/// What the object [`HEADER`] has to say of the key.
+/// Parses [`HEADER`]. Returns the salt and key check if the backups are encrypted.
 fn read_header(bytes: &[u8]) -> Result<Option<([u8; 16], [u8; 16])>> {
     let wrong = || damaged(HEADER, "the checksum does not fit");
     let (content, crc) = bytes.split_last_chunk::<4>().ok_or_else(wrong)?;
@@ -175,7 +175,7 @@ fn has_header_checksum(bytes: &[u8]) -> bool {
     parts.is_some_and(|(content, crc)| mask(crc32c(content)) == u32::from_le_bytes(*crc))
 }
 
-/// The salt in the head of an encrypted object; `None` if an earlier release wrote it.
+/// The salt in an encrypted object's header, or `None` if an earlier release wrote the object.
 fn salt_of(object: &[u8]) -> Option<Salt> {
     let salt: Salt = object.get(SALT_AT..RANDOM_AT)?.try_into().ok()?;
     (salt[..NONCE_AT - SALT_AT] != [0; 4]).then_some(salt)
@@ -208,7 +208,7 @@ fn key_is_wrong(place: &dyn Place) -> Error {
     Error::Usage(format!("the key is not that of the backups in {place:?}"))
 }
 
-/// Hands a few objects of each chain to `accept`, newest chain first, until it returns true. Returns whether it did.
+/// Passes a few objects of each chain to `accept`, newest chain first, until it returns true. Returns whether it did.
 fn find_sample(
     place: &dyn Place,
     accept: &mut dyn FnMut(&str, Vec<u8>) -> Result<bool>,
@@ -237,7 +237,7 @@ fn find_sample(
     Ok(false)
 }
 
-/// The name of an object that keeps a destination from being claimed.
+/// The name of an object that prevents claiming the destination.
 fn first_foreign(place: &dyn Place) -> Result<Option<String>> {
     let mut found = None;
     place.list("", None, &mut |listed| {
@@ -251,12 +251,12 @@ fn first_foreign(place: &dyn Place) -> Result<Option<String>> {
 }
 
 impl Vault {
-    /// Opens the backups in a destination. Without `create` nothing is written. With it an empty destination is
-    /// claimed, and a lost [`HEADER`] is written again.
+    /// Opens the backups in a destination. Without `create`, nothing is written. With it, an empty destination is
+    /// claimed and a lost [`HEADER`] is written again.
     ///
     /// # Errors
-    /// There are no backups, they are of a newer build, or the secret is not theirs; the destination holds other
-    /// data or cannot be reached.
+    /// There are no backups, they are from a newer build, or the secret is wrong. The destination holds other data or
+    /// is unreachable.
     pub fn open(place: Arc<dyn Place>, secret: Option<&[u8]>, create: bool) -> Result<Self> {
         let stored = place.get(HEADER)?;
         if let Some(bytes) = stored.as_ref().filter(|bytes| has_header_checksum(bytes)) {
@@ -326,7 +326,7 @@ impl Vault {
         Ok(Self::with_key(&place, key))
     }
 
-    /// Opens backups without their [`HEADER`]. `None`: the destination has no objects of FirnDB.
+    /// Opens backups without their [`HEADER`]. Returns `None` if the destination has no FirnDB objects.
     fn from_objects(place: &Arc<dyn Place>, secret: Option<&[u8]>) -> Result<Option<Self>> {
         // One for each salt, because deriving a key is slow on purpose.
         let mut candidates: Vec<Self> = Vec::new();
@@ -359,7 +359,7 @@ impl Vault {
                     }
                 }
             };
-            // The newest object explains best.
+            // Report the error of the newest object, which is the most relevant.
             refusal.get_or_insert(error);
             Ok(false)
         })?;
@@ -382,7 +382,7 @@ impl Vault {
         self.damaged_header.as_ref().map(|(_, problem)| &**problem)
     }
 
-    /// Keeps those of `objects` whose head shows that FirnDB wrote them for this destination. Reads only the heads.
+    /// Keeps the `objects` whose header shows that FirnDB wrote them for this destination. Reads only the headers.
     ///
     /// # Errors
     /// The destination cannot be reached.
@@ -412,7 +412,7 @@ impl Vault {
         }
     }
 
-    /// Where it is.
+    /// The underlying destination.
     pub fn place(&self) -> &dyn Place {
         &*self.place
     }
@@ -421,7 +421,7 @@ impl Vault {
     /// unmounted since. Writes [`HEADER`] again if only that object is gone.
     ///
     /// # Errors
-    /// It is another destination, or cannot be reached.
+    /// The destination has changed or is unreachable.
     pub fn check(&self) -> Result<()> {
         let mut stored = self.place.get(HEADER)?;
         let mut is_authentic = |name: &str, object| Ok(self.unseal(name, object).is_ok());
@@ -440,7 +440,7 @@ impl Vault {
         Err(Error::Place(detail))
     }
 
-    /// The name of a piece with this content.
+    /// Computes the ID of a chunk from its content.
     pub fn piece(&self, content: &[u8]) -> PieceId {
         PieceId(match &self.key {
             Some(key) => hmac(&key.names, content),
@@ -448,7 +448,7 @@ impl Vault {
         })
     }
 
-    /// The bytes of an object whose body stands behind [`HEAD_BYTES`] bytes.
+    /// Fills in the header, then appends a checksum or encrypts the body. The body starts at offset [`HEAD_BYTES`].
     fn seal(&self, name: &str, mut object: Vec<u8>, form: u16) -> Result<Vec<u8>> {
         let form = form | if self.key.is_some() { ENCRYPTED } else { 0 };
         object[..HEAD_BYTES].fill(0);
@@ -477,7 +477,7 @@ impl Vault {
         Ok(object)
     }
 
-    /// The body of an object.
+    /// Verifies, decrypts and decompresses an object. Returns its body.
     fn unseal(&self, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
         let wrong = |what: &str| damaged(name, what);
         if object.len() < HEAD_BYTES + CRC_BYTES || !object.starts_with(MAGIC) {
@@ -541,10 +541,10 @@ impl Vault {
         self.seal(name, object, PACKED)
     }
 
-    /// Writes an object in place of the one that has the name. Returns its bytes.
+    /// Compresses and writes an object, replacing any with the same name. Returns the stored size in bytes.
     ///
     /// # Errors
-    /// The place.
+    /// The destination failed.
     pub fn put(&self, name: &str, body: &[u8]) -> Result<u64> {
         let object = self.packed(name, body)?;
         let len = object.len() as u64;
@@ -552,20 +552,21 @@ impl Vault {
         Ok(len)
     }
 
-    /// Writes an object unless one has the name. Returns its bytes if it wrote.
+    /// Compresses and writes an object unless the name is taken. Returns the stored size in bytes if it wrote.
     ///
     /// # Errors
-    /// The place.
+    /// The destination failed.
     pub fn create(&self, name: &str, body: &[u8]) -> Result<Option<u64>> {
         let object = self.packed(name, body)?;
         let len = object.len() as u64;
         Ok(self.place.create(name, object)?.then_some(len))
     }
 
-    /// Writes an object whose body, which does not get smaller, stands behind [`HEAD_BYTES`] bytes.
+    /// Writes an object without compression. The body starts at offset [`HEAD_BYTES`]. Returns the stored size in
+    /// bytes.
     ///
     /// # Errors
-    /// The place.
+    /// The destination failed.
     pub fn put_raw(&self, name: &str, object: Vec<u8>) -> Result<u64> {
         let object = self.seal(name, object, 0)?;
         let len = object.len() as u64;
@@ -573,19 +574,19 @@ impl Vault {
         Ok(len)
     }
 
-    /// The body of an object; `None`: there is none.
+    /// Reads the body of an object. Returns `None` if the object does not exist.
     ///
     /// # Errors
-    /// It is damaged; the place.
+    /// The object is damaged, or the destination failed.
     pub fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let object = self.place.get(name)?;
         object.map(|object| self.unseal(name, object)).transpose()
     }
 
-    /// The body of an object that must be there.
+    /// Reads the body of an object that must exist.
     ///
     /// # Errors
-    /// As [`get`](Self::get), or it is missing.
+    /// As [`get`](Self::get), or the object is missing.
     pub fn need(&self, name: &str) -> Result<Vec<u8>> {
         self.get(name)?
             .ok_or_else(|| damaged(name, "it is missing"))

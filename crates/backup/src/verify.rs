@@ -1,4 +1,4 @@
-//! Reads every object that a restore may need.
+//! Verifies backups by reading every object that a restore may need.
 
 use std::collections::HashSet;
 
@@ -11,22 +11,22 @@ use crate::pace::Pace;
 use crate::send::Progress;
 use crate::vault::{PieceId, Vault};
 
-/// What was read, and what is wrong with it.
+/// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Bases.
+    /// Number of bases.
     pub bases: u64,
-    /// Pieces of files.
+    /// Number of chunks.
     pub pieces: u64,
-    /// Objects of the log.
+    /// Number of log segments.
     pub logs: u64,
-    /// Bytes of files and log.
+    /// Bytes of chunks and log segments.
     pub bytes: u64,
-    /// A sentence for each problem.
+    /// One message per problem.
     pub problems: Vec<String>,
 }
 
-/// Damage goes into the report; what passes ends the check.
+/// Adds damage to the report. Any other error aborts the verification.
 fn judge<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(Error::Damaged(what)) => {
@@ -37,10 +37,10 @@ fn judge<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Reads all backups.
+/// Verifies all backups.
 ///
 /// # Errors
-/// The place; it was told to stop.
+/// The destination failed, or the verification was cancelled.
 pub fn verify(vault: &Vault, pace: &Pace, tell: &dyn Fn(Progress)) -> Result<Report> {
     let mut all = Check {
         vault,
@@ -60,7 +60,7 @@ pub fn verify(vault: &Vault, pace: &Pace, tell: &dyn Fn(Progress)) -> Result<Rep
             if all.report.problems.len() == report.problems.len() {
                 break;
             }
-            // Somebody may have removed old backups meanwhile.
+            // A concurrent prune may have caused the problems. Check again if the bases have changed.
             let now = catalog::bases(vault, &chain.name)?;
             if now == chain.bases {
                 break;
@@ -141,7 +141,7 @@ impl Check<'_> {
                     listed.name, last.0, begin.0
                 ));
             }
-            // Behind a damaged one nothing is known.
+            // Gaps cannot be detected right after a damaged segment.
             last = found.map(|(_, end)| last.map_or(end, |last| last.max(end)));
         }
         Ok(())

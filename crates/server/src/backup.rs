@@ -1,7 +1,7 @@
-//! Sends the store to where its backups are, while the server runs: [`firn_backup::sender`] says what is sent.
+//! Runs continuous backups in the server. [`firn_backup::sender`] decides what to upload.
 //!
-//! The log is sent by a blocking thread of the runtime, every second or more often. Files are sent by a thread of a
-//! lower priority. Whatever fails is tried again, and logged when it begins to fail and when it works again.
+//! A blocking pool thread checks the log at least once per second. A low-priority thread uploads bases. Failures are
+//! retried with backoff. The first failure and the recovery are logged.
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -30,20 +30,20 @@ use crate::credentials;
 use crate::drain::{Phase, reached};
 use crate::rehearsal::rehearse;
 
-/// The longest pause between two looks at the log.
+/// Longest interval between checks for log records or a base to upload.
 const LOOK: Duration = Duration::from_secs(1);
-/// How much later than the settings say is not late yet.
+/// Grace period before a backup is reported as overdue.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// After a failure, at first and at most.
+/// Initial and maximum backoff after a failure.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The longest for the log: a new leader waits for the others no longer than [`HANDOVER`].
+/// Maximum backoff for the log. It is short because a new leader waits only [`HANDOVER`] for the other nodes.
 const LOG_PAUSE: Duration = Duration::from_secs(4);
 
 struct Served {
     core: Core,
     cluster: Option<Arc<Cluster>>,
     clock: Arc<dyn Clock>,
-    /// The term of the leader that is known, and since when.
+    /// The current Raft term, and the monotonic time when this node first saw it.
     led: Mutex<(u64, Duration)>,
 }
 
@@ -86,27 +86,27 @@ impl Store for Served {
     }
 }
 
-/// How it stands.
+/// Backup status, for metrics and the console.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// Whether this server sends.
+    /// Whether this server uploads the backups.
     pub sends: bool,
-    /// How old the oldest write is that was not sent.
+    /// Age of the oldest write that has not been uploaded.
     pub lag: Duration,
-    /// How old the newest base is.
+    /// Age of the newest base.
     pub age: Option<Duration>,
-    /// Bytes that were sent.
+    /// Bytes uploaded.
     pub sent_bytes: u64,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     pub failures: u64,
-    /// Whether something is missing for much longer than the settings allow.
+    /// Whether the lag or the base's age far exceeds its setting.
     pub is_late: bool,
-    /// Whether the last rehearsal of a restore failed.
+    /// Whether the last test restore failed.
     pub rehearsal_failed: bool,
 }
 
 impl Status {
-    /// As the console gets it.
+    /// Converts the status for the console.
     pub(crate) fn body(&self) -> BackupBody {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         BackupBody {
@@ -118,16 +118,16 @@ impl Status {
     }
 }
 
-/// See the module's page.
+/// The server's background tasks for backups and test restores.
 #[derive(Debug)]
 pub struct Backups {
     env: Env,
     config: Config,
     sender: Sender,
     stopped: Arc<AtomicBool>,
-    /// One thread sends files, at a low priority.
+    /// Runs base uploads and test restores at low priority.
     threads: ThreadPool,
-    /// When the server began, by the monotonic clock.
+    /// Monotonic time of the server's start.
     begun: Duration,
     core: Core,
     rehearsal_failed: AtomicBool,
@@ -135,10 +135,10 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// What the settings ask for, if they do.
+    /// Sets up backups. Returns `None` if `backup.to` is not set.
     ///
     /// # Errors
-    /// A setting is wrong, and why.
+    /// A backup setting is invalid.
     pub(crate) fn new(
         env: &Env,
         config: &Config,
@@ -147,7 +147,7 @@ impl Backups {
     ) -> Result<Option<Arc<Self>>, ConfigError> {
         let times = config.data_dir.join("TIMES");
         let Some(to) = config.backup.to.clone() else {
-            // What is written from now on has other times.
+            // New writes will not be sampled, so the recorded times become stale.
             firn_backup::times::remove(&*env.fs, &times);
             return Ok(None);
         };
@@ -156,7 +156,7 @@ impl Backups {
             detail: error.to_string(),
         };
         let secret = credentials::backup_key(config)?;
-        // What is no text is no credential.
+        // Skip variables that are not UTF-8: they cannot be credentials.
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             let text = |part: OsString| part.into_string().ok();
             Some((text(name)?, text(value)?))
@@ -211,11 +211,11 @@ impl Backups {
         })))
     }
 
-    /// How it stands.
+    /// The current backup status.
     pub fn status(&self) -> Status {
         let (sent, now_ms) = (self.sender.status(), self.core.time_ms());
         let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
-        // Nothing is known before the place was reached.
+        // Until the lag is known, report the uptime instead.
         let up = self.env.clock.monotonic().saturating_sub(self.begun);
         let lag = match sent.safe_ms {
             0 => up,
@@ -236,7 +236,7 @@ impl Backups {
         }
     }
 
-    /// Begins to send, until the server drains.
+    /// Starts the background tasks, which run until the server shuts down.
     pub(crate) fn begin(self: &Arc<Self>, phase: &watch::Receiver<Phase>) {
         tokio::spawn(Arc::clone(self).note_times(phase.clone()));
         tokio::spawn(Arc::clone(self).send_log(phase.clone()));
@@ -310,7 +310,7 @@ impl Backups {
         }
     }
 
-    /// Restores the newest backup and checks it, if it is time for that.
+    /// Runs a test restore of the newest backup if one is due.
     fn rehearse(&self) -> Result<(), Error> {
         let every = self.config.backup.rehearse;
         let now = self.env.clock.monotonic();
@@ -349,7 +349,7 @@ impl Backups {
         rehearse(&self.env, &dir, (&vault, chain.as_deref()), &pace)
     }
 
-    /// Sends what is left of the log, if that does not take longer than `most`.
+    /// Uploads the rest of the log at shutdown, waiting at most `timeout`.
     pub(crate) async fn finish(self: Arc<Self>, most: Duration) {
         let last = tokio::task::spawn_blocking(move || {
             self.sender.note_time();
@@ -365,7 +365,7 @@ impl Backups {
     }
 }
 
-/// Says once that something fails, and once that it works again.
+/// Exponential backoff that logs the first failure and the recovery.
 struct Trouble {
     what: &'static str,
     pause: Option<Duration>,

@@ -1,4 +1,4 @@
-//! Restores the newest backup beside the data, checks it and removes it: a backup that cannot be restored is none.
+//! Test restores: restores the newest backup next to the data, verifies it and removes it.
 
 use std::path::Path;
 
@@ -11,17 +11,17 @@ use firn_engine::{Options, verify_dir};
 use firn_io::Env;
 use firn_io::fs::scratch::ScratchDir;
 
-/// Memory of the store that is made for it.
+/// Memory budget of the temporary store.
 const MEMORY_BYTES: usize = 32 << 20;
 
 fn disk(error: firn_io::error::Error) -> Error {
     Error::Engine(error.into())
 }
 
-/// Restores and checks the newest backup in a scratch directory named `name`. Returns what was restored.
+/// Restores and verifies the newest backup in a scratch directory named `name`. Returns its time and version as text.
 ///
 /// # Errors
-/// It cannot be restored, or there is no room for it.
+/// The restore or verification failed, or the disk has too little space.
 pub(crate) fn rehearse(
     env: &Env,
     name: &Path,
@@ -33,7 +33,7 @@ pub(crate) fn rehearse(
     let dir = &scratch.path();
     let restored = check_room(env, dir, vault, &bases)
         .and_then(|()| restore_in(env, dir, (vault, &bases), pace));
-    // Whatever became of it, its space is needed.
+    // Free the space whether or not the restore succeeded.
     scratch.remove().map_err(disk)?;
     restored
 }
@@ -43,7 +43,7 @@ fn check_room(env: &Env, dir: &Path, vault: &Vault, bases: &[BaseName]) -> Resul
         return Ok(());
     };
     let list = Base::decode(&vault.need(&base.object())?);
-    // The changes behind it need room, too.
+    // Allow a quarter more for the replayed log.
     let needed = list.map_or(0, |list| list.bytes() + list.bytes() / 4);
     let room = env.fs.space(dir).map_err(disk)?.available;
     if needed > room {

@@ -19,7 +19,7 @@ use crate::place::{HEADER_MAGIC, Listed, OBJECT_MAGIC, Place, is_system_entry};
 const TMP: &str = "tmp";
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// See the module's page.
+/// A backup destination in a directory.
 pub struct Directory {
     env: Env,
     root: PathBuf,
@@ -37,7 +37,7 @@ fn failed(error: impl fmt::Display) -> Error {
     Error::Place(error.to_string())
 }
 
-/// Whether an error is that there is nothing of this name.
+/// Whether an error means that the file does not exist.
 fn is_missing(error: &firn_io::error::Error) -> bool {
     error.is_not_found()
 }
@@ -56,7 +56,7 @@ fn temporary_name(number: u64) -> String {
 }
 
 impl Directory {
-    /// The directory, which need not exist.
+    /// Opens the destination at `root`, which need not exist.
     pub fn at(env: &Env, root: &Path) -> Arc<dyn Place> {
         Arc::new(Self {
             env: env.clone(),
@@ -96,7 +96,7 @@ impl Directory {
         found.map_or_else(|| self.env.clock.unix_ms(), |ns| ns / 1_000_000)
     }
 
-    /// Writes the bytes under a name that nobody else has.
+    /// Writes `bytes` to a new temporary file, syncs it and returns its path.
     fn write_aside(&self, bytes: &[u8]) -> Result<PathBuf> {
         let tmp = self.root.join(TMP);
         self.fs().create_dir_all(&tmp).map_err(failed)?;
@@ -108,7 +108,7 @@ impl Directory {
             // The store may be on the same disk.
             file.write_gently(bytes, 0)?;
             file.sync_data()?;
-            // Nobody reads it soon, and it would push out what clients read.
+            // The file will not be read soon, and would evict pages that clients read.
             file.advise(0, 0, Advice::DontNeed);
             Ok(())
         };
@@ -119,7 +119,7 @@ impl Directory {
         Ok(path)
     }
 
-    /// The path of an object, whose folder is there.
+    /// Returns the path of an object, and creates its parent directory.
     fn target(&self, name: &str) -> Result<PathBuf> {
         let path = self.root.join(name);
         if let Some(parent) = parent_of(&path)
@@ -137,7 +137,7 @@ impl Directory {
         }
     }
 
-    /// The entries of a folder; none if it is not there.
+    /// The entries of a folder. Empty if the folder does not exist.
     fn entries(&self, folder: &str) -> Result<Vec<DirEntry>> {
         match self.fs().list(&self.root.join(folder)) {
             Err(error) if is_missing(&error) => Ok(Vec::new()),
@@ -170,7 +170,7 @@ impl Place for Directory {
                 self.fs().remove_file(&aside).map_err(failed)?;
                 false
             }
-            // A file system without links: two who write at the same moment are not told apart.
+            // The file system has no hard links, so a concurrent writer of the same name goes undetected.
             Err(_) => {
                 self.fs().rename(&aside, &path).map_err(failed)?;
                 true
@@ -210,14 +210,14 @@ impl Place for Directory {
         after: Option<&str>,
         each: &mut dyn FnMut(Listed) -> Result<bool>,
     ) -> Result<()> {
-        // Folders that are left to be looked into, the next one last.
+        // Stack of entries still to visit.
         let mut left = vec![(folder.to_owned(), true, 0)];
         while let Some((name, is_dir, len)) = left.pop() {
             if is_dir {
                 let entries = self.entries(&name)?.into_iter().rev();
                 left.extend(entries.filter_map(|entry| {
                     let inner = match name.is_empty() {
-                        // Often only root may look into them.
+                        // These are often readable only by root.
                         true if is_system_entry(&entry.name) => return None,
                         true => entry.name,
                         false => format!("{name}/{}", entry.name),
@@ -254,7 +254,7 @@ impl Place for Directory {
                 Err(error) if is_missing(&error) => {}
                 removed => removed.map_err(failed)?,
             }
-            // Folders go with the last object in them; the root stays.
+            // Remove folders that became empty, except the root.
             let mut above = parent_of(&path);
             while let Some(folder) = above.filter(|folder| *folder != self.root) {
                 if self.fs().remove_dir(folder).is_err() {

@@ -1,7 +1,7 @@
-//! Where backups are: a directory, or a store of objects behind a network.
+//! Backup destinations: a directory or an object store.
 //!
-//! All calls block until they are done. What a call wrote is durable when it returns. A name has parts of letters,
-//! digits, `-`, `_` and `.`, separated by `/`.
+//! All calls block until they complete, and writes are durable when the call returns. An object name consists of parts
+//! separated by `/`. Each part has letters, digits, `-`, `_` and `.`.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -19,10 +19,11 @@ pub(crate) const HEADER_MAGIC: &[u8; 8] = b"FIRNBACK";
 /// First bytes of every other object.
 pub(crate) const OBJECT_MAGIC: &[u8; 8] = b"FIRNOBJ\0";
 
-/// Opens a directory, or a store of objects as `s3://bucket/path`. `variables` give the credentials for it.
+/// Opens a directory, or an object store such as `s3://bucket/path`. `variables` are the environment variables that
+/// supply its credentials.
 ///
 /// # Errors
-/// The address makes no sense, or there are no credentials.
+/// The address is invalid, or credentials are missing.
 pub fn open(env: &Env, place: &str, variables: &[(String, String)]) -> Result<Arc<dyn Place>> {
     match place.contains("://") {
         true => cloud::open(place, variables),
@@ -36,32 +37,32 @@ pub fn is_system_entry(name: &str) -> bool {
     name.starts_with('.') || name.split('/').next() == Some("lost+found")
 }
 
-/// An object, as a list has it.
+/// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Its whole name.
+    /// Full object name.
     pub name: String,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
-    /// When it was written, in Unix milliseconds, by the clock of the place.
+    /// Modification time in Unix milliseconds, by the destination's clock.
     pub modified_ms: u64,
 }
 
-/// See the module's page.
+/// Storage for backup objects.
 pub trait Place: Send + Sync + Debug {
-    /// Writes an object, in place of one that has the name. Nobody ever reads a part of it.
+    /// Writes an object atomically, replacing any object with the same name.
     ///
     /// # Errors
-    /// The place cannot be reached, or refuses, after some attempts.
+    /// The destination is unreachable or rejects the request, after any retries.
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()>;
 
-    /// Writes an object unless one has the name, which is then left as it is; returns whether it wrote.
+    /// Writes an object unless the name is taken. Returns whether it wrote the object.
     ///
     /// # Errors
     /// As [`put`](Self::put).
     fn create(&self, name: &str, bytes: Vec<u8>) -> Result<bool>;
 
-    /// Reads an object; `None`: there is none of this name.
+    /// Reads an object. Returns `None` if it does not exist.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -74,12 +75,12 @@ pub trait Place: Send + Sync + Debug {
     /// As [`put`](Self::put).
     fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>>;
 
-    /// The objects whose names begin with `folder` and a slash, at any depth, in the order of their names; with `after`
-    /// only those behind that name. Hands them over one by one, so that a long list needs no memory; `false` ends it.
-    /// An empty `folder` lists the whole destination, possibly without the entries that [`is_system_entry`] names.
+    /// Calls `each` for the objects below `folder`, at any depth and in name order, until it returns `false`. With
+    /// `after`, lists only names greater than that one. Results are streamed, so a long listing needs little memory. An
+    /// empty `folder` lists the whole destination, possibly without the entries that [`is_system_entry`] matches.
     ///
     /// # Errors
-    /// As [`put`](Self::put), and what `each` returns.
+    /// As [`put`](Self::put), and any error from `each`.
     fn list(
         &self,
         folder: &str,
@@ -87,13 +88,13 @@ pub trait Place: Send + Sync + Debug {
         each: &mut dyn FnMut(Listed) -> Result<bool>,
     ) -> Result<()>;
 
-    /// The names of the folders right below `folder`, whole, in their order.
+    /// Lists the full names of the folders directly below `folder`, in name order.
     ///
     /// # Errors
     /// As [`put`](Self::put).
     fn folders(&self, folder: &str) -> Result<Vec<String>>;
 
-    /// Removes objects. It is no error if one is not there.
+    /// Removes objects. A missing object is not an error.
     ///
     /// # Errors
     /// As [`put`](Self::put).

@@ -1,4 +1,4 @@
-//! The log while the leader changes, and where one chain ends and the next begins.
+//! Log uploads during leader changes, and the boundary between two chains.
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,7 @@ fn backed_up() -> World {
     world
 }
 
-/// A node whose own log begins far behind the end of the one in the place.
+/// A node whose own log starts long after the end of the uploaded log.
 fn lacking() -> World {
     let world = backed_up();
     *world.store.duty.lock() = Duty::Rests;
@@ -30,14 +30,14 @@ fn lacking() -> World {
     world
 }
 
-/// Sends with this duty. Returns how many chains there are then.
+/// Uploads the log with this duty. Returns the resulting number of chains.
 fn chains_after(world: &World, duty: Duty) -> usize {
     *world.store.duty.lock() = duty;
     world.sender.send_log(true).unwrap();
     catalog::chains(&world.vault(None)).unwrap().len()
 }
 
-/// The place cannot be reached for longer than a leader is new.
+/// Makes the destination unreachable for longer than the handover period.
 fn outage(world: &World, duty: Duty) {
     *world.store.duty.lock() = duty;
     world.place.failures.store(100, Ordering::Relaxed);
@@ -101,7 +101,7 @@ fn a_late_helper_leaves_a_chain_that_was_given_up() {
         world.at(&world.vault(None), world.now_ms()).unwrap().0,
         then
     );
-    // The leader that began the other one has sent nothing, so the next one waits for nobody.
+    // The leader that started the other chain uploaded nothing, so the next leader does not wait.
     assert_eq!(chains_after(&world, NEW_LEADER), 2);
 }
 
@@ -119,7 +119,7 @@ fn the_log_is_there_before_the_base_that_follows_it() {
 #[test]
 fn a_moment_before_the_first_base_of_a_new_chain_is_not_taken_from_the_old_one() {
     let world = backed_up();
-    // The store forgets its chain when all of its log is sent: the next one begins without a gap.
+    // The store forgets its chain after its whole log is uploaded, so the next chain starts without a gap.
     world.store.set_note(b"").unwrap();
     world.sender.send_log(true).unwrap();
     chains_after(&world, Duty::Rests);

@@ -1,4 +1,4 @@
-//! Backups as a server makes them, on disks in memory, with a place that fails and a server that is killed.
+//! Continuous backups on in-memory disks, with destination failures and server crashes.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 mod handover;

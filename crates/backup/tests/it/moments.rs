@@ -1,4 +1,4 @@
-//! Any moment can be restored, whatever happened to the server and the place.
+//! Any point in time can be restored, despite server crashes and destination failures.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::world::{SECRET, State, World, state, version};
 
 const SPACES: [&str; 4] = ["default", "shop", "logs", "\u{1}rows/2"];
 
-/// A batch, or a change of namespaces.
+/// Writes a random batch, or creates or drops a namespace.
 fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
     match rng.below(40) {
         0 => {
@@ -63,7 +63,7 @@ fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
     db.write(batch, &options).unwrap();
 }
 
-/// Returns how many moments there were, and how many of them are behind the first base.
+/// Returns the number of recorded states, and how many were restored. The others precede the first base.
 fn check(seed: u64) -> (usize, usize) {
     let secret = seed.is_multiple_of(2).then_some(SECRET);
     let mut world = World::new(seed, secret);
@@ -81,7 +81,7 @@ fn check(seed: u64) -> (usize, usize) {
             .clock
             .advance(Duration::from_millis(rng.between(1, 400)));
         if rng.below(4) == 0 {
-            // Errors pass: the next call goes on.
+            // Failures are temporary: the next call resumes.
             let _ = world.sender.send_log(false);
         }
         if rng.below(60) == 0 {
@@ -96,7 +96,7 @@ fn check(seed: u64) -> (usize, usize) {
             };
             world.clock.advance(Duration::from_millis(150));
             if mode == CrashMode::DropUnsynced {
-                // What a power cut took had never been safe, nor are the times of what it left.
+                // A power loss may take the writes that were not backed up, or their timestamps.
                 let safe_ms = world.sender.status().safe_ms;
                 moments.retain(|moment| moment.0 < safe_ms);
                 // Machines take longer to start than processes.
@@ -117,14 +117,14 @@ fn check(seed: u64) -> (usize, usize) {
     let mut restored = 0;
     for (at_ms, version, state) in &moments {
         let (found, moment) = match world.at(&vault, *at_ms) {
-            // It was before the first base.
+            // This state precedes the first base.
             Err(Error::Usage(why)) if why.contains("no backup is that old") => continue,
             done => done.unwrap(),
         };
         restored += 1;
         let what = format!("seed {seed}, version {}, {moment:?}", version.0);
         for (key, entry) in state {
-            // An empty namespace comes with the next object of the log.
+            // An empty namespace is recorded only with the next log segment.
             if key.1.is_empty() && !found.contains_key(key) {
                 continue;
             }
@@ -133,7 +133,7 @@ fn check(seed: u64) -> (usize, usize) {
         let more = found.keys().find(|key| !state.contains_key(key));
         assert_eq!(more, None, "{what}");
     }
-    // And the last one.
+    // Restore the latest state too.
     let base = firn_backup::catalog::choose(&vault, None, None).unwrap();
     let (found, moment) = world.restored(&vault, &base, None).unwrap();
     assert_eq!(moment.version, version(&world.db()));

@@ -111,7 +111,7 @@ fn prune_removes_leftovers_and_no_lookalikes() {
         put(&world, "a");
         send(&world);
         let vault = world.vault(secret);
-        // Leftovers of crashes: a piece that no list names, and the log of a chain whose lists are gone.
+        // Leftovers of crashes: an unreferenced chunk, and the log of a chain whose file lists are gone.
         let orphan = names::piece(vault.piece(b"orphan"));
         let old_log = names::log(&names::chain(1, 1), SeqNo(1));
         for name in [&orphan, &old_log] {
@@ -130,7 +130,7 @@ fn prune_removes_leftovers_and_no_lookalikes() {
                 FOREIGN.to_vec(),
             ),
             (foreign_base.object(), FOREIGN.to_vec()),
-            // FirnDB's head, but the checksum or tag is that of another name.
+            // FirnDB's header, but the checksum or tag belongs to another name.
             (
                 names::log(&foreign_base.chain, SeqNo(1)),
                 world.place.get(&old_log).unwrap().unwrap(),

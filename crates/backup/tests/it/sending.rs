@@ -1,4 +1,4 @@
-//! Which pieces of files a backup sends.
+//! Which chunks a backup uploads.
 
 use std::cell::Cell;
 
@@ -13,7 +13,7 @@ use crate::world::{World, env, pace};
 
 const FILE_BYTES: usize = 10_000;
 
-/// Five files, each filled with its number, which is also its time.
+/// Five files, each filled with its number, which is also its modification time.
 struct Five {
     unreadable: Option<u64>,
 }
@@ -37,7 +37,7 @@ impl Files for Five {
     }
 }
 
-/// Backs them up as `firn backup` does, in a new chain. Returns how many were sent.
+/// Backs up the five files in a new chain, as `firn backup` does. Returns how many were uploaded.
 fn back_up(world: &World, vault: &Vault, unreadable: Option<u64>) -> Result<u64> {
     world.clock.advance(std::time::Duration::from_secs(1));
     let name = BaseName {
@@ -73,7 +73,7 @@ fn a_piece_that_the_place_lost_is_sent_again() {
     let check = || verify(&vault, &pace(&world.clock), &|_| {}).unwrap();
     assert!(!check().problems.is_empty());
     assert_eq!(back_up(&world, &vault, None).unwrap(), 1);
-    // The older backups are whole again, too.
+    // The upload repairs the older backups too.
     assert_eq!(check().problems, Vec::<String>::new());
 }
 
@@ -90,7 +90,7 @@ fn a_foreign_object_with_the_name_of_a_piece_is_not_replaced() {
     let error = back_up(&world, &vault, None).unwrap_err().to_string();
     assert!(error.contains(&name), "{error}");
     assert_eq!(vault.place().get(&name).unwrap(), Some(content));
-    // A piece that an interrupted backup left is replaced.
+    // A chunk left by an interrupted backup is replaced.
     vault.put(&name, b"").unwrap();
     assert_eq!(back_up(&world, &vault, None).unwrap(), 3);
 }

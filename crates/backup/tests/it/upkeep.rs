@@ -1,4 +1,4 @@
-//! Old backups go, damage is found, keys are asked for, chains end where they must.
+//! Retention, verification, encryption, and the conditions that start a new chain.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -22,10 +22,10 @@ pub(crate) fn put(world: &World, key: &str) {
     world.clock.advance(Duration::from_secs(1));
 }
 
-/// The log, and then the files.
+/// Uploads the log, then a base.
 pub(crate) fn send(world: &World) {
     world.sender.send_log(true).unwrap();
-    // As the server does all the time.
+    // A real server samples the time continuously.
     world.sender.note_time();
     world.sender.send_base(true).unwrap();
 }
@@ -91,7 +91,7 @@ fn old_backups_go_and_the_oldest_moment_that_is_kept_stays() {
         error.contains("no backup is that old: the first one is of 2027-"),
         "{error}"
     );
-    // The server goes on with the same chain.
+    // The server continues the same chain.
     put(&world, "last");
     world.sender.send_log(true).unwrap();
     assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
@@ -131,7 +131,7 @@ fn damage_is_found_and_never_restored() {
     let behind: Vec<_> = behind.into_iter().map(|listed| listed.name).collect();
     for folder in ["data", "chains"] {
         for name in names(&vault, folder) {
-            // What is older than the first base shows only whose chain it is.
+            // Segments older than the first base serve only to identify the chain's owner.
             if name.contains("/log/") && !behind.contains(&name) {
                 continue;
             }
@@ -189,7 +189,7 @@ fn backups_are_read_only_with_their_key() {
             .contains("is not that of")
     );
     assert!(open(Some(b"short")).unwrap_err().contains("needs 16"));
-    // Nothing of the content can be seen.
+    // No plaintext is visible.
     let vault = world.vault(Some(SECRET));
     for name in names(&vault, "data")
         .into_iter()
@@ -219,7 +219,7 @@ fn another_store_begins_a_chain_of_its_own() {
     put(&world, "d");
     world.sender.send_log(true).unwrap();
     let vault = world.vault(None);
-    // One with as many writes, other ones.
+    // A second store with a similar number of writes but different data.
     let other = World::on(
         firn_io::fs::mem::MemFs::new(),
         world.vault_disk.clone(),
@@ -233,7 +233,7 @@ fn another_store_begins_a_chain_of_its_own() {
     other.sender.send_log(true).unwrap();
     other.sender.send_base(true).unwrap();
     assert_eq!(catalog::chains(&vault).unwrap().len(), 2);
-    // While the first one goes on, nobody can know whose moment is meant.
+    // While both stores keep writing, a restore time is ambiguous.
     world.clock.advance(HOUR);
     for (one, key) in [(&world, "e"), (&other, "u")] {
         put(one, key);
@@ -266,7 +266,7 @@ fn a_restarted_server_goes_on_with_its_chain() {
     }
     let vault = world.vault(None);
     assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
-    // One that does not lead sends nothing, and a new leader goes on.
+    // A follower uploads nothing, and a new leader resumes the chain.
     *world.store.duty.lock() = Duty::Rests;
     put(&world, "e");
     let logs = names(&vault, "chains").len();
@@ -311,7 +311,7 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
     assert_eq!(write(4_000), (true, 2), "it was too long");
 }
 
-/// A store that was restored to before a mistake, and then wrote as much as the old one, and the same at last.
+/// A store is restored to before a mistake, then makes as many writes as the original, ending with the same one.
 #[test]
 fn a_restored_store_does_not_go_on_with_the_old_log() {
     let world = World::new(9, None);

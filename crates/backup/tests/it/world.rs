@@ -28,15 +28,15 @@ pub(crate) const START_MS: u64 = 1_800_000_000_000;
 const NOTES: &str = "\u{1}notes";
 pub(crate) const SECRET: &[u8] = b"a secret of a test, long enough";
 
-/// A place that fails now and then, before or after it did what it was asked.
+/// A destination that fails randomly, before or after it executes a call.
 #[derive(Debug)]
 pub(crate) struct Flaky {
     inner: Arc<dyn Place>,
     rng: Mutex<Rng>,
-    /// A disk in memory does not know when a file was written.
+    /// Supplies modification times, which the in-memory disk lacks.
     clock: Arc<ManualClock>,
     written: Mutex<BTreeMap<String, u64>>,
-    /// Of a hundred calls.
+    /// Percentage of calls that fail.
     pub(crate) failures: AtomicU64,
 }
 
@@ -177,13 +177,13 @@ pub(crate) fn pace(clock: &Arc<ManualClock>) -> Pace {
     Pace::new(Arc::clone(clock) as _, 0, Arc::default())
 }
 
-/// Everything in a database: namespace and key, then the value, whether it is typed, and for how long it lives.
+/// The contents of a database: (namespace, key) to (value, whether it is typed, remaining TTL).
 pub(crate) type State = BTreeMap<(String, Vec<u8>), (Vec<u8>, bool, Option<u64>)>;
 
 pub(crate) fn state(db: &Db, now_ms: u64) -> State {
     let mut state = State::new();
     for space in db.namespaces().iter().filter(|space| space.name() != NOTES) {
-        // An empty namespace is there, too.
+        // Record empty namespaces too.
         state.insert((space.name().into(), Vec::new()), Default::default());
         let mut scan = db.scan(space, ScanOptions::all()).unwrap();
         while scan.next().unwrap() {
@@ -206,7 +206,7 @@ impl World {
         )
     }
 
-    /// A store that begins with what is on this disk.
+    /// Opens a store on the existing contents of `disk`.
     pub(crate) fn on(
         disk: MemFs,
         vault_disk: MemFs,
@@ -260,11 +260,11 @@ impl World {
         self.clock.unix_ms()
     }
 
-    /// The process or the machine ends here, and the server starts again.
+    /// Simulates a process kill or power loss, and restarts the server.
     pub(crate) fn crash(self, mode: CrashMode, secret: Option<&'static [u8]>) -> Self {
         let disk = self.disk.crash(self.seed, mode);
         let (vault_disk, clock) = (self.vault_disk.clone(), Arc::clone(&self.clock));
-        // It goes on for a moment, where nobody sees it.
+        // The old instance closes on the old disk, which the new one does not see.
         drop(self.db().close());
         Self::on(disk, vault_disk, clock, self.seed + 1, secret)
     }
@@ -274,7 +274,7 @@ impl World {
         Vault::open(Arc::clone(&self.place) as _, secret, false).unwrap()
     }
 
-    /// Restores a moment into a new disk.
+    /// Restores a point in time onto a new disk.
     fn restore(
         &self,
         vault: &Vault,
@@ -294,7 +294,7 @@ impl World {
         Ok((disk, done))
     }
 
-    /// The disk of a server that begins with a moment.
+    /// Restores a point in time and returns the disk, for starting a server on it.
     pub(crate) fn restored_disk(
         &self,
         vault: &Vault,
@@ -304,7 +304,7 @@ impl World {
         Ok(self.restore(vault, bases, at_ms)?.0)
     }
 
-    /// What is in a restored store.
+    /// Restores a point in time and returns the store's contents.
     pub(crate) fn restored(
         &self,
         vault: &Vault,
@@ -320,7 +320,7 @@ impl World {
         Ok((found, done))
     }
 
-    /// The same from the base that suits the moment.
+    /// Returns the restored contents at `at_ms`, choosing the bases automatically.
     pub(crate) fn at(&self, vault: &Vault, at_ms: u64) -> Result<(State, Moment)> {
         let bases = catalog::choose(vault, Some(at_ms), None)?;
         self.restored(vault, &bases, Some(at_ms))

@@ -1,4 +1,4 @@
-//! Settings of backups.
+//! Backup settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 /// See [`SETTINGS`](crate::config::SETTINGS) for each value's meaning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
-    /// `backup.to`; `None`: nothing is backed up.
+    /// `backup.to`. `None` disables backups.
     pub to: Option<String>,
     /// `backup.key_file`
     pub key_file: Option<PathBuf>,
@@ -14,15 +14,15 @@ pub struct Backup {
     pub lag: Duration,
     /// `backup.every`
     pub every: Duration,
-    /// `backup.keep`; zero: everything.
+    /// `backup.keep`. Zero keeps everything.
     pub keep: Duration,
     /// `backup.keep_count`
     pub keep_count: u64,
-    /// `backup.rate`: bytes a second; zero: no limit.
+    /// `backup.rate`, in bytes per second. Zero means no limit.
     pub rate: u64,
     /// `backup.log_bytes`
     pub log_bytes: u64,
-    /// `backup.rehearse`; zero: never.
+    /// `backup.rehearse`. Zero disables test restores.
     pub rehearse: Duration,
 }
 

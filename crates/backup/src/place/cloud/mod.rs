@@ -1,7 +1,6 @@
-//! Stores of objects: S3 and what speaks like it, Google Cloud Storage, Azure Blob Storage.
+//! Object stores: S3 and compatible servers, Google Cloud Storage and Azure Blob Storage.
 //!
-//! The crate `object_store` knows how they speak. The connections, TLS and signatures below it are ours, so that no C
-//! is built.
+//! The `object_store` crate implements their protocols. This module supplies the HTTP connections and TLS below it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,21 +31,21 @@ use refusal::Answer;
 use service::Attempts;
 use settings::Opened;
 
-/// How many objects of a list are handed over without asking the runtime for more.
+/// Maximum number of listed objects fetched per call into the runtime.
 const LISTED: usize = 1000;
 
 /// How many requests for the first bytes of objects are in flight at once.
 const CONCURRENT_READS: usize = 16;
 
-/// How often an object is written that somebody else writes or removes at the same time.
+/// Maximum attempts at a conditional write that conflicts with a concurrent write or delete.
 const CONFLICTS: u32 = 10;
 
-/// Opens a bucket, or a folder in it, at an address as `s3://bucket/path`, `gs://bucket/path` or `az://container/path`.
-/// `variables` are names and values as in the environment: of those that the clouds' own tools read, they give
-/// credentials, region and endpoint. Nothing is sent yet.
+/// Opens a bucket or a prefix in it, such as `s3://bucket/path`, `gs://bucket/path` or `az://container/path`.
+/// `variables` are environment variables. Those that the provider's own tools read supply the credentials, region and
+/// endpoint. No request is sent yet.
 ///
 /// # Errors
-/// [`Error::Usage`]: the address or a variable makes no sense, or there are no credentials.
+/// [`Error::Usage`]: the address or a variable is invalid, or credentials are missing.
 pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Place>> {
     let opened = settings::open(address, variables)?;
     let runtime = Builder::new_multi_thread()
@@ -62,7 +61,7 @@ pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Pla
     }))
 }
 
-/// A runtime that may be dropped anywhere, also by a thread of another one.
+/// A runtime that is safe to drop anywhere, even inside another runtime.
 #[derive(Debug)]
 struct Background(Option<Runtime>);
 
@@ -83,15 +82,15 @@ impl Drop for Background {
     }
 }
 
-/// See the module.
+/// A destination in an object store.
 struct Cloud {
     opened: Opened,
-    /// The server does not remove many objects by one request.
+    /// The server does not support bulk deletes.
     is_bulk_unknown: AtomicBool,
     runtime: Background,
 }
 
-/// Says nothing of the credentials, which the library's stores show.
+/// Omits the credentials, which the library's `Debug` output would show.
 impl fmt::Debug for Cloud {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = &self.opened.place.address;
@@ -100,7 +99,7 @@ impl fmt::Debug for Cloud {
 }
 
 impl Cloud {
-    /// Where the object or folder of a name is in the bucket.
+    /// The path in the bucket of an object or folder.
     fn path(&self, name: &str) -> Result<Path> {
         let base = self.opened.base.as_ref();
         let whole = match (base, name) {
@@ -123,7 +122,7 @@ impl Cloud {
         self.opened.place.explain(error)
     }
 
-    /// Whether an error says only that there is no such object.
+    /// Whether an error means only that the object does not exist.
     fn is_absence(error: &StoreError) -> bool {
         match Answer::of(error) {
             Some(answer) => answer.is_absence(),
@@ -182,7 +181,7 @@ impl Cloud {
                     }
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                // The first attempt may have written it, and its answer was lost.
+                // An earlier attempt may have written the object and lost the response.
                 StoreError::AlreadyExists { .. } if attempts.count() > 1 => {
                     return Ok(self.read(path).await? == Some(bytes));
                 }
@@ -261,7 +260,7 @@ impl Place for Cloud {
         };
         let mut objects = objects.ready_chunks(LISTED);
         let mut last = String::new();
-        // `each` is called outside of the runtime: it may use this place, too.
+        // Call `each` outside the runtime, because it may use this destination too.
         while let Some(some) = self.runtime.wait(objects.next())? {
             for object in some {
                 let object = object.map_err(|error| self.explain(&error))?;
@@ -279,7 +278,7 @@ impl Place for Cloud {
                     )));
                 }
                 last = name.to_owned();
-                // Some servers begin at that name, or ignore it.
+                // Some servers include the offset itself, or ignore it.
                 if after.is_some_and(|after| name <= after) {
                     continue;
                 }
@@ -314,7 +313,7 @@ impl Place for Cloud {
     }
 }
 
-/// Whether a name is in a folder: consoles of clouds leave an object that has the folder's own name.
+/// Whether `name` is inside `folder`. Cloud consoles create a placeholder object with the folder's own name.
 fn is_below(name: &str, folder: &str) -> bool {
     match folder {
         "" => true,

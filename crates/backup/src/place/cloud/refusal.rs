@@ -1,26 +1,26 @@
-//! What a failure of a cloud means to the operator.
+//! Turns object store failures into errors that an operator can act on.
 
 use std::error::Error as StdError;
 
 use super::service::Failure;
 use crate::error::Error;
 
-/// An answer of a server that is none of success.
+/// An error response from the server.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Answer {
-    /// Of HTTP; 0 if there is none, as for one object of a request for many.
+    /// HTTP status, or 0 if there is none, as for one object in a bulk request.
     pub(super) status: u16,
-    /// As `NoSuchBucket`; empty if it gave none.
+    /// Error code such as `NoSuchBucket`, or empty.
     pub(super) code: String,
     message: String,
 }
 
-/// Where it happened.
+/// Context for error messages.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// As the operator wrote it.
+    /// The destination's address as the operator wrote it.
     pub(super) address: String,
-    /// The variables that give credentials.
+    /// Names of the environment variables that hold the credentials.
     pub(super) variables: &'static str,
 }
 
@@ -29,7 +29,7 @@ fn between<'a>(text: &'a str, tag: &str) -> Option<&'a str> {
     Some(rest.split_once(&format!("</{tag}>"))?.0)
 }
 
-/// Reads the text of one error: the library keeps status and body to itself.
+/// Parses the text of an error, because the library does not expose the status and body.
 fn read(text: &str) -> Option<Answer> {
     let (status, body) =
         if let Some(rest) = text.strip_prefix("Server returned non-2xx status code: ") {
@@ -41,7 +41,7 @@ fn read(text: &str) -> Option<Answer> {
             (301, "")
         } else {
             let (_, code) = text.rsplit_once(" (code: ")?;
-            // S3 gives a name, Azure a status.
+            // S3 returns a code name, Azure a status.
             let code = code.trim_end_matches(')');
             return Some(match code.parse() {
                 Ok(status) => Answer {
@@ -57,7 +57,7 @@ fn read(text: &str) -> Option<Answer> {
     let code = between(body, "Code").unwrap_or_default();
     let message = match between(body, "Message") {
         Some(message) => message.lines().next().unwrap_or_default(),
-        // A page of a proxy says nothing; a line of JSON does.
+        // A proxy's HTML page is not useful, but a line of JSON is.
         None if body.trim_start().starts_with('<') => "",
         None => body.trim(),
     };
@@ -75,12 +75,12 @@ fn chain(error: &object_store::Error) -> impl Iterator<Item = &(dyn StdError + '
 }
 
 impl Answer {
-    /// What the server answered; `None`: it did not, or what it did makes no sense.
+    /// Extracts the server's response. `None` if there was none or it cannot be parsed.
     pub(super) fn of(error: &object_store::Error) -> Option<Self> {
         chain(error).find_map(|error| read(&error.to_string()))
     }
 
-    /// Whether the object is not there, though the bucket may be.
+    /// Whether the object is missing, as opposed to the bucket.
     pub(super) fn is_absence(&self) -> bool {
         let named = matches!(self.code.as_str(), "NoSuchKey" | "BlobNotFound");
         named || self.status == 404 && !self.is_bucket_missing()
@@ -90,12 +90,12 @@ impl Answer {
         matches!(self.code.as_str(), "NoSuchBucket" | "ContainerNotFound")
     }
 
-    /// Whether it may be that the server does not know such requests.
+    /// Whether the server may not support this kind of request.
     pub(super) fn is_unknown(&self) -> bool {
         matches!(self.status, 400 | 404 | 405 | 411 | 501) && !self.is_bucket_missing()
     }
 
-    /// Whether credentials are the reason.
+    /// Whether the server rejected the credentials.
     fn is_credentials(&self) -> bool {
         const CODES: &[&str] = &[
             "AccessDenied",
@@ -108,7 +108,7 @@ impl Answer {
         matches!(self.status, 401 | 403) || CODES.contains(&self.code.as_str())
     }
 
-    /// Status, code and message, as far as there are any.
+    /// Joins the status, code and message, omitting missing parts.
     fn words(&self) -> String {
         let status = match self.status {
             0 => String::new(),
@@ -122,7 +122,7 @@ impl Answer {
 }
 
 impl Place {
-    /// Tells what was wrong, and what helps.
+    /// Converts a library error into one that names the cause and the fix.
     pub(super) fn explain(&self, error: &object_store::Error) -> Error {
         let address = &self.address;
         if let Some(answer) = Answer::of(error) {

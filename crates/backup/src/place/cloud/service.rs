@@ -1,4 +1,4 @@
-//! The HTTP client below `object_store`: pooled connections, TLS by `rustls`, and an end to all waiting.
+//! The HTTP client below `object_store`: connection pooling, TLS with `rustls`, and timeouts.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -32,23 +32,23 @@ use tower_service::Service;
 
 use super::wire::Watched;
 
-/// How long things may take.
+/// Connection timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Patience {
-    /// To connect, TLS included.
+    /// Time to connect, including the TLS handshake.
     pub(super) connect: Duration,
-    /// Without a byte sent or received.
+    /// Time without a byte sent or received.
     pub(super) idle: Duration,
 }
 
-/// An idle connection is closed after this time, before its server does it.
+/// Idle connections are closed after this time, before the server closes them.
 const POOLED: Duration = Duration::from_secs(20);
 
-/// What failed, with all causes.
+/// A transport error with its chain of causes.
 #[derive(Debug)]
 pub(super) struct Failure {
     text: String,
-    /// TLS does not trust the server, or the server speaks none.
+    /// The server's certificate is not trusted, or the server does not use TLS.
     pub(super) is_trust: bool,
 }
 
@@ -66,7 +66,7 @@ impl Failure {
         let mut next = Some(error);
         while let Some(error) = next {
             let part = error.to_string();
-            // Many an error says what its cause says.
+            // Many errors already include the text of their cause.
             if !text.ends_with(&part) {
                 text.push_str(if text.is_empty() { "" } else { ": " });
                 text.push_str(&part);
@@ -82,7 +82,8 @@ impl Failure {
         }
     }
 
-    /// Every request of ours may be repeated, see [`Attempts`]; only trust does not come by waiting.
+    /// Marks the failure as retryable, which is safe for all our requests (see [`Attempts`]). TLS trust failures are
+    /// permanent.
     fn into_http(self) -> HttpError {
         let kind = match self.is_trust {
             true => HttpErrorKind::Unknown,
@@ -92,12 +93,12 @@ impl Failure {
     }
 }
 
-/// Goes with a request whose repetition can have another answer, and counts how often it was sent.
+/// Counts how often a request was sent. Attached to requests whose retry may get a different response.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempts(Arc<AtomicU32>);
 
 impl Attempts {
-    /// So far.
+    /// Number of attempts so far.
     pub(super) fn count(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
     }
@@ -106,7 +107,7 @@ impl Attempts {
 type Stream = Watched<Either<TcpStream, Box<TlsStream<TcpStream>>>>;
 type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
-/// Makes connections.
+/// Opens TCP and TLS connections.
 #[derive(Clone, Debug)]
 struct Dialer {
     tcp: Tcp,
@@ -158,7 +159,7 @@ async fn encrypt(
     Ok(Box::new(stream))
 }
 
-/// Gives `object_store` its clients, all with the same connections.
+/// Creates HTTP clients for `object_store` that share one connection pool.
 #[derive(Clone, Debug)]
 pub(super) struct Connector(Client<Dialer, HttpRequestBody>);
 
@@ -167,7 +168,7 @@ impl Connector {
         let mut tcp = Tcp::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        // Shared by the addresses of a host, so that one that does not answer leaves time for the others.
+        // The timeout is divided among a host's addresses, so an unresponsive one leaves time for the others.
         tcp.set_connect_timeout(Some(patience.connect));
         let dialer = Dialer { tcp, tls, patience };
         let client = Client::builder(TokioExecutor::new())
@@ -192,7 +193,7 @@ impl HttpConnector for Connector {
 #[derive(Debug)]
 struct Exchange {
     client: Client<Dialer, HttpRequestBody>,
-    /// Without TLS.
+    /// Whether requests without TLS are allowed.
     is_http_allowed: bool,
 }
 

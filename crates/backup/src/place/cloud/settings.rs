@@ -1,4 +1,4 @@
-//! From an address and the variables of the clouds' tools to a store.
+//! Builds an object store client from an address and the providers' standard environment variables.
 
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
@@ -23,20 +23,20 @@ const PATIENCE: Patience = Patience {
     idle: Duration::from_secs(60),
 };
 
-/// After this time a failed request is not repeated. With the last attempt it is half a minute.
+/// Failed requests are retried for this long. With the last attempt, a call takes about 30 seconds.
 const REPEATED: Duration = Duration::from_secs(20);
 
-/// What an address and variables lead to.
+/// A configured object store client.
 pub(super) struct Opened {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// The same, which removes objects one by one; `None`: the first has no other way, or needs none.
+    /// A client that deletes objects one by one, as a fallback for bulk deletes. `None` if there is no such fallback.
     pub(super) single: Option<Arc<dyn ObjectStore>>,
-    /// Below which all names are.
+    /// Prefix of all object names.
     pub(super) base: Path,
     pub(super) place: Place,
 }
 
-/// Variables. An empty one counts as none.
+/// Environment variables. An empty value counts as unset.
 #[derive(Clone, Copy)]
 struct Variables<'a>(&'a [(String, String)]);
 
@@ -46,7 +46,7 @@ impl<'a> Variables<'a> {
             .find_map(|(key, value)| (key == name).then_some(value))
     }
 
-    /// The first of some that is there.
+    /// The value of the first of `names` that is set.
     fn any(self, names: &[&str]) -> Option<&'a str> {
         names.iter().find_map(|name| self.get(name))
     }
@@ -59,13 +59,13 @@ impl<'a> Variables<'a> {
         pairs.filter(|(_, value)| !value.is_empty())
     }
 
-    /// Those whose names begin with `prefix`, as the library names them.
+    /// The variables that start with `prefix`, parsed as the library's configuration keys.
     fn settings<K: std::str::FromStr>(self, prefix: &str) -> impl Iterator<Item = (K, &'a str)> {
         let ours = self.all().filter(move |(key, _)| key.starts_with(prefix));
         ours.filter_map(|(key, value)| Some((key.to_ascii_lowercase().parse().ok()?, value)))
     }
 
-    /// Whether it says no: with a variable that forbids, that is a permission.
+    /// Whether the variable is explicitly false. For a variable that disables a feature, this opts in.
     fn denies(self, name: &str) -> bool {
         let value = self.get(name).unwrap_or_default().to_ascii_lowercase();
         matches!(value.as_str(), "0" | "false" | "no" | "off")
@@ -90,7 +90,7 @@ fn read(path: &FilePath) -> Result<Vec<u8>> {
     })
 }
 
-/// What all stores are built with.
+/// Client settings common to all providers.
 struct Tools {
     connector: Connector,
     options: ClientOptions,
@@ -98,7 +98,7 @@ struct Tools {
 }
 
 impl Tools {
-    /// For a server at `endpoint`; `None`: the cloud's own.
+    /// `endpoint` is a custom server, or `None` for the provider's default.
     fn new(variables: Variables<'_>, endpoint: Option<&str>) -> Result<Self> {
         let is_http = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
         if let Some(endpoint) = endpoint
@@ -132,10 +132,10 @@ impl Tools {
     }
 }
 
-/// Reads address and variables; connects to nothing.
+/// Builds a client from the address and variables, without connecting.
 ///
 /// # Errors
-/// One of them is wrong, or there are no credentials.
+/// The address or a variable is invalid, or credentials are missing.
 pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Opened> {
     let wrong = |detail: &str| {
         Error::Usage(format!(
@@ -168,14 +168,14 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Open
     })
 }
 
-/// A store, one that removes singly, and the variables for credentials.
+/// The client, its fallback for single deletes, and the names of the credential variables.
 type Built = (
     Arc<dyn ObjectStore>,
     Option<Arc<dyn ObjectStore>>,
     &'static str,
 );
 
-/// What the library has against settings.
+/// Converts the library's configuration errors.
 fn refused(url: &Url) -> impl Fn(object_store::Error) -> Error {
     let url = url.to_string();
     move |error| {
@@ -221,8 +221,8 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
     Ok((Arc::new(store), Some(Arc::new(single)), NAMES))
 }
 
-/// Whether variables name somebody to ask for credentials, or want none. Without that the library asks an address that
-/// only machines in Amazon's cloud have.
+/// Whether the variables select a credential provider or unsigned requests. Otherwise the library would query the
+/// instance metadata service, which exists only on AWS.
 fn is_s3_identity_named(builder: &AmazonS3Builder, variables: Variables<'_>) -> bool {
     let has = |key| builder.get_config_value(&key).is_some();
     has(S3::WebIdentityTokenFile) && has(S3::RoleArn)
@@ -260,7 +260,7 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
         || has(Google::BearerToken)
         || is_yes(builder.get_config_value(&Google::SkipSignature));
     if !is_named {
-        // Where `gcloud auth application-default login` leaves them.
+        // `gcloud auth application-default login` stores credentials here.
         let home = variables.get("HOME").map(PathBuf::from);
         let file =
             home.map(|home| home.join(".config/gcloud/application_default_credentials.json"));
@@ -281,7 +281,7 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
     Ok((Arc::new(store), None, NAMES))
 }
 
-/// Settings under the names that Azure's tools have for them and the library does not.
+/// Collects Azure settings, including variable names that Azure's tools accept and the library does not.
 fn azure_settings(variables: Variables<'_>) -> Vec<(Azure, String)> {
     const NAMES: &[(&str, Azure)] = &[
         ("AZURE_STORAGE_ACCOUNT", Azure::AccountName),
@@ -356,7 +356,8 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<Built> {
     Ok((Arc::new(store), None, NAMES))
 }
 
-/// As [`is_s3_identity_named`].
+/// Whether the settings select credentials or unsigned requests, so that the library does not fall back to the instance
+/// metadata service.
 fn is_azure_identity_named(builder: &MicrosoftAzureBuilder) -> bool {
     let get = |key| builder.get_config_value(&key);
     let has = |key| get(key).is_some();

@@ -1,4 +1,4 @@
-//! TLS with clouds: whom this client trusts.
+//! TLS configuration for object stores.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -13,11 +13,10 @@ fn wrong(detail: impl Display) -> Error {
     Error::Usage(detail.to_string())
 }
 
-/// What connections are made with: trusts the authorities of the system, and those of the files (name, PEM). Without
-/// any it fails if they are `needed`.
+/// Builds a client configuration that trusts the system's CAs and those in `files`, given as (name, PEM) pairs.
 ///
 /// # Errors
-/// A file has no certificate; nobody is trusted.
+/// A file has no certificate, or CAs are `needed` and none was found.
 pub(super) fn config(files: &[(String, Vec<u8>)], needed: bool) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

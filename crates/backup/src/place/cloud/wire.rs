@@ -1,9 +1,8 @@
-//! A connection that does not wait for ever, and on which an answer is read also when the request could not be sent to
-//! its end.
+//! A connection with an idle timeout that can read a response even if the request was not sent completely.
 //!
-//! A server that refuses an object by the head of the request answers at once and closes. Then sending fails while the
-//! answer waits to be read, and the HTTP library would give up at the first of both. So what is sent is swallowed once
-//! the server takes no more: the library then finds the answer, or the end of the connection.
+//! A server that rejects an upload based on its headers responds at once and closes the connection. Writing then fails
+//! while the response is still unread, and the HTTP library would give up on that write error. So writes are discarded
+//! once the server stops reading. The library then reads the response, or the end of the stream.
 
 use std::io;
 use std::pin::Pin;
@@ -14,15 +13,15 @@ use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// See the module.
+/// Wraps a stream to add an idle timeout and to discard writes after the server has closed.
 #[derive(Debug)]
 pub(super) struct Watched<T> {
     inner: T,
-    /// The server takes no more.
+    /// The server has stopped reading.
     deaf: bool,
-    /// How long nothing may move.
+    /// Longest time without progress.
     patience: Duration,
-    /// Ends it; counts only while `waiting`.
+    /// The idle deadline. Valid only while `waiting`.
     end: Pin<Box<Sleep>>,
     waiting: bool,
 }
@@ -39,7 +38,7 @@ impl<T> Watched<T> {
         }
     }
 
-    /// Passes on what a call gave; if that has to wait, looks whether it did for too long.
+    /// Passes on a ready `outcome`. Turns a pending one into an error once the idle timeout has elapsed.
     fn watch<R>(
         &mut self,
         cx: &mut Context<'_>,
@@ -60,7 +59,7 @@ impl<T> Watched<T> {
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, detail)))
     }
 
-    /// What becomes of a write of `len` bytes that ended so.
+    /// Reports a write of `len` bytes as successful if it failed because the server closed the connection.
     fn written(&mut self, outcome: io::Result<usize>, len: usize) -> io::Result<usize> {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
         match outcome {

@@ -1,4 +1,4 @@
-//! What the answers of servers lead to.
+//! Tests of how the client handles server responses.
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::place::cloud::open;
 /// Request, status, headers, body.
 type Exchange = (&'static str, &'static str, &'static str, &'static str);
 
-/// A server that expects these requests, each on a connection of its own, and answers them; without a status it closes
-/// the connection. Returns its address, and at its end the heads of the requests.
+/// Starts a server that expects these requests, each on its own connection. An empty status closes the connection
+/// without a response. Returns the address, and a thread that yields the request headers.
 fn server(exchanges: Vec<Exchange>) -> (String, JoinHandle<Vec<String>>) {
     let (listener, port) = listen();
     let serve = move || {
@@ -54,7 +54,7 @@ fn s3(endpoint: &str) -> Arc<dyn Place> {
     open("s3://b/p", &variables(&pairs)).unwrap()
 }
 
-/// A bucket of S3 at such a server.
+/// An S3 bucket on a scripted server.
 fn bucket(exchanges: impl Into<Vec<Exchange>>) -> (Arc<dyn Place>, JoinHandle<Vec<String>>) {
     let (endpoint, server) = server(exchanges.into());
     (s3(&endpoint), server)
@@ -122,7 +122,7 @@ fn what_may_pass_is_tried_again() {
 
 #[test]
 fn a_lost_answer_does_not_hide_who_created() {
-    // The object is there at the second attempt, as this client wrote it, or somebody else.
+    // The retry finds the object, written either by this client or by another one.
     for (found, is_ours) in [("mine", true), ("his", false)] {
         let exchanges = [
             ("HEAD /b/p/x ", "404 Not Found", "", ""),

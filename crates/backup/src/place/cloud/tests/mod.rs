@@ -1,4 +1,4 @@
-//! Against little servers on this machine, and one real one.
+//! Tests against scripted loopback servers and one real server.
 
 use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ mod server;
 mod service;
 mod settings;
 
-/// A port of this machine.
+/// Listens on a free loopback port.
 fn listen() -> (TcpListener, u16) {
     let mut free = (22_200..22_900).filter_map(|port| {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
@@ -18,7 +18,7 @@ fn listen() -> (TcpListener, u16) {
     free.next().unwrap()
 }
 
-/// A port at which nobody listens, and which no other test can take while the socket lives.
+/// A port that refuses connections. No other test can take it while the socket lives.
 fn refusing() -> (tokio::net::TcpSocket, u16) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -26,7 +26,7 @@ fn refusing() -> (tokio::net::TcpSocket, u16) {
     (socket, port)
 }
 
-/// Takes one connection.
+/// Accepts one connection.
 fn serve(
     listener: TcpListener,
     exchange: impl FnOnce(TcpStream) + Send + 'static,
@@ -35,7 +35,7 @@ fn serve(
     Builder::new().spawn(serve).unwrap()
 }
 
-/// The head of a request.
+/// Reads the request line and headers.
 fn receive(stream: &mut impl Read) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -46,7 +46,7 @@ fn receive(stream: &mut impl Read) -> String {
     String::from_utf8(head).unwrap()
 }
 
-/// Names and values.
+/// Builds environment variables from name and value pairs.
 fn variables(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     let pairs = pairs.iter();
     pairs

@@ -1,4 +1,4 @@
-//! All calls against a server of its own: `tests/backup/s3.sh cargo test -p firn-backup cloud -- --ignored`.
+//! Tests against a local S3 server: `tests/backup/s3.sh cargo test -p firn-backup cloud -- --ignored`.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ fn given() -> (String, Vec<(String, String)>) {
 fn list(place: &dyn Place, folder: &str, after: Option<&str>, most: usize) -> Vec<Listed> {
     let mut found = Vec::new();
     let mut each = |object: Listed| {
-        // It may be used meanwhile.
+        // The callback may use the destination during the listing.
         if found.is_empty() {
             assert_eq!(
                 place.get(&object.name).unwrap().unwrap().len() as u64,
@@ -51,7 +51,7 @@ fn exercise(place: &Arc<dyn Place>) {
     let found = list(&**place, "many", None, usize::MAX);
     let found: Vec<_> = found.iter().map(|object| &object.name).collect();
     assert_eq!(found, names.iter().collect::<Vec<_>>());
-    // The rest of a list, its beginning, one folder of it.
+    // List from an offset, stop early, and list a single folder.
     let found = list(&**place, "many", Some(&names[1233]), usize::MAX);
     assert_eq!((found.len(), &found[0].name), (1266, &names[1234]));
     assert_eq!(found[0].len, names[1234].len() as u64);
@@ -63,7 +63,7 @@ fn exercise(place: &Arc<dyn Place>) {
     assert_eq!(place.folders("many").unwrap(), folders);
     assert_eq!(place.folders("").unwrap(), ["many"]);
     assert!(place.folders("none").unwrap().is_empty());
-    // Also those that are not there.
+    // Removing missing objects succeeds too.
     let mut gone = names;
     gone.push("many/none".into());
     place.remove(&gone).unwrap();
@@ -88,7 +88,7 @@ fn all_calls_work() {
     let (bucket, variables) = given();
     let place = open(&format!("{bucket}/some/path"), &variables).unwrap();
     exercise(&place);
-    // Of many that create an object at once, one does.
+    // Exactly one of several concurrent creators succeeds.
     let created = std::thread::scope(|scope| {
         let create = |i| {
             let place = &place;

@@ -69,7 +69,7 @@ fn a_refusal_is_read_though_the_object_was_not_sent() {
     let server = serve(listener, |stream| {
         let text = "HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 2\r\n\r\nno";
         answer(&stream, text);
-        // Closed with bytes unread: the client's next write fails.
+        // Closing with unread bytes makes the client's next write fail.
     });
     let answer = put(&format!("http://127.0.0.1:{port}/"), &[], plain(), 64 << 20);
     assert_eq!(answer.unwrap(), (403, Bytes::from_static(b"no")));
@@ -78,7 +78,7 @@ fn a_refusal_is_read_though_the_object_was_not_sent() {
 
 #[test]
 fn waiting_ends() {
-    // Nothing is answered; half an answer comes.
+    // No response, then a truncated one.
     for half in ["", "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nha"] {
         let (listener, port) = listen();
         let server = serve(listener, move |mut stream| {

@@ -1,4 +1,4 @@
-//! Addresses and variables. What opens here has its endpoint on this machine, and is not asked for anything.
+//! Tests of addresses and variables. All endpoints are on loopback, and no request is sent.
 
 use super::variables;
 use crate::error::Error;
