@@ -86,7 +86,7 @@ impl Base {
         if r.u8() != Some(VERSION) {
             return Err("unsupported format: use a newer build");
         }
-        Self::read(&mut r).ok_or("it is no list of files")
+        Self::read(&mut r).ok_or("not a valid file list")
     }
 
     fn read(r: &mut Reader<'_>) -> Option<Self> {
@@ -133,7 +133,7 @@ pub fn need_piece(vault: &Vault, piece: PieceId) -> Result<Vec<u8>> {
     let name = names::piece(piece);
     let content = vault.need(&name)?;
     if vault.piece(&content) != piece {
-        let detail = format!("{name}: its content has another name");
+        let detail = format!("{name}: the content does not match the chunk's hash");
         return Err(Error::Damaged(detail));
     }
     Ok(content)
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(
             known.file(&base().files[0].file),
             None,
-            "nobody knows when it was written"
+            "its modification time is unknown"
         );
         assert!(!known.note(PieceId([3; 32])) && known.note(PieceId([4; 32])));
     }

@@ -132,7 +132,7 @@ pub fn log_size(vault: &Vault, base: &BaseName) -> Result<LogSize> {
 }
 
 /// The time range that a chain can restore.
-struct Reach<'a> {
+struct Coverage<'a> {
     bases: &'a [BaseName],
     begun_ms: u64,
     until_ms: u64,
@@ -140,7 +140,7 @@ struct Reach<'a> {
     has_log: bool,
 }
 
-impl Reach<'_> {
+impl Coverage<'_> {
     fn name(&self) -> &str {
         let name = self.bases[0].chain.rsplit('/').next();
         name.unwrap_or_default()
@@ -182,14 +182,14 @@ impl Reach<'_> {
 /// No backup covers the time, or several stores wrote to the destination and the choice is ambiguous.
 pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<Vec<BaseName>> {
     let all = chains(vault)?;
-    let mut reaches = Vec::new();
+    let mut coverages = Vec::new();
     for own in &all {
         let is_wanted = chain.is_none_or(|name| own.name.ends_with(name));
         let (Some(last), true) = (own.bases.last(), is_wanted) else {
             continue;
         };
         let log = log_size(vault, last)?;
-        reaches.push(Reach {
+        coverages.push(Coverage {
             bases: &own.bases,
             begun_ms: own.bases[0].time_ms,
             until_ms: last.time_ms.max(log.until_ms),
@@ -198,31 +198,33 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
             has_log: log.objects > 0 || own.bases.len() > 1,
         });
     }
-    let Some(first_ms) = reaches.iter().map(|reach| reach.begun_ms).min() else {
+    let Some(first_ms) = coverages.iter().map(|coverage| coverage.begun_ms).min() else {
         return Err(Error::Usage(match chain {
-            Some(chain) => format!("there is no whole backup in a chain {chain}"),
-            None => "there is no whole backup yet".into(),
+            Some(chain) => format!("no complete backup found in chain {chain}"),
+            None => "no complete backup exists yet".into(),
         }));
     };
     let until_ms = at_ms.unwrap_or(u64::MAX);
-    let before = reaches.iter().filter(|reach| reach.begun_ms <= until_ms);
+    let before = coverages
+        .iter()
+        .filter(|coverage| coverage.begun_ms <= until_ms);
     // Any chain that extends past the requested time will do. Otherwise take the one that ends last.
-    let best = before.max_by_key(|reach| (reach.until_ms.min(until_ms), reach.has_log));
+    let best = before.max_by_key(|coverage| (coverage.until_ms.min(until_ms), coverage.has_log));
     let Some(best) = best else {
         let detail = format!(
-            "no backup is that old: the first one is of {}",
+            "no backup is that old: the oldest is from {}",
             utc(first_ms)
         );
         return Err(Error::Usage(detail));
     };
-    let others = reaches.iter().filter(|other| !std::ptr::eq(*other, best));
+    let others = coverages.iter().filter(|other| !std::ptr::eq(*other, best));
     for other in others.filter(|other| other.begun_ms <= until_ms) {
         let begun_ms = other.begun_ms.max(best.begun_ms);
         let overlap = other.until_ms.min(best.until_ms) > begun_ms + OVERLAP_MS;
         if other.has_log && best.has_log && overlap {
             return Err(Error::Usage(format!(
-                "two stores have written here at the same time: choose {} or {} with --chain, and give each store a \
-                 place of its own",
+                "two stores wrote to this destination at the same time: choose {} or {} with --chain, and give \
+                 each store its own destination",
                 other.name(),
                 best.name()
             )));
@@ -231,8 +233,8 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
             let (was, is) = (other.mib(vault)?, best.mib(vault)?);
             if was > 2 * is + 1 {
                 return Err(Error::Usage(format!(
-                    "the newest backups are of a store with {is} MiB, and until {} there was one with {was} MiB. A \
-                     server that lost its disk may have begun anew: say which you mean with --chain {} or {}",
+                    "the newest backups are of a {is} MiB store, but those until {} are of a {was} MiB store. A \
+                     server that lost its disk may have restarted empty: choose with --chain {} or {}",
                     utc(other.until_ms),
                     best.name(),
                     other.name()
@@ -240,7 +242,9 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
             }
         }
     }
-    let later = reaches.iter().filter(|other| other.has_log && best.has_log);
+    let later = coverages
+        .iter()
+        .filter(|other| other.has_log && best.has_log);
     let next = later
         .filter(|other| other.begun_ms > best.until_ms)
         .min_by_key(|other| other.begun_ms);
@@ -249,7 +253,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
         && best.may_lack_writes(vault, &next.bases[0], at_ms)?
     {
         return Err(Error::Usage(format!(
-            "the backups lack what was written between {} and {}: choose a moment before or after that",
+            "the backups have a gap between {} and {}: choose a time before or after it",
             utc(best.until_ms),
             utc(next.begun_ms)
         )));

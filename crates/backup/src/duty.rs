@@ -13,7 +13,7 @@ use std::time::Duration;
 /// How long a leader counts as new, and how long it waits for other nodes to upload the changes that it lacks.
 pub const HANDOVER: Duration = Duration::from_secs(15);
 /// Maximum time between two attempts that counts toward the wait. The rest of a longer gap was an outage.
-const MOST_COUNTED: Duration = Duration::from_secs(5);
+const MAX_COUNTED_GAP: Duration = Duration::from_secs(5);
 
 /// A server's current role in backing up its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Handover {
     /// Records that the node reached the destination but lacks the next changes.
     pub(crate) fn lacks(&mut self, now: Duration) {
         let before = self.lacked_at.replace(now).unwrap_or(now);
-        self.waited += now.saturating_sub(before).min(MOST_COUNTED);
+        self.waited += now.saturating_sub(before).min(MAX_COUNTED_GAP);
         self.has_lacked = true;
     }
 

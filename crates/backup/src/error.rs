@@ -25,7 +25,7 @@ impl fmt::Display for Error {
                 f.write_str(detail)
             }
             Self::Engine(error) => write!(f, "{error}"),
-            Self::Stopped => f.write_str("it was stopped"),
+            Self::Stopped => f.write_str("the operation was cancelled"),
         }
     }
 }

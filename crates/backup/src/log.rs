@@ -28,7 +28,7 @@ const VERSION: u8 = 1;
 const BATCH: u8 = 1;
 const DROP: u8 = 2;
 /// Maximum number of keys that are looked up to check that a segment came from a store.
-const MOST_COMPARED: usize = 1_000;
+const MAX_COMPARED_KEYS: usize = 1_000;
 
 /// Builds a log segment.
 #[derive(Debug, Default)]
@@ -187,7 +187,7 @@ impl<'a> Segment<'a> {
         if r.u8() != Some(VERSION) {
             return Err("unsupported format: use a newer build");
         }
-        Self::read(&mut r).ok_or("it is no log")
+        Self::read(&mut r).ok_or("not a valid log segment")
     }
 
     fn read(r: &mut Reader<'a>) -> Option<Self> {
@@ -283,7 +283,7 @@ impl<'a> Segment<'a> {
                     // The key may have been deleted later, which proves nothing.
                     None => {}
                 }
-                if seen.len() > MOST_COMPARED {
+                if seen.len() > MAX_COMPARED_KEYS {
                     return Ok(found);
                 }
             }
@@ -302,7 +302,7 @@ impl<'a> Segment<'a> {
         }
         if self.first.0 > applied.last.0 + 1 {
             return Err(Error::Damaged(format!(
-                "the log has nothing between version {} and {}",
+                "the log has a gap between version {} and {}",
                 applied.last.0, self.first.0
             )));
         }
@@ -373,7 +373,7 @@ impl<'a> Segment<'a> {
                 let (at, value) = value.split_first_chunk::<8>().ok_or(())?;
                 Ok::<_, ()>((u64::from_le_bytes(*at), value.to_owned()))
             };
-            let short = |()| damaged("a value is cut short");
+            let short = |()| damaged("a value is truncated");
             match op.kind {
                 Kind::Delete => batch.delete(space, op.key)?,
                 Kind::RangeDelete => batch.delete_range(space, op.key, op.value)?,

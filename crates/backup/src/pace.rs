@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::error::{Error, Result};
 
 /// Longest single sleep, which bounds the delay of a cancellation.
-const NAP: Duration = Duration::from_millis(100);
+const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 /// A byte rate limiter with a cancellation flag. Shared between threads.
 pub struct Pace {
@@ -67,7 +67,7 @@ impl Pace {
             if left.is_zero() {
                 return Ok(());
             }
-            self.clock.sleep(left.min(NAP));
+            self.clock.sleep(left.min(MAX_SLEEP));
             self.check()?;
         }
     }
@@ -84,7 +84,7 @@ impl Pace {
             if left.is_zero() {
                 return Ok(());
             }
-            self.clock.sleep(left.min(NAP));
+            self.clock.sleep(left.min(MAX_SLEEP));
         }
     }
 

@@ -35,7 +35,7 @@ use crate::vault::{PieceId, Vault};
 /// Minimum age of an unreferenced chunk before it is removed: an upload may be about to write its file list.
 const GRACE_MS: u64 = 24 * 3_600_000;
 /// Objects per delete call.
-const TOGETHER: usize = 1_000;
+const DELETE_BATCH_SIZE: usize = 1_000;
 
 /// The retention policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,12 @@ pub struct Pruned {
 }
 
 /// The bases that the retention policy does not keep.
-fn gone(vault: &Vault, chains: &[Chain], keep: &Keep, now_ms: u64) -> Result<HashSet<BaseName>> {
+fn expired_bases(
+    vault: &Vault,
+    chains: &[Chain],
+    keep: &Keep,
+    now_ms: u64,
+) -> Result<HashSet<BaseName>> {
     let Some(age) = keep.age else {
         return Ok(HashSet::new());
     };
@@ -180,7 +185,7 @@ impl Remover<'_> {
                 let is_needed = needed_from.is_some_and(|from| first >= from);
                 batch.extend(before.take());
                 before = (!is_needed).then_some(listed);
-                if batch.len() >= TOGETHER {
+                if batch.len() >= DELETE_BATCH_SIZE {
                     self.pruned.logs +=
                         self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
                 }
@@ -211,7 +216,7 @@ impl Remover<'_> {
             if is_unused && object.modified_ms + GRACE_MS < now_ms {
                 batch.push(object);
             }
-            if batch.len() >= TOGETHER {
+            if batch.len() >= DELETE_BATCH_SIZE {
                 self.pruned.pieces +=
                     self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
             }
@@ -229,7 +234,7 @@ impl Remover<'_> {
 pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Pruned> {
     // Chunks uploaded after this listing are protected by the grace period.
     let chains = own_chains(vault)?;
-    let gone = gone(vault, &chains, keep, now_ms)?;
+    let expired = expired_bases(vault, &chains, keep, now_ms)?;
     let mut remover = Remover {
         vault,
         dry,
@@ -244,7 +249,7 @@ pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Prune
     };
     for (at, chain) in chains.iter().enumerate() {
         let (old, kept): (Vec<_>, Vec<_>) =
-            chain.bases.iter().partition(|base| gone.contains(base));
+            chain.bases.iter().partition(|base| expired.contains(base));
         let mut is_own = !kept.is_empty();
         for name in kept.iter().map(|base| base.object()) {
             let list = Base::decode(&vault.need(&name)?);
@@ -276,7 +281,7 @@ pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Prune
             old_logs.push((&chain.name, kept.first().map(|base| base.log_from), is_own));
         }
     }
-    for names in old_lists.chunks(TOGETHER) {
+    for names in old_lists.chunks(DELETE_BATCH_SIZE) {
         remover.remove(names)?;
     }
     for (chain, needed_from, is_own) in old_logs {

@@ -32,7 +32,7 @@ use crate::vault::Vault;
 
 const MARK: &str = "BASE";
 /// Size in bytes of the batches that shift expiry times.
-const TOGETHER: usize = 1 << 20;
+const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,12 +49,12 @@ pub struct Moment {
 
 /// A clock whose wall time is frozen.
 #[derive(Debug)]
-struct Still {
+struct FrozenClock {
     at_ms: u64,
     inner: Arc<dyn Clock>,
 }
 
-impl Clock for Still {
+impl Clock for FrozenClock {
     fn unix_ms(&self) -> u64 {
         self.at_ms
     }
@@ -129,7 +129,7 @@ fn fetch(
         }
         if offset != file.len {
             let detail = format!(
-                "{object}: {} has {offset} bytes and not {}",
+                "{object}: {} has {offset} bytes, expected {}",
                 file.name, file.len
             );
             return Err(Error::Damaged(detail));
@@ -148,7 +148,13 @@ fn end_ms(vault: &Vault, base: &BaseName) -> Result<u64> {
 }
 
 /// Replays the log after `base` up to `until_ms`.
-fn roll(vault: &Vault, db: &Db, base: &BaseName, until_ms: u64, pace: &Pace) -> Result<Moment> {
+fn replay_log(
+    vault: &Vault,
+    db: &Db,
+    base: &BaseName,
+    until_ms: u64,
+    pace: &Pace,
+) -> Result<Moment> {
     let mut applied = Applied::begin(base.version, base.time_ms);
     let mut is_reached = false;
     for listed in log_behind(vault, base)? {
@@ -190,7 +196,7 @@ fn lay_out(env: &Env, list: &Base, files: &Path, store: &Path) -> Result<()> {
 }
 
 /// Postpones the expiry of every entry by `by_ms`.
-fn live_on(db: &Db, by_ms: u64) -> Result<()> {
+fn shift_expiry(db: &Db, by_ms: u64) -> Result<()> {
     for space in db.namespaces() {
         let mut scan = db.scan(&space, ScanOptions::all())?;
         let mut batch = WriteBatch::new();
@@ -204,19 +210,19 @@ fn live_on(db: &Db, by_ms: u64) -> Result<()> {
             } else {
                 batch.put_expiring(&space, scan.key(), scan.value(), at_ms)?;
             }
-            if batch.encoded_len() > TOGETHER {
-                db.write_reusing(&mut batch, &patient())?;
+            if batch.encoded_len() > WRITE_BATCH_BYTES {
+                db.write_reusing(&mut batch, &unlimited_stall())?;
                 batch.clear();
             }
         }
         if !batch.is_empty() {
-            db.write_reusing(&mut batch, &patient())?;
+            db.write_reusing(&mut batch, &unlimited_stall())?;
         }
     }
     Ok(())
 }
 
-fn patient() -> WriteOptions {
+fn unlimited_stall() -> WriteOptions {
     WriteOptions {
         max_delay: Some(Duration::MAX),
         ..WriteOptions::buffered()
@@ -240,7 +246,7 @@ pub type Finish<'a> = dyn FnMut(&Db, &Era) -> Result<()> + 'a;
 ///
 /// # Errors
 /// The target exists, the backups are damaged, the destination or disk failed, or the restore was cancelled.
-#[allow(clippy::too_many_arguments, reason = "each is a thing of its own")]
+#[allow(clippy::too_many_arguments, reason = "the arguments are unrelated")]
 pub fn restore(
     vault: &Vault,
     env: &Env,
@@ -270,7 +276,7 @@ pub fn restore(
         }
     }
     let Some((base, list)) = found else {
-        return Err(Error::Usage("there is no whole backup yet".into()));
+        return Err(Error::Usage("no complete backup exists yet".into()));
     };
     if let Some(what) = firn_engine::formats::unknown(list.level) {
         return Err(Error::Damaged(format!("{}: {what}", base.object())));
@@ -283,13 +289,13 @@ pub fn restore(
         None => end_ms(vault, base)?,
     };
     let era = Era {
-        clock: Arc::new(Still {
+        clock: Arc::new(FrozenClock {
             at_ms,
             inner: Arc::clone(&env.clock),
         }),
         passed_ms: now_ms.saturating_sub(at_ms),
     };
-    let still = Env {
+    let frozen_env = Env {
         clock: Arc::clone(&era.clock),
         ..env.clone()
     };
@@ -297,9 +303,9 @@ pub fn restore(
         create_if_missing: false,
         ..options.clone()
     };
-    let db = Db::open_with(still, &store, options)?;
-    let moment = roll(vault, &db, base, until_ms, pace)?;
-    live_on(&db, era.passed_ms)?;
+    let db = Db::open_with(frozen_env, &store, options)?;
+    let moment = replay_log(vault, &db, base, until_ms, pace)?;
+    shift_expiry(&db, era.passed_ms)?;
     finish(&db, &era)?;
     db.flush()?;
     db.close()?;

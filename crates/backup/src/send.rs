@@ -16,11 +16,11 @@ use crate::place::Listed;
 use crate::vault::{HEAD_BYTES, Vault};
 
 /// Interval between writes of the partial file list, which lets a retry skip the uploaded chunks.
-const NOTE_EVERY: Duration = Duration::from_secs(60);
+const PART_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a partial file list can be reused. Unreferenced chunks are pruned after a day.
-const PART_MS: u64 = 12 * 3_600_000;
+const PART_MAX_AGE_MS: u64 = 12 * 3_600_000;
 /// Number of recent chains whose newest base is searched for already uploaded files.
-const CHAINS_KNOWN: usize = 3;
+const MAX_REUSED_CHAINS: usize = 3;
 
 /// The files of a checkpoint.
 pub trait Files: Sync {
@@ -96,7 +96,7 @@ pub struct Progress {
 pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
     let mut known = Known::default();
     let chains = catalog::chains(vault)?;
-    let newest = chains.iter().rev().take(CHAINS_KNOWN);
+    let newest = chains.iter().rev().take(MAX_REUSED_CHAINS);
     let own = chains.iter().filter(|own| own.name == chain);
     for chain in own.chain(newest) {
         let newest = chain.bases.last().map(BaseName::object);
@@ -108,7 +108,7 @@ pub fn known(vault: &Vault, chain: &str, now_ms: u64) -> Result<Known> {
                 read => read?,
             };
             if let Some(Ok(base)) = bytes.as_deref().map(Base::decode)
-                && (!is_part || base.time_ms + PART_MS > now_ms)
+                && (!is_part || base.time_ms + PART_MAX_AGE_MS > now_ms)
             {
                 known.add(&base);
             }
@@ -150,7 +150,7 @@ pub fn send(
     files: &dyn Files,
     (name, level): (&BaseName, u16),
     pace: &Pace,
-    tell: &dyn Fn(Progress),
+    on_progress: &dyn Fn(Progress),
 ) -> Result<()> {
     let chain = &name.chain;
     let mut base = Base {
@@ -165,7 +165,7 @@ pub fn send(
         total: list.iter().map(|file| file.len).sum(),
         ..Progress::default()
     };
-    let note = |base: &Base| {
+    let save_part = |base: &Base| {
         let part = Base {
             time_ms: env.clock.unix_ms(),
             ..base.clone()
@@ -181,8 +181,8 @@ pub fn send(
         base.files.push(File { file, pieces });
     }
     // The partial file list protects the reused chunks from pruning.
-    note(&base)?;
-    tell(progress);
+    save_part(&base)?;
+    on_progress(progress);
     let mut send_file = |file: &FileName| -> Result<Vec<_>> {
         let mut pieces = Vec::new();
         let mut offset = 0;
@@ -204,22 +204,22 @@ pub fn send(
             pieces.push(piece);
             offset += len;
             progress.done += len;
-            tell(progress);
+            on_progress(progress);
         }
         Ok(pieces)
     };
-    let mut noted = env.clock.monotonic();
+    let mut saved_at = env.clock.monotonic();
     for file in fresh {
         let pieces = send_file(&file).inspect_err(|error| {
             // Save progress, except at shutdown. If that fails too, the retry uses the previous partial list.
             if !matches!(error, Error::Stopped) {
-                let _ = note(&base);
+                let _ = save_part(&base);
             }
         })?;
         base.files.push(File { file, pieces });
-        if env.clock.monotonic().saturating_sub(noted) > NOTE_EVERY {
-            note(&base)?;
-            noted = env.clock.monotonic();
+        if env.clock.monotonic().saturating_sub(saved_at) > PART_INTERVAL {
+            save_part(&base)?;
+            saved_at = env.clock.monotonic();
         }
     }
     base.files.sort_by(|a, b| a.file.name.cmp(&b.file.name));

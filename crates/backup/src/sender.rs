@@ -34,10 +34,10 @@ use crate::times::{self, Times};
 use crate::vault::Vault;
 
 /// Segment size in bytes that triggers an upload before the lag limit does.
-const LOG_BYTES: usize = 8 << 20;
+const SEGMENT_BYTES: usize = 8 << 20;
 /// Interval between polls for the timestamp of a new base.
-const NOTE_WAIT: Duration = Duration::from_millis(50);
-const NOTE_WAITS: usize = 40;
+const TIME_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_TIME_POLLS: usize = 40;
 
 /// The store that is backed up.
 pub trait Store: Send + Sync {
@@ -101,7 +101,7 @@ pub struct Status {
 }
 
 /// The position at which this server appends to a chain's log.
-struct Line {
+struct LogCursor {
     chain: String,
     /// First version in the chain's log.
     begun: SeqNo,
@@ -110,13 +110,13 @@ struct Line {
     /// Monotonic time since which `builder` has held records.
     since: Option<Duration>,
     /// A finished segment, kept until its upload succeeds.
-    ready: Option<Ready>,
+    ready: Option<PendingSegment>,
     /// The namespace list that was last written to the log.
     listed: Spaces,
 }
 
 /// A serialized log segment.
-struct Ready {
+struct PendingSegment {
     first: SeqNo,
     last: SeqNo,
     body: Vec<u8>,
@@ -134,11 +134,11 @@ pub struct Sender {
     pace: Pace,
     times: Times,
     /// The store's chain must not be continued.
-    is_astray: AtomicBool,
+    needs_new_chain: AtomicBool,
     open: Box<Open>,
     vault: Mutex<Option<Arc<Vault>>>,
-    line: Mutex<Option<Line>>,
-    /// Locked after `line`.
+    cursor: Mutex<Option<LogCursor>>,
+    /// Locked after `cursor`.
     handover: Mutex<Handover>,
     status: Mutex<Status>,
 }
@@ -178,10 +178,10 @@ impl Sender {
             settings,
             pace,
             times,
-            is_astray: AtomicBool::new(false),
+            needs_new_chain: AtomicBool::new(false),
             open,
             vault: Mutex::default(),
-            line: Mutex::default(),
+            cursor: Mutex::default(),
             handover: Mutex::default(),
             status: Mutex::default(),
         }
@@ -213,7 +213,10 @@ impl Sender {
 
     /// The chain that the sender is appending to.
     pub fn chain(&self) -> Option<String> {
-        self.line.lock().as_ref().map(|line| line.chain.clone())
+        self.cursor
+            .lock()
+            .as_ref()
+            .map(|cursor| cursor.chain.clone())
     }
 
     /// Returns the destination, and opens it on first use.
@@ -228,7 +231,7 @@ impl Sender {
         let is_new = self.own_chain()?.is_none();
         let opened = (self.open)(is_new).map_err(|error| match error {
             Error::Usage(what) if !is_new => Error::Place(format!(
-                "{what} If they were removed on purpose, name another place, or a folder in it"
+                "{what} If the backups were removed on purpose, use another destination or a subdirectory of this one"
             )),
             error => error,
         });
@@ -247,7 +250,7 @@ impl Sender {
         Ok(vault)
     }
 
-    fn note<T>(&self, result: Result<T>) -> Result<T> {
+    fn record_outcome<T>(&self, result: Result<T>) -> Result<T> {
         let mut status = self.status.lock();
         match &result {
             Ok(_) => status.error = None,
@@ -266,35 +269,35 @@ impl Sender {
     /// The destination or the store failed. The next call resumes where this one stopped.
     pub fn send_log(&self, all: bool) -> Result<()> {
         let done = self.try_send_log(all);
-        self.note(done)
+        self.record_outcome(done)
     }
 
     fn try_send_log(&self, all: bool) -> Result<()> {
-        let mut line = self.line.lock();
+        let mut cursor = self.cursor.lock();
         let mut handover = self.handover.lock();
         let duty = handover.duty(self.store.duty());
         if duty == Duty::Rests {
-            *line = None;
+            *cursor = None;
             return Ok(());
         }
         if self.times.went_back() {
             // The uploaded records now have timestamps in the future.
-            self.is_astray.store(true, Ordering::Relaxed);
-            *line = None;
+            self.needs_new_chain.store(true, Ordering::Relaxed);
+            *cursor = None;
         }
-        if line.is_none() {
+        if cursor.is_none() {
             let vault = self.checked_vault()?;
-            *line = self.find_line(&vault, duty)?;
+            *cursor = self.find_cursor(&vault, duty)?;
         }
-        let Some(open) = &mut *line else {
+        let Some(open) = &mut *cursor else {
             handover.lacks(self.env.clock.monotonic());
             return Ok(());
         };
-        let sent = self.go_on(open, all || duty == Duty::Helps);
+        let sent = self.ship_log(open, all || duty == Duty::Helps);
         match &sent {
             Ok(true) => handover.end(),
             // The next call finds the position again, or starts a new chain.
-            Ok(false) | Err(Error::Engine(_)) => *line = None,
+            Ok(false) | Err(Error::Engine(_)) => *cursor = None,
             Err(_) => {}
         }
         match sent {
@@ -305,9 +308,9 @@ impl Sender {
 
     /// Resumes the store's chain or starts a new one. Returns `None` if this server lacks the next changes and another
     /// node may upload them.
-    fn find_line(&self, vault: &Vault, duty: Duty) -> Result<Option<Line>> {
+    fn find_cursor(&self, vault: &Vault, duty: Duty) -> Result<Option<LogCursor>> {
         let db = self.store.db();
-        let own = match self.is_astray.load(Ordering::Relaxed) {
+        let own = match self.needs_new_chain.load(Ordering::Relaxed) {
             false => self.own_chain()?,
             true => None,
         };
@@ -331,7 +334,7 @@ impl Sender {
                 self.status.lock().base_ms = bases.last().map_or(0, |base| base.time_ms);
                 let first = catalog::log_start(vault, &chain)?;
                 let begun = first.unwrap_or_else(|| watch.next_version());
-                return Ok(Some(Line::new(chain, watch, begun)));
+                return Ok(Some(LogCursor::new(chain, watch, begun)));
             }
         }
         if duty == Duty::Helps || duty == (Duty::Sends { is_new: true }) && has_log {
@@ -347,25 +350,25 @@ impl Sender {
         })?;
         let note = format!("{}\n{chain}", self.settings.place);
         self.store.set_note(note.as_bytes())?;
-        self.is_astray.store(false, Ordering::Relaxed);
+        self.needs_new_chain.store(false, Ordering::Relaxed);
         let mut status = self.status.lock();
         status.base_ms = 0;
         status.broken_chains += u64::from(has_log);
         let begun = watch.next_version();
-        Ok(Some(Line::new(chain, watch, begun)))
+        Ok(Some(LogCursor::new(chain, watch, begun)))
     }
 
     /// Collects new records and uploads the segments that are due. Returns whether the chain is still this store's.
-    fn go_on(&self, line: &mut Line, all: bool) -> Result<bool> {
+    fn ship_log(&self, cursor: &mut LogCursor, all: bool) -> Result<bool> {
         let begun_ms = self.store.time_ms();
         loop {
             // Another node started a new chain while this one could not reach the destination.
-            if line.ready.is_none() && self.own_chain()?.is_some_and(|own| own != line.chain) {
+            if cursor.ready.is_none() && self.own_chain()?.is_some_and(|own| own != cursor.chain) {
                 return Ok(false);
             }
             let mut is_caught_up = false;
-            while line.ready.is_none() && line.builder.bytes() < LOG_BYTES {
-                match line.watch.step()? {
+            while cursor.ready.is_none() && cursor.builder.bytes() < SEGMENT_BYTES {
+                match cursor.watch.step()? {
                     Step::Batch(batch) => {
                         let record = batch.record();
                         let noted = || self.times.of(record.last);
@@ -373,7 +376,7 @@ impl Sender {
                             0 => noted().unwrap_or_else(|| self.store.time_ms()),
                             time_ms => time_ms,
                         };
-                        line.builder.push(record, time_ms);
+                        cursor.builder.push(record, time_ms);
                     }
                     Step::Passed => {}
                     Step::CaughtUp => {
@@ -383,25 +386,25 @@ impl Sender {
                 }
             }
             let now = self.env.clock.monotonic();
-            let next = line.next();
-            self.note_safe(next, begun_ms);
+            let next = cursor.next();
+            self.update_safe_time(next, begun_ms);
             self.store.db().keep_log(next, self.settings.log_bytes)?;
-            if line.ready.is_none() && line.builder.is_empty() {
-                line.watch.rest();
+            if cursor.ready.is_none() && cursor.builder.is_empty() {
+                cursor.watch.rest();
                 return Ok(true);
             }
-            let since = *line.since.get_or_insert(now);
+            let since = *cursor.since.get_or_insert(now);
             let is_time = now.saturating_sub(since) >= self.settings.lag / 2;
             if is_caught_up && !is_time && !all {
                 return Ok(true);
             }
-            match self.send_segment(line)? {
+            match self.send_segment(cursor)? {
                 None => return Ok(false),
                 // If the segment already existed, the records after it must be collected again.
                 Some(was_there) => is_caught_up &= !was_there,
             }
             if is_caught_up {
-                self.note_safe(line.next(), begun_ms);
+                self.update_safe_time(cursor.next(), begun_ms);
                 return Ok(true);
             }
             self.pace.check()?;
@@ -409,7 +412,7 @@ impl Sender {
     }
 
     /// Updates `safe_ms` from `next`, the first version that has not been uploaded.
-    fn note_safe(&self, next: SeqNo, now_ms: u64) {
+    fn update_safe_time(&self, next: SeqNo, now_ms: u64) {
         let written_ms = self.times.of(next).unwrap_or(now_ms);
         let every_ms = times::EVERY.as_millis() as u64;
         let mut status = self.status.lock();
@@ -421,37 +424,37 @@ impl Sender {
 
     /// Uploads the collected records as a segment. Returns whether the segment already existed, or `None` if the chain
     /// is no longer this store's.
-    fn send_segment(&self, line: &mut Line) -> Result<Option<bool>> {
+    fn send_segment(&self, cursor: &mut LogCursor) -> Result<Option<bool>> {
         let db = self.store.db();
-        let ready = line.ready.take().unwrap_or_else(|| {
+        let ready = cursor.ready.take().unwrap_or_else(|| {
             let spaces = db.namespaces();
             let spaces = spaces
                 .iter()
                 .map(|space| (space.id(), space.name().to_owned()));
             let spaces: Spaces = spaces.collect();
-            let is_same = spaces == line.listed;
+            let is_same = spaces == cursor.listed;
             let listed = (!is_same).then(|| (self.store.time_ms(), &spaces));
-            let builder = std::mem::take(&mut line.builder);
-            let ready = Ready {
+            let builder = std::mem::take(&mut cursor.builder);
+            let ready = PendingSegment {
                 first: builder.first().unwrap_or_default(),
                 last: builder.last(),
                 body: builder.finish(db.format_level(), listed),
             };
-            line.listed = spaces;
+            cursor.listed = spaces;
             ready
         });
-        let name = names::log(&line.chain, ready.first);
+        let name = names::log(&cursor.chain, ready.first);
         let created = self
             .checked_vault()
             .and_then(|vault| Ok((vault.create(&name, &ready.body)?, vault)));
         let (created, vault) = match created {
             Err(error) => {
-                line.ready = Some(ready);
+                cursor.ready = Some(ready);
                 return Err(error);
             }
             Ok(created) => created,
         };
-        line.since = None;
+        cursor.since = None;
         if let Some(bytes) = created {
             self.status.lock().sent_bytes += bytes;
             self.times.forget_before(ready.last);
@@ -459,12 +462,12 @@ impl Sender {
         }
         // The segment exists. It came from this server (the response was lost), another leader, or a copy of the store.
         match follow(&vault, &db, &name)? {
-            Some(watch) => line.watch = watch,
+            Some(watch) => cursor.watch = watch,
             None => return Ok(None),
         }
-        line.builder = Builder::default();
+        cursor.builder = Builder::default();
         // The existing segment may list fewer namespaces.
-        line.listed.clear();
+        cursor.listed.clear();
         Ok(Some(true))
     }
 
@@ -479,12 +482,12 @@ impl Sender {
         // Writes from now on go into the segment that starts at `log_from`, or a later one.
         let base_ms = self.status.lock().base_ms;
         // The first base of a chain may be older than the last uploaded segment.
-        let end = |line: &Line| match base_ms {
-            0 => (line.chain.clone(), line.begun),
-            _ => (line.chain.clone(), line.next()),
+        let end = |cursor: &LogCursor| match base_ms {
+            0 => (cursor.chain.clone(), cursor.begun),
+            _ => (cursor.chain.clone(), cursor.next()),
         };
-        let line = self.line.lock().as_ref().map(end);
-        let Some((chain, log_from)) = line else {
+        let cursor = self.cursor.lock().as_ref().map(end);
+        let Some((chain, log_from)) = cursor else {
             return Ok(false);
         };
         let every = u64::try_from(self.settings.every.as_millis()).unwrap_or(u64::MAX);
@@ -494,7 +497,7 @@ impl Sender {
         }
         let sent = self.try_send_base(&chain, log_from);
         self.status.lock().progress = None;
-        self.note(sent).map(|()| true)
+        self.record_outcome(sent).map(|()| true)
     }
 
     fn try_send_base(&self, chain: &str, log_from: SeqNo) -> Result<()> {
@@ -504,9 +507,9 @@ impl Sender {
         let sent = self.send_checkpoint(&vault, &scratch.path().join("db"), chain, log_from);
         scratch.remove().map_err(disk)?;
         let time_ms = sent?;
-        let is_current = |line: &Line| line.chain == chain;
-        // Lock order: `line` before `status`.
-        let is_current = self.line.lock().as_ref().is_some_and(is_current);
+        let is_current = |cursor: &LogCursor| cursor.chain == chain;
+        // Lock order: `cursor` before `status`.
+        let is_current = self.cursor.lock().as_ref().is_some_and(is_current);
         {
             let mut status = self.status.lock();
             status.sent_bytes += status.progress.unwrap_or_default().sent;
@@ -529,11 +532,11 @@ impl Sender {
         let db = self.store.db();
         let (version, known_ms) = db.checkpoint_since(dir, log_from)?;
         let mut time_ms = known_ms.or_else(|| self.times.last_of(version));
-        for _ in 0..NOTE_WAITS {
+        for _ in 0..MAX_TIME_POLLS {
             if time_ms.is_some() {
                 break;
             }
-            self.pace.rest(NOTE_WAIT)?;
+            self.pace.rest(TIME_POLL_INTERVAL)?;
             time_ms = self.times.last_of(version);
         }
         let time_ms = time_ms.unwrap_or_else(|| self.store.time_ms());
@@ -549,21 +552,28 @@ impl Sender {
         };
         let level = db.format_level();
         drop(db);
-        let tell = |progress| self.status.lock().progress = Some(progress);
+        let on_progress = |progress| self.status.lock().progress = Some(progress);
         // A chain must cover every point in time up to its newest base, so upload the log first.
         let sent = self.try_send_log(true).and_then(|()| {
-            let is_sent = |line: &Line| line.chain == chain && line.next() > version;
-            if !self.line.lock().as_ref().is_some_and(is_sent) {
+            let is_sent = |cursor: &LogCursor| cursor.chain == chain && cursor.next() > version;
+            if !self.cursor.lock().as_ref().is_some_and(is_sent) {
                 return Err(Error::Stopped);
             }
-            send::send(vault, &self.env, &files, (&name, level), &self.pace, &tell)
+            send::send(
+                vault,
+                &self.env,
+                &files,
+                (&name, level),
+                &self.pace,
+                &on_progress,
+            )
         });
         sent?;
         Ok(time_ms)
     }
 }
 
-impl Line {
+impl LogCursor {
     fn new(chain: String, watch: Watch, begun: SeqNo) -> Self {
         Self {
             chain,

@@ -27,22 +27,22 @@ use parking_lot::Mutex;
 pub const EVERY: Duration = Duration::from_millis(100);
 const EVERY_MS: u64 = EVERY.as_millis() as u64;
 /// Maximum number of samples. Beyond it, every second sample in the older half is dropped.
-const MOST: usize = 65_536;
+const MAX_SAMPLES: usize = 65_536;
 const RECORD_BYTES: usize = 28;
 /// A smaller backward clock step is tolerated: version times stand still until the clock catches up.
-const BACK_MS: u64 = 60_000;
+const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const HEAD_BYTES: usize = 12;
 /// Tolerance for comparing boot times, which shift when the wall clock is adjusted.
 const SAME_BOOT_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Note {
+struct Sample {
     version: SeqNo,
     first_ms: u64,
     last_ms: u64,
 }
 
-impl Note {
+impl Sample {
     fn encode(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(RECORD_BYTES);
         put_u64(&mut out, self.version.0);
@@ -65,7 +65,7 @@ impl Note {
 
 #[derive(Debug, Default)]
 struct Inner {
-    notes: VecDeque<Note>,
+    notes: VecDeque<Sample>,
     /// The file and its number of records.
     file: Option<(Arc<dyn File>, usize)>,
     boot_ms: u64,
@@ -104,7 +104,7 @@ impl Inner {
         let Some((file, count)) = &mut self.file else {
             return;
         };
-        if is_new && *count >= 2 * MOST {
+        if is_new && *count >= 2 * MAX_SAMPLES {
             self.save_all();
             return;
         }
@@ -150,8 +150,8 @@ impl Times {
                 false => OpenMode::CreateNew,
             };
             let file = fs.open(path, mode)?;
-            let most = (4 * MOST * RECORD_BYTES) as u64;
-            let mut bytes = vec![0; file.len()?.min(most) as usize];
+            let max_bytes = (4 * MAX_SAMPLES * RECORD_BYTES) as u64;
+            let mut bytes = vec![0; file.len()?.min(max_bytes) as usize];
             file.read_exact_at(&mut bytes, 0)?;
             Ok((file, bytes))
         };
@@ -163,11 +163,11 @@ impl Times {
         let is_same_boot = before_ms.is_some_and(|ms| ms.abs_diff(boot_ms) < SAME_BOOT_MS);
         let mut notes: VecDeque<_> = records
             .chunks(RECORD_BYTES)
-            .map_while(Note::decode)
+            .map_while(Sample::decode)
             .collect();
         let went_back = notes
             .back()
-            .is_some_and(|last| last.last_ms > now_ms + BACK_MS);
+            .is_some_and(|last| last.last_ms > now_ms + MAX_CLOCK_STEP_MS);
         // Versions that were lost in a power loss will be assigned again.
         notes.truncate(notes.partition_point(|note| note.version <= newest));
         if went_back {
@@ -179,7 +179,7 @@ impl Times {
         {
             // The process died before it sampled these versions. After a reboot, samples may be missing instead.
             let at_ms = last.last_ms + EVERY_MS;
-            notes.push_back(Note {
+            notes.push_back(Sample {
                 version: newest,
                 first_ms: at_ms,
                 last_ms: at_ms,
@@ -199,7 +199,7 @@ impl Times {
     /// Records that `version` is the newest at `ms`, in Unix milliseconds.
     pub fn note(&self, version: SeqNo, ms: u64) {
         let inner = &mut *self.0.lock();
-        if inner.latest_ms > ms + BACK_MS {
+        if inner.latest_ms > ms + MAX_CLOCK_STEP_MS {
             inner.notes.clear();
             inner.save_all();
             inner.went_back = true;
@@ -215,16 +215,16 @@ impl Times {
             // Keep times monotonic even if the clock went back.
             first_ms = ms.max(last.last_ms);
         }
-        inner.notes.push_back(Note {
+        inner.notes.push_back(Sample {
             version,
             first_ms,
             last_ms: first_ms,
         });
-        if inner.notes.len() > MOST {
+        if inner.notes.len() > MAX_SAMPLES {
             let mut at = 0;
             inner.notes.retain(|_| {
                 at += 1;
-                at > MOST / 2 || at % 2 == 0
+                at > MAX_SAMPLES / 2 || at % 2 == 0
             });
         }
         inner.save(true);
@@ -301,17 +301,17 @@ mod tests {
         note(&times, &[(5, 900_000_500)]);
         assert!(
             open(1_000_000).went_back(),
-            "the server was not there when the clock was put right"
+            "the clock was corrected while the server was down"
         );
     }
 
     #[test]
     fn it_does_not_grow_for_ever() {
         let times = Times::default();
-        for version in 0..4 * MOST as u64 {
+        for version in 0..4 * MAX_SAMPLES as u64 {
             times.note(SeqNo(version), version);
         }
-        assert!(times.0.lock().notes.len() <= MOST);
+        assert!(times.0.lock().notes.len() <= MAX_SAMPLES);
         assert!(times.of(SeqNo(1_000)).is_some_and(|ms| ms >= 1_000));
     }
 
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(
             boot(11, 90_000_000).of(SeqNo(11)),
             None,
-            "the next note has it"
+            "the next sample will include it"
         );
         // A torn record ends the file.
         let mut bytes = disk.read_file("/times").unwrap();

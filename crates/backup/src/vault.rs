@@ -56,12 +56,12 @@ const NONCE_AT: usize = 16;
 const RANDOM_AT: usize = 28;
 const TAG_BYTES: usize = 16;
 const CRC_BYTES: usize = 4;
-const PACKED: u16 = 1;
+const COMPRESSED: u16 = 1;
 const ENCRYPTED: u16 = 2;
 /// Minimum length of the secret in bytes.
 pub const LEAST_SECRET: usize = 16;
 /// Largest body that a reader decompresses. A batch is at most 256 MiB.
-const MOST_UNPACKED: usize = 1 << 30;
+const MAX_DECOMPRESSED_BYTES: usize = 1 << 30;
 
 type Salt = [u8; 16];
 
@@ -86,7 +86,7 @@ fn bytes_of(output: &[u8]) -> [u8; 32] {
 fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     let filled = rand::fill(&mut bytes);
-    filled.map_err(|_| Error::Place("the system gives no random numbers".into()))?;
+    filled.map_err(|_| Error::Place("the system's random number generator failed".into()))?;
     Ok(bytes)
 }
 
@@ -94,13 +94,13 @@ impl Key {
     fn derive(secret: &[u8], salt: Salt) -> Result<Self> {
         if secret.len() < LEAST_SECRET {
             return Err(Error::Usage(format!(
-                "the key of the backups has {} characters and needs {LEAST_SECRET}; `openssl rand -hex 32` makes one",
+                "the backup key has {} characters and needs {LEAST_SECRET}; create one with `openssl rand -hex 32`",
                 secret.len()
             )));
         }
         let mut key = [0; 32];
         let hashed = Argon2::default().hash_password_into(secret, &salt, &mut key);
-        hashed.map_err(|error| Error::Usage(format!("the key of the backups: {error}")))?;
+        hashed.map_err(|error| Error::Usage(format!("cannot derive the backup key: {error}")))?;
         let mut check = [0; 16];
         check.copy_from_slice(&hmac(&key, b"check")[..16]);
         Ok(Self {
@@ -135,14 +135,14 @@ fn damaged(name: &str, what: &str) -> Error {
 
 /// Parses [`HEADER`]. Returns the salt and key check if the backups are encrypted.
 fn read_header(bytes: &[u8]) -> Result<Option<([u8; 16], [u8; 16])>> {
-    let wrong = || damaged(HEADER, "the checksum does not fit");
+    let wrong = || damaged(HEADER, "checksum mismatch");
     let (content, crc) = bytes.split_last_chunk::<4>().ok_or_else(wrong)?;
     if mask(crc32c(content)) != u32::from_le_bytes(*crc) {
         return Err(wrong());
     }
     let mut r = Reader::new(content);
     if r.array::<8>().as_ref() != Some(HEADER_MAGIC) {
-        return Err(damaged(HEADER, "it is not from FirnDB"));
+        return Err(damaged(HEADER, "not written by FirnDB"));
     }
     let version = r.u32().ok_or_else(wrong)?;
     if version != HEADER_VERSION {
@@ -194,18 +194,18 @@ fn is_encrypted(object: &[u8]) -> bool {
 
 fn key_is_needless(place: &dyn Place) -> Error {
     Error::Usage(format!(
-        "the backups in {place:?} are not encrypted: leave the key out, or choose another place"
+        "the backups in {place:?} are not encrypted: omit the key, or use another destination"
     ))
 }
 
 fn key_is_missing(place: &dyn Place) -> Error {
     Error::Usage(format!(
-        "the backups in {place:?} are encrypted: name the file of their key"
+        "the backups in {place:?} are encrypted: a key file is required"
     ))
 }
 
 fn key_is_wrong(place: &dyn Place) -> Error {
-    Error::Usage(format!("the key is not that of the backups in {place:?}"))
+    Error::Usage(format!("wrong key for the backups in {place:?}"))
 }
 
 /// Passes a few objects of each chain to `accept`, newest chain first, until it returns true. Returns whether it did.
@@ -265,7 +265,7 @@ impl Vault {
         let vault = match (Self::from_objects(&place, secret)?, stored) {
             (Some(vault), Some(bytes)) => {
                 let problem = format!(
-                    "{HEADER}: the checksum does not fit. Remove it: the next backup writes it again"
+                    "{HEADER}: checksum mismatch. Remove this object: the next backup writes it again"
                 );
                 let damaged_header = Some((bytes, problem));
                 return Ok(Self {
@@ -287,7 +287,7 @@ impl Vault {
                         Some(bytes) => Self::from_header(place, &bytes, secret),
                         None => Err(Error::Usage(format!(
                             "{place:?} holds other data, such as {name}, and no FirnDB backups. Nothing was changed. \
-                             Name a new or empty directory or prefix, for example a subdirectory of this one"
+                             Use a new or empty directory or prefix, for example a subdirectory of this one"
                         ))),
                     };
                 }
@@ -338,7 +338,7 @@ impl Vault {
                 (false, Some(_), _) => key_is_needless(&**place),
                 (true, Some(_), None) => Error::Damaged(format!(
                     "{HEADER} is missing or damaged in {place:?}. An earlier release wrote these encrypted backups, \
-                     and kept their salt only there: bring that object back from a copy or an older version of it"
+                     and stored their salt only there: restore that object from a copy or an older version of it"
                 )),
                 _ => {
                     let known = candidates.iter().position(|vault| vault.salt() == salt);
@@ -434,7 +434,7 @@ impl Vault {
             return Ok(());
         }
         let detail = format!(
-            "the backups in {:?} are gone, or others are there: is it mounted?",
+            "the backups in {:?} are missing or were replaced: is it mounted?",
             self.place
         );
         Err(Error::Place(detail))
@@ -470,7 +470,7 @@ impl Vault {
                 let tag = key
                     .cipher
                     .encrypt_inout_detached(&nonce.into(), &aad, body.into());
-                let tag = tag.map_err(|_| damaged(name, "it is too long to encrypt"))?;
+                let tag = tag.map_err(|_| damaged(name, "too large to encrypt"))?;
                 object.extend_from_slice(&tag);
             }
         }
@@ -481,10 +481,11 @@ impl Vault {
     fn unseal(&self, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
         let wrong = |what: &str| damaged(name, what);
         if object.len() < HEAD_BYTES + CRC_BYTES || !object.starts_with(MAGIC) {
-            return Err(wrong("it is no object of a backup"));
+            return Err(wrong("not a backup object"));
         }
         let form = get_u16(&object, 10).unwrap_or_default();
-        let is_known = get_u16(&object, 8) == Some(VERSION) && form & !(PACKED | ENCRYPTED) == 0;
+        let is_known =
+            get_u16(&object, 8) == Some(VERSION) && form & !(COMPRESSED | ENCRYPTED) == 0;
         if !is_known {
             return Err(wrong("unsupported format: use a newer build"));
         }
@@ -493,7 +494,7 @@ impl Vault {
                 let end = object.len() - CRC_BYTES;
                 let crc = mask(crc32c_append(crc32c(name.as_bytes()), &object[..end]));
                 if get_u32(&object, end) != Some(crc) {
-                    return Err(wrong("the checksum does not fit"));
+                    return Err(wrong("checksum mismatch"));
                 }
                 object.truncate(end);
             }
@@ -512,19 +513,25 @@ impl Vault {
                     body.into(),
                     &tag.into(),
                 );
-                opened.map_err(|_| wrong("it was changed, or is not encrypted with this key"))?;
+                opened.map_err(|_| {
+                    wrong("the object was modified, or is not encrypted with this key")
+                })?;
             }
-            (_, true) => return Err(wrong("it is encrypted otherwise than the other backups")),
+            (_, true) => {
+                return Err(wrong(
+                    "its encryption differs from that of the other backups",
+                ));
+            }
             (_, false) => return Err(wrong("it is not encrypted, unlike the other backups")),
         }
-        if form & PACKED == 0 {
+        if form & COMPRESSED == 0 {
             object.drain(..HEAD_BYTES);
             return Ok(object);
         }
         let len = get_u32(&object, HEAD_BYTES).unwrap_or_default() as usize;
         let packed = object.get(HEAD_BYTES + 4..).unwrap_or_default();
-        if len > MOST_UNPACKED {
-            return Err(wrong("it would be too long unpacked"));
+        if len > MAX_DECOMPRESSED_BYTES {
+            return Err(wrong("the decompressed size exceeds the limit of 1 GiB"));
         }
         lz4_flex::block::decompress(packed, len).map_err(|error| wrong(&error.to_string()))
     }
@@ -533,12 +540,12 @@ impl Vault {
         let mut object = vec![0; HEAD_BYTES];
         put_u32(&mut object, u32::try_from(body.len()).unwrap_or(u32::MAX));
         let begin = object.len();
-        let most = lz4_flex::block::get_maximum_output_size(body.len());
-        object.resize(begin + most, 0);
+        let max_len = lz4_flex::block::get_maximum_output_size(body.len());
+        object.resize(begin + max_len, 0);
         let packed = lz4_flex::block::compress_into(body, &mut object[begin..]);
         let packed = packed.map_err(|error| damaged(name, &error.to_string()))?;
         object.truncate(begin + packed);
-        self.seal(name, object, PACKED)
+        self.seal(name, object, COMPRESSED)
     }
 
     /// Compresses and writes an object, replacing any with the same name. Returns the stored size in bytes.
@@ -589,6 +596,6 @@ impl Vault {
     /// As [`get`](Self::get), or the object is missing.
     pub fn need(&self, name: &str) -> Result<Vec<u8>> {
         self.get(name)?
-            .ok_or_else(|| damaged(name, "it is missing"))
+            .ok_or_else(|| damaged(name, "the object is missing"))
     }
 }

@@ -27,7 +27,7 @@ pub struct Report {
 }
 
 /// Adds damage to the report. Any other error aborts the verification.
-fn judge<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
+fn record_damage<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(Error::Damaged(what)) => {
             report.problems.push(what);
@@ -41,11 +41,11 @@ fn judge<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>> {
 ///
 /// # Errors
 /// The destination failed, or the verification was cancelled.
-pub fn verify(vault: &Vault, pace: &Pace, tell: &dyn Fn(Progress)) -> Result<Report> {
+pub fn verify(vault: &Vault, pace: &Pace, on_progress: &dyn Fn(Progress)) -> Result<Report> {
     let mut all = Check {
         vault,
         pace,
-        tell,
+        on_progress,
         report: Report::default(),
         progress: Progress::default(),
         seen: HashSet::new(),
@@ -75,7 +75,7 @@ pub fn verify(vault: &Vault, pace: &Pace, tell: &dyn Fn(Progress)) -> Result<Rep
 struct Check<'a> {
     vault: &'a Vault,
     pace: &'a Pace,
-    tell: &'a dyn Fn(Progress),
+    on_progress: &'a dyn Fn(Progress),
     report: Report,
     progress: Progress,
     seen: HashSet<PieceId>,
@@ -98,7 +98,7 @@ impl Check<'_> {
         let read = self.vault.need(&name).and_then(|bytes| {
             Base::decode(&bytes).map_err(|what| Error::Damaged(format!("{name}: {what}")))
         });
-        let Some(list) = judge(&mut self.report, read)? else {
+        let Some(list) = record_damage(&mut self.report, read)? else {
             return Ok(());
         };
         self.progress.total = self.progress.total.max(list.bytes());
@@ -107,7 +107,8 @@ impl Check<'_> {
                 continue;
             }
             self.pace.check()?;
-            let Some(content) = judge(&mut self.report, need_piece(self.vault, piece))? else {
+            let Some(content) = record_damage(&mut self.report, need_piece(self.vault, piece))?
+            else {
                 continue;
             };
             let len = content.len() as u64;
@@ -116,7 +117,7 @@ impl Check<'_> {
             self.pace.take(len)?;
             self.progress.done += len;
             self.progress.total = self.progress.total.max(self.progress.done);
-            (self.tell)(self.progress);
+            (self.on_progress)(self.progress);
         }
         Ok(())
     }
@@ -132,12 +133,12 @@ impl Check<'_> {
                 let segment = Segment::read_object(&listed.name, &bytes)?;
                 Ok((segment.first, segment.last))
             });
-            let found = judge(&mut self.report, read)?;
+            let found = record_damage(&mut self.report, read)?;
             if let (Some(last), Some((begin, _))) = (last, found)
                 && begin.0 > last.0 + 1
             {
                 self.report.problems.push(format!(
-                    "{}: nothing between version {} and {}",
+                    "{}: the log has a gap between version {} and {}",
                     listed.name, last.0, begin.0
                 ));
             }

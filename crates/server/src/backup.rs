@@ -31,27 +31,27 @@ use crate::drain::{Phase, reached};
 use crate::rehearsal::rehearse;
 
 /// Longest interval between checks for log records or a base to upload.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Grace period before a backup is reported as overdue.
-const PATIENCE: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Initial and maximum backoff after a failure.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Maximum backoff for the log. It is short because a new leader waits only [`HANDOVER`] for the other nodes.
-const LOG_PAUSE: Duration = Duration::from_secs(4);
+const MAX_LOG_BACKOFF: Duration = Duration::from_secs(4);
 
-struct Served {
+struct ServerStore {
     core: Core,
     cluster: Option<Arc<Cluster>>,
     clock: Arc<dyn Clock>,
     /// The current Raft term, and the monotonic time when this node first saw it.
-    led: Mutex<(u64, Duration)>,
+    term_since: Mutex<(u64, Duration)>,
 }
 
 fn failed(error: firn_service::error::Error) -> Error {
     Error::Place(format!("the store: {}", error.detail))
 }
 
-impl Store for Served {
+impl Store for ServerStore {
     fn db(&self) -> Db {
         self.core.engine().clone()
     }
@@ -61,11 +61,12 @@ impl Store for Served {
             return Duty::Sends { is_new: false };
         };
         let (status, now) = (cluster.node().status(), self.clock.monotonic());
-        let mut led = self.led.lock();
-        if led.0 != status.term {
-            *led = (status.term, now);
+        let mut term_since = self.term_since.lock();
+        if term_since.0 != status.term {
+            *term_since = (status.term, now);
         }
-        let is_new = now.saturating_sub(led.1) < HANDOVER && status.membership.nodes.len() > 1;
+        let is_new =
+            now.saturating_sub(term_since.1) < HANDOVER && status.membership.nodes.len() > 1;
         match (cluster.leads(), is_new) {
             (true, is_new) => Duty::Sends { is_new },
             (false, true) => Duty::Helps,
@@ -131,7 +132,7 @@ pub struct Backups {
     begun: Duration,
     core: Core,
     rehearsal_failed: AtomicBool,
-    rehearsed: Mutex<Option<Duration>>,
+    last_test_restore: Mutex<Option<Duration>>,
 }
 
 impl Backups {
@@ -164,11 +165,11 @@ impl Backups {
         let variables: Vec<_> = variables.collect();
         let place = place::open(env, &to, &variables);
         let place = place.map_err(|error| refuse("backup.to", error))?;
-        let store = Arc::new(Served {
+        let store = Arc::new(ServerStore {
             core: core.clone(),
             cluster: cluster.cloned(),
             clock: Arc::clone(&env.clock),
-            led: Mutex::default(),
+            term_since: Mutex::default(),
         });
         let settings = &config.backup;
         let dir = config.checkpoint_dir();
@@ -194,7 +195,7 @@ impl Backups {
             let secret = secret.as_ref().map(|secret| secret.as_bytes());
             let vault = Vault::open(Arc::clone(&place), secret, is_new)?;
             if is_new {
-                tracing::info!("this store begins its backups in {to}");
+                tracing::info!("starting backups of this store in {to}");
             }
             Ok(vault)
         };
@@ -207,7 +208,7 @@ impl Backups {
             begun: env.clock.monotonic(),
             core: core.clone(),
             rehearsal_failed: AtomicBool::new(false),
-            rehearsed: Mutex::default(),
+            last_test_restore: Mutex::default(),
         })))
     }
 
@@ -223,8 +224,8 @@ impl Backups {
         };
         let age = (sent.base_ms != 0).then(|| since(sent.base_ms));
         let settings = &self.config.backup;
-        let is_late =
-            lag > settings.lag * 5 + PATIENCE || age.unwrap_or(up) > settings.every * 2 + PATIENCE;
+        let is_late = lag > settings.lag * 5 + GRACE_PERIOD
+            || age.unwrap_or(up) > settings.every * 2 + GRACE_PERIOD;
         Status {
             sends: sent.sends,
             lag,
@@ -254,23 +255,23 @@ impl Backups {
     }
 
     async fn send_log(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
-        let rest = (self.config.backup.lag / 8).clamp(Duration::from_millis(50), LOOK);
-        let mut trouble = Trouble::new("the log is not backed up");
+        let rest = (self.config.backup.lag / 8).clamp(Duration::from_millis(50), POLL_INTERVAL);
+        let mut backoff = Backoff::new("log upload failed");
         let mut broken_chains = 0;
         loop {
-            let pause = trouble.pause().unwrap_or(rest).min(LOG_PAUSE);
+            let pause = backoff.pause().unwrap_or(rest).min(MAX_LOG_BACKOFF);
             tokio::select! {
                 () = reached(&mut phase, Phase::Draining) => return,
                 () = tokio::time::sleep(pause) => {}
             }
             let own = Arc::clone(&self);
             let sent = tokio::task::spawn_blocking(move || own.sender.send_log(false)).await;
-            trouble.note(sent.unwrap_or(Err(Error::Stopped)));
+            backoff.record(sent.unwrap_or(Err(Error::Stopped)));
             let before = std::mem::replace(&mut broken_chains, self.sender.status().broken_chains);
             if broken_chains > before {
                 tracing::warn!(
-                    "the backups begin a new chain, because this server's log does not go on where theirs ends; \
-                     moments between the two cannot be restored. If the place was slow or away, raise \
+                    "started a new backup chain because this server's log does not continue the previous one; \
+                     times between the two cannot be restored. If the destination was slow or unreachable, raise \
                      backup.log_bytes, or in a cluster changefeed.bytes and memory"
                 );
             }
@@ -278,9 +279,9 @@ impl Backups {
     }
 
     async fn send_files(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
-        let mut trouble = Trouble::new("files are not backed up");
+        let mut backoff = Backoff::new("base backup failed");
         loop {
-            let pause = trouble.pause().unwrap_or(LOOK);
+            let pause = backoff.pause().unwrap_or(POLL_INTERVAL);
             tokio::select! {
                 () = reached(&mut phase, Phase::Draining) => {
                     self.stopped.store(true, Ordering::Relaxed);
@@ -292,10 +293,10 @@ impl Backups {
             let job = move || {
                 let sent = own.sender.send_base(false);
                 if let Ok(true) = sent {
-                    tracing::info!("a backup is complete");
+                    tracing::info!("backup complete");
                 }
-                let rehearsed = sent.and_then(|_| own.rehearse());
-                let _ = done.send(rehearsed);
+                let outcome = sent.and_then(|_| own.rehearse());
+                let _ = done.send(outcome);
             };
             self.threads.submit(Priority::Low, Box::new(job));
             let sent = tokio::select! {
@@ -306,7 +307,7 @@ impl Backups {
                 }
                 sent = &mut ended => sent,
             };
-            trouble.note(sent.unwrap_or(Err(Error::Stopped)));
+            backoff.record(sent.unwrap_or(Err(Error::Stopped)));
         }
     }
 
@@ -320,7 +321,7 @@ impl Backups {
         if every.is_zero()
             || !status.sends
             || status.base_ms == 0
-            || !is_due(*self.rehearsed.lock())
+            || !is_due(*self.last_test_restore.lock())
         {
             return Ok(());
         }
@@ -328,12 +329,12 @@ impl Backups {
         if matches!(result, Err(Error::Stopped)) {
             return Ok(());
         }
-        *self.rehearsed.lock() = Some(now);
+        *self.last_test_restore.lock() = Some(now);
         self.rehearsal_failed
             .store(result.is_err(), Ordering::Relaxed);
         match &result {
-            Ok(what) => tracing::info!("the newest backup was restored and is whole: {what}"),
-            Err(error) => tracing::error!(%error, "the newest backup cannot be restored"),
+            Ok(what) => tracing::info!("test restore of the newest backup succeeded: {what}"),
+            Err(error) => tracing::error!(%error, "test restore of the newest backup failed"),
         }
         Ok(())
     }
@@ -350,28 +351,28 @@ impl Backups {
     }
 
     /// Uploads the rest of the log at shutdown, waiting at most `timeout`.
-    pub(crate) async fn finish(self: Arc<Self>, most: Duration) {
+    pub(crate) async fn finish(self: Arc<Self>, timeout: Duration) {
         let last = tokio::task::spawn_blocking(move || {
             self.sender.note_time();
             self.sender.send_log(true)
         });
-        match tokio::time::timeout(most, last).await {
+        match tokio::time::timeout(timeout, last).await {
             Ok(Ok(Ok(()))) => {}
             Ok(Ok(Err(error))) => {
-                tracing::warn!(%error, "the last writes are backed up after the next start");
+                tracing::warn!(%error, "final log upload did not finish; it resumes at the next start");
             }
-            _ => tracing::warn!("the last writes are backed up after the next start"),
+            _ => tracing::warn!("final log upload did not finish; it resumes at the next start"),
         }
     }
 }
 
 /// Exponential backoff that logs the first failure and the recovery.
-struct Trouble {
+struct Backoff {
     what: &'static str,
     pause: Option<Duration>,
 }
 
-impl Trouble {
+impl Backoff {
     fn new(what: &'static str) -> Self {
         Self { what, pause: None }
     }
@@ -381,19 +382,19 @@ impl Trouble {
         self.pause
     }
 
-    fn note<T>(&mut self, result: Result<T, Error>) {
+    fn record<T>(&mut self, result: Result<T, Error>) {
         let what = self.what;
         match result {
             Err(Error::Stopped) => {}
             Err(error) => {
                 match self.pause {
-                    None => tracing::warn!(%error, "{what}; it is tried again"),
+                    None => tracing::warn!(%error, "{what}; retrying"),
                     Some(_) => tracing::debug!(%error, "{what}"),
                 }
-                let next = self.pause.map_or(PAUSES.0, |pause| pause * 2);
-                self.pause = Some(next.min(PAUSES.1));
+                let next = self.pause.map_or(BACKOFF_RANGE.0, |pause| pause * 2);
+                self.pause = Some(next.min(BACKOFF_RANGE.1));
             }
-            Ok(_) if self.pause.take().is_some() => tracing::info!("backups go on"),
+            Ok(_) if self.pause.take().is_some() => tracing::info!("backups resumed"),
             Ok(_) => {}
         }
     }

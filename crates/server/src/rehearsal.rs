@@ -31,23 +31,24 @@ pub(crate) fn rehearse(
     let bases = catalog::choose(vault, None, chain)?;
     let scratch = ScratchDir::create(&env.fs, name).map_err(disk)?;
     let dir = &scratch.path();
-    let restored = check_room(env, dir, vault, &bases)
+    let restored = check_disk_space(env, dir, vault, &bases)
         .and_then(|()| restore_in(env, dir, (vault, &bases), pace));
     // Free the space whether or not the restore succeeded.
     scratch.remove().map_err(disk)?;
     restored
 }
 
-fn check_room(env: &Env, dir: &Path, vault: &Vault, bases: &[BaseName]) -> Result<()> {
+fn check_disk_space(env: &Env, dir: &Path, vault: &Vault, bases: &[BaseName]) -> Result<()> {
     let Some(base) = bases.first() else {
         return Ok(());
     };
     let list = Base::decode(&vault.need(&base.object())?);
     // Allow a quarter more for the replayed log.
     let needed = list.map_or(0, |list| list.bytes() + list.bytes() / 4);
-    let room = env.fs.space(dir).map_err(disk)?.available;
-    if needed > room {
-        let detail = format!("it needs {needed} bytes, and the disk has room for {room}");
+    let available = env.fs.space(dir).map_err(disk)?.available;
+    if needed > available {
+        let detail =
+            format!("not enough disk space: {needed} bytes required, {available} available");
         return Err(Error::Usage(detail));
     }
     Ok(())

@@ -85,7 +85,10 @@ fn a_follower_helps_until_it_has_reached_the_place() {
     assert!(is_restored_as_it_is(&world));
     put(&world, "c");
     assert_eq!(chains_after(&world, Duty::Rests), 1);
-    assert!(!is_restored_as_it_is(&world), "that is the leader's");
+    assert!(
+        !is_restored_as_it_is(&world),
+        "only the leader uploads later writes"
+    );
 }
 
 #[test]
@@ -131,6 +134,6 @@ fn a_moment_before_the_first_base_of_a_new_chain_is_not_taken_from_the_old_one()
     put(&world, "c");
     send(&world);
     let error = world.at(&world.vault(None), at_ms).unwrap_err().to_string();
-    assert!(error.contains("lack what was written between"), "{error}");
+    assert!(error.contains("have a gap between"), "{error}");
     assert_eq!(world.at(&world.vault(None), idle_ms).unwrap().0, idle);
 }

@@ -88,7 +88,7 @@ fn old_backups_go_and_the_oldest_moment_that_is_kept_stays() {
     }
     let error = world.at(&vault, states[0].0).unwrap_err().to_string();
     assert!(
-        error.contains("no backup is that old: the first one is of 2027-"),
+        error.contains("no backup is that old: the oldest is from 2027-"),
         "{error}"
     );
     // The server continues the same chain.
@@ -178,15 +178,11 @@ fn backups_are_read_only_with_their_key() {
         opened.map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(open(Some(SECRET)), Ok(()));
-    assert!(
-        open(None)
-            .unwrap_err()
-            .contains("name the file of their key")
-    );
+    assert!(open(None).unwrap_err().contains("a key file is required"));
     assert!(
         open(Some(b"another secret that is long"))
             .unwrap_err()
-            .contains("is not that of")
+            .contains("wrong key")
     );
     assert!(open(Some(b"short")).unwrap_err().contains("needs 16"));
     // No plaintext is visible.
@@ -241,7 +237,9 @@ fn another_store_begins_a_chain_of_its_own() {
     }
     let error = catalog::choose(&vault, Some(world.now_ms()), None).unwrap_err();
     assert!(
-        error.to_string().contains("two stores have written here"),
+        error
+            .to_string()
+            .contains("two stores wrote to this destination"),
         "{error}"
     );
     let first = catalog::chains(&vault).unwrap()[0].name.clone();
@@ -262,7 +260,10 @@ fn a_restarted_server_goes_on_with_its_chain() {
         put(&world, &format!("{key} unsent"));
         world = world.crash(CrashMode::KeepAll, None);
         world.sender.send_log(true).unwrap();
-        assert!(!world.sender.send_base(false).unwrap(), "there is one");
+        assert!(
+            !world.sender.send_base(false).unwrap(),
+            "a recent base exists"
+        );
     }
     let vault = world.vault(None);
     assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
@@ -308,7 +309,7 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
         (is_new, catalog::chains(&vault).unwrap().len())
     };
     assert_eq!(write(400), (true, 1), "log of 400 KB was kept for weeks");
-    assert_eq!(write(4_000), (true, 2), "it was too long");
+    assert_eq!(write(4_000), (true, 2), "the log exceeded its limit");
 }
 
 /// A store is restored to before a mistake, then makes as many writes as the original, ending with the same one.
@@ -371,7 +372,7 @@ fn what_was_lost_between_two_chains_is_said() {
     let error = catalog::choose(&vault, Some(lost_ms), None)
         .unwrap_err()
         .to_string();
-    assert!(error.contains("lack what was written between"), "{error}");
+    assert!(error.contains("have a gap between"), "{error}");
     assert!(catalog::choose(&vault, None, None).is_ok());
 }
 
@@ -389,7 +390,7 @@ fn a_clock_that_was_ahead_does_not_stop_backups() {
         .set_unix_ms(world.now_ms() - year.as_millis() as u64);
     put(&world, "b");
     world.sender.send_log(true).unwrap();
-    assert!(world.sender.send_base(false).unwrap(), "it is due");
+    assert!(world.sender.send_base(false).unwrap(), "a base is due");
     put(&world, "c");
     world.sender.send_log(true).unwrap();
     let vault = world.vault(None);

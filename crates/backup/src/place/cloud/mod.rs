@@ -32,13 +32,13 @@ use service::Attempts;
 use settings::Opened;
 
 /// Maximum number of listed objects fetched per call into the runtime.
-const LISTED: usize = 1000;
+const LIST_BATCH_SIZE: usize = 1000;
 
 /// How many requests for the first bytes of objects are in flight at once.
 const CONCURRENT_READS: usize = 16;
 
 /// Maximum attempts at a conditional write that conflicts with a concurrent write or delete.
-const CONFLICTS: u32 = 10;
+const MAX_CONFLICTS: u32 = 10;
 
 /// Opens a bucket or a prefix in it, such as `s3://bucket/path`, `gs://bucket/path` or `az://container/path`.
 /// `variables` are environment variables. Those that the provider's own tools read supply the credentials, region and
@@ -53,10 +53,10 @@ pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Pla
         .thread_name("firn-cloud")
         .enable_all()
         .build()
-        .map_err(|error| Error::Place(format!("no thread for {address}: {error}")))?;
+        .map_err(|error| Error::Place(format!("cannot start a thread for {address}: {error}")))?;
     Ok(Arc::new(Cloud {
         opened,
-        is_bulk_unknown: AtomicBool::new(false),
+        lacks_bulk_delete: AtomicBool::new(false),
         runtime: Background(Some(runtime)),
     }))
 }
@@ -86,7 +86,7 @@ impl Drop for Background {
 struct Cloud {
     opened: Opened,
     /// The server does not support bulk deletes.
-    is_bulk_unknown: AtomicBool,
+    lacks_bulk_delete: AtomicBool,
     runtime: Background,
 }
 
@@ -176,7 +176,7 @@ impl Cloud {
             let answer = Answer::of(&error).unwrap_or_default();
             match error {
                 StoreError::AlreadyExists { .. } if answer.code == "ConditionalRequestConflict" => {
-                    if conflicts == CONFLICTS {
+                    if conflicts == MAX_CONFLICTS {
                         return Err(self.explain(&error));
                     }
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -212,14 +212,14 @@ impl Cloud {
         let Some(single) = single else {
             return self.remove_by(store, paths).await;
         };
-        if !self.is_bulk_unknown.load(Ordering::Relaxed) {
+        if !self.lacks_bulk_delete.load(Ordering::Relaxed) {
             match self.remove_by(store, paths).await {
                 Err(error) if Answer::of(&error).is_some_and(|answer| answer.is_unknown()) => {}
                 outcome => return outcome,
             }
         }
         self.remove_by(single, paths).await?;
-        self.is_bulk_unknown.store(true, Ordering::Relaxed);
+        self.lacks_bulk_delete.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -258,7 +258,7 @@ impl Place for Cloud {
             None => store.list(Some(&prefix)),
             Some(after) => store.list_with_offset(Some(&prefix), &self.path(after)?),
         };
-        let mut objects = objects.ready_chunks(LISTED);
+        let mut objects = objects.ready_chunks(LIST_BATCH_SIZE);
         let mut last = String::new();
         // Call `each` outside the runtime, because it may use this destination too.
         while let Some(some) = self.runtime.wait(objects.next())? {
@@ -273,8 +273,8 @@ impl Place for Cloud {
                 if name <= last.as_str() {
                     let address = &self.opened.place.address;
                     return Err(Error::Usage(format!(
-                        "{address}: the server lists objects in no order (`{name}` behind `{last}`), as S3's directory \
-                         buckets do: use a bucket of the general kind"
+                        "{address}: the server lists objects out of order (`{name}` after `{last}`), as S3 directory \
+                         buckets do: use a general purpose bucket"
                     )));
                 }
                 last = name.to_owned();

@@ -109,7 +109,7 @@ impl Answer {
     }
 
     /// Joins the status, code and message, omitting missing parts.
-    fn words(&self) -> String {
+    fn summary(&self) -> String {
         let status = match self.status {
             0 => String::new(),
             status => status.to_string(),
@@ -126,29 +126,31 @@ impl Place {
     pub(super) fn explain(&self, error: &object_store::Error) -> Error {
         let address = &self.address;
         if let Some(answer) = Answer::of(error) {
-            let words = answer.words();
+            let summary = answer.summary();
             return match answer.status {
                 _ if answer.is_bucket_missing() => Error::Usage(format!(
-                    "{address}: there is no such bucket: create it, or correct the address ({words})"
+                    "{address}: there is no such bucket: create it, or correct the address ({summary})"
                 )),
                 _ if answer.is_credentials() => Error::Usage(format!(
-                    "{address}: the server refuses these credentials ({words}): check {}, and that they may read, \
+                    "{address}: the server rejected the credentials ({summary}): check {}, and that they may read, \
                      write, list and delete there",
                     self.variables
                 )),
                 300..=399 => Error::Usage(format!(
-                    "{address}: the bucket is in another region: name it in AWS_REGION ({words})"
+                    "{address}: the bucket is in another region: set AWS_REGION ({summary})"
                 )),
                 0 | 408 | 409 | 429 | 500.. => {
-                    Error::Place(format!("{address}: the server failed ({words})"))
+                    Error::Place(format!("{address}: the server failed ({summary})"))
                 }
-                _ => Error::Usage(format!("{address}: the server refuses ({words})")),
+                _ => Error::Usage(format!(
+                    "{address}: the server rejected the request ({summary})"
+                )),
             };
         }
         match chain(error).find_map(|error| error.downcast_ref::<Failure>()) {
             Some(failure) if failure.is_trust => Error::Usage(format!(
-                "{address}: {failure}: if the server has its certificate from an authority of your own, name a file with \
-                 that authority's in SSL_CERT_FILE; a server without TLS needs http:// in its endpoint"
+                "{address}: {failure}: if the server's certificate is from a private CA, set SSL_CERT_FILE to the \
+                 CA's certificate; a server without TLS needs http:// in its endpoint"
             )),
             Some(failure) => Error::Place(format!("{address} cannot be reached: {failure}")),
             None => Error::Place(format!("{address}: {error}")),
@@ -165,10 +167,10 @@ mod tests {
         let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchBucket</Code><Message>The bucket: none</Message></Error>";
         let text = format!("Server returned non-2xx status code: 404 Not Found: {body}");
         let answer = read(&text).unwrap();
-        assert_eq!(answer.words(), "404, NoSuchBucket, The bucket: none");
+        assert_eq!(answer.summary(), "404, NoSuchBucket, The bucket: none");
         assert!(answer.is_bucket_missing() && !answer.is_absence());
         let answer = read("Server returned non-2xx status code: 404 Not Found: ").unwrap();
-        assert_eq!(answer.words(), "404");
+        assert_eq!(answer.summary(), "404");
         assert!(answer.is_absence());
         for code in ["NoSuchKey", "404"] {
             let answer = read(&format!("request failed for key k: gone (code: {code})"));

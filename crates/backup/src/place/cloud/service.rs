@@ -42,7 +42,7 @@ pub(super) struct Patience {
 }
 
 /// Idle connections are closed after this time, before the server closes them.
-const POOLED: Duration = Duration::from_secs(20);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A transport error with its chain of causes.
 #[derive(Debug)]
@@ -112,7 +112,7 @@ type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 struct Dialer {
     tcp: Tcp,
     tls: Arc<ClientConfig>,
-    patience: Patience,
+    timeouts: Patience,
 }
 
 impl Service<Uri> for Dialer {
@@ -129,7 +129,7 @@ impl Service<Uri> for Dialer {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let (connecting, tls) = (self.tcp.call(uri.clone()), self.tls.clone());
-        let Patience { connect, idle } = self.patience;
+        let Patience { connect, idle } = self.timeouts;
         let connecting = async move {
             let stream = connecting.await.map_err(io::Error::other)?.into_inner();
             let stream = match uri.scheme() == Some(&Scheme::HTTPS) {
@@ -164,16 +164,16 @@ async fn encrypt(
 pub(super) struct Connector(Client<Dialer, HttpRequestBody>);
 
 impl Connector {
-    pub(super) fn new(tls: Arc<ClientConfig>, patience: Patience) -> Self {
+    pub(super) fn new(tls: Arc<ClientConfig>, timeouts: Patience) -> Self {
         let mut tcp = Tcp::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         // The timeout is divided among a host's addresses, so an unresponsive one leaves time for the others.
-        tcp.set_connect_timeout(Some(patience.connect));
-        let dialer = Dialer { tcp, tls, patience };
+        tcp.set_connect_timeout(Some(timeouts.connect));
+        let dialer = Dialer { tcp, tls, timeouts };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(POOLED)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .build(dialer);
         Self(client)
     }

@@ -18,13 +18,13 @@ use super::service::{Connector, Patience};
 use super::tls;
 use crate::error::{Error, Result};
 
-const PATIENCE: Patience = Patience {
+const TIMEOUTS: Patience = Patience {
     connect: Duration::from_secs(10),
     idle: Duration::from_secs(60),
 };
 
 /// Failed requests are retried for this long. With the last attempt, a call takes about 30 seconds.
-const REPEATED: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A configured object store client.
 pub(super) struct Opened {
@@ -91,13 +91,13 @@ fn read(path: &FilePath) -> Result<Vec<u8>> {
 }
 
 /// Client settings common to all providers.
-struct Tools {
+struct ClientSettings {
     connector: Connector,
     options: ClientOptions,
     retry: RetryConfig,
 }
 
-impl Tools {
+impl ClientSettings {
     /// `endpoint` is a custom server, or `None` for the provider's default.
     fn new(variables: Variables<'_>, endpoint: Option<&str>) -> Result<Self> {
         let is_http = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
@@ -121,12 +121,12 @@ impl Tools {
             base: 3.0,
         };
         Ok(Self {
-            connector: Connector::new(tls::config(&files, !is_http)?, PATIENCE),
+            connector: Connector::new(tls::config(&files, !is_http)?, TIMEOUTS),
             options: ClientOptions::new().with_allow_http(is_http),
             retry: RetryConfig {
                 backoff,
                 max_retries: usize::MAX,
-                retry_timeout: REPEATED,
+                retry_timeout: RETRY_TIMEOUT,
             },
         })
     }
@@ -144,7 +144,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Open
     };
     let url = Url::parse(address).map_err(|error| wrong(&error.to_string()))?;
     if url.password().is_some() {
-        let detail = "an address of a bucket has no password in it: give credentials by variables";
+        let detail = "a bucket address cannot contain a password: use environment variables";
         return Err(Error::Usage(detail.into()));
     }
     let (scheme, base) =
@@ -155,7 +155,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Open
         ObjectStoreScheme::AmazonS3 => s3(&url, variables)?,
         ObjectStoreScheme::GoogleCloudStorage => google(&url, variables)?,
         ObjectStoreScheme::MicrosoftAzure => azure(&url, variables)?,
-        _ => return Err(wrong("this is no address of a bucket")),
+        _ => return Err(wrong("not a bucket address")),
     };
     Ok(Opened {
         store,
@@ -187,12 +187,12 @@ fn refused(url: &Url) -> impl Fn(object_store::Error) -> Error {
 fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
     const NAMES: &str = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
     let endpoint = variables.any(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]);
-    let tools = Tools::new(variables, endpoint)?;
+    let client = ClientSettings::new(variables, endpoint)?;
     let mut builder = AmazonS3Builder::new()
         .with_url(url.to_string())
-        .with_client_options(tools.options)
-        .with_retry(tools.retry)
-        .with_http_connector(tools.connector);
+        .with_client_options(client.options)
+        .with_retry(client.retry)
+        .with_http_connector(client.connector);
     for (key, value) in variables.settings("AWS_") {
         builder = builder.with_config(key, value);
     }
@@ -206,12 +206,12 @@ fn s3(url: &Url, variables: Variables<'_>) -> Result<Built> {
         (false, false) => {
             return Err(Error::Usage(format!(
                 "{url}: no credentials: set {NAMES}; or AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE; or \
-                 AWS_EC2_METADATA_DISABLED=false to use those of the machine in Amazon's cloud that this runs on"
+                 AWS_EC2_METADATA_DISABLED=false to use the role of this EC2 instance"
             )));
         }
         _ => {
             return Err(Error::Usage(format!(
-                "{url}: half of the credentials: set both {NAMES}"
+                "{url}: incomplete credentials: set both {NAMES}"
             )));
         }
     }
@@ -241,12 +241,12 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
         format!("{scheme}{host}")
     });
     let endpoint = emulator.as_deref().or(variables.get("GOOGLE_BASE_URL"));
-    let tools = Tools::new(variables, endpoint)?;
+    let client = ClientSettings::new(variables, endpoint)?;
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_url(url.to_string())
-        .with_client_options(tools.options)
-        .with_retry(tools.retry)
-        .with_http_connector(tools.connector);
+        .with_client_options(client.options)
+        .with_retry(client.retry)
+        .with_http_connector(client.connector);
     for (key, value) in variables.settings("GOOGLE_") {
         builder = builder.with_config(key, value);
     }
@@ -271,8 +271,8 @@ fn google(url: &Url, variables: Variables<'_>) -> Result<Built> {
             None if variables.denies("NO_GCE_CHECK") => {}
             None => {
                 return Err(Error::Usage(format!(
-                    "{url}: no credentials: set {NAMES} to the file with the key of a service account; or \
-                     NO_GCE_CHECK=false to use those of the machine in Google's cloud that this runs on"
+                    "{url}: no credentials: set {NAMES} to a service account key file; or \
+                     NO_GCE_CHECK=false to use the service account of this Google Cloud instance"
                 )));
             }
         }
@@ -337,19 +337,19 @@ fn azure(url: &Url, variables: Variables<'_>) -> Result<Built> {
     const NAMES: &str = "AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY";
     let settings = azure_settings(variables);
     let endpoint = settings.iter().rfind(|(key, _)| *key == Azure::Endpoint);
-    let tools = Tools::new(variables, endpoint.map(|(_, endpoint)| endpoint.as_str()))?;
+    let client = ClientSettings::new(variables, endpoint.map(|(_, endpoint)| endpoint.as_str()))?;
     let mut builder = MicrosoftAzureBuilder::new()
         .with_url(url.to_string())
-        .with_client_options(tools.options)
-        .with_retry(tools.retry)
-        .with_http_connector(tools.connector);
+        .with_client_options(client.options)
+        .with_retry(client.retry)
+        .with_http_connector(client.connector);
     for (key, value) in settings {
         builder = builder.with_config(key, value);
     }
     if !is_azure_identity_named(&builder) {
         return Err(Error::Usage(format!(
             "{url}: no credentials: set {NAMES}, or AZURE_STORAGE_CONNECTION_STRING; or \
-             AZURE_CREDENTIAL_TYPE=managed_identity to use those of the machine in Azure that this runs on"
+             AZURE_CREDENTIAL_TYPE=managed_identity to use the identity of this Azure machine"
         )));
     }
     let store = builder.build().map_err(refused(url))?;

@@ -24,14 +24,14 @@ pub(super) fn config(files: &[(String, Vec<u8>)], needed: bool) -> Result<Arc<Cl
         let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let read = read.map_err(|error| wrong(format!("{name}: {error}")))?;
         if read.is_empty() {
-            return Err(wrong(format!("{name}: no certificate (PEM) in it")));
+            return Err(wrong(format!("{name}: no certificate (PEM) found")));
         }
         roots.add_parsable_certificates(read);
     }
     if roots.is_empty() && needed {
         return Err(wrong(
-            "the system trusts no authority for https://: install its certificates (ca-certificates), or name a file \
-             with some in SSL_CERT_FILE",
+            "no CA certificates found for https://: install the ca-certificates package, or set SSL_CERT_FILE \
+             to a CA bundle",
         ));
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());

@@ -18,9 +18,9 @@ use tokio::time::{Instant, Sleep, sleep};
 pub(super) struct Watched<T> {
     inner: T,
     /// The server has stopped reading.
-    deaf: bool,
+    peer_closed: bool,
     /// Longest time without progress.
-    patience: Duration,
+    idle_timeout: Duration,
     /// The idle deadline. Valid only while `waiting`.
     end: Pin<Box<Sleep>>,
     waiting: bool,
@@ -28,12 +28,12 @@ pub(super) struct Watched<T> {
 
 impl<T> Watched<T> {
     /// Must be called inside a runtime.
-    pub(super) fn new(inner: T, patience: Duration) -> Self {
+    pub(super) fn new(inner: T, idle_timeout: Duration) -> Self {
         Self {
             inner,
-            deaf: false,
-            patience,
-            end: Box::pin(sleep(patience)),
+            peer_closed: false,
+            idle_timeout,
+            end: Box::pin(sleep(idle_timeout)),
             waiting: false,
         }
     }
@@ -50,12 +50,12 @@ impl<T> Watched<T> {
         }
         if !self.waiting {
             self.waiting = true;
-            let end = Instant::now() + self.patience;
+            let end = Instant::now() + self.idle_timeout;
             self.end.as_mut().reset(end);
         }
         ready!(self.end.as_mut().poll(cx));
-        let seconds = self.patience.as_secs_f32();
-        let detail = format!("nothing moved for {seconds} s");
+        let seconds = self.idle_timeout.as_secs_f32();
+        let detail = format!("no data sent or received for {seconds} s");
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, detail)))
     }
 
@@ -69,7 +69,7 @@ impl<T> Watched<T> {
                     BrokenPipe | ConnectionAborted | ConnectionReset
                 ) =>
             {
-                self.deaf = true;
+                self.peer_closed = true;
                 Ok(len)
             }
             outcome => outcome,
@@ -94,7 +94,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(buf.len()));
         }
         let outcome = Pin::new(&mut self.inner).poll_write(cx, buf);
@@ -108,7 +108,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let len = bufs.iter().map(|buf| buf.len()).sum();
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(len));
         }
         let outcome = Pin::new(&mut self.inner).poll_write_vectored(cx, bufs);
@@ -121,14 +121,14 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.inner).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.deaf {
+        if self.peer_closed {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.inner).poll_shutdown(cx)

@@ -104,7 +104,7 @@ fn refused_credentials_are_not_tried_again() {
         body,
     )])));
     let detail = usage(place.put("x", vec![1]));
-    let expected = "refuses these credentials (403, SignatureDoesNotMatch, It differs.): check AWS_ACCESS_KEY_ID";
+    let expected = "rejected the credentials (403, SignatureDoesNotMatch, It differs.): check AWS_ACCESS_KEY_ID";
     assert!(detail.contains(expected), "{detail}");
     server.join().unwrap();
 }

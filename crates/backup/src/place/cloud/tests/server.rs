@@ -18,13 +18,13 @@ fn given() -> (String, Vec<(String, String)>) {
     let endpoint = match bucket.split("://").next() {
         Some("s3") => get("AWS_ENDPOINT_URL"),
         Some("az") => get("AZURE_STORAGE_CONNECTION_STRING"),
-        _ => panic!("run it by a script of tests/backup"),
+        _ => panic!("run this test with a script in tests/backup"),
     };
     assert!(endpoint.contains("http://127.0.0.1:"), "{endpoint}");
     (bucket, variables)
 }
 
-fn list(place: &dyn Place, folder: &str, after: Option<&str>, most: usize) -> Vec<Listed> {
+fn list(place: &dyn Place, folder: &str, after: Option<&str>, limit: usize) -> Vec<Listed> {
     let mut found = Vec::new();
     let mut each = |object: Listed| {
         // The callback may use the destination during the listing.
@@ -35,7 +35,7 @@ fn list(place: &dyn Place, folder: &str, after: Option<&str>, most: usize) -> Ve
             );
         }
         found.push(object);
-        Ok(found.len() < most)
+        Ok(found.len() < limit)
     };
     place.list(folder, after, &mut each).unwrap();
     found
@@ -133,7 +133,7 @@ fn refusals_are_told() {
             let Err(Error::Usage(detail)) = outcome else {
                 panic!("{outcome:?}");
             };
-            assert!(detail.contains("refuses these credentials"), "{detail}");
+            assert!(detail.contains("rejected the credentials"), "{detail}");
         }
     }
 }

@@ -15,7 +15,7 @@ use super::{listen, receive, refusing, serve};
 use crate::place::cloud::service::{Connector, Patience};
 use crate::place::cloud::tls;
 
-const PATIENCE: Patience = Patience {
+const TIMEOUTS: Patience = Patience {
     connect: Duration::from_millis(500),
     idle: Duration::from_millis(300),
 };
@@ -37,7 +37,7 @@ fn put(
         .enable_all()
         .build()
         .unwrap();
-    let connector = Connector::new(tls::config(trusted, false).unwrap(), PATIENCE);
+    let connector = Connector::new(tls::config(trusted, false).unwrap(), TIMEOUTS);
     let client = connector.connect(&options).unwrap();
     let body = HttpRequestBody::from(vec![b'x'; len]);
     let request = http::Request::put(url).body(body).unwrap();
@@ -90,7 +90,9 @@ fn waiting_ends() {
         let error = error.unwrap_err();
         assert_eq!(error.kind(), HttpErrorKind::Request);
         assert!(
-            error.to_string().contains("nothing moved for 0.3 s"),
+            error
+                .to_string()
+                .contains("no data sent or received for 0.3 s"),
             "{error}"
         );
         server.join().unwrap();
