@@ -1,25 +1,24 @@
-//! The allocator: the C library's, with one setting; or jemalloc, behind a feature.
+//! Allocator setup: the C library's allocator with one tuning parameter, or jemalloc behind a feature.
 #![allow(
     unsafe_code,
-    reason = "the C library has no other way to set its allocator"
+    reason = "the C library's allocator can only be tuned through FFI"
 )]
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Makes the process give memory back. Called first, before any thread is started.
+/// Makes the allocator return freed memory to the OS. Must be called before any thread starts.
 ///
-/// A memory budget is only as good as the allocator below it. Left to itself, the C library's raises
-/// the size from which blocks are mapped on their own as such blocks are freed; the megabytes of a
-/// memtable then land between small blocks and stay when it is gone. A fixed threshold keeps them
-/// apart. (An import of 2 GiB of files at a budget of 128 MiB: 182 MiB without it, 106 MiB with it,
-/// and no slower.)
+/// By default, glibc raises its mmap threshold whenever a mapped block is freed. Memtable blocks then land on the heap
+/// between small allocations and stay resident after the memtable is freed, which defeats the memory budget. A fixed
+/// threshold prevents this. Importing 2 GiB of files with a budget of 128 MiB used 182 MiB without it and 106 MiB with
+/// it, at the same speed.
 pub(crate) fn tune() {
     #[cfg(all(target_os = "linux", target_env = "gnu", not(feature = "jemalloc")))]
     {
         const MAP_FROM_BYTES: libc::c_int = 256 << 10;
-        // SAFETY: it sets a number of the allocator, and no other thread exists yet.
+        // SAFETY: `mallopt` only sets an allocator parameter, and no other thread exists yet.
         unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MAP_FROM_BYTES) };
     }
 }

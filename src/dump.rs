@@ -1,5 +1,5 @@
-//! The `firn` dump: the keys and values of one namespace as a byte stream, checksummed, with an
-//! end that proves that nothing was cut off. All integers are little-endian.
+//! The `firn` dump format: the keys and values of one namespace as a checksummed byte stream, with an end marker to
+//! detect truncation. All integers are little-endian.
 //!
 //! ```text
 //! dump    = magic record* end
@@ -9,8 +9,8 @@
 //! end     = 0xffffffff  | 0xffffffff    | number of records u64              | crc u32
 //! ```
 //!
-//! `crc` is the CRC-32C of everything in the record (or end) before it. Lengths are bounded by the
-//! limits of the store, so a damaged length is refused and never allocated.
+//! `crc` is the CRC-32C of the preceding bytes of the record or end marker. The reader checks lengths against the
+//! store's limits and grows value buffers as data arrives, so a corrupt length cannot cause a large allocation.
 
 use std::io::{Read, Write};
 
@@ -19,9 +19,9 @@ use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::exit::{Exit, Failure, Result};
 
 const MAGIC: [u8; 8] = *b"FIRNDMP2";
-/// Before there were types: records have no kind.
+/// Magic of version 1, whose records have no `kind` byte.
 const OLD_MAGIC: [u8; 8] = *b"FIRNDMP1";
-const HEAD: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 /// Writes a dump.
 pub(crate) struct Writer<W> {
@@ -60,7 +60,7 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Writes the end.
+    /// Writes the end marker and flushes.
     pub(crate) fn finish(mut self) -> Result<()> {
         let head = head(u32::MAX, u32::MAX, self.records);
         self.out.write_all(&head)?;
@@ -70,8 +70,8 @@ impl<W: Write> Writer<W> {
     }
 }
 
-fn head(key_len: u32, value_len: u32, number: u64) -> [u8; HEAD] {
-    let mut head = [0; HEAD];
+fn head(key_len: u32, value_len: u32, number: u64) -> [u8; HEADER_BYTES] {
+    let mut head = [0; HEADER_BYTES];
     head[..4].copy_from_slice(&key_len.to_le_bytes());
     head[4..8].copy_from_slice(&value_len.to_le_bytes());
     head[8..].copy_from_slice(&number.to_le_bytes());
@@ -130,12 +130,12 @@ impl<R: Read> Reader<R> {
             })
     }
 
-    /// The next entry; `None` at a proper end.
+    /// Returns the next entry, or `None` after a valid end marker.
     pub(crate) fn next(&mut self) -> Result<Option<Entry>> {
         if self.ended {
             return Ok(None);
         }
-        let mut head = [0; HEAD];
+        let mut head = [0; HEADER_BYTES];
         self.fill(&mut head)?;
         let [a, b, c, d, e, f, g, h, number @ ..] = head;
         let key_len = u32::from_le_bytes([a, b, c, d]);
@@ -144,11 +144,11 @@ impl<R: Read> Reader<R> {
         if (key_len, value_len) == (u32::MAX, u32::MAX) {
             self.check(crc32c::crc32c(&head))?;
             if number != self.records {
-                let detail = format!("{number} records promised, {} found,", self.records);
+                let detail = format!("expected {number} records but found {}", self.records);
                 return Err(self.damaged(&detail));
             }
             if self.input.read(&mut [0])? != 0 {
-                return Err(self.damaged("bytes after the end"));
+                return Err(self.damaged("unexpected data after the end marker"));
             }
             self.ended = true;
             return Ok(None);
@@ -157,18 +157,18 @@ impl<R: Read> Reader<R> {
         let kind = &mut kind[..usize::from(self.has_kinds)];
         self.fill(kind)?;
         let is_typed = kind == [1];
-        // A collection may be larger than a value.
-        let most = if is_typed {
+        // A serialized collection may exceed the value size limit.
+        let max_value_len = if is_typed {
             usize::MAX
         } else {
             MAX_VALUE_BYTES
         };
-        if key_len as usize > MAX_KEY_BYTES || value_len as usize > most {
-            return Err(self.damaged("impossible length"));
+        if key_len as usize > MAX_KEY_BYTES || value_len as usize > max_value_len {
+            return Err(self.damaged("invalid length"));
         }
         let mut key = vec![0; key_len as usize];
         self.fill(&mut key)?;
-        // Memory grows as they come.
+        // Grow the buffer as data arrives, because the length may be corrupt.
         let mut value = Vec::new();
         let mut rest = self.input.by_ref().take(value_len.into());
         if rest.read_to_end(&mut value)? < value_len as usize {
@@ -177,8 +177,11 @@ impl<R: Read> Reader<R> {
         let crc = crc32c::crc32c_append(crc32c::crc32c(&head), kind);
         let crc = crc32c::crc32c_append(crc, &key);
         self.check(crc32c::crc32c_append(crc, &value))?;
-        self.offset +=
-            HEAD as u64 + u64::from(key_len) + u64::from(value_len) + 4 + u64::from(self.has_kinds);
+        self.offset += HEADER_BYTES as u64
+            + u64::from(key_len)
+            + u64::from(value_len)
+            + 4
+            + u64::from(self.has_kinds);
         self.records += 1;
         Ok(Some(Entry {
             key,
@@ -248,7 +251,7 @@ mod tests {
         );
         assert_eq!(entries[2].value, [9; 3000]);
         assert!(entries[2].is_typed && !entries[1].is_typed);
-        // As the first version wrote it.
+        // A dump in version 1 of the format.
         let mut old = b"FIRNDMP1".to_vec();
         let record = b"\x01\0\0\0\x02\0\0\0\x07\0\0\0\0\0\0\0kva";
         let end = b"\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\0\0\0\0";

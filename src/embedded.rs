@@ -1,4 +1,4 @@
-//! Hashes, lists and other types in files that no server holds: the service reads and writes them.
+//! Access to hashes, lists and other Redis types in a directly opened data directory, through an in-process service.
 
 use std::sync::{Arc, LazyLock};
 
@@ -12,7 +12,7 @@ use firn_service::{Caller, Core, Parts, Service};
 
 use crate::exit::{Exit, Failure, Result};
 
-/// Made once, and not for each value.
+/// Shared, to avoid creating an environment for each value.
 static ENV: LazyLock<Env> = LazyLock::new(|| Env::os(1));
 
 fn service(db: &Db) -> Service {
@@ -25,7 +25,7 @@ fn core(db: &Db, clock: Arc<dyn Clock>) -> Core {
         clock,
         fs: env.fs,
         exec: env.exec,
-        // Nobody else is there to be protected.
+        // The limits can be generous because there are no other clients to protect.
         limits: Limits {
             body_bytes: 500 << 20,
             ..Limits::default()
@@ -43,7 +43,7 @@ fn failure(error: &firn_service::error::Error) -> Failure {
     Failure::new(Exit::Refused, error.detail.clone())
 }
 
-/// What is under a key that holds no string, and what `DUMP` returns.
+/// Returns the type name and `DUMP` payload of a key that holds a non-string value.
 pub(crate) fn dumped(
     db: &Db,
     ns: &Namespace,
@@ -54,7 +54,7 @@ pub(crate) fn dumped(
     service.dumped(&place, key).map_err(|e| failure(&e))
 }
 
-/// Runs a command on data.
+/// Runs a Redis data command.
 pub(crate) fn command(db: &Db, ns: &Namespace, words: &[&[u8]]) -> Result<()> {
     let words = words.iter().map(|word| word.to_vec()).collect();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -64,7 +64,7 @@ pub(crate) fn command(db: &Db, ns: &Namespace, words: &[&[u8]]) -> Result<()> {
     done.map(drop).map_err(|e| failure(&e))
 }
 
-/// What the service has to change in a store that was made from a backup. Returns whether it had users.
+/// Runs the service's post-restore steps on a restored store. Returns whether the backup contained users.
 pub(crate) fn renew(db: &Db, era: &Era, with_users: bool) -> std::result::Result<bool, String> {
     let core = core(db, Arc::clone(&era.clock));
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,12 +1,12 @@
-//! How a verb ends: the one table of exit codes, and the failure that carries one.
+//! Exit codes, and the error type that carries one.
 
 use std::io;
 use std::process::ExitCode;
 
-/// The result of a verb and its parts.
+/// The result type of all commands.
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
-/// What the exit code says. Scripts rely on these numbers.
+/// Process exit codes. Scripts rely on these numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     Ok = 0,
@@ -18,33 +18,30 @@ pub(crate) enum Exit {
     NodeFailed = 6,
 }
 
-/// The table, as help and documentation print it.
+/// The exit codes with their descriptions, for the help and the documentation.
 pub(crate) const TABLE: [(Exit, &str); 7] = [
-    (Exit::Ok, "done"),
+    (Exit::Ok, "success"),
     (
         Exit::NotFound,
-        "the key or namespace was not found, a condition failed, or a check warned",
+        "the key or namespace was not found, a condition failed, or a check produced a warning",
     ),
-    (
-        Exit::Usage,
-        "the command line, the configuration or the input is wrong",
-    ),
+    (Exit::Usage, "invalid command line, configuration or input"),
     (
         Exit::Unreachable,
-        "the server is unreachable or has no leader; trying again may help",
+        "the server is unreachable or has no leader; a retry may succeed",
     ),
     (
         Exit::Refused,
         "refused: limit, quota, lock, overload, full or failing disk",
     ),
-    (Exit::Corruption, "stored bytes are damaged"),
+    (Exit::Corruption, "stored data is damaged"),
     (
         Exit::NodeFailed,
-        "`serve`: the node of a cluster has failed while it ran; start it again",
+        "`serve`: the cluster node failed while running; restart it",
     ),
 ];
 
-/// Why a verb did not do what it was asked to.
+/// A command's error: an exit code, with an optional message and advice.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: Exit,
@@ -63,7 +60,7 @@ impl Failure {
         }
     }
 
-    /// Nothing to say: the exit code, or what was printed, is the answer.
+    /// A failure without a message, for when the exit code or earlier output is enough.
     pub(crate) fn silent(exit: Exit) -> Self {
         Self {
             exit,
@@ -77,14 +74,14 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
-    /// Adds a line that says what to do about it.
+    /// Sets the advice line, which suggests a next step.
     #[must_use]
     pub(crate) fn advise(mut self, advice: impl Into<String>) -> Self {
         self.advice = Some(advice.into());
         self
     }
 
-    /// Prints it to stderr and gives the process's exit code.
+    /// Prints the failure to stderr and returns the process exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if let Some(message) = &self.message {
             crate::output::complain(format_args!("firn: {message}"));
@@ -95,17 +92,17 @@ impl Failure {
         ExitCode::from(self.exit as u8)
     }
 
-    /// Whether the store refused it for now; the load generator counts these and goes on.
+    /// Whether the store refused the request. `firn bench` counts refusals and continues.
     pub(crate) fn is_refusal(&self) -> bool {
         self.exit == Exit::Refused
     }
 
-    /// Whether the store refused it for its size: less at a time may be taken.
+    /// Whether the server rejected the request as too large. A smaller batch may succeed.
     pub(crate) fn is_too_large(&self) -> bool {
         self.too_large
     }
 
-    /// Adds a line that says what to do about it, if there is none yet.
+    /// Sets the advice line unless the failure already has one.
     #[must_use]
     pub(crate) fn advise_at_least(self, advice: impl FnOnce() -> String) -> Self {
         match self.advice {
@@ -130,12 +127,13 @@ impl From<firn_engine::Error> for Failure {
         match &error {
             E::InvalidArgument(_) => Self::usage(message),
             E::NamespaceNotFound(_) => Self::new(Exit::NotFound, message)
-                .advise("`firn ns list` shows the namespaces, `firn ns create NAME` makes one"),
+                .advise("`firn ns list` shows the namespaces, and `firn ns create NAME` creates one"),
             E::ConditionFailed { .. } => Self::new(Exit::NotFound, message),
             E::Corruption { .. } => Self::new(Exit::Corruption, message)
-                .advise("`firn verify --data-dir DIR` tells the extent of it; restore a copy, or `firn repair`"),
+                .advise("run `firn verify --data-dir DIR` to assess the damage, then restore a backup or run `firn \
+                    repair`"),
             E::Locked(_) => Self::new(Exit::Refused, message).advise(
-                "talk to the server that holds it (--server ADDR), or stop that process first",
+                "connect to the server that uses this directory (--server ADDR), or stop that process first",
             ),
             E::DiskFull(_) => Self::new(Exit::Refused, message)
                 .advise("delete data or add space; deletes are still accepted"),
@@ -156,36 +154,36 @@ impl From<firn_client::Error> for Failure {
         failure.too_large = error.problem().is_some_and(|problem| problem.status == 413);
         if matches!(error.kind, firn_client::ErrorKind::Unreachable) {
             return failure.advise(
-                "is it running? `firn serve` starts one; --server ADDR names another, \
-                 --data-dir DIR works on files that no server holds",
+                "is the server running? Start one with `firn serve`, select another with --server ADDR, or open a \
+                 data directory directly with --data-dir DIR",
             );
         }
         let is_foreign =
             |problem: &firn_api::http::Problem| problem.status == 404 && problem.code.is_empty();
         if error.problem().is_some_and(is_foreign) {
             return failure.advise(
-                "this is no port with FirnDB's own API: another program, or a listener that speaks an older dialect",
+                "this port does not serve FirnDB's native API: it belongs to another program or to a listener for \
+                 an older dialect",
             );
         }
         if error.problem().is_some_and(|problem| problem.status == 401) {
             return failure.advise(
-                "--user NAME with --password-file FILE, or --token-file FILE, says who you are; admin-secret in the data \
-                 directory has the password of the user admin",
+                "authenticate with --user NAME and --password-file FILE, or with --token-file FILE; the password \
+                 of the user admin is in the file admin-secret in the data directory",
             );
         }
-        // Unless the message names the remedy.
+        // A message that mentions a URL scheme already suggests the fix.
         if matches!(error.kind, firn_client::ErrorKind::Tls) && !error.detail.contains("http://") {
             return failure.advise(
-                "--ca FILE names the authority that signed the server's certificate, --cert FILE the certificate that \
-                 the server may want to see",
+                "pass the CA certificate for the server with --ca FILE, and a client certificate with --cert FILE \
+                 if the server requires one",
             );
         }
         failure
     }
 }
 
-/// An engine that does not open is told with the same advice as for the verbs that open it
-/// themselves.
+/// Engine errors from `serve` get the same advice as those from commands that open a data directory directly.
 impl From<firn_server::serve::ServeError> for Failure {
     fn from(error: firn_server::serve::ServeError) -> Self {
         match error {
@@ -201,8 +199,7 @@ impl From<firn_server::config::ConfigError> for Failure {
     }
 }
 
-/// For stdin and stdout. A reader that went away (`firn scan | head`) has what it wants: the
-/// command ends quietly.
+/// Converts errors on stdin and stdout. A broken pipe (`firn scan | head`) ends the command silently with success.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {

@@ -1,7 +1,7 @@
-//! The one table of flags: help, manual pages, completions and `docs/cli.md` come from it.
+//! Command-line definitions. The help, manual pages, completions and `docs/cli.md` are generated from them.
 //!
-//! The flags of `serve` come from the table of settings of the server, so that file, environment
-//! and flags always know the same names.
+//! The flags of `serve` are generated from the server's settings table, so that the configuration file, the environment
+//! and the flags always use the same names.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -28,11 +28,11 @@ fn exit_codes() -> String {
     help
 }
 
-/// A persistent, ordered key/value store: the server, and the command to use and tend it.
+/// A persistent, ordered key/value store: the server, its client and its administration tools.
 #[derive(Debug, Parser)]
 #[command(name = "firn", version, after_help = exit_codes())]
 pub(crate) struct Cli {
-    /// No messages but errors
+    /// Quiet mode: print only data and errors
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
     #[command(subcommand)]
@@ -74,34 +74,33 @@ pub(crate) enum Verb {
     Reference(ReferenceArgs),
 }
 
-/// How a server at https:// is asked.
+/// TLS and authentication flags for connections to a server.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct TlsArgs {
-    /// Trust servers at https:// whose certificates these authorities (PEM) signed [env: FIRN_CA] [default: those that
-    /// the system trusts]
+    /// CA bundle (PEM) for verifying an https:// server [env: FIRN_CA] [default: the system's CA certificates]
     #[arg(long, value_name = "FILE", help_heading = "Store", value_parser = path())]
     pub(crate) ca: Option<PathBuf>,
-    /// Show this certificate (PEM) to a server at https://
+    /// Client certificate (PEM) for an https:// server
     #[arg(long, value_name = "FILE", help_heading = "Store", value_parser = path())]
     pub(crate) cert: Option<PathBuf>,
-    /// Read the key of --cert from this file [default: the one of --cert]
+    /// Private key file for --cert [default: the file given with --cert]
     #[arg(long, value_name = "FILE", requires = "cert", help_heading = "Store", value_parser = path())]
     pub(crate) cert_key: Option<PathBuf>,
-    /// Say that this user asks; the password is in --password-file or FIRN_PASSWORD
+    /// User to authenticate as; the password comes from --password-file or FIRN_PASSWORD
     #[arg(long, value_name = "NAME", help_heading = "Store")]
     pub(crate) user: Option<String>,
-    /// Read the password of --user from this file; `-` is stdin
+    /// File with the password of --user; `-` is stdin
     #[arg(long, value_name = "FILE", requires = "user", help_heading = "Store", value_parser = path())]
     pub(crate) password_file: Option<PathBuf>,
-    /// Say who asks by the token in this file [env: FIRN_TOKEN, the token itself]
+    /// File with the token to authenticate with [env: FIRN_TOKEN, the token itself]
     #[arg(long, value_name = "FILE", conflicts_with = "user", help_heading = "Store", value_parser = path())]
     pub(crate) token_file: Option<PathBuf>,
 }
 
-/// Which store, and which namespace of it.
+/// Flags that select a store and a namespace.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StoreArgs {
-    /// The server to talk to; https://ADDR if it has TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(
         long,
         value_name = "ADDR",
@@ -109,23 +108,23 @@ pub(crate) struct StoreArgs {
         help_heading = "Store"
     )]
     pub(crate) server: Option<String>,
-    /// Open the files in this directory instead; no server may hold them
+    /// Data directory to open directly; it must not be in use by a server
     #[arg(long, value_name = "DIR", help_heading = "Store", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// The namespace; a write makes it if it is not there
+    /// Namespace; a write creates it if it does not exist
     #[arg(long, value_name = "NAME", default_value = crate::store::DEFAULT_NAMESPACE, help_heading = "Store")]
     pub(crate) ns: String,
-    /// Memory of the store opened with --data-dir, as 512MiB
+    /// Memory budget for the store opened with --data-dir, such as 512MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "data_dir", help_heading = "Store")]
     pub(crate) memory: Option<usize>,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// How keys are typed.
+/// The flag that selects the key encoding.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct KeyArgs {
-    /// How keys are written on this command line
+    /// Encoding of the keys on this command line
     #[arg(long, value_enum, value_name = "ENC", default_value = "text")]
     pub(crate) key_encoding: KeyEncoding,
 }
@@ -133,9 +132,9 @@ pub(crate) struct KeyArgs {
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
-    /// When it survives power loss
+    /// Acknowledge a write once it survives power loss
     Sync,
-    /// When it survives the death of the process
+    /// Acknowledge a write once it survives a process crash
     Buffered,
 }
 
@@ -164,7 +163,7 @@ impl Durability {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct DurabilityArgs {
-    /// When a write is acknowledged
+    /// Durability level of writes
     #[arg(long, value_enum, value_name = "LEVEL", default_value = "sync")]
     pub(crate) durability: Durability,
 }
@@ -172,23 +171,22 @@ pub(crate) struct DurabilityArgs {
 /// A range of keys.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RangeArgs {
-    /// Every key that starts with this
+    /// Key prefix
     #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
     pub(crate) prefix: Option<OsString>,
-    /// From this key on (inclusive)
+    /// Start of the key range (inclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) start: Option<OsString>,
-    /// Up to this key (exclusive)
+    /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) end: Option<OsString>,
 }
 
-/// Runs the server
+/// Run the server
 ///
-/// Settings come from the configuration file, then from FIRN_... variables, then from flags; the
-/// later wins. One line on stdout says `ready` when every listener answers. SIGTERM drains and ends
-/// it; a second one ends it at once. At SIGHUP it reads certificates and users_file anew, if it
-/// has them.
+/// Flags override FIRN_... environment variables, which override the configuration file. The server prints a `ready`
+/// line on stdout once all listeners accept requests. SIGTERM starts a graceful shutdown; a second SIGTERM exits
+/// immediately. SIGHUP reloads the certificates and users_file, if they are configured.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn serve --data-dir /var/lib/firn\n  firn serve --data-dir ./data --http 127.0.0.1:0\n  firn serve --config /etc/firn.toml"
@@ -259,7 +257,7 @@ impl FromArgMatches for SettingArgs {
         self.flags = SETTINGS
             .iter()
             .filter_map(|setting| {
-                // Only a list is given several times.
+                // Only list settings can be repeated.
                 let values = matches.get_many::<String>(setting.key)?;
                 let value = values.cloned().collect::<Vec<_>>().join(",");
                 Some((setting.key.to_owned(), value))
@@ -269,9 +267,9 @@ impl FromArgMatches for SettingArgs {
     }
 }
 
-/// Prints the value of a key
+/// Print the value of a key
 ///
-/// Exit code 1 if the key does not exist.
+/// Exits with code 1 if the key does not exist.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn get greeting\n  firn get logo.png > logo.png\n  firn get greeting --format json"
@@ -279,7 +277,7 @@ impl FromArgMatches for SettingArgs {
 pub(crate) struct GetArgs {
     #[arg(value_name = "KEY")]
     pub(crate) key: OsString,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "raw")]
     pub(crate) format: Format,
     #[command(flatten)]
@@ -288,7 +286,7 @@ pub(crate) struct GetArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// Stores a value under a key
+/// Store a value under a key
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn put greeting 'hello, world'\n  firn put logo.png --file logo.png\n  date | firn put now -\n  firn put lock me --if-absent --ttl 30s"
@@ -296,29 +294,29 @@ pub(crate) struct GetArgs {
 pub(crate) struct PutArgs {
     #[arg(value_name = "KEY")]
     pub(crate) key: OsString,
-    /// The value; `-` reads stdin
+    /// Value to store; `-` reads stdin
     #[arg(
         value_name = "VALUE",
         required_unless_present = "file",
         conflicts_with = "file"
     )]
     pub(crate) value: Option<OsString>,
-    /// Read the value from this file
+    /// File to read the value from
     #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) file: Option<PathBuf>,
-    /// Let it expire after this time, as 30s, 5m, 24h
+    /// Time to live, such as 30s, 5m or 24h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Only if the key does not exist (else exit code 1)
+    /// Condition: the key must not exist (otherwise exit code 1)
     #[arg(long, conflicts_with_all = ["if_exists", "if_version"])]
     pub(crate) if_absent: bool,
-    /// Only if the key exists (else exit code 1)
+    /// Condition: the key must exist (otherwise exit code 1)
     #[arg(long, conflicts_with = "if_version")]
     pub(crate) if_exists: bool,
-    /// Only if the key has this version (else exit code 1)
+    /// Condition: the key must have this version (otherwise exit code 1)
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<u64>,
-    /// Print the version that was written
+    /// Print the version of the write
     #[arg(long)]
     pub(crate) print_version: bool,
     #[command(flatten)]
@@ -329,9 +327,9 @@ pub(crate) struct PutArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// Deletes keys, or a range of keys
+/// Delete keys or a range of keys
 ///
-/// A key that does not exist is no error. A range needs --yes.
+/// Deleting a missing key is not an error. Deleting a range requires confirmation or --yes.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn del greeting logo.png\n  firn del --prefix tmp/ --dry-run\n  firn del --prefix tmp/ --yes"
@@ -341,10 +339,10 @@ pub(crate) struct DelArgs {
     pub(crate) targets: Vec<OsString>,
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// Only say how many keys would go
+    /// Dry run: report what would be deleted
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Do it without asking
+    /// Skip the confirmation prompt
     #[arg(long, short)]
     pub(crate) yes: bool,
     #[command(flatten)]
@@ -355,36 +353,36 @@ pub(crate) struct DelArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// Prints the entries of a range in order
+/// Print the entries of a range in key order
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn scan user/ --limit 10\n  firn scan --start a --end b --reverse\n  firn scan --values --separator '\\n'      every value, byte for byte, each followed by a newline\n  firn scan --format json | jq '.[].key'"
 )]
 pub(crate) struct ScanArgs {
-    /// The same as --prefix
+    /// Key prefix, as an alternative to --prefix
     #[arg(value_name = "PREFIX", conflicts_with_all = ["prefix", "start", "end"])]
     pub(crate) begins: Option<OsString>,
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// From the last key to the first
+    /// Descending key order
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// At most so many entries
+    /// Maximum number of entries
     #[arg(long, value_name = "COUNT")]
     pub(crate) limit: Option<u64>,
-    /// Only the keys
+    /// Keys only
     #[arg(long = "keys", visible_alias = "keys-only")]
     pub(crate) keys_only: bool,
-    /// Only the values, as they are
+    /// Raw values only
     #[arg(long, conflicts_with_all = ["keys_only", "format"])]
     pub(crate) values: bool,
-    /// Only the number of entries
+    /// Number of entries only
     #[arg(long, conflicts_with_all = ["values", "keys_only", "format"])]
     pub(crate) count: bool,
-    /// After each entry with --values or --format raw; \n \r \t \0 \\ \xHH are understood
+    /// Separator after each entry with --values or --format raw; accepts the escapes \n \r \t \0 \\ \xHH
     #[arg(long, value_name = "TEXT")]
     pub(crate) separator: Option<OsString>,
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
     pub(crate) format: Format,
     #[command(flatten)]
@@ -393,20 +391,20 @@ pub(crate) struct ScanArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// How changes are printed.
+/// Output formats of `firn watch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum WatchFormat {
-    /// Columns: version, what, namespace, key, value
+    /// Columns: version, operation, namespace, key, value
     Text,
-    /// A JSON object a line, as the server sends them
+    /// One JSON object per line, as in the HTTP API
     Ndjson,
 }
 
-/// Prints every change as it is committed, until it is interrupted
+/// Print changes as they are committed, until interrupted
 ///
-/// What is printed is durable. A connection that breaks is made again, and no change is missed or
-/// printed twice. At the end a line on stderr says where to go on. Changes that were committed before
-/// are there for as long as the server keeps them (changefeed.bytes, changefeed.age).
+/// Only durable changes are printed. After a connection failure the command reconnects without missing or repeating a
+/// change. On exit it prints the version to resume from on stderr. Earlier changes are available for as long as the
+/// server retains them (changefeed.bytes, changefeed.age).
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn watch --prefix user/\n  firn watch --all-namespaces --format ndjson --from 1"
@@ -414,55 +412,54 @@ pub(crate) enum WatchFormat {
 pub(crate) struct WatchArgs {
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// The first version to print [default: what is committed from now on]
+    /// First version to print [default: the next commit]
     #[arg(long, value_name = "VERSION")]
     pub(crate) from: Option<u64>,
-    /// End after so many changes
+    /// Number of changes after which to exit
     #[arg(long, value_name = "COUNT")]
     pub(crate) limit: Option<u64>,
-    /// Without values
+    /// Keys only, without values
     #[arg(long = "keys", visible_alias = "keys-only")]
     pub(crate) keys_only: bool,
-    /// How to print them
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
     pub(crate) format: WatchFormat,
     #[command(flatten)]
     pub(crate) keys: KeyArgs,
-    /// The server to talk to [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR", help_heading = "Store")]
     pub(crate) server: Option<String>,
-    /// The namespace
+    /// Namespace to watch
     #[arg(long, value_name = "NAME", default_value = crate::store::DEFAULT_NAMESPACE, help_heading = "Store")]
     pub(crate) ns: String,
-    /// Every namespace
+    /// All namespaces
     #[arg(long, conflicts_with = "ns", help_heading = "Store")]
     pub(crate) all_namespaces: bool,
-    /// How long the server may be unreachable before this gives up
+    /// Timeout for reconnecting to an unreachable server
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "60s", help_heading = "Store")]
     pub(crate) patience: Duration,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Writes many operations together: all or nothing
+/// Apply a batch of operations atomically
 ///
-/// Reads a JSON object a line, as the HTTP door's batch takes them:
+/// Reads one JSON object per line, in the format of the HTTP API's batch operations:
 /// {"op":"put","key":"a","value":"x"}, {"op":"delete","key":"b"},
 /// {"op":"delete_range","start":"c","end":"d"}, {"op":"check","key":"e","if_version":7}.
-/// Any operation on a key takes if_absent, if_exists or if_version; bytes that are not text go
-/// under key_b64 and value_b64.
+/// Any operation on a key accepts if_absent, if_exists or if_version. Use key_b64 and value_b64 for binary data.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example:\n  printf '%s\\n' '{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}' '{\"op\":\"delete\",\"key\":\"b\"}' | firn batch"
 )]
 pub(crate) struct BatchArgs {
-    /// The file with the operations; `-` is stdin
+    /// File with the operations; `-` is stdin
     #[arg(value_name = "FILE", default_value = "-")]
     pub(crate) file: PathBuf,
-    /// Only check the input
+    /// Dry run: validate the input without writing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Print the version that was written last
+    /// Print the version of the last write
     #[arg(long)]
     pub(crate) print_version: bool,
     #[command(flatten)]
@@ -471,52 +468,52 @@ pub(crate) struct BatchArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// Where imported entries come from.
+/// Input formats of `firn import`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Source {
-    /// Stanzas of `Field: value` lines with blank lines between, as `apt-cache dumpavail` prints;
-    /// the key is a field, the value the stanza
+    /// Stanzas of `Field: value` lines separated by blank lines, as printed by `apt-cache dumpavail`. The key is one
+    /// field and the value is the stanza
     Deb822,
-    /// Every file under a directory: the key is the path, the value the bytes. Links to files count
-    /// as files, links to directories are left out
+    /// Every file under a directory: the key is the path and the value is the content. Symbolic links to files are
+    /// followed; links to directories are skipped
     Dir,
-    /// As `firn scan --format ndjson` and `firn export` print: a JSON object a line, with what a line of `firn
-    /// batch` may say of a put or a delete
+    /// One JSON object per line, as printed by `firn export` and `firn scan --format ndjson`. Also accepts the
+    /// unconditional puts and deletes of `firn batch`
     Ndjson,
-    /// One JSON document: an object of keys and values, a list of entries, or what `consul kv export` and `etcdctl
-    /// get -w json` print
+    /// One JSON document: an object of keys and values, an array of entries, or the output of `consul kv export` or
+    /// `etcdctl get -w json`
     Json,
-    /// Rows under the names of the columns. The value is what is in the column `value`, or the row as JSON if there
-    /// are more columns than that and the key
+    /// CSV with a header row. If the only columns are `key` and `value`, they are stored as such; otherwise the value
+    /// is the row as a JSON object
     Csv,
-    /// A file of Redis: its strings with their expiry
+    /// Redis RDB file: all data types except module types, with expiry times
     Rdb,
-    /// What `mdb_dump` of LMDB prints
+    /// Output of LMDB's `mdb_dump`
     MdbDump,
-    /// As `firn export --format dump` writes
+    /// Output of `firn export --format dump`
     Dump,
-    /// Lines of key, tab, value. A carriage return before the newline is part of the value, unless the first line
-    /// has one too
+    /// Tab-separated key and value on each line. A carriage return before the newline is part of the value, unless the
+    /// first line ends in CRLF
     Lines,
-    /// Data files of the system that spoke the dialect kv-json
+    /// Data files of the legacy kv-json server
     #[value(alias = "000")]
     KvJson,
-    /// Data files of the system that spoke put-read
+    /// Data files of the legacy put-read server
     #[value(alias = "001")]
     PutRead,
-    /// Data files of the system that spoke v1-raw, single server
+    /// Data files of the legacy v1-raw server (single node only)
     #[value(alias = "002")]
     V1Raw,
-    /// Data files of the system that spoke query
+    /// Data files of the legacy query server
     #[value(alias = "003")]
     Query,
-    /// Data files of the system that spoke kv-verbs
+    /// Data files of the legacy kv-verbs server
     #[value(alias = "004")]
     KvVerbs,
 }
 
 impl Source {
-    /// The system whose files these are.
+    /// The legacy server that wrote this format, if any.
     pub(crate) fn system(self) -> Option<System> {
         Some(match self {
             Self::KvJson => System::KvJson,
@@ -536,30 +533,30 @@ impl Source {
         })
     }
 
-    /// Whether one of several fields of an entry is its key.
+    /// Whether records have named fields, so that `--key` can select one as the key.
     pub(crate) fn has_fields(self) -> bool {
         matches!(self, Self::Deb822 | Self::Ndjson | Self::Json | Self::Csv)
     }
 
-    /// Its name on the command line.
+    /// The format's name on the command line.
     pub(crate) fn name(self) -> String {
         let value = self.to_possible_value();
         value.map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
-/// Stores many entries from a file, a directory or stdin
+/// Import entries from a file, a directory or stdin
 ///
-/// Entries are written in batches as they are read, so memory is bounded; running it again with the
-/// same input ends in the same state. Of entries with the same key the last wins. One that ends
-/// early, by an error or a signal, says how many entries are stored and with which `--skip` to go on. Files that are
-/// packed by gzip or zstd are unpacked, and texts may be UTF-8 or UTF-16.
+/// Entries are written in batches as they are read, so memory use is bounded. Repeating an import with the same input
+/// gives the same result. If a key occurs more than once, the last entry wins. After an error or a signal, the command
+/// reports how many entries were stored and the `--skip` value to resume with. Input may be compressed with gzip or
+/// zstd, and text may be UTF-8 or UTF-16.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  apt-cache dumpavail | firn import --format deb822 -\n  firn import --format dir /usr/share/doc --prefix doc/\n  firn import people.csv --key id --prefix people/\n  firn import --from put-read /var/lib/old/data\n  firn export | firn import --format ndjson - --ns copy --server other:8080"
 )]
 pub(crate) struct ImportArgs {
-    /// The kind of input [default: what the first bytes of the file say]
+    /// Input format [default: detected from the start of the file]
     #[arg(
         long = "format",
         visible_alias = "from",
@@ -567,33 +564,32 @@ pub(crate) struct ImportArgs {
         value_name = "KIND"
     )]
     pub(crate) from: Option<Source>,
-    /// The file or directory; `-` is stdin
+    /// Input file or directory; `-` is stdin
     #[arg(value_name = "PATH", default_value = "-")]
     pub(crate) path: PathBuf,
-    /// Put this before every key
+    /// Prefix to add to every key
     #[arg(long, value_name = "KEY", default_value = "")]
     pub(crate) prefix: OsString,
-    /// csv, json, ndjson: the column or member that is the key, of which the whole row or object is the value.
-    /// deb822: the field that is the key [default: Package]
+    /// Column or field to use as the key. For csv, json and ndjson, the value is the whole row or object. For deb822,
+    /// the default is Package
     #[arg(long = "key", visible_alias = "key-field", value_name = "FIELD")]
     pub(crate) key_field: Option<String>,
-    /// rdb: the number of the database [default: 0]
+    /// Redis database number (rdb only) [default: 0]
     #[arg(long, value_name = "NUMBER")]
     pub(crate) db: Option<u64>,
-    /// dir: store everything so many times, under PREFIX0000/, PREFIX0001/...
+    /// Number of copies to store, under PREFIX0000/, PREFIX0001/... (dir only)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) repeat: Option<u64>,
-    /// Skip so many entries of the input: resumes an import that was cut
+    /// Number of input entries to skip, to resume an interrupted import
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     pub(crate) skip: u64,
-    /// Leave out what cannot be read or is too large for the store, and report it, instead of
-    /// stopping
+    /// Report and skip unreadable or oversized entries instead of stopping
     #[arg(long)]
     pub(crate) skip_bad: bool,
-    /// Read and check everything, store nothing
+    /// Dry run: read and validate the input without writing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Bytes of a batch
+    /// Batch size in bytes
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = parse_size)]
     pub(crate) batch_size: usize,
     #[command(flatten)]
@@ -602,19 +598,19 @@ pub(crate) struct ImportArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// How an export is written.
+/// Output formats of `firn export`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExportFormat {
-    /// A JSON object a line, and a trailer
+    /// One JSON object per line, followed by a trailer
     Ndjson,
     /// Length-prefixed, checksummed records
     Dump,
 }
 
-/// Writes the entries of a range to a file or stdout, so that import restores them byte for byte
+/// Export a range to a file or stdout, in a format that `firn import` restores exactly
 ///
-/// Everything is as it was at one instant, whatever is written meanwhile. An export from a server
-/// whose connection breaks has failed: it cannot go on where it was.
+/// The export is a consistent snapshot, even during concurrent writes. An export from a server fails if the connection
+/// breaks, and cannot be resumed.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn export --format dump --output backup.firn\n  firn export --prefix user/ | gzip > users.ndjson.gz"
@@ -622,10 +618,10 @@ pub(crate) enum ExportFormat {
 pub(crate) struct ExportArgs {
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// How to write it
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "ndjson")]
     pub(crate) format: ExportFormat,
-    /// To this file instead of stdout; it appears when it is whole
+    /// Output file, which appears only when the export is complete [default: stdout]
     #[arg(long, short, value_name = "FILE", value_parser = path())]
     pub(crate) output: Option<PathBuf>,
     #[command(flatten)]
@@ -634,7 +630,7 @@ pub(crate) struct ExportArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// Lists, makes and drops namespaces
+/// List, create and drop namespaces
 #[derive(Debug, Args)]
 pub(crate) struct NsArgs {
     #[command(subcommand)]
@@ -643,26 +639,26 @@ pub(crate) struct NsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NsAction {
-    /// Prints the names
+    /// List the namespaces
     List {
-        /// How to print them
+        /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
         format: NsFormat,
         #[command(flatten)]
         store: StoreArgs,
     },
-    /// Makes a namespace (exit code 1 if it is there)
+    /// Create a namespace (exit code 1 if it exists)
     Create {
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
         store: StoreArgs,
     },
-    /// Drops a namespace and everything in it
+    /// Drop a namespace and all of its keys
     Drop {
         #[arg(value_name = "NAME")]
         name: String,
-        /// Do it without asking
+        /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
@@ -672,36 +668,36 @@ pub(crate) enum NsAction {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NsFormat {
-    /// A name a line
+    /// One name per line
     Text,
-    /// With estimated numbers of keys
+    /// Names with estimated key counts
     Table,
     /// One JSON document
     Json,
 }
 
-/// What the load generator does.
+/// Workloads of `firn bench`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Mix {
     /// Puts every key once, in order
     Fillseq,
     /// Puts keys in random order
     Fillrandom,
-    /// Puts keys that exist
+    /// Overwrites existing keys
     Overwrite,
-    /// Gets keys that exist
+    /// Gets existing keys
     Readrandom,
-    /// Gets keys that do not exist
+    /// Gets missing keys
     Readmissing,
-    /// Scans everything forward
+    /// Scans all keys forward
     Readseq,
-    /// Scans everything backward
+    /// Scans all keys backward
     Readreverse,
     /// Seeks to a key and reads --scan-length entries
     Seek,
     /// Half gets, half puts
     Mixed,
-    /// Deletes keys that exist
+    /// Deletes existing keys
     Deleterandom,
     /// 50 % read, 50 % update
     YcsbA,
@@ -709,7 +705,7 @@ pub(crate) enum Mix {
     YcsbB,
     /// Reads only
     YcsbC,
-    /// 95 % read of the latest, 5 % insert
+    /// 95 % read of recent keys, 5 % insert
     YcsbD,
     /// 95 % short scans, 5 % insert
     YcsbE,
@@ -717,28 +713,28 @@ pub(crate) enum Mix {
     YcsbF,
 }
 
-/// How keys are chosen.
+/// Key distributions of `firn bench`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Distribution {
-    /// Each with the same chance
+    /// All keys are equally likely
     Uniform,
-    /// Few are hot (Zipf, 0.99), spread over the whole range
+    /// A few hot keys (Zipf, exponent 0.99), spread over the whole range
     Zipf,
-    /// The newest are hot
+    /// The newest keys are hot
     Latest,
 }
 
-/// Measures an embedded store or a server
+/// Benchmark an embedded store or a server
 ///
-/// Without --server and --data-dir it works in a temporary directory, which it removes. Latencies
-/// are those of single operations; with --rate they count from the moment when the operation was
-/// due, so that a stall is seen in full.
+/// Without --server or --data-dir, the benchmark runs in a temporary directory and removes it afterwards. Latencies are
+/// per operation. With --rate they are measured from the scheduled start of the operation, so they include the full
+/// effect of a stall.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn bench\n  firn bench --mix fillrandom,readrandom --keys 10000000 --value-size 100 --durability buffered\n  firn bench --server 127.0.0.1:8080 --mix ycsb-a --threads 64 --duration 30s --rate 20000 --format json"
 )]
 pub(crate) struct BenchArgs {
-    /// What to do, one after the other
+    /// Workloads to run, in order
     #[arg(
         long,
         value_enum,
@@ -747,54 +743,54 @@ pub(crate) struct BenchArgs {
         default_value = "fillrandom,readrandom,readseq"
     )]
     pub(crate) mix: Vec<Mix>,
-    /// Number of different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
-    /// Bytes of a key, at least 8
+    /// Key size in bytes, at least 8
     #[arg(long, value_name = "SIZE", default_value = "16", value_parser = parse_size)]
     pub(crate) key_size: usize,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "SIZE", default_value = "100", value_parser = parse_size)]
     pub(crate) value_size: usize,
-    /// Share of a value that does not compress
+    /// Incompressible fraction of each value
     #[arg(long, value_name = "RATIO", default_value_t = 0.5)]
     pub(crate) entropy: f64,
-    /// Threads, each with one operation in flight
+    /// Number of threads, each with one operation in flight
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(crate) threads: u64,
-    /// Operations of each mix (all threads together) [default: as many as keys]
+    /// Operations per workload, across all threads [default: the number of keys]
     #[arg(long, value_name = "COUNT", conflicts_with = "duration")]
     pub(crate) ops: Option<u64>,
-    /// Time of each mix, instead of a number of operations
+    /// Duration of each workload, instead of a number of operations
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) duration: Option<Duration>,
-    /// Puts in one batch
+    /// Puts per batch
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) batch: u64,
-    /// Entries that a short scan reads
+    /// Entries per scan in the seek workload
     #[arg(long, value_name = "COUNT", default_value_t = 50)]
     pub(crate) scan_length: u64,
-    /// How keys are chosen [default: uniform; ycsb: as it says]
+    /// Key distribution [default: uniform, or the YCSB workload's own]
     #[arg(long, value_enum, value_name = "KIND")]
     pub(crate) distribution: Option<Distribution>,
-    /// Operations a second (all threads together), whether or not the store keeps up
+    /// Operations per second across all threads, whether or not the store keeps up
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) rate: Option<u64>,
-    /// Seed of every random choice
+    /// Random seed
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Do not fill an empty store before a mix that reads
+    /// Skip loading keys into an empty store before a workload that needs them
     #[arg(long)]
     pub(crate) no_load: bool,
-    /// How to print the results
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
-    /// Compact everything after filling, before reads are measured (embedded store)
+    /// Run a full compaction after filling and before measuring reads (embedded store only)
     #[arg(long)]
     pub(crate) compact: bool,
     #[command(flatten)]
     pub(crate) durability: DurabilityArgs,
-    /// The server to measure
+    /// Address of the server to benchmark
     #[arg(
         long,
         value_name = "ADDR",
@@ -802,23 +798,23 @@ pub(crate) struct BenchArgs {
         help_heading = "Store"
     )]
     pub(crate) server: Option<String>,
-    /// Measure an embedded store in this directory, and leave it there
+    /// Data directory for an embedded store, which is kept afterwards
     #[arg(long, value_name = "DIR", help_heading = "Store", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Work in this namespace and leave there what was written [default: one that is removed at the end]
+    /// Namespace to use, which is kept afterwards [default: a temporary namespace]
     #[arg(long, value_name = "NAME", help_heading = "Store")]
     pub(crate) ns: Option<String>,
-    /// Memory of the embedded store
+    /// Memory budget of the embedded store
     #[arg(long, value_name = "SIZE", value_parser = parse_size, conflicts_with = "server", help_heading = "Store")]
     pub(crate) memory: Option<usize>,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Shows and changes who belongs to a cluster
+/// Show and change cluster membership
 ///
-/// `init`, `join` and `recover` work on the directory of a node that does not run; the others ask a
-/// server, and follow it to the leader.
+/// `init`, `join` and `recover` work on the data directory of a stopped node. The other commands contact a server and
+/// follow its redirect to the leader.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Three nodes on one machine:\n  firn serve --data-dir d1 --peer-addr 127.0.0.1:7001 --init-cluster\n  firn serve --data-dir d2 --http 127.0.0.1:8082 --resp off --peer-addr 127.0.0.1:7002 --join 127.0.0.1:8080\n  firn serve --data-dir d3 --http 127.0.0.1:8083 --resp off --peer-addr 127.0.0.1:7003 --join 127.0.0.1:8080"
@@ -828,10 +824,10 @@ pub(crate) struct ClusterArgs {
     pub(crate) action: ClusterAction,
 }
 
-/// Which node is asked.
+/// Flags that select the cluster node to contact.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
-    /// A node of the cluster [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Address of any cluster node [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
     pub(crate) server: Option<String>,
     #[command(flatten)]
@@ -840,106 +836,106 @@ pub(crate) struct MemberArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterAction {
-    /// Makes a directory the first node of a new cluster, with what is in it; takes the flags of serve
+    /// Bootstrap a new cluster from a data directory, keeping its data; accepts the flags of serve
     Init {
         #[command(flatten)]
         settings: SettingArgs,
     },
-    /// Makes an empty directory a node of the cluster that --join names; takes the flags of serve
+    /// Prepare an empty data directory as a node of the cluster given with --join; accepts the flags of serve
     Join {
         #[command(flatten)]
         settings: SettingArgs,
     },
-    /// Prints how the cluster is, as one of its nodes sees it
+    /// Print the cluster status as one node sees it
     Status {
-        /// How to print it
+        /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Prints who belongs to the cluster, as the leader sees it
+    /// List the cluster members as the leader sees them
     Members {
-        /// How to print them
+        /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Gives a node that has caught up a vote
+    /// Promote a learner that has caught up to a voter
     Promote {
         #[arg(value_name = "NODE")]
         node: u64,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Takes the vote of a node, which goes on getting everything
+    /// Demote a voter to a learner
     Demote {
         #[arg(value_name = "NODE")]
         node: u64,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Removes a node for good; its directory must not be used again
+    /// Remove a node permanently; its data directory must not be used again
     Remove {
         #[arg(value_name = "NODE")]
         node: u64,
-        /// Although the rest is then no majority that can be reached
+        /// Remove the node even if the remaining reachable nodes do not form a quorum
         #[arg(long)]
         force: bool,
-        /// Do it without asking
+        /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Lets another node lead: the one named, or who has most of the log
+    /// Transfer leadership to the given node, or to the most up-to-date one
     Transfer {
         #[arg(value_name = "NODE")]
         node: Option<u64>,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Raises the level of formats, when every node runs a build that knows the next one
+    /// Raise the cluster's format version once every node supports it
     ///
-    /// Until then nodes of both builds work together. From then on older builds are refused, and there is no way back
-    /// but a copy. Refused, with their names, while nodes run an older build or cannot be reached.
+    /// Until the upgrade, old and new builds work together. Afterwards, older builds are rejected, and the only way
+    /// back is to restore a copy. If any nodes run an older build or are unreachable, the command fails and lists them.
     Upgrade {
-        /// Do it without asking
+        /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
         member: MemberArgs,
     },
-    /// Makes the one node that is left of a cluster a cluster of its own
+    /// Turn a surviving node into a single-node cluster
     ///
-    /// For when a majority is lost for good. What this node's log has is kept, whether a majority had
-    /// it or not; acknowledged writes that only the lost nodes had are lost. The others must never be
-    /// started again with what they have: give them empty directories and let them join.
+    /// Use this only after a permanent loss of quorum. All entries in this node's log are kept, committed or not.
+    /// Acknowledged writes that only the lost nodes had are lost. Never restart the other nodes with their old data:
+    /// give them empty directories and let them join.
     Recover {
-        /// The directory; no server may hold it
+        /// Data directory; it must not be in use by a server
         #[arg(long, value_name = "DIR", value_parser = path())]
         data_dir: PathBuf,
-        /// Do it without asking
+        /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
     },
 }
 
-/// The server whose users are meant.
+/// Flags that select the server for `firn user` and `firn role`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AccessArgs {
-    /// The server; https://ADDR if it has TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
     pub(crate) server: Option<String>,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Manages users: who may ask a server, and what they may do
+/// Manage users and their permissions
 ///
-/// The first user makes the server ask everybody for credentials. Permissions are read, write and admin, everywhere or
-/// with :NAMESPACE or :NAMESPACE/PREFIX behind them.
+/// Creating the first user turns on authentication for all clients. The permissions are read, write and admin. Append
+/// :NAMESPACE or :NAMESPACE/PREFIX to limit the scope of a permission.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn user set ada --new-password-file secret.txt --grant read --grant write --grant admin\n  firn user set app --grant read:default/app: --grant write:default/app: --user ada --password-file secret.txt\n  firn user token app ci --user ada --password-file secret.txt"
@@ -951,28 +947,28 @@ pub(crate) struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserAction {
-    /// Lists the users and what they may do
+    /// List the users and their permissions
     List {
-        /// How to print it
+        /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Makes or changes a user; what is not named stays
+    /// Create or update a user; attributes that are not given stay unchanged
     Set {
-        /// The name
+        /// User name
         name: String,
-        /// Read the new password from this file; `-` is stdin
+        /// File with the new password; `-` is stdin
         #[arg(long, value_name = "FILE", value_parser = path())]
         new_password_file: Option<PathBuf>,
-        /// A permission; all of them replace those from before, `none` takes them all
+        /// Permission (repeatable); replaces the user's permissions, and `none` removes them all
         #[arg(long, value_name = "PERMISSION")]
         grant: Vec<String>,
-        /// A role; all of them replace those from before
+        /// Role (repeatable); replaces the user's roles
         #[arg(long, value_name = "ROLE")]
         role: Vec<String>,
-        /// A pattern of channels for PUBLISH and SUBSCRIBE; all of them replace those from before
+        /// Channel pattern for PUBLISH and SUBSCRIBE (repeatable); replaces the user's patterns
         #[arg(long, value_name = "PATTERN")]
         channel: Vec<String>,
         /// Whether the user may log in
@@ -981,34 +977,34 @@ pub(crate) enum UserAction {
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Makes a token for a user and prints it; it is not shown again
+    /// Create a token for a user and print it; the token is shown only once
     Token {
-        /// The name of the user
+        /// User name
         name: String,
-        /// What the token is called; one of this name before is void
+        /// Token label; an existing token with this label is revoked
         label: String,
-        /// Take the token back instead
+        /// Revoke the token instead of creating it
         #[arg(long)]
         delete: bool,
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Deletes a user
+    /// Delete a user
     Delete {
-        /// The name
+        /// User name
         name: String,
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Prints what a file of users (users_file) has for a password
+    /// Print the hash of a password for use in users_file
     Hash {
-        /// Read the password from this file; `-` is stdin
+        /// File with the password; `-` is stdin
         #[arg(value_name = "FILE", default_value = "-", value_parser = path())]
         file: PathBuf,
     },
 }
 
-/// Manages roles: permissions with a name, which users can have
+/// Manage roles, which are named sets of permissions
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  firn role set reader --grant read")]
 pub(crate) struct RoleArgs {
@@ -1018,108 +1014,109 @@ pub(crate) struct RoleArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RoleAction {
-    /// Lists the roles and their permissions
+    /// List the roles and their permissions
     List {
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Makes or replaces a role
+    /// Create or replace a role
     Set {
-        /// The name
+        /// Role name
         name: String,
-        /// A permission
+        /// Permission (repeatable)
         #[arg(long, value_name = "PERMISSION", required = true)]
         grant: Vec<String>,
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Deletes a role
+    /// Delete a role
     Delete {
-        /// The name
+        /// Role name
         name: String,
         #[command(flatten)]
         access: AccessArgs,
     },
 }
 
-/// Reads every byte and checks every checksum and invariant
+/// Read all data and verify every checksum and invariant
 ///
-/// Exit code 5 if something is damaged.
+/// Exits with code 5 if any data is damaged.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// The directory; no server may hold it
+    /// Data directory; it must not be in use by a server
     #[arg(value_name = "DIR", value_parser = path())]
     pub(crate) dir: Option<PathBuf>,
-    /// The same as DIR
+    /// Data directory, as an alternative to DIR
     #[arg(long, value_name = "DIR", conflicts_with = "dir", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Let this server verify itself while it runs [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Address of a running server to verify [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["dir", "data_dir"])]
     pub(crate) server: Option<String>,
-    /// How to print the report
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Makes a damaged directory usable again, with what is readable
+/// Repair a damaged data directory, keeping all readable data
 ///
-/// What cannot be used is moved to lost/ and reported. Copy the directory first, and prefer a good
-/// copy to a repaired one: acknowledged writes may be gone. Exit code 5 if something was lost.
+/// Unusable data is moved to lost/ and reported. Copy the directory first. Prefer an intact backup to a repair, which
+/// may lose acknowledged writes. Exits with code 5 if data was lost.
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
-    /// The directory
+    /// Data directory
     #[arg(long, value_name = "DIR", value_parser = path())]
     pub(crate) data_dir: PathBuf,
-    /// Only say what verification finds
+    /// Dry run: verify and report without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Do it without asking
+    /// Skip the confirmation prompt
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// How to print the report
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
 }
 
-/// Makes a consistent copy that can be opened, by hard links where possible
+/// Create a consistent copy of the data directory, using hard links where possible
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn checkpoint --data-dir ./data ./copy\n  firn checkpoint before-upgrade"
 )]
 pub(crate) struct CheckpointArgs {
-    /// With --data-dir the directory to make, else the name of the checkpoint on the server's disk
+    /// Directory to create (with --data-dir), or name of the checkpoint on the server's disk
     #[arg(value_name = "TARGET")]
     pub(crate) target: String,
-    /// The directory to copy; no server may hold it
+    /// Data directory to copy; it must not be in use by a server
     #[arg(long, value_name = "DIR", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Let this server make a checkpoint while it runs [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Address of a running server to checkpoint [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR", conflicts_with = "data_dir")]
     pub(crate) server: Option<String>,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Where backups are, and their key.
+/// Flags for the backup location, encryption key and rate limit.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PlaceArgs {
-    /// A directory, s3://bucket/path, gs://bucket/path or az://container/path [env: FIRN_BACKUP_TO]
+    /// Backup location: a directory, s3://bucket/path, gs://bucket/path or az://container/path [env: FIRN_BACKUP_TO]
     #[arg(value_name = "PLACE")]
     pub(crate) place: Option<String>,
-    /// Read the key of the backups from this file [env: FIRN_BACKUP_KEY_FILE]
+    /// File with the backup encryption key [env: FIRN_BACKUP_KEY_FILE]
     #[arg(long, value_name = "FILE", value_parser = path())]
     pub(crate) key_file: Option<PathBuf>,
-    /// Move so many bytes a second at most, as 20MiB
+    /// Maximum transfer rate in bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) rate: Option<usize>,
 }
 
-/// Backs a store up, and looks after backups
+/// Create and manage backups
 ///
-/// Sends what the place does not have yet. Started again after a failure it goes on where it was. A server that has the
-/// setting backup.to does this by itself, and sends its log too, so that any moment can be restored.
+/// Backups are incremental: only data that the backup location lacks is uploaded. After a failure, run the command
+/// again to resume. A server with the setting backup.to takes backups automatically and also uploads its log, which
+/// allows point-in-time restore.
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -1130,7 +1127,7 @@ pub(crate) struct BackupArgs {
     pub(crate) action: Option<BackupAction>,
     #[command(flatten)]
     pub(crate) place: PlaceArgs,
-    /// The server to back up while it runs [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Address of a running server to back up [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(
         long,
         value_name = "ADDR",
@@ -1138,7 +1135,7 @@ pub(crate) struct BackupArgs {
         help_heading = "Store"
     )]
     pub(crate) server: Option<String>,
-    /// The directory to back up instead; no server may hold it
+    /// Data directory to back up; it must not be in use by a server
     #[arg(long, value_name = "DIR", help_heading = "Store", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -1147,40 +1144,40 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupAction {
-    /// Prints which backups there are, and up to when their log goes
+    /// List the backups and the latest time that their logs cover
     List {
         #[command(flatten)]
         place: PlaceArgs,
-        /// How to print them
+        /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
     },
-    /// Reads everything and checks every checksum (exit code 5: something is damaged)
+    /// Read all backups and verify every checksum (exit code 5 if any data is damaged)
     Verify {
         #[command(flatten)]
         place: PlaceArgs,
     },
-    /// Removes what is older than it need be
+    /// Remove backups that are older than the retention period
     Prune {
         #[command(flatten)]
         place: PlaceArgs,
-        /// Keep every moment of this time back from now, as 30d
+        /// Retention period for point-in-time restore, such as 30d
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep: Duration,
-        /// Keep so many of the newest backups whatever their age
+        /// Number of newest backups to keep regardless of age
         #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
         keep_count: u64,
-        /// Only say what would go
+        /// Dry run: report what would be removed
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// Makes a store again from backups, as it was at any moment
+/// Restore a store from backups, optionally to a point in time
 ///
-/// With DIR it makes a directory for `firn serve`. With --server or --data-dir it writes the entries of one namespace
-/// into a store that is in use, in place of those with the same keys; the whole backup goes through the directory for
-/// temporary files then. Times to live go on from where they were.
+/// With DIR, creates a data directory for `firn serve`. With --server or --data-dir, writes the entries of one
+/// namespace into an existing store, overwriting entries with the same keys; the whole backup is first restored into
+/// the system's temporary directory. Keys keep the remaining time to live that they had at the restore point.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn restore /mnt/backups ./data\n  firn restore s3://bucket/shop ./data --at '2026-12-20 14:05'\n  firn restore /mnt/backups --from-ns shop --prefix user/ --server db:8080 --ns rescued"
@@ -1188,20 +1185,20 @@ pub(crate) enum BackupAction {
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     pub(crate) place: PlaceArgs,
-    /// The directory to make
+    /// Data directory to create
     #[arg(value_name = "DIR", value_parser = path(), conflicts_with_all = ["server", "data_dir"])]
     pub(crate) target: Option<PathBuf>,
-    /// As of this moment: '2026-12-20 14:05:30' in the time of this machine, with Z behind it in UTC; 14:05 is today,
-    /// 10m is ten minutes ago [default: the last write there is]
+    /// Restore point: '2026-12-20 14:05:30' (local time; append Z for UTC), 14:05 (today) or 10m (ten minutes ago)
+    /// [default: the last write in the backups]
     #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,
-    /// From this chain of `firn backup list`, if several stores have written there
+    /// Chain to restore, as shown by `firn backup list`, if several stores share the backup location
     #[arg(long, value_name = "NAME")]
     pub(crate) chain: Option<String>,
-    /// Restore users and roles, too
+    /// Include users and roles
     #[arg(long, conflicts_with_all = ["server", "data_dir"])]
     pub(crate) with_users: bool,
-    /// Write entries into the store of this server, in place of making a directory
+    /// Address of a server to write the entries to, instead of creating a directory
     #[arg(
         long,
         value_name = "ADDR",
@@ -1209,10 +1206,10 @@ pub(crate) struct RestoreArgs {
         help_heading = "Store"
     )]
     pub(crate) server: Option<String>,
-    /// Write entries into the store in this directory, which no server holds
+    /// Existing data directory to write the entries to; it must not be in use by a server
     #[arg(long, value_name = "DIR", help_heading = "Store", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Into this namespace, which is made if it is not there [default: default]
+    /// Target namespace, created if it does not exist [default: default]
     #[arg(
         long,
         value_name = "NAME",
@@ -1220,7 +1217,7 @@ pub(crate) struct RestoreArgs {
         help_heading = "Store"
     )]
     pub(crate) ns: Option<String>,
-    /// From this namespace of the backup [default: default]
+    /// Source namespace in the backup [default: default]
     #[arg(
         long,
         value_name = "NAME",
@@ -1228,7 +1225,7 @@ pub(crate) struct RestoreArgs {
         help_heading = "Store"
     )]
     pub(crate) from_ns: Option<String>,
-    /// Only keys that begin with this
+    /// Prefix of the keys to restore
     #[arg(
         long,
         value_name = "KEY",
@@ -1240,29 +1237,29 @@ pub(crate) struct RestoreArgs {
     pub(crate) tls: TlsArgs,
 }
 
-/// Shows what a store consists of: files, levels, log, namespaces
+/// Show a store's files, levels, log and namespaces
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
-    /// The directory; nothing in it is changed
+    /// Data directory, opened read-only
     #[arg(value_name = "DIR", value_parser = path())]
     pub(crate) dir: Option<PathBuf>,
-    /// The same as DIR
+    /// Data directory, as an alternative to DIR
     #[arg(long, value_name = "DIR", conflicts_with = "dir", value_parser = path())]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Ask this server instead [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Address of a running server to inspect [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["dir", "data_dir"])]
     pub(crate) server: Option<String>,
     /// List every file
     #[arg(long)]
     pub(crate) files: bool,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Checks and prints the configuration
+/// Check or print the configuration
 #[derive(Debug, Args)]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
@@ -1271,14 +1268,14 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigAction {
-    /// Checks file, environment and flags; exit code 2 if something is wrong
+    /// Validate the configuration file, environment and flags (exit code 2 if invalid)
     Check {
         #[command(flatten)]
         settings: SettingArgs,
     },
-    /// Prints the defaults, or with --effective what `firn serve` would use
+    /// Print the default configuration, or with --effective the one that `firn serve` would use
     Print {
-        /// With the file, the environment and the flags
+        /// Effective configuration, including the file, the environment and the flags
         #[arg(long)]
         effective: bool,
         #[command(flatten)]
@@ -1286,58 +1283,58 @@ pub(crate) enum ConfigAction {
     },
 }
 
-/// Looks at the machine and says what will hurt
+/// Check this machine for problems that affect the server
 ///
-/// Measures fdatasync, looks at free space, limits, clock, memory and kernel settings. Exit code 1
-/// if something should be changed.
+/// Measures fdatasync latency and checks free space, resource limits, the clock, memory and kernel settings. Exits with
+/// code 1 if it recommends a change.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// The directory where the data is or will be
+    /// Existing or planned data directory
     #[arg(long, value_name = "DIR", default_value = ".", value_parser = path())]
     pub(crate) data_dir: PathBuf,
-    /// The memory that the store shall have
+    /// Planned memory budget of the store
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "512MiB")]
     pub(crate) memory: usize,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
 }
 
-/// Asks a server whether it is ready (for container health checks)
+/// Check whether a server is ready (for container health checks)
 ///
-/// Without --server and FIRN_SERVER it asks where `firn serve` would listen with the same variables and the file in
-/// FIRN_CONFIG.
+/// Without --server or FIRN_SERVER, uses the address that `firn serve` would listen on, given the same environment and
+/// the file in FIRN_CONFIG.
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
-    /// The server to ask [env: FIRN_SERVER]
+    /// Server address [env: FIRN_SERVER]
     #[arg(long, value_name = "ADDR")]
     pub(crate) server: Option<String>,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// Kills the leader of a cluster of three under load, and shows what happens
+/// Demonstrate failover: kill the leader of a three-node cluster under load
 ///
-/// Three servers are started on this machine and written to by several clients; one of them is killed
-/// without warning (SIGKILL), and started again later. At the end every acknowledged write is read.
-/// Exit code 5 if one is lost. Everything is removed afterwards.
+/// Starts three servers on this machine and writes to them from several clients. The leader is killed with SIGKILL and
+/// restarted later. Finally, every acknowledged write is read back; the command exits with code 5 if one is lost. All
+/// files are removed afterwards.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Clients that write
+    /// Number of writing clients
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
     pub(crate) clients: u64,
-    /// How long they write
+    /// Duration of the write load
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s")]
     pub(crate) time: Duration,
-    /// As `firn serve` has it
+    /// Election timeout, passed to `firn serve`
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "500ms")]
     pub(crate) cluster_election_timeout: Duration,
-    /// How to print it
+    /// Output format
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
     pub(crate) format: ReportFormat,
 }
 
-/// Prints completions for a shell
+/// Print a shell completion script
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example:\n  mkdir -p ~/.local/share/bash-completion/completions\n  firn completions bash > ~/.local/share/bash-completion/completions/firn"
@@ -1347,35 +1344,35 @@ pub(crate) struct CompletionsArgs {
     pub(crate) shell: clap_complete::Shell,
 }
 
-/// Prints the reference of the command line in Markdown
+/// Print the command-line reference in Markdown
 #[derive(Debug, Args)]
 pub(crate) struct ReferenceArgs {
-    /// That of the settings instead
+    /// Settings reference instead of the command-line reference
     #[arg(long)]
     pub(crate) settings: bool,
 }
 
-/// Writes manual pages
+/// Write the manual pages
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// The directory for them
+    /// Output directory
     #[arg(long, value_name = "DIR", value_parser = path())]
     pub(crate) dir: PathBuf,
 }
 
-/// A path behind a flag. Few shells put the user's home in the place of `~` in `--data-dir=~/data`.
+/// Parses a path and expands a leading `~`, because few shells expand it in `--data-dir=~/data`.
 fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(crate::host::at_home)
 }
 
 fn parse_size(text: &str) -> Result<usize, String> {
     let bytes = firn_api::size::parse(text)?;
-    usize::try_from(bytes).map_err(|_| format!("{text} is more than this machine can address"))
+    usize::try_from(bytes).map_err(|_| format!("{text} exceeds this machine's address space"))
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
     match firn_api::duration::parse(text)? {
-        Duration::ZERO => Err("it must be more than 0".into()),
+        Duration::ZERO => Err("the duration must be more than 0".into()),
         duration => Ok(duration),
     }
 }

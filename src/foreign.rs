@@ -1,21 +1,19 @@
-//! The data files of the systems whose dialects the server speaks, read for `firn import`.
+//! Readers for `firn import` of the data files of the legacy servers whose HTTP dialects FirnDB supports.
 //!
-//! | Kind | Files below the directory | What is in them |
+//! | Format | Files in the directory | Record format |
 //! |---|---|---|
-//! | `kv-json` | `sstable.db`, else `wal_*.log` | a JSON object a line, `key` and `value`; `key:value` lines |
+//! | `kv-json` | `sstable.db`, else `wal_*.log` | JSON lines with `key` and `value`; `key:value` lines |
 //! | `put-read` | `*.dat` | `seconds;key bytes;value bytes;key;value` and a newline; no value: deleted |
 //! | `v1-raw` | `snapshot.*.dat`, `*.log`, `*.compacting` | length u32, then a protobuf message |
 //! | `query` | `seg_*.dat` | length u32, blob, CRC-32C of the blob u32 |
-//! | `kv-verbs` | `wal-*.wal` | a JSON object a line: `op`, `k`, `v` |
+//! | `kv-verbs` | `wal-*.wal` | JSON lines with `op`, `k`, `v` |
 //!
-//! All integers are little-endian. A blob of `query` is key length u32, key, value length u32,
-//! deleted u8, value. Files are replayed in the order of the numbers in their names, the last
-//! change of a key wins.
+//! All integers are little-endian. A `query` blob is: key length u32, key, value length u32, deleted u8, value. Files
+//! are replayed in the order of the numbers in their names, and the last change of a key wins.
 //!
-//! A file that ends in the middle of a record was being written when its system died: what is
-//! before counts, and that it was so is told. Anything else that is no record is damage, and an
-//! error; who leaves out what is bad gets what is behind it, from the next place where a record
-//! begins beyond doubt (a checksum agrees, or every length and field does).
+//! A file that ends in the middle of a record has a torn write from a crash: the earlier records are imported and a
+//! warning is printed. Any other invalid data is reported as corruption. With `--skip-bad`, reading resumes at the next
+//! offset where a record passes strict validation (its checksum matches, or all of its lengths and fields are valid).
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -28,7 +26,7 @@ use crate::host;
 use crate::output::{complain, note};
 use crate::text::count;
 
-/// Whose files.
+/// The legacy server that wrote the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum System {
     KvJson,
@@ -38,7 +36,7 @@ pub(crate) enum System {
     KvVerbs,
 }
 
-/// A change of a key; without a value it was deleted. `read` is the input that it took.
+/// A put, or a delete if `value` is `None`. `read` is the number of input bytes consumed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) key: Vec<u8>,
@@ -46,19 +44,19 @@ pub(crate) struct Change {
     pub(crate) read: u64,
 }
 
-/// Longest binary record: the largest value, its key, and what is around them.
+/// Maximum size of a binary record: the largest key and value, plus framing.
 const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES + MAX_KEY_BYTES + 4096;
-/// Longest line: the same with six bytes for each, as JSON has it at worst.
+/// Maximum line length: JSON escaping expands each byte of a record to at most six.
 const MAX_LINE_BYTES: usize = MAX_RECORD_BYTES * 6;
-/// Longest record that is looked for behind damage.
-const MAX_SOUGHT_BYTES: usize = 64 << 20;
+/// Maximum size of a record to search for after corruption.
+const MAX_RESYNC_RECORD_BYTES: usize = 64 << 20;
 
 type Input = BufReader<Box<dyn Read>>;
-/// Takes a change, or what is wrong at its place, and the file that it is in.
-type Give<'a> = dyn FnMut(&Path, Result<Change>) -> Result<()> + 'a;
+/// Callback that receives a file's path and either a change or the error for an invalid record.
+type OnChange<'a> = dyn FnMut(&Path, Result<Change>) -> Result<()> + 'a;
 
-/// Gives every change in the files at `root`, a directory or one of its files.
-pub(crate) fn read(system: System, root: &Path, give: &mut Give<'_>) -> Result<()> {
+/// Calls `emit` with every change in `root`, which is a directory or a single file.
+pub(crate) fn read(system: System, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
     let mut paths = Vec::new();
     if host::input_len(root).is_some() {
         paths.push(root.to_path_buf());
@@ -70,22 +68,22 @@ pub(crate) fn read(system: System, root: &Path, give: &mut Give<'_>) -> Result<(
         left.note();
     }
     match system {
-        System::KvJson => kv_json(&paths, root, give),
-        System::PutRead => pick(&paths, "", ".dat", root)?
+        System::KvJson => kv_json(&paths, root, emit),
+        System::PutRead => matching_files(&paths, "", ".dat", root)?
             .iter()
-            .try_for_each(|path| records(path, &semicolon_record, Some(b'\n'), give)),
-        System::V1Raw => v1_raw(&paths, root, give),
-        System::Query => pick(&paths, "seg_", ".dat", root)?
+            .try_for_each(|path| records(path, &semicolon_record, Some(b'\n'), emit)),
+        System::V1Raw => v1_raw(&paths, root, emit),
+        System::Query => matching_files(&paths, "seg_", ".dat", root)?
             .iter()
-            .try_for_each(|path| records(path, &blob, None, give)),
-        System::KvVerbs => pick(&paths, "wal-", ".wal", root)?
+            .try_for_each(|path| records(path, &blob, None, emit)),
+        System::KvVerbs => matching_files(&paths, "wal-", ".wal", root)?
             .iter()
-            .try_for_each(|path| lines(path, LastLine::MayLackNewline, &ops, give)),
+            .try_for_each(|path| lines(path, LastLine::MayLackNewline, &ops, emit)),
     }
 }
 
-/// The files with such names, in the order of the numbers in them.
-fn pick(paths: &[PathBuf], head: &str, tail: &str, root: &Path) -> Result<Vec<PathBuf>> {
+/// Returns the files whose names match `head*tail`, sorted by the numbers in their names.
+fn matching_files(paths: &[PathBuf], head: &str, tail: &str, root: &Path) -> Result<Vec<PathBuf>> {
     let name = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
@@ -100,29 +98,29 @@ fn pick(paths: &[PathBuf], head: &str, tail: &str, root: &Path) -> Result<Vec<Pa
         .collect();
     if found.is_empty() {
         let place = root.display();
-        let message = format!("{place}: there is no file {head}*{tail} here");
+        let message = format!("{place}: no file matches {head}*{tail}");
         return Err(Failure::usage(message));
     }
     found.sort_by_key(|path| (numbers(&name(path)), name(path)));
     Ok(found)
 }
 
-/// The numbers in a name.
+/// Extracts the decimal numbers from a file name.
 fn numbers(name: &str) -> Vec<u128> {
     name.split(|c: char| !c.is_ascii_digit())
         .filter_map(|digits| digits.parse().ok())
         .collect()
 }
 
-/// Tells of a file that ends inside of a record.
-fn tell_torn(path: &Path, at: u64) {
+/// Warns that a file ends in a torn record at offset `at`.
+fn warn_torn(path: &Path, at: u64) {
     let name = path.display();
     complain(format_args!(
-        "{name}: the last record, from byte {at} on, is not whole and was left out"
+        "{name}: skipped the incomplete last record at byte {at}"
     ));
 }
 
-/// The next line without its newline; `None` at the end. Its second part: whether it had one.
+/// Returns the next line without its newline, and whether it had one. Returns `None` at end of file.
 fn line(input: &mut Input) -> Result<Option<(Vec<u8>, bool)>> {
     let mut line = Vec::new();
     let limit = MAX_LINE_BYTES as u64;
@@ -140,19 +138,24 @@ fn line(input: &mut Input) -> Result<Option<(Vec<u8>, bool)>> {
     Ok(Some((line, ended)))
 }
 
-/// What a last line without a newline is.
+/// How to treat a last line that has no newline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastLine {
-    /// Whole, if it can be read.
+    /// Accept the line if it parses.
     MayLackNewline,
-    /// Torn: a part of such a line looks like a whole one.
+    /// Treat the line as torn, because a truncated line would also parse.
     NeedsNewline,
 }
 
 type ParseLine<'a> = dyn Fn(&[u8]) -> std::result::Result<Vec<Change>, String> + 'a;
 
-/// Gives what `parse` finds in every line that is not blank. A last line that is not whole is torn.
-fn lines(path: &Path, last: LastLine, parse: &ParseLine<'_>, give: &mut Give<'_>) -> Result<()> {
+/// Parses every non-blank line and passes the changes to `emit`. Skips a torn last line with a warning.
+fn lines(
+    path: &Path,
+    last: LastLine,
+    parse: &ParseLine<'_>,
+    emit: &mut OnChange<'_>,
+) -> Result<()> {
     let mut input = host::open_input(path)?;
     let (mut at, mut number) = (0, 0_u64);
     let named = |failure: Failure| failure.advise(format!("in {}", path.display()));
@@ -164,24 +167,24 @@ fn lines(path: &Path, last: LastLine, parse: &ParseLine<'_>, give: &mut Give<'_>
             continue;
         }
         if !ended && last == LastLine::NeedsNewline {
-            tell_torn(path, at);
+            warn_torn(path, at);
             return Ok(());
         }
         match parse(&line) {
             Ok(changes) => {
                 for (i, change) in changes.into_iter().enumerate() {
-                    // The line is read once, however many changes it has.
+                    // Count the line's bytes only once, even if it holds several changes.
                     let read = if i == 0 { read } else { 0 };
-                    give(path, Ok(Change { read, ..change }))?;
+                    emit(path, Ok(Change { read, ..change }))?;
                 }
             }
             Err(_) if !ended => {
-                tell_torn(path, at);
+                warn_torn(path, at);
                 return Ok(());
             }
             Err(why) => {
                 let message = format!("line {number}: {why}");
-                give(path, Err(Failure::new(Exit::Corruption, message)))?;
+                emit(path, Err(Failure::new(Exit::Corruption, message)))?;
             }
         }
         at += read;
@@ -194,11 +197,11 @@ fn change(key: Vec<u8>, value: Option<Vec<u8>>) -> Change {
     Change { key, value, read }
 }
 
-/// The table; the log if there is no table or nothing in it.
-fn kv_json(paths: &[PathBuf], root: &Path, give: &mut Give<'_>) -> Result<()> {
-    let logs = pick(paths, "wal_", ".log", root);
+/// Reads the `kv-json` table, or the logs if the table is missing or empty.
+fn kv_json(paths: &[PathBuf], root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
+    let logs = matching_files(paths, "wal_", ".log", root);
     let mut found = false;
-    if let Ok(tables) = pick(paths, "sstable", ".db", root) {
+    if let Ok(tables) = matching_files(paths, "sstable", ".db", root) {
         for path in &tables {
             lines(
                 path,
@@ -206,7 +209,7 @@ fn kv_json(paths: &[PathBuf], root: &Path, give: &mut Give<'_>) -> Result<()> {
                 &table_line,
                 &mut |path, change| {
                     found |= change.is_ok();
-                    give(path, change)
+                    emit(path, change)
                 },
             )?;
         }
@@ -215,24 +218,24 @@ fn kv_json(paths: &[PathBuf], root: &Path, give: &mut Give<'_>) -> Result<()> {
             return Ok(());
         }
         if found {
-            // The log holds nothing that the table has not, and cannot hold every key.
+            // The table contains everything in the logs, and the log format cannot represent every key.
             note(format_args!(
-                "{} files wal_*.log are left aside: the table has what is in them",
+                "skipped {} wal_*.log files: the table already contains their data",
                 count(left as u64)
             ));
             return Ok(());
         }
         note(format_args!(
-            "the table is empty: the files wal_*.log are read instead"
+            "the table is empty: reading the wal_*.log files instead"
         ));
     }
     for path in &logs? {
-        lines(path, LastLine::NeedsNewline, &colon_line, give)?;
+        lines(path, LastLine::NeedsNewline, &colon_line, emit)?;
     }
     Ok(())
 }
 
-/// `{"key":"a","value":"1"}`
+/// Parses a line such as `{"key":"a","value":"1"}`.
 fn table_line(line: &[u8]) -> std::result::Result<Vec<Change>, String> {
     let (mut key, mut value) = (None, None);
     let mut json = Json::new(line, Utf8::EachByte);
@@ -249,13 +252,13 @@ fn table_line(line: &[u8]) -> std::result::Result<Vec<Change>, String> {
     .and_then(|()| json.end())
     .map_err(|syntax| syntax.to_string())?;
     let text = |found: Option<String>, name| {
-        let found = found.ok_or_else(|| format!("there is no text {name}"));
+        let found = found.ok_or_else(|| format!("{name} is missing or not a string"));
         found.map(String::into_bytes)
     };
     Ok(vec![change(text(key, "key")?, Some(text(value, "value")?))])
 }
 
-/// `key:value`
+/// Parses a `key:value` line.
 fn colon_line(line: &[u8]) -> std::result::Result<Vec<Change>, String> {
     let at = line.iter().position(|&b| b == b':');
     let at = at.ok_or("no colon between key and value")?;
@@ -263,7 +266,7 @@ fn colon_line(line: &[u8]) -> std::result::Result<Vec<Change>, String> {
     Ok(vec![change(line[..at].to_vec(), Some(value))])
 }
 
-/// `{"op":"put","k":"a","v":"1"}`, `{"op":"del","k":"a"}`, or several of them under `recs`.
+/// Parses `{"op":"put","k":"a","v":"1"}`, `{"op":"del","k":"a"}`, or an array of these under `recs`.
 fn ops(line: &[u8]) -> std::result::Result<Vec<Change>, String> {
     let mut json = Json::new(line, Utf8::Longest);
     let (mut one, mut many) = (Op::default(), None);
@@ -287,7 +290,7 @@ fn ops(line: &[u8]) -> std::result::Result<Vec<Change>, String> {
     all.into_iter().map(Op::change).collect()
 }
 
-/// What a record of `kv-verbs` says. The short names come before the long ones.
+/// A `kv-verbs` record. The short field names (`k`, `v`, index 0) take precedence over the long ones.
 #[derive(Debug, Default)]
 struct Op {
     op: Option<String>,
@@ -308,19 +311,19 @@ impl Op {
         Ok(())
     }
 
-    /// A value that is not text is kept as its JSON, as it stands there.
+    /// Reads a value. A non-string value is kept as its original JSON text.
     fn value(json: &mut Json<'_>) -> std::result::Result<Vec<u8>, Syntax> {
         if json.kind()? != Kind::String {
             return json.source().map(<[u8]>::to_vec);
         }
-        // reason: the kind was asked, so the other arm never comes.
+        // reason: the value was just checked to be a string.
         Ok(json.string_or_kind()?.unwrap_or_default().into_bytes())
     }
 
     fn change(self) -> std::result::Result<Change, String> {
         let [short, long] = self.keys;
         let Some(Ok(key)) = short.or(long) else {
-            return Err("there is no text k".into());
+            return Err("k is missing or not a string".into());
         };
         let [short, long] = self.values;
         let value = match self.op.as_deref() {
@@ -332,32 +335,32 @@ impl Op {
     }
 }
 
-/// What there is at the beginning of some bytes.
+/// The result of parsing a record at the start of a buffer.
 #[derive(Debug)]
-enum Found {
-    /// A record of so many bytes; no change if it is to be passed over.
+enum Parsed {
+    /// A record's length in bytes, and its change. `None` means that the record is skipped.
     Record(usize, Option<Change>),
-    /// That is told only by so many bytes.
+    /// The parser needs at least this many bytes in total.
     More(usize),
     Nothing,
 }
 
-/// Reads a record. The second argument: it must be one beyond doubt, because nothing says that one
-/// begins there.
-type ParseRecord<'a> = dyn Fn(&[u8], bool) -> Found + 'a;
+/// Parses a record. The second argument requests strict validation, for offsets that are not known to be record
+/// boundaries.
+type ParseRecord<'a> = dyn Fn(&[u8], bool) -> Parsed + 'a;
 
-/// A part of a file in memory.
+/// A sliding read buffer over a file.
 struct Window {
     input: Input,
     bytes: Vec<u8>,
-    /// Bytes of it that are done.
+    /// Number of consumed bytes at the start of `bytes`.
     done: usize,
-    /// Where in the file the rest begins.
+    /// File offset of the first unconsumed byte.
     at: u64,
     ended: bool,
 }
 
-/// What is at the front of a window.
+/// The result of parsing a record in a [`Window`].
 enum Front {
     Record(usize, Option<Change>),
     /// The file ends before the record does.
@@ -380,16 +383,16 @@ impl Window {
         &self.bytes[self.done..]
     }
 
-    /// Reads until there are so many bytes; whether there are.
+    /// Reads until `len` unconsumed bytes are buffered. Returns `false` if the file ends first.
     fn fill(&mut self, len: usize) -> Result<bool> {
-        const LEAST: usize = 256 << 10;
+        const MIN_READ_BYTES: usize = 256 << 10;
         if self.rest().len() < len && !self.ended {
             self.bytes.drain(..self.done);
             self.done = 0;
-            // By half as well, so that bytes are not moved too often.
+            // Grow by at least half, to amortize the cost of moving bytes.
             let have = self.bytes.len();
-            let more = (len - have).max(LEAST).max(have / 2);
-            // Grows as bytes arrive: a damaged length costs nothing.
+            let more = (len - have).max(MIN_READ_BYTES).max(have / 2);
+            // The buffer grows as data arrives, so a corrupt length cannot cause a large allocation.
             let input = self.input.by_ref();
             let read = input.take(more as u64).read_to_end(&mut self.bytes)?;
             self.ended = read < more;
@@ -402,30 +405,30 @@ impl Window {
         self.at += len as u64;
     }
 
-    /// What is `from` bytes behind the beginning of the rest.
+    /// Parses the record that starts `from` bytes after the first unconsumed byte.
     fn front(
         &mut self,
         from: usize,
         parse: &ParseRecord<'_>,
-        most: usize,
-        sure: bool,
+        max_len: usize,
+        strict: bool,
     ) -> Result<Front> {
         loop {
-            match parse(self.rest().get(from..).unwrap_or_default(), sure) {
-                Found::Record(len, change) => return Ok(Front::Record(len, change)),
-                Found::More(len) if len > most => return Ok(Front::Nothing),
-                Found::More(len) => {
+            match parse(self.rest().get(from..).unwrap_or_default(), strict) {
+                Parsed::Record(len, change) => return Ok(Front::Record(len, change)),
+                Parsed::More(len) if len > max_len => return Ok(Front::Nothing),
+                Parsed::More(len) => {
                     if !self.fill(from + len)? {
                         return Ok(Front::Cut);
                     }
                 }
-                Found::Nothing => return Ok(Front::Nothing),
+                Parsed::Nothing => return Ok(Front::Nothing),
             }
         }
     }
 
-    /// Goes on to the next record, which begins after a byte `after`, if that is given. What was
-    /// passed over: whether a record follows, and whether there was anything but zeros.
+    /// Skips to the next valid record, which must follow the byte `after` if that is given. Returns whether a record
+    /// was found, and whether all skipped bytes were zero.
     fn seek(&mut self, parse: &ParseRecord<'_>, after: Option<u8>) -> Result<(bool, bool)> {
         let mut zeros = true;
         loop {
@@ -438,13 +441,13 @@ impl Window {
             if after.is_some_and(|byte| byte != passed) {
                 continue;
             }
-            if let Front::Record(..) = self.front(0, parse, MAX_SOUGHT_BYTES, true)? {
+            if let Front::Record(..) = self.front(0, parse, MAX_RESYNC_RECORD_BYTES, true)? {
                 return Ok((true, zeros));
             }
         }
     }
 
-    /// Where in the next `len` bytes a record begins that ends behind them.
+    /// Returns the offset of a valid record that starts within the next `len` bytes and ends beyond them.
     fn overlap(
         &mut self,
         len: usize,
@@ -455,7 +458,8 @@ impl Window {
             if after.is_some_and(|byte| self.rest().get(from - 1) != Some(&byte)) {
                 continue;
             }
-            if let Front::Record(found, _) = self.front(from, parse, MAX_SOUGHT_BYTES, true)?
+            if let Front::Record(found, _) =
+                self.front(from, parse, MAX_RESYNC_RECORD_BYTES, true)?
                 && from + found > len
             {
                 return Ok(Some(from));
@@ -465,30 +469,31 @@ impl Window {
     }
 }
 
-/// Gives the records of a file. One that its end cuts was being written when the system died. Any
-/// other bytes that are no record are damage: an error, and what follows them.
+/// Passes the records of a binary file to `emit`. A record truncated by the end of the file is a torn write and is
+/// skipped. Other invalid bytes are passed to `emit` as an error, followed by the records after them.
 ///
-/// A record is given when it is known what follows. Where no checksum tells, one that was cut and
-/// written behind swallows the beginning of the next.
+/// Each record is held back until the next one is parsed. In formats without checksums, a torn record that the server
+/// later appended to can look valid while including the start of the next record.
 fn records(
     path: &Path,
     parse: &ParseRecord<'_>,
     after: Option<u8>,
-    give: &mut Give<'_>,
+    emit: &mut OnChange<'_>,
 ) -> Result<()> {
     let name = path.display();
     let named = |failure: Failure| failure.advise(format!("in {name}"));
     let damaged = |from: u64, to: u64, rest: &str| {
-        let message = format!("{name}: bytes {from} to {to}{rest} are damaged: no record is there");
-        let advice = "--skip-bad leaves them out and goes on";
+        let message =
+            format!("{name}: bytes {from} to {to}{rest} are damaged: no valid record found");
+        let advice = "pass --skip-bad to skip them and continue";
         Err(Failure::new(Exit::Corruption, message).advise(advice))
     };
-    let pass_on = |window: &mut Window, held: (usize, Option<Change>), give: &mut Give<'_>| {
+    let pass_on = |window: &mut Window, held: (usize, Option<Change>), emit: &mut OnChange<'_>| {
         let (len, change) = held;
         window.pass(len);
         let read = len as u64;
         match change {
-            Some(change) => give(path, Ok(Change { read, ..change })),
+            Some(change) => emit(path, Ok(Change { read, ..change })),
             None => Ok(()),
         }
     };
@@ -497,7 +502,7 @@ fn records(
     loop {
         let len = held.as_ref().map_or(0, |(len, _)| *len);
         if !window.fill(len + 1).map_err(named)? {
-            return held.map_or(Ok(()), |held| pass_on(&mut window, held, give));
+            return held.map_or(Ok(()), |held| pass_on(&mut window, held, emit));
         }
         let front = window.front(len, parse, MAX_RECORD_BYTES, false);
         let front = front.map_err(named)?;
@@ -511,11 +516,11 @@ fn records(
         if let Some(torn) = torn {
             window.pass(torn);
             held = None;
-            give(path, damaged(from, window.at, ""))?;
+            emit(path, damaged(from, window.at, ""))?;
             continue;
         }
         if let Some(held) = held.take() {
-            pass_on(&mut window, held, give)?;
+            pass_on(&mut window, held, emit)?;
         }
         let cut = match front {
             Front::Record(len, change) => {
@@ -527,140 +532,139 @@ fn records(
         };
         let from = window.at;
         let (found, zeros) = window.seek(parse, after).map_err(named)?;
-        // Zeros are what a file system leaves of a tail that was not written before the power went.
+        // File systems can leave zeros in a tail that was not written before a power loss.
         if !found && (cut || zeros) {
-            tell_torn(path, from);
+            warn_torn(path, from);
             return Ok(());
         }
-        let rest = if found { "" } else { ", its end," };
-        give(path, damaged(from, window.at, rest))?;
+        let rest = if found { "" } else { " (end of file)" };
+        emit(path, damaged(from, window.at, rest))?;
     }
 }
 
-/// `1700000000;3;5;key;value` and a newline. The lengths rule, so keys and values hold any bytes. A
-/// file that was copied as text may end its lines with a carriage return too.
-fn semicolon_record(bytes: &[u8], _: bool) -> Found {
-    const LONGEST: usize = 20;
+/// Parses `1700000000;3;5;key;value` and a newline. Keys and values are length-prefixed, so they may contain any byte.
+/// CRLF is accepted for files that were copied in text mode.
+fn semicolon_record(bytes: &[u8], _: bool) -> Parsed {
+    const MAX_DIGITS: usize = 20;
     let mut at = 0;
     let mut numbers = [0; 3];
     for number in &mut numbers {
         let rest = &bytes[at..];
-        let digits = rest.iter().take(LONGEST + 1);
+        let digits = rest.iter().take(MAX_DIGITS + 1);
         let digits = digits.take_while(|b| b.is_ascii_digit()).count();
         match rest.get(digits) {
-            None if digits <= LONGEST => return Found::More(at + digits + 1),
+            None if digits <= MAX_DIGITS => return Parsed::More(at + digits + 1),
             Some(b';') => {}
-            _ => return Found::Nothing,
+            _ => return Parsed::Nothing,
         }
-        // reason: digits are text.
+        // reason: ASCII digits are valid UTF-8.
         let text = std::str::from_utf8(&rest[..digits]).unwrap_or_default();
         let Ok(parsed) = text.parse() else {
-            return Found::Nothing;
+            return Parsed::Nothing;
         };
         *number = parsed;
         at += digits + 1;
     }
     let [_, key_len, value_len]: [usize; 3] = numbers;
     if key_len > MAX_RECORD_BYTES || value_len > MAX_RECORD_BYTES {
-        return Found::Nothing;
+        return Parsed::Nothing;
     }
     let key_end = at + key_len;
     let end = key_end + 1 + value_len;
     match bytes.get(key_end) {
         Some(b';') | None => {}
-        Some(_) => return Found::Nothing,
+        Some(_) => return Parsed::Nothing,
     }
     let ending = match (bytes.get(end), bytes.get(end + 1)) {
         (Some(b'\n'), _) => 1,
         (Some(b'\r'), Some(b'\n')) => 2,
-        (Some(b'\r'), None) => return Found::More(end + 2),
-        (None, _) => return Found::More(end + 1),
-        _ => return Found::Nothing,
+        (Some(b'\r'), None) => return Parsed::More(end + 2),
+        (None, _) => return Parsed::More(end + 1),
+        _ => return Parsed::Nothing,
     };
     let value = bytes[key_end + 1..end].to_vec();
     let value = (!value.is_empty()).then_some(value);
-    Found::Record(
+    Parsed::Record(
         end + ending,
         Some(change(bytes[at..key_end].to_vec(), value)),
     )
 }
 
-/// The length that four bytes are.
+/// Reads a little-endian `u32` at offset `at`.
 fn length(bytes: &[u8], at: usize) -> Option<usize> {
     let four = bytes.get(at..)?.first_chunk()?;
     Some(u32::from_le_bytes(*four) as usize)
 }
 
-/// A record of `query`.
-fn blob(bytes: &[u8], _: bool) -> Found {
+/// Parses a `query` record.
+fn blob(bytes: &[u8], _: bool) -> Parsed {
     let Some(len) = length(bytes, 0) else {
-        return Found::More(4);
+        return Parsed::More(4);
     };
     let Some(key_len) = length(bytes, 4) else {
-        return Found::More(8);
+        return Parsed::More(8);
     };
-    // Both lengths and the mark of a deletion.
+    // Size of the two length fields and the deletion flag.
     let fixed = 9;
     if len > MAX_RECORD_BYTES || key_len.saturating_add(fixed) > len {
-        return Found::Nothing;
+        return Parsed::Nothing;
     }
     let key_end = 8 + key_len;
     let Some(value_len) = length(bytes, key_end) else {
-        return Found::More(key_end + 4);
+        return Parsed::More(key_end + 4);
     };
     if key_len.saturating_add(value_len).saturating_add(fixed) != len {
-        return Found::Nothing;
+        return Parsed::Nothing;
     }
     let (Some(sum), Some(blob)) = (length(bytes, 4 + len), bytes.get(4..4 + len)) else {
-        return Found::More(len + 8);
+        return Parsed::More(len + 8);
     };
     if crc32c::crc32c(blob) as usize != sum {
-        return Found::Nothing;
+        return Parsed::Nothing;
     }
     let deleted = bytes[key_end + 4] != 0;
     let value = (!deleted).then(|| bytes[key_end + 5..4 + len].to_vec());
-    Found::Record(len + 8, Some(change(bytes[8..key_end].to_vec(), value)))
+    Parsed::Record(len + 8, Some(change(bytes[8..key_end].to_vec(), value)))
 }
 
-/// The newest snapshot, then what the logs have beyond it.
-fn v1_raw(paths: &[PathBuf], root: &Path, give: &mut Give<'_>) -> Result<()> {
-    let snapshots = pick(paths, "snapshot.", ".dat", root).unwrap_or_default();
+/// Reads the newest `v1-raw` snapshot, then the log entries that are newer than it.
+fn v1_raw(paths: &[PathBuf], root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
+    let snapshots = matching_files(paths, "snapshot.", ".dat", root).unwrap_or_default();
     let mut after = 0;
     if let Some(newest) = snapshots.last() {
         let name = newest.file_name().unwrap_or_default().to_string_lossy();
         let last = numbers(&name).get(1).copied().unwrap_or(0);
         after = u64::try_from(last).unwrap_or(u64::MAX);
-        records(newest, &snapshot_entry, None, give)?;
+        records(newest, &snapshot_entry, None, emit)?;
     }
-    // What is being compacted is older than what is being written.
-    let mut logs = pick(paths, "", ".compacting", root).unwrap_or_default();
-    logs.extend(pick(paths, "", ".log", root).unwrap_or_default());
+    // Logs under compaction are older than the active log.
+    let mut logs = matching_files(paths, "", ".compacting", root).unwrap_or_default();
+    logs.extend(matching_files(paths, "", ".log", root).unwrap_or_default());
     if logs.is_empty() && snapshots.is_empty() {
         let place = root.display();
         let message = format!(
-            "{place}: there is neither snapshot.*.dat nor *.log here; the log of a cluster \
-             (log.wal) cannot be read"
+            "{place}: found neither snapshot.*.dat nor *.log; the log of a cluster (log.wal) cannot be imported"
         );
         return Err(Failure::usage(message));
     }
-    let parse = |bytes: &[u8], sure| log_entry(bytes, sure, after);
+    let parse = |bytes: &[u8], strict| log_entry(bytes, strict, after);
     logs.iter()
-        .try_for_each(|path| records(path, &parse, None, give))
+        .try_for_each(|path| records(path, &parse, None, emit))
 }
 
-/// An entry of a snapshot.
-fn snapshot_entry(bytes: &[u8], sure: bool) -> Found {
+/// Parses a `v1-raw` snapshot entry.
+fn snapshot_entry(bytes: &[u8], strict: bool) -> Parsed {
     message(bytes, &|message| {
         let fields = [u64::MAX, u64::MAX, 1, 2];
-        let Message { key, value, .. } = Message::parse(message, fields, sure)?;
+        let Message { key, value, .. } = Message::parse(message, fields, strict)?;
         Some(Some(change(key.to_vec(), Some(value.to_vec()))))
     })
 }
 
-/// An entry of a log, passed over if the snapshot has it: those up to the one called `after`.
-fn log_entry(bytes: &[u8], sure: bool, after: u64) -> Found {
+/// Parses a `v1-raw` log entry. Entries with IDs up to `after` are in the snapshot and are skipped.
+fn log_entry(bytes: &[u8], strict: bool, after: u64) -> Parsed {
     message(bytes, &|message| {
-        let entry = Message::parse(message, [1, 2, 3, 4], sure)?;
+        let entry = Message::parse(message, [1, 2, 3, 4], strict)?;
         let value = match entry.op {
             1 => None,
             2 => Some(entry.value.to_vec()),
@@ -671,20 +675,20 @@ fn log_entry(bytes: &[u8], sure: bool, after: u64) -> Found {
     })
 }
 
-/// A message with a length before it. One of no bytes is none: zeros would be full of them.
-fn message(bytes: &[u8], parse: &dyn Fn(&[u8]) -> Option<Option<Change>>) -> Found {
+/// Parses a length-prefixed message. Length zero is invalid, or a zero-filled region would parse as messages.
+fn message(bytes: &[u8], parse: &dyn Fn(&[u8]) -> Option<Option<Change>>) -> Parsed {
     let len = match length(bytes, 0) {
-        None => return Found::More(4),
-        Some(0) => return Found::Nothing,
-        Some(len) if len > MAX_RECORD_BYTES => return Found::Nothing,
+        None => return Parsed::More(4),
+        Some(0) => return Parsed::Nothing,
+        Some(len) if len > MAX_RECORD_BYTES => return Parsed::Nothing,
         Some(len) => len,
     };
     let Some(message) = bytes.get(4..4 + len) else {
-        return Found::More(4 + len);
+        return Parsed::More(4 + len);
     };
     match parse(message) {
-        Some(change) => Found::Record(4 + len, change),
-        None => Found::Nothing,
+        Some(change) => Parsed::Record(4 + len, change),
+        None => Parsed::Nothing,
     }
 }
 
@@ -699,9 +703,9 @@ struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// `fields` are the numbers of id, op, key and value. If it must be one for sure, it has each
-    /// field once and no other, and a key.
-    fn parse(message: &'a [u8], fields: [u64; 4], sure: bool) -> Option<Self> {
+    /// `fields` holds the field numbers of id, op, key and value. If `strict` is set, the message must have a non-empty
+    /// UTF-8 key and no repeated or unknown fields.
+    fn parse(message: &'a [u8], fields: [u64; 4], strict: bool) -> Option<Self> {
         let mut found = Self::default();
         let mut seen = [false; 4];
         let good = protobuf(message, &mut |field, data| {
@@ -711,13 +715,13 @@ impl<'a> Message<'a> {
                 (Some(1), Data::Number(number)) => found.op = number,
                 (Some(2), Data::Bytes(bytes)) => found.key = bytes,
                 (Some(3), Data::Bytes(bytes)) => found.value = bytes,
-                _ => return !sure,
+                _ => return !strict,
             }
             let seen = known.and_then(|at| seen.get_mut(at));
-            !seen.is_some_and(|seen| std::mem::replace(seen, true) && sure)
+            !seen.is_some_and(|seen| std::mem::replace(seen, true) && strict)
         });
         let keyed = !found.key.is_empty() && std::str::from_utf8(found.key).is_ok();
-        (good && (keyed || !sure)).then_some(found)
+        (good && (keyed || !strict)).then_some(found)
     }
 }
 
@@ -727,7 +731,7 @@ enum Data<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Gives every field of a message; `false` if it is none, or `each` says so.
+/// Calls `each` with every field of a message. Returns `false` if the message is malformed or `each` returns `false`.
 fn protobuf<'a>(mut rest: &'a [u8], each: &mut dyn FnMut(u64, Data<'a>) -> bool) -> bool {
     while !rest.is_empty() {
         let Some(tag) = varint(&mut rest) else {
@@ -786,7 +790,7 @@ mod tests {
         }
     }
 
-    /// What comes in if bad entries are left out, and what was wrong with those.
+    /// Returns the changes and the errors of an import with `--skip-bad`.
     fn salvaged(system: System, files: &[(&str, &[u8])]) -> (Vec<Pair>, Vec<Failure>) {
         let dir = tempfile::tempdir().unwrap();
         for (name, bytes) in files {
@@ -907,14 +911,14 @@ mod tests {
         let found = changes(System::Query, files).unwrap();
         let expected = [pair("a", "1"), pair("b", "2"), gone("a"), pair("c", "3")];
         assert_eq!(found, expected);
-        // A flipped bit is an error, at the end of the file too.
+        // A flipped bit is an error, even in the last record.
         let last = second.len() - 6;
         second[last] ^= 1;
         let (found, errors) = salvaged(System::Query, &[("seg_10.dat", &second)]);
         assert_eq!((found, errors.len()), (vec![gone("a")], 1));
     }
 
-    /// What is damaged in the middle is an error, and what follows is not lost.
+    /// Corruption in the middle of a file is reported, and the later records are still read.
     #[test]
     fn damage_in_the_middle_is_an_error() {
         let put =
@@ -937,8 +941,8 @@ mod tests {
                 changes(system, &[(name, &records.concat())]).unwrap(),
                 whole
             );
-            // A record that a crash cut, and what the system wrote when it ran again.
-            // Digits before digits make a number.
+            // A torn record, followed by records written after a restart. For `put-read`, cut after the timestamp: a
+            // partial timestamp would merge with the next one into a valid number.
             let least = if system == System::PutRead { 11 } else { 1 };
             for len in least..middle.len() {
                 let bytes = [first, &middle[..len], last].concat();
@@ -947,12 +951,12 @@ mod tests {
                 let exit = format!("{:?}", errors[0]);
                 assert!(exit.contains("Corruption") && exit.contains(name), "{exit}");
                 assert_eq!(found[0], whole[0], "{system:?} {len}");
-                // A line that follows a cut one without a newline begins where none may.
+                // For `put-read`, the next record is lost because it does not follow a newline.
                 if system != System::PutRead {
                     assert_eq!(found.last(), whole.last(), "{system:?} {len}");
                 }
             }
-            // A length that leads beyond the end.
+            // A length that points past the end of the file.
             let mut bytes = records.concat();
             let place = first.len() + if system == System::PutRead { 11 } else { 0 };
             bytes[place] = if system == System::PutRead {
@@ -963,7 +967,7 @@ mod tests {
             let (found, errors) = salvaged(system, &[(name, &bytes)]);
             assert_eq!(errors.len(), 1, "{system:?}");
             assert_eq!(found, [whole[0].clone(), whole[2].clone()], "{system:?}");
-            // A cut at the end is none, nor are zeros there.
+            // A truncated or zero-filled tail is not corruption.
             let cut = [first, &middle[..middle.len() - 1]].concat();
             assert_eq!(changes(system, &[(name, &cut)]).unwrap(), whole[..1]);
             let zeros = [first.clone(), vec![0; 300]].concat();
@@ -979,7 +983,7 @@ mod tests {
         let found = changes(System::PutRead, &[("1.dat", file)]).unwrap();
         assert_eq!(found[0], pair("a", "hi"));
         assert_eq!(found[2], pair("c", "x"));
-        // The length says that this one is of the value.
+        // The length field makes this carriage return part of the value.
         assert_eq!(found[1], pair("b", "hi\r"));
     }
 
@@ -989,7 +993,7 @@ mod tests {
             let number = usize::MAX - less;
             for line in [format!("1;{number};0;a;\n"), format!("1;1;{number};a;\n")] {
                 let found = semicolon_record(line.as_bytes(), true);
-                assert!(matches!(found, Found::Nothing), "{line} {found:?}");
+                assert!(matches!(found, Parsed::Nothing), "{line} {found:?}");
             }
         }
     }
@@ -1050,7 +1054,7 @@ mod tests {
         );
     }
 
-    /// Bytes that get further than random ones: small numbers, digits, what separates.
+    /// Generates input that reaches deeper into the parsers than random bytes: small numbers, digits and separators.
     fn likely_bytes() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop_oneof![
             0..12_u8,
@@ -1061,16 +1065,16 @@ mod tests {
     }
 
     proptest! {
-        /// A record lies within its bytes, and more is asked for only beyond them: so every file ends.
+        /// A record fits in its input, and `More` asks for more than the input holds, so reading always terminates.
         #[test]
-        fn records_go_forward(bytes in likely_bytes(), sure: bool) {
-            let log = |bytes: &[u8], sure| log_entry(bytes, sure, 1);
+        fn records_go_forward(bytes in likely_bytes(), strict: bool) {
+            let log = |bytes: &[u8], strict| log_entry(bytes, strict, 1);
             let all: [&ParseRecord<'_>; 4] = [&semicolon_record, &blob, &snapshot_entry, &log];
             for parse in all {
-                match parse(&bytes, sure) {
-                    Found::Record(len, _) => prop_assert!((1..=bytes.len()).contains(&len)),
-                    Found::More(len) => prop_assert!(len > bytes.len()),
-                    Found::Nothing => {}
+                match parse(&bytes, strict) {
+                    Parsed::Record(len, _) => prop_assert!((1..=bytes.len()).contains(&len)),
+                    Parsed::More(len) => prop_assert!(len > bytes.len()),
+                    Parsed::Nothing => {}
                 }
             }
         }

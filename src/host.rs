@@ -1,9 +1,8 @@
-//! The command's own door to the machine: the user's files, the clock of the load generator, what
-//! `/proc` and `/sys` tell. The database goes through `firn_io`; nothing here touches its files but the
-//! lock, which readers share.
+//! Direct operating system access for the command: the user's files, the benchmark clock, `/proc` and `/sys`. The
+//! database uses `firn_io` instead; the only database file that this module touches is the lock file.
 #![allow(
     clippy::disallowed_methods,
-    reason = "files that belong to the user, and wall time of a benchmark, are not the database's"
+    reason = "the user's files and the benchmark clock are outside the database's I/O layer"
 )]
 
 use std::ffi::OsStr;
@@ -22,9 +21,9 @@ fn named(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::usage(format!("{}: {error}", path.display()))
 }
 
-/// Shares the lock of a database until the process ends: others may read its files too, but nobody
-/// may change them meanwhile. `false` if a process has them open that may. Where the lock cannot be
-/// opened, as in a copy on a read-only disk, nobody else can write either.
+/// Takes a shared lock on a database until the process exits, which allows other readers but no writer. Returns `false`
+/// if a writer holds the lock. Returns `true` if the lock file cannot be opened, as in a copy on a read-only disk,
+/// where no other process can write either.
 pub(crate) fn share_lock(path: &Path) -> bool {
     static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let Ok(file) = File::open(path) else {
@@ -39,7 +38,7 @@ pub(crate) fn share_lock(path: &Path) -> bool {
     true
 }
 
-/// Opens the file that the user names; `-` is stdin.
+/// Opens an input file; `-` is stdin.
 pub(crate) fn open_input(path: &Path) -> Result<BufReader<Box<dyn Read>>> {
     const BUFFER: usize = 256 << 10;
     let input: Box<dyn Read> = if path == Path::new("-") {
@@ -54,13 +53,13 @@ pub(crate) fn open_input(path: &Path) -> Result<BufReader<Box<dyn Read>>> {
     Ok(BufReader::with_capacity(BUFFER, input))
 }
 
-/// The length of a plain file, for progress; `None` for a pipe.
+/// The length of a regular file, for progress reports; `None` for a pipe.
 pub(crate) fn input_len(path: &Path) -> Option<u64> {
     let metadata = std::fs::metadata(path).ok()?;
     metadata.is_file().then_some(metadata.len())
 }
 
-/// Reads a whole file of the user, at most `limit` bytes of it; `-` is stdin.
+/// Reads a whole input file; `-` is stdin. Fails if the file is longer than `limit` bytes.
 pub(crate) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = open_input(path)?
@@ -74,17 +73,19 @@ pub(crate) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A file for `write`. What is there already and is no plain file (a pipe, a device) is written to
-/// as it is. Anything else is a new file: it takes its name only when `write` has ended well and the
-/// bytes are on the disk, so that a broken export is never taken for a whole one. A symbolic link
-/// stays, and what it leads to is replaced; a file that is replaced passes its permissions on.
+/// Calls `write` to fill an output file. An existing pipe or device is written directly. Otherwise the output goes to a
+/// temporary file, which is synced and renamed only if `write` succeeds, so that a failed export never looks complete.
+/// For a symbolic link, the target is replaced. A replaced file's permissions are preserved.
 pub(crate) fn create_output(
     path: &Path,
     write: impl FnOnce(&mut dyn Write) -> Result<()>,
 ) -> Result<()> {
     const BUFFER: usize = 256 << 10;
-    let there = std::fs::metadata(path).ok();
-    if there.as_ref().is_some_and(|there| !there.is_file()) {
+    let existing = std::fs::metadata(path).ok();
+    if existing
+        .as_ref()
+        .is_some_and(|existing| !existing.is_file())
+    {
         let file = OpenOptions::new().write(true).open(path);
         let mut out = io::BufWriter::with_capacity(BUFFER, file.map_err(named(path))?);
         write(&mut out)?;
@@ -92,8 +93,8 @@ pub(crate) fn create_output(
     }
     let target = target_of(path)?;
     let (partial, file) = Partial::create(&target)?;
-    if let Some(there) = there {
-        let kept = file.set_permissions(there.permissions());
+    if let Some(existing) = existing {
+        let kept = file.set_permissions(existing.permissions());
         kept.map_err(named(&partial.0))?;
     }
     let mut out = io::BufWriter::with_capacity(BUFFER, file);
@@ -105,32 +106,31 @@ pub(crate) fn create_output(
     std::fs::rename(&partial.0, &target).map_err(named(&target))
 }
 
-/// Where a chain of symbolic links leads, also if nothing is there.
+/// Resolves a chain of symbolic links, even if the final target does not exist.
 fn target_of(path: &Path) -> Result<PathBuf> {
-    const LONGEST: usize = 40;
+    const MAX_SYMLINKS: usize = 40;
     let mut target = path.to_path_buf();
-    for _ in 0..LONGEST {
+    for _ in 0..MAX_SYMLINKS {
         let Ok(next) = std::fs::read_link(&target) else {
             return Ok(target);
         };
-        // What is relative is so to where the link is.
+        // A relative target is relative to the link's directory.
         target = target.parent().unwrap_or(Path::new("")).join(next);
     }
     Err(Failure::usage(format!(
-        "{}: more than {LONGEST} symbolic links",
+        "{}: more than {MAX_SYMLINKS} symbolic links",
         path.display()
     )))
 }
 
-/// Calls `each` when the user, the terminal or the system ends the process, which then ends as a
-/// shell expects. A signal that was ignored when the process
-/// began (by `nohup`, or in the background of a script) stays ignored. Where signals cannot be
-/// caught, they end the process without a call.
+/// Calls `each` on SIGINT, SIGTERM or SIGHUP, then exits with code 128 plus the signal number. A signal that was
+/// ignored at startup (under `nohup`, or in a background job) stays ignored. If a handler cannot be installed, that
+/// signal ends the process without calling `each`.
 pub(crate) fn on_end(each: impl FnOnce() + Send + 'static) -> Result<()> {
     at_signals(each, None::<fn()>)
 }
 
-/// As [`on_end`]; a second signal calls `again` and ends the process though `each` still runs.
+/// Like [`on_end`], but a second signal calls `again` and exits even if `each` is still running.
 pub(crate) fn on_end_or_again(
     each: impl FnOnce() + Send + 'static,
     again: impl FnOnce() + Send + 'static,
@@ -177,14 +177,14 @@ fn at_signals(
             }
             Poll::Pending
         }));
-        // What a shell says of a process that the signal killed.
+        // The exit code that shells report for a process killed by this signal.
         128 + kind.as_raw_value()
     };
     let thread = || std::thread::Builder::new().name("firn-signals".into());
     let wait = move || {
         let code = next();
         if let Some(again) = again {
-            // Without a thread it ends when `each` has ended.
+            // If the thread cannot be spawned, the process exits when `each` returns.
             let _ = thread().spawn(move || {
                 let code = next();
                 again();
@@ -198,7 +198,7 @@ fn at_signals(
     Ok(())
 }
 
-/// A bit for each signal that the process ignores; the lowest is that of signal 1.
+/// Returns the mask of ignored signals. Bit 0 is signal 1.
 fn ignored_signals() -> u64 {
     let status = kernel("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -206,17 +206,17 @@ fn ignored_signals() -> u64 {
         .unwrap_or(0)
 }
 
-/// A file that is there only while it is written: an error or a signal (Ctrl-C) removes it.
+/// A temporary output file that is removed on error or on a signal (Ctrl-C).
 struct Partial(PathBuf);
 
 impl Partial {
-    /// Makes a file beside `target`, with a name that nothing else has.
+    /// Creates a uniquely named file next to `target`.
     fn create(target: &Path) -> Result<(Self, File)> {
         let Some(name) = target.file_name() else {
-            let message = format!("{}: this is no name for a file", target.display());
+            let message = format!("{}: not a valid file name", target.display());
             return Err(Failure::usage(message));
         };
-        // Held while a file is made, so that a signal finds either none or its name.
+        // Locked during file creation, so that the signal handler knows the path of any file that exists.
         let made = Arc::new(Mutex::new(None::<PathBuf>));
         let ours = Arc::clone(&made);
         on_end(move || {
@@ -239,14 +239,17 @@ impl Partial {
                 Err(e) => return Err(named(&path)(e)),
             }
         }
-        let message = format!("{}: no free name for a part of it", target.display());
+        let message = format!(
+            "{}: cannot find an unused name for the temporary file",
+            target.display()
+        );
         Err(Failure::usage(message))
     }
 }
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // There is none if it has got its name.
+        // The file no longer exists if it was renamed to its target.
         let _ = std::fs::remove_file(&self.0);
     }
 }
@@ -257,7 +260,7 @@ pub(crate) fn write_generated(path: &Path, bytes: &[u8], signature: &str) -> Res
         let old = std::fs::read(path).map_err(named(path))?;
         if !String::from_utf8_lossy(&old).contains(signature) {
             return Err(Failure::usage(format!(
-                "{} exists and was not written by firn: move it, or name another directory",
+                "{} exists and was not written by firn: move it, or choose another directory",
                 path.display()
             )));
         }
@@ -274,7 +277,7 @@ pub(crate) struct Found {
     pub(crate) len: u64,
 }
 
-/// What [`walk`] did not give.
+/// The directory entries that [`walk`] skipped.
 #[derive(Debug, Default)]
 pub(crate) struct LeftOut {
     number: u64,
@@ -282,20 +285,20 @@ pub(crate) struct LeftOut {
 }
 
 impl LeftOut {
-    /// Tells of it, if there was anything.
+    /// Reports the skipped entries, if there are any.
     pub(crate) fn note(&self) {
         if self.number > 0 {
             let number = crate::text::count(self.number);
             let first = self.first.display();
             crate::output::note(format_args!(
-                "{number} names that lead to no plain file were left out, the first is {first}"
+                "skipped {number} paths that are not regular files; the first is {first}"
             ));
         }
     }
 }
 
-/// Calls `each` with every plain file under `root`, in the order of names. Symbolic links to plain
-/// files count as such; those to directories are not followed, so that the walk ends.
+/// Calls `each` with every regular file under `root`, in name order. Follows symbolic links to files, but not links to
+/// directories, which could form a cycle.
 pub(crate) fn walk(root: &Path, each: &mut dyn FnMut(Found) -> Result<()>) -> Result<LeftOut> {
     let mut left = LeftOut::default();
     walk_into(root, each, &mut left)?;
@@ -320,9 +323,9 @@ fn walk_into(
             walk_into(&path, each, left)?;
             continue;
         }
-        // A link may lead nowhere.
-        let behind = std::fs::metadata(&path).ok();
-        match behind.filter(std::fs::Metadata::is_file) {
+        // The link may be dangling.
+        let target = std::fs::metadata(&path).ok();
+        match target.filter(std::fs::Metadata::is_file) {
             Some(file) => each(Found {
                 path,
                 len: file.len(),
@@ -338,14 +341,14 @@ fn walk_into(
     Ok(())
 }
 
-/// A text file of the kernel, trimmed; `None` where there is no such file.
+/// Reads and trims a file in `/proc` or `/sys`. Returns `None` if it cannot be read.
 pub(crate) fn kernel(path: &str) -> Option<String> {
     std::fs::read_to_string(path)
         .ok()
         .map(|text| text.trim().to_owned())
 }
 
-/// The path that `~` in it stands for, as settings of the server have it.
+/// Expands a leading `~`, as the server does for its settings.
 pub(crate) fn at_home(mut path: PathBuf) -> PathBuf {
     firn_server::config::at_home(&mut path, std::env::var("HOME").ok().as_deref());
     path
@@ -358,7 +361,7 @@ pub(crate) fn absolute(path: &Path) -> PathBuf {
         .unwrap_or(path.to_path_buf())
 }
 
-/// Now, for measuring.
+/// The current time, for measurements.
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
@@ -383,7 +386,7 @@ pub(crate) fn wait_until(until: Instant) {
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
-    /// Makes one under `$TMPDIR` (or `/tmp`), for its owner only.
+    /// Creates a directory under `$TMPDIR` (or `/tmp`) that only its owner can access.
     pub(crate) fn new(prefix: &str) -> Result<Self> {
         let base = std::env::temp_dir();
         for attempt in 0..1000_u32 {
@@ -395,7 +398,7 @@ impl TempDir {
             }
         }
         Err(Failure::usage(format!(
-            "no free name for a directory in {}",
+            "cannot find an unused name for a temporary directory in {}",
             base.display()
         )))
     }
@@ -411,9 +414,9 @@ impl Drop for TempDir {
     }
 }
 
-/// Removes a directory to which others may be writing still.
+/// Removes a directory, with retries because other threads or processes may still be writing to it.
 pub(crate) fn remove_all(dir: &Path) {
-    // Nothing is lost if it stays: it is in the directory for such files.
+    // Failure is harmless: the directory is in the system's temporary directory.
     for _ in 0..20 {
         if std::fs::remove_dir_all(dir).is_ok() || !dir.exists() {
             return;
@@ -422,7 +425,7 @@ pub(crate) fn remove_all(dir: &Path) {
     }
 }
 
-/// The path that this variable names, if it is set.
+/// The path in an environment variable, if it is set and not empty.
 pub(crate) fn path_in(variable: &str) -> Option<PathBuf> {
     let found = environment()
         .into_iter()
@@ -430,7 +433,7 @@ pub(crate) fn path_in(variable: &str) -> Option<PathBuf> {
     found.map(|(_, path)| at_home(firn_server::config::variable(&path).into()))
 }
 
-/// The value of a variable, if it is set.
+/// The value of an environment variable, if it is set and not empty.
 pub(crate) fn variable(name: &str) -> Option<String> {
     let found = environment()
         .into_iter()
@@ -438,7 +441,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
     found.map(|(_, value)| firn_server::config::variable(&value).to_owned())
 }
 
-/// The environment as text pairs; variables that are not text cannot be settings.
+/// The environment as string pairs. Skips variables that are not UTF-8, which cannot be settings.
 pub(crate) fn environment() -> Vec<(String, String)> {
     let text = |s: std::ffi::OsString| OsStr::to_str(&s).map(str::to_owned);
     std::env::vars_os()

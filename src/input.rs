@@ -1,5 +1,4 @@
-//! What the user gives to read, as people have it: packed or not, texts in UTF-8 or UTF-16, with the mark that
-//! some editors put before them or without.
+//! Input decoding: gzip and zstd decompression, UTF-16 conversion and removal of the byte order mark (BOM).
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
@@ -12,38 +11,38 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use crate::exit::{Failure, Result};
 use crate::host;
 
-/// A file or stdin, unpacked.
+/// A file or stdin, decompressed.
 pub(crate) type Input = BufReader<Box<dyn Read>>;
 
-/// The longest of the beginnings that are looked for.
-const LOOK_BYTES: usize = 4;
+/// Length of the longest magic number.
+const MAGIC_BYTES: usize = 4;
 const GZIP: &[u8] = b"\x1f\x8b";
 const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
-/// Frames of Zstandard that hold no data begin with 0x50 to 0x5f and this.
+/// A skippable Zstandard frame starts with a byte from 0x50 to 0x5f, followed by these bytes.
 const ZSTD_SKIPPABLE: &[u8] = b"\x2a\x4d\x18";
 
-/// Opens the file that the user names; `-` is stdin. What is packed by gzip or zstd is unpacked.
+/// Opens an input file and decompresses gzip or zstd data; `-` is stdin.
 pub(crate) fn open(path: &Path) -> Result<Input> {
     let mut input = host::open_input(path)?;
     let first = first_bytes(&mut input)?;
-    let is_packed = is_packed(&first);
+    let compression = compression(&first);
     let whole = BufReader::new(Cursor::new(first.clone()).chain(input));
-    Ok(boxed(match is_packed {
-        Some("gzip") => unpacked("gzip", MultiGzDecoder::new(whole)),
-        Some(name) => unpacked(name, Frames::new(whole)),
+    Ok(boxed(match compression {
+        Some("gzip") => decompressor("gzip", MultiGzDecoder::new(whole)),
+        Some(name) => decompressor(name, Frames::new(whole)),
         None => Box::new(whole),
     }))
 }
 
-/// The same for a text: the mark before it is left out, and UTF-16 becomes UTF-8.
+/// Like [`open`], but also strips the BOM and converts UTF-16 to UTF-8.
 pub(crate) fn open_text(path: &Path) -> Result<Input> {
     text(open(path)?)
 }
 
-/// So much is looked at of how a file begins.
+/// Number of leading bytes used for format detection.
 pub(crate) const HEAD_BYTES: usize = 4096;
 
-/// How a file begins, and all of it.
+/// Returns the first [`HEAD_BYTES`] bytes, and a reader that still yields the whole input.
 pub(crate) fn look(mut input: Input) -> Result<(Vec<u8>, Input)> {
     let mut head = Vec::new();
     input
@@ -54,11 +53,11 @@ pub(crate) fn look(mut input: Input) -> Result<(Vec<u8>, Input)> {
     Ok((head, boxed(Box::new(whole))))
 }
 
-/// The length of a plain file, for progress; `None` for a pipe, and for what is packed.
+/// The length of a regular file, for progress reports; `None` for a pipe or a compressed file.
 pub(crate) fn len(path: &Path) -> Option<u64> {
     let len = host::input_len(path)?;
     let first = first_bytes(&mut host::open_input(path).ok()?).ok()?;
-    is_packed(&first).is_none().then_some(len)
+    compression(&first).is_none().then_some(len)
 }
 
 fn text(mut input: Input) -> Result<Input> {
@@ -68,15 +67,15 @@ fn text(mut input: Input) -> Result<Input> {
         return Ok(boxed(Box::new(Utf16::new(rest, order))));
     }
     if let [1..=127, 0, 1..=127, 0] | [0, 1..=127, 0, 1..=127] = first[..] {
-        let what = "this is UTF-16 without a mark: save it as UTF-8";
+        let what = "cannot read UTF-16 without a byte order mark: save the file as UTF-8";
         return Err(Failure::usage(what));
     }
     let rest = without_mark(&first).to_vec();
     Ok(boxed(Box::new(Cursor::new(rest).chain(input))))
 }
 
-/// Whether a file that begins like this is packed, and by what.
-fn is_packed(first: &[u8]) -> Option<&'static str> {
+/// Detects the compression format from a file's first bytes.
+fn compression(first: &[u8]) -> Option<&'static str> {
     let skippable = matches!(first, [0x50..=0x5f, rest @ ..] if rest.starts_with(ZSTD_SKIPPABLE));
     match first {
         _ if first.starts_with(GZIP) => Some("gzip"),
@@ -92,21 +91,21 @@ fn boxed(input: Box<dyn Read>) -> Input {
 
 fn first_bytes(input: &mut Input) -> Result<Vec<u8>> {
     let mut first = Vec::new();
-    input.take(LOOK_BYTES as u64).read_to_end(&mut first)?;
+    input.take(MAGIC_BYTES as u64).read_to_end(&mut first)?;
     Ok(first)
 }
 
-fn unpacked(name: &'static str, from: impl Read + 'static) -> Box<dyn Read> {
-    Box::new(Unpacked { name, from })
+fn decompressor(name: &'static str, from: impl Read + 'static) -> Box<dyn Read> {
+    Box::new(Decompressor { name, from })
 }
 
-/// Says of an error where it comes from.
-struct Unpacked<R> {
+/// A decompressing reader that prefixes its errors with the format's name.
+struct Decompressor<R> {
     name: &'static str,
     from: R,
 }
 
-impl<R: Read> Read for Unpacked<R> {
+impl<R: Read> Read for Decompressor<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.from.read(buffer).map_err(|error| {
             let what = match error.kind() {
@@ -118,11 +117,11 @@ impl<R: Read> Read for Unpacked<R> {
     }
 }
 
-/// Zstandard, frame by frame.
+/// A Zstandard reader that supports concatenated frames.
 struct Frames<R> {
     from: R,
     frame: FrameDecoder,
-    /// A frame has begun.
+    /// Whether a frame is being decoded.
     is_open: bool,
 }
 
@@ -135,25 +134,25 @@ impl<R: BufRead> Frames<R> {
         }
     }
 
-    /// Begins the next frame; `false` if there is none.
+    /// Starts the next frame. Returns `false` at the end of the input.
     fn open(&mut self) -> io::Result<bool> {
         while !self.from.fill_buf()?.is_empty() {
             match self.frame.init(&mut self.from) {
                 Ok(()) => return Ok(true),
-                // It holds no data.
+                // Skippable frames hold no data.
                 Err(Error::ReadFrameHeaderError(HeaderError::SkipFrame { length, .. })) => {
                     let mut skipped = self.from.by_ref().take(length.into());
                     io::copy(&mut skipped, &mut io::sink())?;
                 }
-                Err(error) => return Err(undecoded(error)),
+                Err(error) => return Err(decode_error(error)),
             }
         }
         Ok(false)
     }
 }
 
-/// The decoder's error; if the file ends too early, as others say so.
-fn undecoded(error: Error) -> io::Error {
+/// Converts a decoder error. Truncated input becomes `UnexpectedEof`, as it does for gzip.
+fn decode_error(error: Error) -> io::Error {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(this) = cause {
         let of_file = this.downcast_ref::<io::Error>();
@@ -172,7 +171,7 @@ impl<R: BufRead> Read for Frames<R> {
             while self.frame.can_collect() == 0 && !self.frame.is_finished() {
                 let one = BlockDecodingStrategy::UptoBlocks(1);
                 let decoded = self.frame.decode_blocks(&mut self.from, one);
-                decoded.map_err(undecoded)?;
+                decoded.map_err(decode_error)?;
             }
             let read = self.frame.read(buffer)?;
             if read > 0 || buffer.is_empty() {
@@ -188,13 +187,13 @@ impl<R: BufRead> Read for Frames<R> {
     }
 }
 
-/// UTF-16 on its way to UTF-8.
+/// A reader that converts UTF-16 to UTF-8.
 struct Utf16<R> {
     from: R,
     order: fn([u8; 2]) -> u16,
-    /// The first byte of a number whose second one is still to come.
+    /// The first byte of an incomplete code unit.
     half: Option<u8>,
-    /// The first number of a character whose second one is still to come.
+    /// A high surrogate whose low surrogate has not been read yet.
     high: Option<u16>,
     ready: Cursor<Vec<u8>>,
 }
@@ -210,10 +209,10 @@ impl<R: Read> Utf16<R> {
         }
     }
 
-    /// Decodes some more; `false` at the end.
+    /// Decodes the next chunk. Returns `false` at the end of the input.
     fn decode(&mut self) -> io::Result<bool> {
         let wrong = || {
-            let what = "this is UTF-16 with an error in it: save it as UTF-8";
+            let what = "invalid UTF-16: save the file as UTF-8";
             io::Error::new(io::ErrorKind::InvalidData, what)
         };
         let mut bytes = Vec::from_iter(self.half.take());

@@ -1,8 +1,8 @@
-//! The `firn` command: parse, dispatch, exit code; nothing else.
+//! The `firn` command: parses the arguments, runs a subcommand and sets the exit code.
 //!
-//! Every verb is one file under `cmd`; `flags` is the one table of flags, from which help, manual
-//! pages, completions and `docs/cli.md` come. Data goes to stdout, everything else to stderr, and
-//! the exit code says what kind of failure it was (`exit`).
+//! Each subcommand has a file under `cmd`. `flags` defines the command line, from which the help, manual pages,
+//! completions and `docs/cli.md` are generated. Data goes to stdout and everything else to stderr. The exit code
+//! identifies the kind of failure (`exit`).
 
 mod allocator;
 mod bench;
@@ -26,7 +26,7 @@ use clap::Parser;
 
 fn main() -> ExitCode {
     crate::allocator::tune();
-    // Where it cannot be raised the store does with what there is.
+    // If the limit cannot be raised, the store works within the current one.
     let _ = firn_io::fs::os::descriptors::raise_limit();
     let cli = crate::flags::Cli::parse();
     crate::output::set_quiet(cli.quiet);

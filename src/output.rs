@@ -1,4 +1,4 @@
-//! What the user sees: data on stdout, messages on stderr, entries in the format asked for.
+//! Output: data on stdout, messages on stderr, and the formats for entries and tables.
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
@@ -13,25 +13,25 @@ use crate::store::Seen;
 
 static QUIET: AtomicBool = AtomicBool::new(false);
 
-/// Silences [`note`]; errors are still told.
+/// Silences [`note`]. Errors are still printed.
 pub(crate) fn set_quiet(quiet: bool) {
     QUIET.store(quiet, Ordering::Relaxed);
 }
 
-/// Whether the user asked for silence.
+/// Whether `--quiet` was given.
 pub(crate) fn quiet() -> bool {
     QUIET.load(Ordering::Relaxed)
 }
 
-/// A message about the work, on stderr.
+/// Prints an informational message to stderr, unless `--quiet` was given.
 pub(crate) fn note(message: fmt::Arguments<'_>) {
     if !quiet() {
         complain(message);
     }
 }
 
-/// A text without what would move the cursor or colour a terminal: names of files may have it.
-fn harmless(text: &str) -> String {
+/// Escapes control characters, so that a file name cannot move the cursor or change the terminal's colours.
+fn escape_controls(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c.is_control() && !matches!(c, '\n' | '\t') {
@@ -42,10 +42,10 @@ fn harmless(text: &str) -> String {
     out
 }
 
-/// A message that must be told, on stderr. If nobody listens there, nothing can be done. A server does not
-/// even wait for that.
+/// Prints a message to stderr, even with `--quiet`. Write errors are ignored. In a running server the message goes
+/// through the logger, so that a blocked stderr does not block the caller.
 pub(crate) fn complain(message: fmt::Arguments<'_>) {
-    let line = harmless(&format!("{message}\n"));
+    let line = escape_controls(&format!("{message}\n"));
     if !firn_server::logging::say(&line) {
         let _ = io::stderr().lock().write_all(line.as_bytes());
     }
@@ -56,30 +56,30 @@ pub(crate) fn stdout() -> BufWriter<StdoutLock<'static>> {
     BufWriter::with_capacity(64 << 10, io::stdout().lock())
 }
 
-/// Whether a person reads stdout.
+/// Whether stdout is a terminal.
 pub(crate) fn stdout_is_terminal() -> bool {
     io::stdout().is_terminal()
 }
 
-/// How entries are written.
+/// Output formats for entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// The bytes as they are, nothing added
+    /// Raw bytes, with nothing added
     Raw,
-    /// A line an entry: key, tab, value, unprintable bytes escaped
+    /// One entry per line: key, tab, value, with unprintable bytes escaped
     Text,
-    /// Columns for reading
+    /// Aligned columns
     Table,
     /// One JSON document
     Json,
-    /// One JSON object a line, and a trailer line that proves the end
+    /// One JSON object per line, followed by a trailer that marks the end
     Ndjson,
 }
 
-/// How reports are written.
+/// Output formats for reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ReportFormat {
-    /// For reading
+    /// Human-readable text
     Table,
     /// One JSON document
     Json,
@@ -122,15 +122,15 @@ pub(crate) fn print_json(value: &Value) -> Result<()> {
     Ok(())
 }
 
-/// So many rows of a long table decide how wide its columns are.
-const ROWS_AHEAD: usize = 1_000;
+/// Number of leading rows that determine the column widths of a long table.
+const LAYOUT_ROWS: usize = 1_000;
 
 /// Columns padded to the widest cell; columns of numbers are aligned to the right.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     head: Vec<String>,
     rows: Vec<Vec<String>>,
-    /// The width of each column, and whether it has numbers; empty until the head is printed.
+    /// Each column's width, and whether it is numeric. Empty until the header is printed.
     layout: Vec<(usize, bool)>,
 }
 
@@ -147,7 +147,7 @@ impl Table {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// Adds a row to a table of any length, which is printed as it grows.
+    /// Adds a row, and prints the buffered rows once there are [`LAYOUT_ROWS`] of them.
     pub(crate) fn row_to(
         &mut self,
         out: &mut dyn Write,
@@ -155,7 +155,7 @@ impl Table {
     ) -> io::Result<()> {
         self.row(cells);
         match self.rows.len() {
-            ROWS_AHEAD.. => self.print(out),
+            LAYOUT_ROWS.. => self.print(out),
             _ => Ok(()),
         }
     }
@@ -180,7 +180,7 @@ impl Table {
         (0..columns).map(|c| (width(c), is_number(c))).collect()
     }
 
-    /// Prints what was not printed yet.
+    /// Prints the buffered rows, preceded by the header on the first call.
     pub(crate) fn print(&mut self, out: &mut dyn Write) -> io::Result<()> {
         let is_first = self.layout.is_empty();
         if is_first {
@@ -231,15 +231,15 @@ mod tests {
     fn long_tables_are_printed_as_they_grow() {
         let mut table = Table::new(&["name", "bytes"]);
         let mut out = Vec::new();
-        for number in 0..3 * ROWS_AHEAD + 1 {
+        for number in 0..3 * LAYOUT_ROWS + 1 {
             let name = format!("n{number:06}");
             table.row_to(&mut out, [name, "5".into()]).unwrap();
-            assert!(table.rows.len() < ROWS_AHEAD);
+            assert!(table.rows.len() < LAYOUT_ROWS);
         }
         table.print(&mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         assert!(text.starts_with("name     bytes\nn000000      5\n"));
         assert!(text.ends_with("\nn002999      5\nn003000      5\n"));
-        assert_eq!(text.lines().count(), 3 * ROWS_AHEAD + 2);
+        assert_eq!(text.lines().count(), 3 * LAYOUT_ROWS + 2);
     }
 }

@@ -1,24 +1,24 @@
-//! A large collection as commands of which none is large.
+//! Writes a large collection as a series of small commands.
 //!
-//! What a server takes at once is limited. So a collection that `RESTORE` would write whole is deleted and made again,
-//! some elements at a time, as Redis writes it into its log. Who reads it meanwhile sees a part; an import that ended
-//! in between makes it again.
+//! Servers limit the request size, so a collection that is too large for one `RESTORE` is deleted and rebuilt in
+//! chunks, as in a Redis AOF rewrite. This is not atomic: concurrent readers see a partial collection. If an import is
+//! interrupted, resuming it rebuilds the collection from the start.
 
 use firn_service::data::rdb::Object;
 use firn_service::data::rdb::stream::StreamObject;
 
 use crate::exit::Result;
 
-/// Payloads up to here are restored whole.
+/// Maximum payload size in bytes for a single `RESTORE`.
 pub(crate) const LARGE: usize = 16 << 20;
-/// Elements of a command, and their bytes.
-const MOST: usize = 1_000;
-const MOST_BYTES: usize = 4 << 20;
+/// Maximum number of elements per command. `MAX_COMMAND_BYTES` limits their total size.
+const MAX_COMMAND_ELEMENTS: usize = 1_000;
+const MAX_COMMAND_BYTES: usize = 4 << 20;
 
 type Run<'r> = &'r mut dyn FnMut(&[&[u8]]) -> Result<()>;
 
-/// Runs a command for some elements at a time. Each element is so many arguments.
-fn some<'a>(
+/// Runs the command `head` once per chunk of `elements`. Each element is a list of arguments.
+fn run_in_chunks<'a>(
     run: Run<'_>,
     head: &[&'a [u8]],
     elements: impl Iterator<Item = Vec<&'a [u8]>>,
@@ -27,7 +27,7 @@ fn some<'a>(
     let (mut count, mut bytes) = (0, 0);
     for element in elements {
         let more: usize = element.iter().map(|word| word.len()).sum();
-        if count == MOST || count > 0 && bytes + more > MOST_BYTES {
+        if count == MAX_COMMAND_ELEMENTS || count > 0 && bytes + more > MAX_COMMAND_BYTES {
             run(&words)?;
             words.truncate(head.len());
             (count, bytes) = (0, 0);
@@ -57,7 +57,7 @@ fn stream(run: Run<'_>, key: &[u8], stream: &StreamObject) -> Result<()> {
         run(&words)?;
     }
     if stream.entries.is_empty() {
-        // It exists without entries, too.
+        // Create the empty stream through a temporary consumer group.
         run(&[b"XGROUP", b"CREATE", key, b"-", b"0", b"MKSTREAM"])?;
         run(&[b"XGROUP", b"DESTROY", key, b"-"])?;
     }
@@ -108,7 +108,7 @@ fn stream(run: Run<'_>, key: &[u8], stream: &StreamObject) -> Result<()> {
     Ok(())
 }
 
-/// Makes a collection anew with `run`, which runs a command.
+/// Replaces `key` with `object`, calling `run` for each command.
 pub(crate) fn make(
     key: &[u8],
     object: &Object,
@@ -124,15 +124,15 @@ pub(crate) fn make(
                 _ => b"SADD",
             };
             let elements = all.iter().map(|element| vec![element.as_slice()]);
-            some(run, &[name, key], elements)?;
+            run_in_chunks(run, &[name, key], elements)?;
         }
         Object::Hash(all) => {
             let pairs = all.iter().map(|(field, value)| vec![&field[..], value]);
-            some(run, &[b"HSET", key], pairs)?;
+            run_in_chunks(run, &[b"HSET", key], pairs)?;
         }
         Object::Expiring(all) => {
             let pairs = all.iter().map(|(field, value, _)| vec![&field[..], value]);
-            some(run, &[b"HSET", key], pairs)?;
+            run_in_chunks(run, &[b"HSET", key], pairs)?;
             for (field, _, at) in all {
                 if let Some(at) = at.map(number) {
                     run(&[b"HPEXPIREAT", key, &at, b"FIELDS", b"1", field])?;
@@ -143,7 +143,7 @@ pub(crate) fn make(
             let scores: Vec<_> = all.iter().map(|(_, score)| score.to_string()).collect();
             let pairs = all.iter().zip(&scores);
             let pairs = pairs.map(|((member, _), score)| vec![score.as_bytes(), member]);
-            some(run, &[b"ZADD", key], pairs)?;
+            run_in_chunks(run, &[b"ZADD", key], pairs)?;
         }
         Object::Stream(all) => stream(run, key, all)?,
     }
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
     use crate::embedded;
 
-    /// A stream of which something was deleted, with a group that has not acknowledged everything.
+    /// A stream with deleted entries and a consumer group that has a pending entry.
     fn log(text: &dyn Fn(u32) -> Vec<u8>) -> StreamObject {
         let pending = PendingObject {
             id: (5, 0),
@@ -187,14 +187,14 @@ mod tests {
         }
     }
 
-    /// What `DUMP` says of it afterwards is what it was made of.
+    /// After rebuilding an object, `DUMP` returns the same object.
     #[test]
     fn collections_of_all_types_come_back() {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path().join("db"), Options::default()).unwrap();
         let ns = db.default_namespace();
         let text = |n: u32| format!("element {n}").into_bytes();
-        let many = 0..2 * MOST as u32 + 1;
+        let many = 0..2 * MAX_COMMAND_ELEMENTS as u32 + 1;
         let objects = [
             Object::List(many.clone().map(text).collect()),
             Object::Set(many.clone().map(text).collect()),
@@ -214,7 +214,10 @@ mod tests {
                 embedded::command(&db, &ns, words)
             })
             .unwrap();
-            assert!(largest <= 2 * MOST + 2, "{largest} arguments");
+            assert!(
+                largest <= 2 * MAX_COMMAND_ELEMENTS + 2,
+                "{largest} arguments"
+            );
             let (_, payload) = embedded::dumped(&db, &ns, &key).unwrap().unwrap();
             let back = firn_service::data::dump::restore(&payload, usize::MAX).unwrap();
             let sorted = |object: &Object| match object.clone() {
@@ -231,7 +234,7 @@ mod tests {
                     Object::Expiring(all)
                 }
                 Object::Stream(mut all) => {
-                    // When they were seen is not told.
+                    // The commands do not restore the consumers' activity times.
                     for (_, seen, got) in all.groups.iter_mut().flat_map(|g| &mut g.consumers) {
                         (*seen, *got) = (0, None);
                     }

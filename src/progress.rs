@@ -1,4 +1,4 @@
-//! A progress line on stderr while a person watches; silence otherwise.
+//! A progress bar, shown only if stderr is a terminal.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::{host, output, text};
 
-/// Counts entries and bytes of one piece of work, shows them with their rates, and sums up.
+/// Counts the entries and bytes of a task, and displays them with their rates.
 #[derive(Debug)]
 pub(crate) struct Progress {
     bar: ProgressBar,
@@ -19,7 +19,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Starts the work called `what`. `total` is in bytes, if known.
+    /// Starts a progress bar labelled `what`. `total` is in bytes, if known.
     pub(crate) fn new(what: &'static str, total: Option<u64>) -> Self {
         let bar = match total {
             Some(total) => ProgressBar::new(total),
@@ -51,14 +51,14 @@ impl Progress {
         }
     }
 
-    /// Some more was done: `entries` of together `bytes`; `position` is how far the input is.
+    /// Adds `entries` and `bytes` to the counters. `position` is the offset in the input.
     pub(crate) fn advance(&mut self, entries: u64, bytes: u64, position: u64) {
         self.entries += entries;
         self.bytes += bytes;
         self.show(position);
     }
 
-    /// So much of the total is done.
+    /// Sets the counters, and the total in bytes unless it is zero.
     pub(crate) fn set(&mut self, entries: u64, bytes: u64, total: u64) {
         self.entries = entries;
         self.bytes = bytes;
@@ -78,7 +78,7 @@ impl Progress {
         }
     }
 
-    /// Counts and rates so far, for a line.
+    /// Formats the current counts and rates.
     pub(crate) fn rates(&self) -> String {
         let seconds = self.started.elapsed().as_secs_f64().max(1e-6);
         format!(
@@ -90,12 +90,12 @@ impl Progress {
         )
     }
 
-    /// The line, for who takes it away from another thread.
+    /// Returns a handle with which another thread can clear the bar.
     pub(crate) fn shown(&self) -> ProgressBar {
         self.bar.clone()
     }
 
-    /// Takes the line away.
+    /// Clears the bar.
     pub(crate) fn finish(&self) {
         self.bar.finish_and_clear();
     }

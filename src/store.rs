@@ -1,7 +1,6 @@
-//! One store for the verbs, wherever it is: files opened here, or a server.
+//! A common interface to an embedded database and a remote server.
 //!
-//! The verbs speak in [`Batch`], [`Range`] and [`Item`]; this file translates them for
-//! `firn_engine` and for `firn_client`.
+//! Commands use [`Batch`], [`Range`] and [`Item`], which this module translates for `firn_engine` and `firn_client`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,16 +17,16 @@ use crate::flags::{Durability, StoreArgs, TlsArgs};
 use crate::host;
 use crate::pieces;
 
-/// The server if none is named.
+/// The default server address.
 const DEFAULT_SERVER: &str = "127.0.0.1:8080";
-/// Where a server listens that is named without a port.
+/// The port for a server address that has none.
 const DEFAULT_PORT: u16 = 8080;
-/// The variable that names the server for all verbs.
+/// Environment variable with the server address.
 const SERVER: &str = "FIRN_SERVER";
-/// The namespace if none is named.
+/// The default namespace.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
-/// What a key has.
+/// A key's value and metadata.
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
     pub(crate) value: Vec<u8>,
@@ -35,7 +34,7 @@ pub(crate) struct Item {
     pub(crate) expires_at_ms: Option<u64>,
 }
 
-/// What a key must be like for a batch to be written.
+/// A precondition on a key, which must hold for a batch to be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Require {
     Absent,
@@ -56,14 +55,14 @@ impl Require {
 /// When an entry expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
-    /// So long from the moment when the store takes it, by the clock of where the store is.
+    /// A time to live, counted on the store's clock from when the store receives the write.
     After(Duration),
-    /// At this moment, in Unix milliseconds.
+    /// An absolute time, in Unix milliseconds.
     AtMs(u64),
 }
 
 impl Expiry {
-    /// What a time to live in JSON means.
+    /// Converts a JSON `ttl` field.
     pub(crate) fn after(ttl: &Ttl) -> std::result::Result<Self, String> {
         let ttl = match ttl {
             Ttl::Seconds(seconds) => Duration::from_secs(*seconds),
@@ -75,7 +74,7 @@ impl Expiry {
         }
     }
 
-    /// The moment, by this machine's clock.
+    /// The expiry time in Unix milliseconds, by this machine's clock.
     fn at_ms(self) -> u64 {
         match self {
             Self::AtMs(at) => at,
@@ -86,7 +85,7 @@ impl Expiry {
         }
     }
 
-    /// The options of a put that leave it to the server.
+    /// Converts an expiry to put options, so that the server evaluates a TTL with its own clock.
     fn remote(expiry: Option<Self>) -> PutOptions {
         let (ttl, expires_at_ms) = match expiry {
             None => (None, None),
@@ -101,7 +100,7 @@ impl Expiry {
     }
 }
 
-/// One operation.
+/// A write operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
     Put {
@@ -116,7 +115,7 @@ pub(crate) enum Op {
         start: Vec<u8>,
         end: Vec<u8>,
     },
-    /// A hash, a list or another type: see [`Store::restore`].
+    /// Writes a hash, list or other non-string type with [`Store::restore`].
     Restore {
         key: Vec<u8>,
         payload: Vec<u8>,
@@ -124,14 +123,14 @@ pub(crate) enum Op {
     },
 }
 
-/// Operations that are written together or not at all.
+/// Operations that are applied atomically.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) requires: Vec<(Vec<u8>, Require)>,
     pub(crate) ops: Vec<Op>,
 }
 
-/// Which keys: from `start` (inclusive) to `end` (exclusive; `None`: to the last key).
+/// Scan options. The range is from `start` (inclusive) to `end` (exclusive; `None` is unbounded).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Range {
     pub(crate) start: Vec<u8>,
@@ -139,8 +138,8 @@ pub(crate) struct Range {
     pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
     pub(crate) limit: Option<u64>,
-    /// Everything as it was at one instant, which files give anyway; a server then cannot be asked
-    /// to go on when a connection broke.
+    /// Read from a single snapshot. Embedded scans always do. A remote snapshot scan cannot resume after a connection
+    /// failure.
     pub(crate) one_instant: bool,
 }
 
@@ -148,31 +147,31 @@ pub(crate) struct Range {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seen<'a> {
     pub(crate) key: &'a [u8],
-    /// Empty if only keys were asked for.
+    /// Empty in a keys-only scan.
     pub(crate) value: &'a [u8],
-    /// What it is, if it is no string: the value is then what `DUMP` returns.
+    /// The type name of a non-string value. If set, `value` is the `DUMP` payload.
     pub(crate) kind: Option<&'a str>,
     pub(crate) version: u64,
     pub(crate) expires_at_ms: Option<u64>,
 }
 
-/// Called with every entry of a scan; answers whether to go on.
+/// Callback for each entry of a scan. Returns whether to continue.
 pub(crate) type Visit<'a> = dyn FnMut(Seen<'_>) -> Result<bool> + 'a;
 
-/// A namespace of a store that is open.
+/// A handle to one namespace of an open store.
 pub(crate) enum Store {
     Embedded { db: Db, ns: Namespace },
     Remote(Box<firn_client::blocking::Client>),
 }
 
-/// The server that was named by a flag or the variable, if one was.
+/// The server address from the flag or the environment, if any, with the default port added if it has none.
 pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
     let named = flag.cloned().or_else(|| host::variable(SERVER))?;
     let has_port = match named.strip_prefix('[') {
         Some(rest) => !rest.ends_with(']'),
         None => named.contains([':', '/']),
     };
-    // A number by itself has no host: the client says so.
+    // Leave a bare number unchanged, so that the client reports the missing host.
     let is_number = named.bytes().all(|byte| byte.is_ascii_digit());
     Some(match has_port || is_number {
         true => named,
@@ -180,45 +179,46 @@ pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
     })
 }
 
-/// The server to talk to.
+/// The server address from the flag or the environment, or the default.
 pub(crate) fn server(flag: Option<&String>) -> String {
     named_server(flag).unwrap_or_else(|| DEFAULT_SERVER.into())
 }
 
-const ALONE: &str = "what DUMP returned is written by itself, not in a batch";
+const RESTORE_IN_BATCH: &str = "a DUMP payload cannot be part of a batch";
 
-/// The variable that names the authorities of servers.
+/// Environment variable with the path of the CA bundle.
 const CA: &str = "FIRN_CA";
-/// The variables that say who asks.
+/// Environment variables with credentials.
 const PASSWORD: &str = "FIRN_PASSWORD";
 const TOKEN: &str = "FIRN_TOKEN";
-/// Longest file with a password or a token.
-const SECRET_BYTES: usize = 4 << 10;
-/// Longest file with certificates.
-const PEM_BYTES: usize = 1 << 20;
+/// Maximum size of a password or token file.
+const MAX_SECRET_BYTES: usize = 4 << 10;
+/// Maximum size of a PEM file.
+const MAX_PEM_BYTES: usize = 1 << 20;
 
 impl TlsArgs {
-    /// What makes a client of `server`.
+    /// Returns a client builder for `server` with the TLS settings and credentials applied.
     pub(crate) fn builder(&self, server: &str) -> Result<firn_client::Builder> {
         let mut builder = firn_client::Client::builder(server);
         if server.starts_with("https://") {
             let ca = self.ca.clone().or_else(|| host::path_in(CA));
             if let Some(ca) = ca {
-                builder = builder.ca(host::read_input(&ca, PEM_BYTES)?);
+                builder = builder.ca(host::read_input(&ca, MAX_PEM_BYTES)?);
             }
         }
         if let Some(cert) = &self.cert {
             let key = self.cert_key.as_ref().unwrap_or(cert);
-            let key = host::read_input(key, PEM_BYTES)?;
+            let key = host::read_input(key, MAX_PEM_BYTES)?;
             if self.cert_key.is_none() && !key.windows(11).any(|text| text == b"PRIVATE KEY") {
                 let cert = cert.display();
-                let detail = format!("{cert} has no private key: name its file with --cert-key");
+                let detail =
+                    format!("{cert} has no private key: pass the key file with --cert-key");
                 return Err(Failure::usage(detail));
             }
-            builder = builder.certificate(host::read_input(cert, PEM_BYTES)?, key);
+            builder = builder.certificate(host::read_input(cert, MAX_PEM_BYTES)?, key);
         }
         let secret = |file: &Path| -> Result<String> {
-            let bytes = host::read_input(file, SECRET_BYTES)?;
+            let bytes = host::read_input(file, MAX_SECRET_BYTES)?;
             let text = firn_api::text::decode_saved(&bytes).map_err(Failure::usage)?;
             Ok(text.trim_end_matches(['\r', '\n']).to_owned())
         };
@@ -229,7 +229,7 @@ impl TlsArgs {
                     .map(|password| password.trim_end_matches(['\r', '\n']).to_owned())
                     .ok_or_else(|| {
                         Failure::usage(format!(
-                            "--user wants --password-file, or the variable {PASSWORD}"
+                            "--user requires --password-file or the environment variable {PASSWORD}"
                         ))
                     })?,
             };
@@ -245,7 +245,7 @@ impl TlsArgs {
         })
     }
 
-    /// A client of `server` for threads.
+    /// Returns a blocking client for `server`.
     pub(crate) fn connect(&self, server: &str) -> Result<firn_client::blocking::Client> {
         let builder = self.builder(server)?;
         Ok(firn_client::blocking::Client::build(builder)?)
@@ -255,17 +255,17 @@ impl TlsArgs {
 /// How an embedded database is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Leaves every file as it is.
+    /// Opens the database read-only.
     Read,
-    /// The database must be there.
+    /// Opens an existing database for writing.
     Write,
-    /// Makes the database, and the namespace, if they are not there.
+    /// Creates the database and the namespace if they do not exist.
     Create,
 }
 
 /// Opens the database in `dir`.
 pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -> Result<Db> {
-    // The engine reads without a lock; what a server deletes meanwhile would look like damage.
+    // A read-only engine takes no lock, and files deleted by a running server would look like corruption.
     if access == Access::Read && !host::share_lock(&dir.join(firn_engine::names::LOCK)) {
         return Err(firn_engine::Error::Locked(dir.to_path_buf()).into());
     }
@@ -282,20 +282,20 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
         if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
             let (dir, inner) = (dir.display(), inner.display());
             crate::output::note(format_args!(
-                "firn: {dir} holds no database and gets a new one; there is one in {inner}"
+                "firn: {dir} holds no database, so a new one is created; an existing database is in {inner}"
             ));
         }
     }
     let db = Db::open(dir, options)?;
     if access != Access::Read {
-        // A server that is backed up notes there when it wrote what. It does not know of these writes.
+        // Remove the backup time index, which maps the server's writes to times and would not cover these writes.
         firn_backup::times::remove(&*firn_io::Env::os(1).fs, &dir.join("TIMES"));
     }
     Ok(db)
 }
 
 impl Store {
-    /// Opens what the flags name.
+    /// Opens the store that the flags select.
     pub(crate) fn open(args: &StoreArgs, access: Access) -> Result<Self> {
         let Some(dir) = &args.data_dir else {
             let client = args.tls.connect(&server(args.server.as_ref()))?;
@@ -312,7 +312,7 @@ impl Store {
         Ok(Self::Embedded { db, ns })
     }
 
-    /// Ends the work: what was written survives, errors of closing are told.
+    /// Closes the store, making its writes durable, and reports any error.
     pub(crate) fn close(self) -> Result<()> {
         match self {
             Self::Embedded { db, .. } => Ok(db.close()?),
@@ -330,7 +330,8 @@ impl Store {
                     _ => None,
                 } {
                     let message = format!("the key holds a {kind}");
-                    let advice = "start a server on this directory and use the commands of Redis";
+                    let advice =
+                        "start a server on this directory and read the key with a Redis client";
                     return Err(Failure::new(Exit::NotFound, message).advise(advice));
                 }
                 Ok(entry.map(|entry| Item {
@@ -347,7 +348,7 @@ impl Store {
         }
     }
 
-    /// Writes what `DUMP` returned, in place of whatever is there.
+    /// Replaces `key` with the value in a `DUMP` payload.
     pub(crate) fn restore(&self, key: &[u8], payload: &[u8], expiry: Option<Expiry>) -> Result<()> {
         let command = |words: &[&[u8]]| match self {
             Self::Embedded { db, ns } => embedded::command(db, ns, words),
@@ -385,7 +386,7 @@ impl Store {
                     };
                     encoded.require(ns, key, condition)?;
                 }
-                // Taken one by one, so that a large value is not held twice while it is written.
+                // Consume the operations one by one, so that a large value is not held twice during the write.
                 for op in batch.ops {
                     match op {
                         Op::Put {
@@ -400,7 +401,7 @@ impl Store {
                         } => encoded.put_expiring(ns, &key, &value, expiry.at_ms())?,
                         Op::Delete { key } => encoded.delete(ns, &key)?,
                         Op::DeleteRange { start, end } => encoded.delete_range(ns, &start, &end)?,
-                        Op::Restore { .. } => return Err(Failure::usage(ALONE)),
+                        Op::Restore { .. } => return Err(Failure::usage(RESTORE_IN_BATCH)),
                     };
                 }
                 Ok(db.write(encoded, &durability.options())?.last.0)
@@ -409,7 +410,7 @@ impl Store {
         }
     }
 
-    /// Calls `visit` with the entries of a range in order, until it answers `false`.
+    /// Calls `visit` with the entries of a range in order, until it returns `false`.
     pub(crate) fn scan(&self, range: &Range, visit: &mut Visit<'_>) -> Result<()> {
         let mut left = range.limit.unwrap_or(u64::MAX);
         match self {
@@ -483,8 +484,8 @@ impl Store {
         Ok(())
     }
 
-    /// The end that a range delete needs: the range's own, or just after the last key. `None` if
-    /// the range holds no key.
+    /// Returns the end key for a range delete: `range.end`, or the successor of the last key if the range is unbounded.
+    /// Returns `None` for an unbounded range without keys.
     pub(crate) fn end_of(&self, range: &Range) -> Result<Option<Vec<u8>>> {
         if let Some(end) = &range.end {
             return Ok(Some(end.clone()));
@@ -505,13 +506,13 @@ impl Store {
         Ok(end)
     }
 
-    /// The names of the namespaces, and how many keys each has (estimated), where known.
+    /// Returns the namespaces' names, with estimated key counts where known.
     pub(crate) fn namespaces(&self) -> Result<Vec<(String, Option<u64>)>> {
         match self {
             Self::Embedded { db, .. } => Ok(db
                 .namespaces()
                 .iter()
-                // Those that servers keep for themselves: users, for one.
+                // Hide the system namespaces, such as the one for users.
                 .filter(|ns| !ns.name().starts_with(char::is_control))
                 .map(|ns| (ns.name().to_owned(), Some(db.approximate_count(ns))))
                 .collect()),
@@ -519,7 +520,7 @@ impl Store {
         }
     }
 
-    /// Makes a namespace; `false` if it is there already.
+    /// Creates a namespace. Returns `false` if it already exists.
     pub(crate) fn create_namespace(&self, name: &str) -> Result<bool> {
         match self {
             Self::Embedded { db, .. } => match db.create_namespace(name) {
@@ -543,8 +544,7 @@ impl Store {
     }
 }
 
-/// Writes through a server. One operation on a key goes as itself, with its bytes raw; more go as
-/// a batch.
+/// Writes a batch to a server. A single put or delete uses its own request with a raw body instead of the batch API.
 fn remote_write(
     client: &firn_client::blocking::Client,
     mut batch: Batch,
@@ -588,7 +588,7 @@ fn remote_write(
             Op::Put { key, value, expiry } => sent.put_with(key, value, &Expiry::remote(expiry)),
             Op::Delete { key } => sent.delete(key),
             Op::DeleteRange { start, end } => sent.delete_range(start, end),
-            Op::Restore { .. } => return Err(Failure::usage(ALONE)),
+            Op::Restore { .. } => return Err(Failure::usage(RESTORE_IN_BATCH)),
         };
     }
     let reply = client.batch_with(sent, durability)?;
@@ -603,7 +603,7 @@ fn remote_namespaces(client: &firn_client::blocking::Client) -> Result<Vec<(Stri
         .collect())
 }
 
-/// The directory that `--data-dir` must name for a verb that works on files only.
+/// Returns the absolute path of `dir`, after checking that it contains a database.
 pub(crate) fn existing_dir(dir: &Path) -> Result<PathBuf> {
     let dir = crate::host::absolute(dir);
     let env = firn_io::Env::os(1);
@@ -619,16 +619,21 @@ pub(crate) fn existing_dir(dir: &Path) -> Result<PathBuf> {
 }
 
 impl Failure {
-    /// A directory with tables but without `CURRENT` can be repaired; an empty one was mistyped.
+    /// Adds advice for a missing database: repair a directory that has database files but no `CURRENT`, or else create
+    /// one.
     fn advice_for_missing(self, env: &firn_io::Env, dir: &Path) -> Self {
         let names = env.fs.list(dir).unwrap_or_default();
         if names
             .iter()
             .any(|entry| firn_engine::names::parse(&entry.name).is_some())
         {
-            self.advise("it has tables but no CURRENT: `firn repair` builds a new one")
+            self.advise(
+                "the directory has database files but no CURRENT file: `firn repair` rebuilds it",
+            )
         } else {
-            self.advise("`firn serve --data-dir DIR` or `firn import --data-dir DIR` makes one")
+            self.advise(
+                "create one with `firn serve --data-dir DIR` or `firn import --data-dir DIR`",
+            )
         }
     }
 }

@@ -1,22 +1,22 @@
-//! Bytes and numbers as people type and read them. JSON forms are `firn_api`'s.
+//! Human-readable forms of bytes and numbers. The JSON forms are in `firn_api`.
 
 use firn_api::text::{base64_decode, base64url_decode};
 
 use crate::exit::{Failure, Result};
 
-/// How keys are written on the command line.
+/// Encodings of keys on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum KeyEncoding {
     /// The bytes of the argument
     Text,
-    /// Two hexadecimal digits a byte
+    /// Two hexadecimal digits per byte
     Hex,
     /// Base64, standard or URL-safe
     Base64,
 }
 
 impl KeyEncoding {
-    /// The bytes that the argument means.
+    /// Decodes a command-line argument.
     pub(crate) fn decode(self, argument: &[u8]) -> Result<Vec<u8>> {
         let wrong = |what: &str| {
             Failure::usage(format!(
@@ -49,8 +49,8 @@ fn hex_digit(byte: u8) -> Option<u8> {
     (byte as char).to_digit(16).map(|digit| digit as u8)
 }
 
-/// One line for a terminal: printable text as it is, `\\`, `\n`, `\r`, `\t` and `\xHH` for the
-/// rest, so that no key can move the cursor or end the line.
+/// Escapes bytes for a terminal, so that a key cannot move the cursor or end the line. Printable text is unchanged;
+/// other bytes and the backslash become `\\`, `\n`, `\r`, `\t` or `\xHH`.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -83,7 +83,7 @@ fn push_hex(out: &mut String, bytes: &[u8]) {
     }
 }
 
-/// The bytes that an argument with escapes means: the inverse of [`escape`], and `\0`.
+/// The inverse of [`escape`]. Also accepts `\0`.
 pub(crate) fn unescape(argument: &[u8]) -> Result<Vec<u8>> {
     let mut out = Vec::with_capacity(argument.len());
     let mut rest = argument.iter().copied();
@@ -102,16 +102,20 @@ pub(crate) fn unescape(argument: &[u8]) -> Result<Vec<u8>> {
                 let mut digit = || rest.next().and_then(hex_digit);
                 match (digit(), digit()) {
                     (Some(high), Some(low)) => high << 4 | low,
-                    _ => return Err(Failure::usage("\\x wants two hexadecimal digits")),
+                    _ => return Err(Failure::usage("\\x requires two hexadecimal digits")),
                 }
             }
-            _ => return Err(Failure::usage("known escapes: \\n \\r \\t \\0 \\\\ \\xHH")),
+            _ => {
+                return Err(Failure::usage(
+                    "unknown escape; use \\n \\r \\t \\0 \\\\ or \\xHH",
+                ));
+            }
         });
     }
     Ok(out)
 }
 
-/// Bytes for people: `1.5 MiB`.
+/// Formats a byte count, such as `1.5 MiB`.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut value = bytes as f64;
@@ -127,7 +131,7 @@ pub(crate) fn size(bytes: u64) -> String {
     }
 }
 
-/// A number for people: `1_234_567` as `1,234,567`.
+/// Formats a number with thousands separators, such as `1,234,567`.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
@@ -140,7 +144,8 @@ pub(crate) fn count(number: u64) -> String {
     out
 }
 
-/// What is wrong with the JSON of a line whose number the caller names: JSON's own is always 1.
+/// Formats the JSON error of one input line. Drops the parser's line number, which is always 1; the caller adds the
+/// real one.
 pub(crate) fn json_error(error: &serde_json::Error) -> String {
     let mut text = error.to_string();
     if error.is_syntax() && text.starts_with("expected") {
@@ -148,7 +153,7 @@ pub(crate) fn json_error(error: &serde_json::Error) -> String {
     }
     text.replace(" at line 1 column ", " at column ").replace(
         "invalid unicode code point",
-        "this is no UTF-8 but a code page: save the file as UTF-8; it is",
+        "invalid UTF-8 (save the file as UTF-8)",
     )
 }
 

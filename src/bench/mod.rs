@@ -1,14 +1,13 @@
 //! The load generator: `firn bench`.
 //!
-//! A *mix* says what one operation is; `workload` chooses keys and values from a seed; `run` drives
-//! threads and keeps histograms; `report` prints. The target is an embedded store, called without
-//! anything between, or a server through the client that everybody uses.
+//! A *mix* is a workload. `workload` generates keys and values from a seed, `run` drives the threads and records
+//! histograms, and `report` prints the results. The target is an embedded store, called directly, or a server, called
+//! through `firn_client`.
 //!
-//! Closed loop (default): a thread starts its next operation when the last one has ended, and
-//! latency is the time between. Open loop (`--rate`): operations are due at fixed moments whether
-//! or not the store keeps up, and latency counts from the moment an operation was due; so a stall
-//! of a second is seen by all operations that should have happened in it, not by one (coordinated
-//! omission).
+//! Closed loop (default): a thread starts each operation when the previous one ends, and latency is the operation's
+//! duration. Open loop (`--rate`): operations are scheduled at fixed times whether or not the store keeps up, and
+//! latency is measured from the scheduled time. A stall therefore counts against every operation that it delays, which
+//! avoids coordinated omission.
 
 mod report;
 mod run;

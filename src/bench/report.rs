@@ -1,4 +1,4 @@
-//! Prints what a run measured, with the machine it ran on and the command that repeats it.
+//! Prints benchmark results, with the machine description and the parameters of the run.
 
 use std::io::Write;
 use std::path::Path;
@@ -20,11 +20,11 @@ pub(crate) struct Outcome {
     /// In nanoseconds.
     pub(crate) latency: Histogram<u64>,
     pub(crate) ops: u64,
-    /// Reads that found something.
+    /// Number of reads that found an entry.
     pub(crate) found: u64,
     /// Operations that the store refused (overload, full disk).
     pub(crate) refused: u64,
-    /// Keys and values read and written.
+    /// Bytes of keys and values read and written.
     pub(crate) bytes: u64,
     pub(crate) elapsed: Duration,
     /// How long writes were stalled (embedded store).

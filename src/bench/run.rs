@@ -1,4 +1,4 @@
-//! Drives a mix: threads, the schedule, histograms.
+//! Runs a workload: threads, scheduling and latency histograms.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,14 +17,16 @@ use crate::store::{self, Access, Batch, Op, Range, Store};
 
 /// `firn bench`
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
-    const LEAST_KEY: usize = 8;
-    if args.key_size < LEAST_KEY || args.key_size > firn_engine::options::MAX_KEY_BYTES {
+    const MIN_KEY_BYTES: usize = 8;
+    if args.key_size < MIN_KEY_BYTES || args.key_size > firn_engine::options::MAX_KEY_BYTES {
         return Err(Failure::usage(
-            "--key-size must be from 8 bytes to the longest key",
+            "--key-size must be between 8 bytes and the maximum key size",
         ));
     }
     if args.value_size > firn_engine::options::MAX_VALUE_BYTES {
-        return Err(Failure::usage("--value-size is larger than a value may be"));
+        return Err(Failure::usage(
+            "--value-size exceeds the maximum value size",
+        ));
     }
     let temporary = match (&args.server, &args.data_dir) {
         (None, None) => Some(TempDir::new("firn-bench")?),
@@ -49,22 +51,24 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             let client = args.tls.connect(&store::server(server.as_ref()))?;
             let ns = match &args.ns {
                 Some(ns) => ns.clone(),
-                // What is there already is to be read.
+                // With `--no-load`, read the existing data.
                 None if args.no_load => store::DEFAULT_NAMESPACE.into(),
-                None => OwnNamespace::name(),
+                None => TempNamespace::name(),
             };
             let is_own = args.ns.is_none() && !args.no_load;
             if is_own {
-                // Whoever ends this waits no longer for a server that does not answer.
-                let hurried = args.tls.builder(&store::server(server.as_ref()))?;
-                let hurried = Client::build(hurried.deadline(Duration::from_secs(2)).retries(0))?;
-                own = Some(OwnNamespace::of(client.clone(), hurried, &ns)?);
+                // Use a short deadline for cleanup after a signal, so that an unresponsive server does not delay the
+                // exit.
+                let cleanup_client = args.tls.builder(&store::server(server.as_ref()))?;
+                let cleanup_client =
+                    Client::build(cleanup_client.deadline(Duration::from_secs(2)).retries(0))?;
+                own = Some(TempNamespace::of(client.clone(), cleanup_client, &ns)?);
             }
             if ns != store::DEFAULT_NAMESPACE {
                 let made = client.create_namespace(&ns).map_err(Failure::from);
                 made.map_err(|failure| match is_own {
                     true => failure.advise_at_least(|| {
-                        "without --ns this makes a namespace, for which the user needs the permission admin".into()
+                        "without --ns, the benchmark creates a namespace, which requires the permission admin".into()
                     }),
                     false => failure,
                 })?;
@@ -93,13 +97,13 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     target.0.close()
 }
 
-/// A namespace of a server that is there only while it is measured, however that ends.
-struct OwnNamespace {
+/// A temporary namespace on a server, dropped when the benchmark finishes, fails or is interrupted.
+struct TempNamespace {
     client: Client,
     name: String,
 }
 
-impl OwnNamespace {
+impl TempNamespace {
     fn name() -> String {
         format!(
             "firn-bench-{:08x}",
@@ -107,16 +111,16 @@ impl OwnNamespace {
         )
     }
 
-    /// `hurried` drops it when a signal ends the process.
-    fn of(client: Client, hurried: Client, name: &str) -> Result<Self> {
-        // What a server that answers needs to take the request, and a person does not notice.
-        const LEAST: Duration = Duration::from_millis(100);
+    /// `cleanup_client` is a client with a short deadline, used to drop the namespace after a signal.
+    fn of(client: Client, cleanup_client: Client, name: &str) -> Result<Self> {
+        // Long enough for a responsive server to receive the request, and too short for a user to notice.
+        const GRACE_PERIOD: Duration = Duration::from_millis(100);
         let (name, dropped, left) = (name.to_owned(), name.to_owned(), name.to_owned());
-        let drop = move || tell_if_left(&dropped, hurried.drop_namespace(&dropped));
+        let drop = move || report_drop_failure(&dropped, cleanup_client.drop_namespace(&dropped));
         let leave = move || {
-            host::wait_until(host::now() + LEAST);
+            host::wait_until(host::now() + GRACE_PERIOD);
             note(format_args!(
-                "the namespace {left} may be left: firn ns drop {left}"
+                "the namespace {left} may still exist; remove it with: firn ns drop {left}"
             ));
         };
         host::on_end_or_again(drop, leave)?;
@@ -124,30 +128,30 @@ impl OwnNamespace {
     }
 }
 
-impl Drop for OwnNamespace {
+impl Drop for TempNamespace {
     fn drop(&mut self) {
-        tell_if_left(&self.name, self.client.drop_namespace(&self.name));
+        report_drop_failure(&self.name, self.client.drop_namespace(&self.name));
     }
 }
 
-fn tell_if_left(name: &str, dropped: std::result::Result<(), firn_client::Error>) {
+fn report_drop_failure(name: &str, dropped: std::result::Result<(), firn_client::Error>) {
     match dropped {
         Ok(()) => {}
-        // It was not made.
+        // The namespace was never created.
         Err(error)
             if error
                 .problem()
                 .is_some_and(|problem| matches!(problem.status, 403 | 404)) => {}
-        Err(error) => note(format_args!("the namespace {name} is left: {error}")),
+        Err(error) => note(format_args!("failed to drop the namespace {name}: {error}")),
     }
 }
 
-/// Whether a mix makes the keys that others read.
+/// Whether a workload creates the keys that other workloads read.
 fn fills(mix: Mix) -> bool {
     matches!(mix, Mix::Fillseq | Mix::Fillrandom)
 }
 
-/// The store that is measured.
+/// The store under test.
 struct Target(Store);
 
 impl Target {
@@ -165,7 +169,7 @@ impl Target {
         Ok(empty)
     }
 
-    /// Every key once, in random order, in large batches; durable at the end.
+    /// Writes every key once, in random order and in large batches, and syncs the last batch.
     fn load(&self, args: &BenchArgs) -> Result<()> {
         const BATCH: u64 = 200;
         let values = Values::new(args.value_size, args.entropy, args.seed);
@@ -196,7 +200,7 @@ impl Target {
         self.settle(args.compact)
     }
 
-    /// Lets background work end, so that the next mix is measured alone.
+    /// Waits for background work to finish, so that it does not affect the next workload.
     fn settle(&self, compact: bool) -> Result<()> {
         if let Store::Embedded { db, ns } = &self.0 {
             if compact {
@@ -209,7 +213,7 @@ impl Target {
     }
 }
 
-/// One mix while it runs. Shared by its threads.
+/// The state of a running workload, shared by its threads.
 struct Run<'a> {
     args: &'a BenchArgs,
     mix: Mix,
@@ -217,15 +221,15 @@ struct Run<'a> {
     values: &'a Values,
     chooser: Chooser,
     permutation: Permutation,
-    /// The next operation that nobody has taken.
+    /// Index of the next unclaimed operation.
     issued: AtomicU64,
-    /// Keys that exist: inserts make more of them.
+    /// Number of existing keys. Inserts increase it.
     keys: AtomicU64,
     ops: u64,
     started: Instant,
 }
 
-/// What a thread counted.
+/// Per-thread statistics.
 struct Tally {
     latency: Histogram<u64>,
     ops: u64,
@@ -296,7 +300,7 @@ impl<'a> Run<'a> {
         Ok(outcome)
     }
 
-    /// Stall time and bytes written to disk, of an embedded store.
+    /// Returns an embedded store's write stall time in microseconds and its bytes written to disk.
     fn counters(&self) -> (u64, u64) {
         let Store::Embedded { db, .. } = &self.target.0 else {
             return (0, 0);
@@ -324,11 +328,11 @@ impl<'a> Run<'a> {
             ended: self.started,
         };
         if matches!(self.mix, Mix::Readseq | Mix::Readreverse) {
-            self.sweep(&worker, thread, &mut tally)?;
+            self.scan_share(&worker, thread, &mut tally)?;
             return Ok(tally);
         }
-        // Reads take numbers by the dozen, so that threads do not fight for the counter; writes
-        // take one, so that a sequential fill stays sequential.
+        // Readers claim operations in chunks to reduce contention on the counter. Writers claim one at a time, so that
+        // a sequential fill stays sequential.
         let reads = matches!(
             self.mix,
             Mix::Readrandom | Mix::Readmissing | Mix::Seek | Mix::YcsbC
@@ -370,9 +374,9 @@ impl<'a> Run<'a> {
         Ok(tally)
     }
 
-    /// Reads a share of all keys in order. One entry takes less time than reading the clock, so
-    /// latency is the mean over runs of entries.
-    fn sweep(&self, worker: &Worker<'_, '_>, thread: u64, tally: &mut Tally) -> Result<()> {
+    /// Scans this thread's share of the keys. Reading an entry is faster than reading the clock, so the recorded
+    /// latency is the mean over a group of entries.
+    fn scan_share(&self, worker: &Worker<'_, '_>, thread: u64, tally: &mut Tally) -> Result<()> {
         const RUN: u64 = 256;
         let share = |part: u64| self.args.keys * part / self.args.threads;
         let (mut start, mut end) = (worker.key.clone(), worker.key.clone());
@@ -405,14 +409,14 @@ impl<'a> Run<'a> {
                 more &= left > 0;
                 Ok(more)
             })?;
-            // With a time instead of a number it goes round until the time is over.
+            // With `--duration`, repeat the scan until the deadline.
             if !more || deadline.is_none() || tally.ops == before {
                 break;
             }
         }
         tally.found = tally.ops;
         tally.ended = host::now();
-        // The last run, which was cut short.
+        // Record the last, partial group.
         let rest = tally.ops - measured;
         if let Some(mean) = ((tally.ended - last).as_nanos() as u64).checked_div(rest) {
             tally.latency.saturating_record_n(mean, rest);
@@ -429,7 +433,7 @@ struct Worker<'r, 'a> {
     options: WriteOptions,
 }
 
-/// What an operation of a mix turns out to be.
+/// The operation chosen for one step of a workload.
 enum Act {
     Get,
     Put,
@@ -524,7 +528,7 @@ impl Worker<'_, '_> {
         }
     }
 
-    /// `--batch` puts at once.
+    /// Writes one batch of `--batch` puts.
     fn fill(&mut self, index: u64, tally: &mut Tally) -> Result<()> {
         let args = self.run.args;
         let mut encoded = WriteBatch::new();
@@ -635,9 +639,9 @@ fn put_one(
     Ok(())
 }
 
-/// Nanoseconds from 1 to a minute, three digits.
+/// A histogram from 1 ns to one minute, with three significant digits.
 fn histogram() -> Result<Histogram<u64>> {
-    const LONGEST_NANOS: u64 = 60_000_000_000;
-    Histogram::new_with_bounds(1, LONGEST_NANOS, 3)
+    const MAX_NANOS: u64 = 60_000_000_000;
+    Histogram::new_with_bounds(1, MAX_NANOS, 3)
         .map_err(|error| Failure::new(Exit::Refused, error.to_string()))
 }

@@ -1,8 +1,8 @@
-//! Keys, values and chance, all from one seed, with nothing allocated per operation.
+//! Generates keys, values and random numbers from one seed, without allocating per operation.
 
 use crate::flags::Distribution;
 
-/// A small, fast generator (splitmix64 by Steele, Lea and Flood, 2014). Not for secrets.
+/// A small, fast generator (splitmix64 by Steele, Lea and Flood, 2014). Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
@@ -16,7 +16,7 @@ impl Random {
         mix(self.0)
     }
 
-    /// A number below `n`, which is not 0; the bias of the multiplication is below 2^-32 here.
+    /// A number in `0..n`, for non-zero `n`. The bias of the multiplication is below 2^-32 here.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(n)) >> 64) as u64
     }
@@ -27,15 +27,15 @@ impl Random {
     }
 }
 
-/// Spreads the bits of a number; a permutation of the 64-bit numbers.
+/// A bijective bit mixer for 64-bit numbers.
 fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
 }
 
-/// Zipf's law over `0..n` with exponent 0.99, by rejection-free inversion (Gray et al., "Quickly
-/// generating billion-record synthetic databases", 1994), as YCSB has it.
+/// A Zipf distribution over `0..n` with exponent 0.99, as in YCSB. Uses rejection-free inversion (Gray et al., "Quickly
+/// generating billion-record synthetic databases", 1994).
 #[derive(Clone, Debug)]
 pub(crate) struct Zipf {
     n: u64,
@@ -75,7 +75,7 @@ impl Zipf {
         exact + ((n as f64 + 0.5).powf(power) - (EXACT as f64 + 0.5).powf(power)) / power
     }
 
-    /// 0 is the most frequent.
+    /// Draws a rank. Rank 0 is the most frequent.
     pub(crate) fn next(&self, random: &mut Random) -> u64 {
         let u = random.unit();
         let uz = u * self.zeta;
@@ -113,8 +113,8 @@ impl Chooser {
     }
 }
 
-/// Numbers `0..n` in an order without pattern, each once: a Feistel network over the next power of
-/// four, walked until the result is in range. No memory, any thread can have any part of it.
+/// A pseudorandom permutation of `0..n`: a Feistel network over the next power of four, with cycle walking. It needs no
+/// table, so any thread can compute any element.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Permutation {
     n: u64,
@@ -158,15 +158,15 @@ pub(crate) fn write_key(key: &mut [u8], mut i: u64) {
     }
 }
 
-/// Writes the key of a number that no put ever uses: between existing keys, so that neither range
-/// nor prefix tells that it is missing.
+/// Writes a key that no put uses. It sorts between existing keys, so that neither a range check nor a prefix check can
+/// rule it out.
 pub(crate) fn write_missing_key(key: &mut Vec<u8>, len: usize, i: u64) {
     key.resize(len, 0);
     write_key(key, i);
     key.push(b'.');
 }
 
-/// Values cut from a pool, so that making one costs nothing.
+/// Values sliced from a pregenerated pool, so that generating one needs no allocation or copy.
 #[derive(Debug)]
 pub(crate) struct Values {
     pool: Vec<u8>,
@@ -174,7 +174,7 @@ pub(crate) struct Values {
 }
 
 impl Values {
-    /// `entropy` is the share of a value that does not compress.
+    /// `entropy` is the incompressible fraction of each value.
     pub(crate) fn new(len: usize, entropy: f64, seed: u64) -> Self {
         const RUN: usize = 64;
         const POOL: usize = 1 << 20;

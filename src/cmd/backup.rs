@@ -1,4 +1,4 @@
-//! `firn backup`: sends a store to where its backups are, lists them, checks them, removes old ones.
+//! `firn backup`: creates, lists, verifies and prunes backups.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -26,14 +26,14 @@ use crate::progress::Progress;
 use crate::store::{self, Access};
 use crate::{host, text};
 
-const PLACE: &str = "FIRN_BACKUP_TO";
-const KEY: &str = "FIRN_BACKUP_KEY_FILE";
-/// Longest file with a key.
-const KEY_BYTES: usize = 4 << 10;
-/// Bytes of a file that are asked for at once.
+const LOCATION_ENV: &str = "FIRN_BACKUP_TO";
+const KEY_FILE_ENV: &str = "FIRN_BACKUP_KEY_FILE";
+/// Maximum size of an encryption key file.
+const MAX_KEY_FILE_BYTES: usize = 4 << 10;
+/// Bytes to download from the server per request.
 const PART_BYTES: u64 = 1 << 20;
-/// How long a server may take to make a copy: it writes its memtables first.
-const COPY_TIME: Duration = Duration::from_secs(600);
+/// Timeout for the server to create a checkpoint, which includes flushing its memtables.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
@@ -43,25 +43,25 @@ impl From<BackupError> for Failure {
             BackupError::Usage(_) => Self::usage(message),
             BackupError::Damaged(_) => Self::new(Exit::Corruption, message),
             BackupError::Place(_) => Self::new(Exit::Unreachable, message)
-                .advise("start it again: what is there already is not sent twice"),
+                .advise("run the command again: data that is already uploaded is not sent twice"),
             _ => Self::new(Exit::Refused, message),
         }
     }
 }
 
 impl PlaceArgs {
-    /// The place that is named, or that of the variable.
+    /// The backup location from the argument or the environment.
     pub(crate) fn named(&self) -> Result<String> {
-        let named = self.place.clone().or_else(|| host::variable(PLACE));
+        let named = self.place.clone().or_else(|| host::variable(LOCATION_ENV));
         named.ok_or_else(|| {
             let detail = format!(
-                "where are the backups? Name a directory or s3://bucket/path, or set {PLACE}"
+                "a backup location is required: pass a directory or s3://bucket/path, or set {LOCATION_ENV}"
             );
             Failure::usage(detail)
         })
     }
 
-    /// Opens the backups there; `create`: makes a place for them.
+    /// Opens the backup repository. If `create` is set, a missing repository is created.
     pub(crate) fn open(&self, env: &Env, create: bool) -> Result<Vault> {
         let named = self.named()?;
         let named = match named.contains("://") {
@@ -70,11 +70,14 @@ impl PlaceArgs {
                 .display()
                 .to_string(),
         };
-        let key = self.key_file.clone().or_else(|| host::path_in(KEY));
+        let key = self
+            .key_file
+            .clone()
+            .or_else(|| host::path_in(KEY_FILE_ENV));
         let secret = match key {
             None => None,
             Some(file) => {
-                let bytes = host::read_input(&file, KEY_BYTES)?;
+                let bytes = host::read_input(&file, MAX_KEY_FILE_BYTES)?;
                 let text = firn_api::text::decode_saved(&bytes).map_err(Failure::usage)?;
                 Some(text.trim().to_owned())
             }
@@ -90,7 +93,7 @@ impl PlaceArgs {
     }
 }
 
-/// A progress line for bytes.
+/// A progress bar that counts bytes.
 pub(crate) struct Line(RefCell<Progress>);
 
 impl Line {
@@ -107,7 +110,7 @@ impl Line {
     }
 }
 
-/// The files of a running server.
+/// The files of a checkpoint on a running server.
 struct Remote<'a> {
     client: &'a firn_client::blocking::Client,
     copy: &'a CopyReply,
@@ -130,7 +133,7 @@ impl Files for Remote<'_> {
         len: usize,
         into: &mut Vec<u8>,
     ) -> firn_backup::Result<()> {
-        // Small parts, so that each arrives in time also where the way is slow.
+        // Download in small parts, so that each request finishes in time on a slow link.
         let end = offset + len as u64;
         let mut at = offset;
         while at < end {
@@ -139,7 +142,7 @@ impl Files for Remote<'_> {
             let part = part.map_err(|error| BackupError::Place(error.to_string()))?;
             if part.len() as u64 != bytes {
                 let detail = format!(
-                    "{}: the server sent {} bytes in place of {bytes}",
+                    "{}: the server sent {} bytes instead of {bytes}",
                     file.name,
                     part.len()
                 );
@@ -175,7 +178,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
             let mut out = output::stdout();
             writeln!(
                 out,
-                "{what} {} backups, {} objects of log and {} pieces of files, {bytes}",
+                "{what} {} backups, {} log objects and {} chunks, {bytes}",
                 gone.bases, gone.logs, gone.pieces
             )?;
             Ok(out.flush()?)
@@ -186,7 +189,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
 fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     let (pace, line) = (args.place.pace(env), Line::new("backup"));
     let chain = names::chain(env.clock.unix_ms(), env.entropy.next_u64());
-    // It has no log.
+    // A manual backup starts its own chain, which has no log.
     let name = |version: SeqNo, time_ms| BaseName {
         chain: chain.clone(),
         version,
@@ -223,14 +226,14 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
             let vault = args.place.open(env, true)?;
             let server = store::server(args.server.as_ref());
             let client = args.tls.connect(&server)?;
-            let copy = client.deadline(COPY_TIME).copy()?;
+            let copy = client.deadline(CHECKPOINT_TIMEOUT).copy()?;
             let base = name(SeqNo(copy.version), copy.time_ms);
             let files = Remote {
                 client: &client,
                 copy: &copy,
             };
             let done = send::send(&vault, env, &files, (&base, copy.level), &pace, &tell);
-            // It goes by itself, only later.
+            // If this fails, the server removes the checkpoint after a timeout.
             let _ = client.forget_copy(&copy.copy);
             done?;
             base
@@ -256,7 +259,7 @@ fn list(vault: &Vault, format: ReportFormat) -> Result<()> {
         for base in &chain.bases {
             let object = vault.need(&base.object());
             let list = object.map(|object| firn_backup::base::Base::decode(&object));
-            // `verify` says what is wrong.
+            // Only mark a damaged backup here; `firn backup verify` reports the details.
             let bytes = match list {
                 Ok(Ok(list)) => Some(list.bytes()),
                 Ok(Err(_)) | Err(BackupError::Damaged(_)) => None,
@@ -270,7 +273,7 @@ fn list(vault: &Vault, format: ReportFormat) -> Result<()> {
         let row = |row: &(String, u64, Option<u64>, u64, u64)| json!({ "chain": row.0, "time_ms": row.1, "bytes": row.2, "until_ms": row.3, "log_bytes": row.4 });
         return output::print_json(&rows.iter().map(row).collect());
     }
-    let mut table = Table::new(&["BACKUP", "SIZE", "ANY MOMENT UNTIL", "CHAIN"]);
+    let mut table = Table::new(&["BACKUP", "SIZE", "RESTORABLE UNTIL", "CHAIN"]);
     for (chain, time_ms, bytes, until_ms, log_bytes) in rows {
         let until = match log_bytes {
             0 => "-".into(),
@@ -296,7 +299,7 @@ fn check(env: &Env, place: &PlaceArgs) -> Result<()> {
     };
     writeln!(
         out,
-        "{verdict}: {} backups, {} pieces of files, {} objects of log, {}",
+        "{verdict}: {} backups, {} chunks, {} log objects, {}",
         report.bases,
         report.pieces,
         report.logs,
@@ -306,7 +309,7 @@ fn check(env: &Env, place: &PlaceArgs) -> Result<()> {
         writeln!(out, "{problem}")?;
     }
     if report.problems.iter().any(|what| what.contains("data/")) {
-        let advice = "remove damaged objects below data/: the next backup sends again those that the store still has";
+        let advice = "remove the damaged objects under data/: the next backup uploads those that the store still has";
         writeln!(out, "{advice}")?;
     }
     out.flush()?;

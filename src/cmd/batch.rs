@@ -1,4 +1,4 @@
-//! `firn batch`: operations from a file, all or nothing.
+//! `firn batch`: applies operations from a file atomically.
 
 use std::io::{BufRead, Write};
 
@@ -26,7 +26,9 @@ pub(crate) fn run(args: &BatchArgs) -> Result<()> {
         let op = serde_json::from_slice::<Object<BatchOp>>(&line);
         let op = op.map_err(|e| wrong(json_error(&e)))?.0;
         if op.ns.is_some() {
-            return Err(wrong("one namespace a batch: name it with --ns".into()));
+            return Err(wrong(
+                "a batch cannot set ns per operation: pass the namespace with --ns".into(),
+            ));
         }
         parsed.push(parse(op).map_err(wrong)?);
     }
@@ -60,7 +62,8 @@ pub(crate) fn run(args: &BatchArgs) -> Result<()> {
     store.close()
 }
 
-/// One line. A range without an end waits for the store, which knows the last key.
+/// A parsed input line. A range delete stays in `range` until the store is open, because an unbounded range needs the
+/// last key.
 struct Parsed {
     require: Option<(Vec<u8>, Require)>,
     op: Option<Op>,
@@ -81,7 +84,7 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
     let mut conditions = conditions.into_iter().flatten();
     let condition = conditions.next();
     if conditions.next().is_some() {
-        return Err("if_absent, if_exists and if_version exclude each other".into());
+        return Err("if_absent, if_exists and if_version are mutually exclusive".into());
     }
     if op.op == "delete_range" {
         if key.is_some() || condition.is_some() {
@@ -89,7 +92,7 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
         }
         let range = match prefix {
             Some(_) if start.is_some() || end.is_some() => {
-                return Err("prefix excludes start and end".into());
+                return Err("prefix cannot be combined with start or end".into());
             }
             Some(prefix) => {
                 let end = firn_engine::key::prefix_end(&prefix);
@@ -114,7 +117,7 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
     let key = key.ok_or("key is missing")?;
     let require = condition.map(|condition| (key.clone(), condition));
     let expiry = match (op.ttl, op.expires_at_ms) {
-        (Some(_), Some(_)) => return Err("ttl and expires_at_ms exclude each other".into()),
+        (Some(_), Some(_)) => return Err("ttl and expires_at_ms are mutually exclusive".into()),
         (Some(ttl), None) => Some(Expiry::after(&ttl)?),
         (None, at) => at.map(Expiry::AtMs),
     };
@@ -124,8 +127,10 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
             Some(Op::Put { key, value, expiry })
         }
         "delete" => Some(Op::Delete { key }),
-        "check" if require.is_none() => return Err("check wants a condition".into()),
-        "check" => None,
+        "check requires a condition" if require.is_none() => {
+            return Err("check wants a condition".into());
+        }
+        "check requires a condition" => None,
         other => {
             return Err(format!(
                 "unknown op {other:?}: put, delete, delete_range, check"
@@ -169,7 +174,7 @@ mod tests {
             (b"p".to_vec(), Some(b"q".to_vec()))
         );
         assert!(
-            read(r#"{"op":"check","key":"a","if_absent":true}"#)
+            read(r#"{"op":"check requires a condition","key":"a","if_absent":true}"#)
                 .unwrap()
                 .op
                 .is_none()
@@ -182,7 +187,7 @@ mod tests {
             r#"{"op":"put","key":"a"}"#,
             r#"{"op":"put","value":"a"}"#,
             r#"{"op":"steal","key":"a"}"#,
-            r#"{"op":"check","key":"a"}"#,
+            r#"{"op":"check requires a condition","key":"a"}"#,
             r#"{"op":"delete","key":"a","key_b64":"YQ=="}"#,
             r#"{"op":"delete","key_b64":"?"}"#,
             r#"{"op":"delete","key":"a","if_absent":true,"if_version":1}"#,

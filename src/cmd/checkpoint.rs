@@ -1,4 +1,4 @@
-//! `firn checkpoint`: a consistent copy, by hard links where possible.
+//! `firn checkpoint`: creates a consistent copy, using hard links where possible.
 
 use std::io::Write;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `firn cluster`: who belongs to a cluster, and changes of that.
+//! `firn cluster`: shows and changes cluster membership.
 
 use std::io::Write;
 use std::path::Path;
@@ -15,8 +15,8 @@ use crate::flags::{ClusterAction, ClusterArgs, MemberArgs};
 use crate::output::{self, ReportFormat, note};
 use crate::store;
 
-/// Leaders that are followed from one to the next.
-const HOPS: usize = 3;
+/// Maximum number of nodes to try when following redirects to the leader.
+const MAX_HOPS: usize = 3;
 
 pub(crate) fn run(args: ClusterArgs) -> Result<()> {
     match args.action {
@@ -28,20 +28,22 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
         ClusterAction::Join { settings } => {
             let config = super::serve::load(&settings)?;
             if config.join.is_empty() {
-                return Err(Failure::usage("--join is needed: the address of a member"));
+                return Err(Failure::usage(
+                    "--join is required: pass the address of a cluster member",
+                ));
             }
-            prepare(&config, "a node without a vote")
+            prepare(&config, "a learner")
         }
         ClusterAction::Status { format, member } => status(&member, format),
         ClusterAction::Members { format, member } => members(&member, format),
         ClusterAction::Promote { node, member } => {
             at_leader(&member, |client| client.promote(node))?;
-            note(format_args!("node {node} has a vote"));
+            note(format_args!("node {node} is now a voter"));
             Ok(())
         }
         ClusterAction::Demote { node, member } => {
             at_leader(&member, |client| client.demote(node))?;
-            note(format_args!("node {node} has no vote"));
+            note(format_args!("node {node} is now a learner"));
             Ok(())
         }
         ClusterAction::Remove {
@@ -50,22 +52,22 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
             yes,
             member,
         } => {
-            super::confirm(yes, &format!("this removes node {node} for good"))?;
+            super::confirm(yes, &format!("this removes node {node} permanently"))?;
             at_leader(&member, |client| client.remove(node, force))?;
-            note(format_args!("node {node} is gone"));
+            note(format_args!("removed node {node}"));
             Ok(())
         }
         ClusterAction::Transfer { node, member } => {
             let leader = at_leader(&member, |client| client.transfer(node))?;
-            note(format_args!("node {leader} leads"));
+            note(format_args!("node {leader} is now the leader"));
             Ok(())
         }
         ClusterAction::Upgrade { yes, member } => {
-            let what = "this raises the level of formats: older builds are refused from then on, and there is no way back \
-                        but a copy";
+            let what = "this raises the format version: older builds will be rejected, and the only way back is to \
+                restore a copy";
             super::confirm(yes, what)?;
             let level = at_leader(&member, Client::upgrade)?;
-            note(format_args!("the cluster has level {level}"));
+            note(format_args!("the cluster is at format version {level}"));
             Ok(())
         }
         ClusterAction::Recover { data_dir, yes } => recover(&data_dir, yes),
@@ -79,44 +81,46 @@ fn prepare(config: &firn_server::config::Config, what: &str) -> Result<()> {
     out.flush()?;
     let dir = config.data_dir.display();
     note(format_args!(
-        "{dir} is {what}; start it by `firn serve` with the same flags"
+        "{dir} is {what}; start it with `firn serve` and the same flags"
     ));
     Ok(())
 }
 
-/// Where another node answers, of which `http` is known: by https if the one that the user named does.
-fn reached_like(named: &str, http: &str) -> String {
+/// Returns the address `http` with the scheme `https://` if the user's address `named` has it.
+fn with_scheme_of(named: &str, http: &str) -> String {
     match named.starts_with("https://") {
         true => format!("https://{http}"),
         false => http.to_owned(),
     }
 }
 
-/// Asks the server, and whom it names as the leader.
+/// Sends a request to the selected server and follows redirects to the leader.
 fn at_leader<T>(
     member: &MemberArgs,
     ask: impl Fn(&Client) -> std::result::Result<T, firn_client::Error>,
 ) -> Result<T> {
     let named = store::server(member.server.as_ref());
     let mut address = named.clone();
-    for _ in 0..HOPS {
+    for _ in 0..MAX_HOPS {
         let error = match ask(&member.tls.connect(&address)?) {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         match error.problem().and_then(|problem| problem.leader.clone()) {
-            Some(leader) => address = reached_like(&named, &leader),
+            Some(leader) => address = with_scheme_of(&named, &leader),
             None if error.code() == Some(Code::RouteNotFound) => {
                 let what =
-                    format!("{address} runs an older build, which does not know this request");
-                return Err(Failure::usage(what).advise("start all nodes with the new build first"));
+                    format!("{address} runs an older build that does not support this request");
+                return Err(
+                    Failure::usage(what).advise("restart all nodes with the new build first")
+                );
             }
             None => return Err(error.into()),
         }
     }
     Err(Failure::new(
         Exit::Unreachable,
-        "nobody knows who leads; try again",
+        "cannot find the leader; try again",
     ))
 }
 
@@ -151,11 +155,11 @@ fn print_members(known: &ClusterReply) -> Result<()> {
     Ok(())
 }
 
-/// What can be done about the level, if anything.
-fn later_level(known: &ClusterReply) -> String {
+/// Returns an upgrade hint if all nodes support a newer format version, or else an empty string.
+fn upgrade_hint(known: &ClusterReply) -> String {
     let common = known.members.iter().map(|member| member.knows_level).min();
     match common.flatten().filter(|&common| common > known.level) {
-        Some(common) => format!("; all nodes know {common}: firn cluster upgrade"),
+        Some(common) => format!("; all nodes support {common}: run `firn cluster upgrade`"),
         None => String::new(),
     }
 }
@@ -171,7 +175,7 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
         let mut out = output::stdout();
         let leader = known
             .leader
-            .map_or("nobody".into(), |id| format!("node {id}"));
+            .map_or("none".into(), |id| format!("node {id}"));
         writeln!(out, "cluster    {}", known.cluster)?;
         writeln!(out, "node       {}, {}", known.node, known.role)?;
         writeln!(out, "leader     {leader}, term {}", known.term)?;
@@ -182,7 +186,7 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
             index(known.committed_index),
             index(known.applied_index)
         )?;
-        writeln!(out, "level      {}{}", known.level, later_level(&known))?;
+        writeln!(out, "level      {}{}", known.level, upgrade_hint(&known))?;
         let trouble = known.trouble.as_deref();
         writeln!(out, "ready      {}", trouble.unwrap_or("yes"))?;
         writeln!(out)?;
@@ -199,10 +203,10 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
 fn members(member: &MemberArgs, format: ReportFormat) -> Result<()> {
     let named = store::server(member.server.as_ref());
     let mut known = member.tls.connect(&named)?.cluster()?;
-    // The leader knows more.
+    // Prefer the leader's view, which includes replication lag and contact times.
     let leader = known.members.iter().find(|m| Some(m.node) == known.leader);
     if let Some(leader) = leader.filter(|m| m.node != known.node && !m.http.is_empty())
-        && let address = reached_like(&named, &leader.http)
+        && let address = with_scheme_of(&named, &leader.http)
         && let Ok(client) = member.tls.connect(&address)
         && let Ok(better) = client.cluster()
     {
@@ -216,8 +220,8 @@ fn members(member: &MemberArgs, format: ReportFormat) -> Result<()> {
 
 fn recover(dir: &Path, yes: bool) -> Result<()> {
     let what = format!(
-        "this makes {} a cluster of its own; what only other nodes had is lost, and they must never \
-         be started again with what they have",
+        "this turns {} into a single-node cluster; writes that only other nodes had are lost, and those nodes must \
+         never be restarted with their old data",
         dir.display()
     );
     super::confirm(yes, &what)?;
@@ -228,7 +232,7 @@ fn recover(dir: &Path, yes: bool) -> Result<()> {
     out.flush()?;
     let at = |id: Option<firn_replica::LogId>| id.map_or("none".into(), |id| id.to_string());
     note(format_args!(
-        "its log ends at entry {}; of those up to {} it knew that a majority had them",
+        "the log ends at entry {}; the last entry known to be committed is {}",
         at(found.last),
         at(found.committed)
     ));

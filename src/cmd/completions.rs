@@ -1,4 +1,4 @@
-//! What is generated from the table of flags: completions, manual pages, the reference.
+//! Generates shell completions, manual pages and the Markdown reference from the command-line definitions.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -51,21 +51,22 @@ pub(crate) fn reference(args: &ReferenceArgs) -> Result<()> {
     Ok(())
 }
 
-/// Whether a verb has a page: not those that are hidden, nor `help`, which shows the pages.
+/// Whether a subcommand is documented. Hidden subcommands and `help` are not.
 fn is_shown(verb: &&Command) -> bool {
     !verb.is_hide_set() && verb.get_name() != "help"
 }
 
 fn settings() -> std::result::Result<String, std::fmt::Error> {
     let mut out = String::from(
-        "# Configuration\n\nGenerated from the table of settings by `cargo xtask docs`; do not edit.\n\n\
-         `firn serve` takes each setting in three places. If several say something, the last one of this list \
-         counts:\n\n\
-         1. a key of the TOML file that `--config` or `FIRN_CONFIG` names\n\
-         2. a variable: `FIRN_` and the key in capitals, with `_` for a dot (`FIRN_LIMITS_VALUE_BYTES`)\n\
+        "# Configuration\n\n\
+         Generated from the table of settings by `cargo xtask docs`; do not edit.\n\n\
+         `firn serve` reads each setting from three sources. A later source overrides an earlier one:\n\n\
+         1. a key in the TOML file given with `--config` or `FIRN_CONFIG`\n\
+         2. an environment variable: `FIRN_` and the key in upper case, with `_` for a dot \
+         (`FIRN_LIMITS_VALUE_BYTES`)\n\
          3. a flag: the key with `-` for dots and underscores (`--limits-value-bytes 128MiB`)\n\n\
-         `firn config check` looks for mistakes, and `firn config print --effective` shows what counts. Keys without a \
-         section\nstand above the first `[section]` of the file.\n",
+         `firn config check` validates the configuration, and `firn config print --effective` shows the result.\n\
+         Keys without a section go above the first `[section]` of the file.\n",
     );
     let mut present = None;
     for setting in SETTINGS {
@@ -132,7 +133,7 @@ fn section(
         .map(|alias| format!("`{alias}`"))
         .collect();
     if !aliases.is_empty() {
-        writeln!(out, "Also called {}.\n", aliases.join(" and "))?;
+        writeln!(out, "Aliases: {}.\n", aliases.join(" and "))?;
     }
     let shown = |arg: &&Arg| {
         !arg.is_hide_set() && !["help", "version", "quiet"].contains(&arg.get_id().as_str())

@@ -1,4 +1,4 @@
-//! `firn config`: what the server would run with.
+//! `firn config`: checks and prints the server configuration.
 
 use std::io::Write;
 
@@ -14,7 +14,7 @@ pub(crate) fn run(args: ConfigArgs) -> Result<()> {
             for note in config.notes.iter().chain(&notes) {
                 output::note(format_args!("{note}"));
             }
-            output::note(format_args!("the configuration is good"));
+            output::note(format_args!("the configuration is valid"));
             return Ok(());
         }
         ConfigAction::Print {

@@ -1,4 +1,4 @@
-//! `firn del`: keys, or a range of keys.
+//! `firn del`: deletes keys or a range of keys.
 
 use crate::exit::Result;
 use crate::flags::DelArgs;
@@ -21,9 +21,9 @@ pub(crate) fn run(args: &DelArgs) -> Result<()> {
         for op in &ops {
             let Op::Delete { key } = op else { continue };
             let state = if store.get(key)?.is_some() {
-                "would go"
+                "would be deleted"
             } else {
-                "is not there"
+                "does not exist"
             };
             note(format_args!("{} {state}", escape(key)));
         }
@@ -55,7 +55,7 @@ fn delete_range(args: &DelArgs) -> Result<()> {
                 Ok(true)
             },
         )?;
-        note(format_args!("{} keys would go", count(keys)));
+        note(format_args!("{} keys would be deleted", count(keys)));
         return store.close();
     }
     let to = range.end.as_deref().map_or("the last key".into(), |end| {

@@ -1,8 +1,8 @@
-//! `firn demo`: a cluster of three under load, the leader killed, and a timeline of what clients saw.
+//! `firn demo`: kills the leader of a three-node cluster under load and prints a timeline of acknowledged writes.
 //!
-//! The servers are this program again, each a process of its own, so that killing one is what it is
-//! in earnest. A client writes one key after the other, each once, to whichever server answers; a write
-//! counts as acknowledged when the server said so, and as unknown when no answer came.
+//! Each server is a child process that runs this executable, so the kill is a real crash. Each client writes unique
+//! keys one at a time and switches servers after an error. A write is acknowledged if the server confirmed it, and
+//! unknown if it may or may not have been applied.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -22,25 +22,25 @@ use crate::host::{self, TempDir};
 use crate::output::{self, ReportFormat, note};
 
 const NODES: usize = 3;
-/// How long a server may take to be ready.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// A row of the timeline.
+/// Timeout for the cluster to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time span of one timeline row.
 const STEP_MS: u64 = 500;
 
-/// A server's process, for who ends it.
+/// A server process, shared with the signal handler.
 type Process = Arc<Mutex<Child>>;
 
-/// Every process that was started, for a signal that ends the demonstration.
+/// All started processes, which the signal handler kills.
 static PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 
 fn end(process: &Process) {
     let mut child = process.lock().unwrap_or_else(PoisonError::into_inner);
-    // It may have ended already.
+    // The process may have exited already.
     let _ = child.kill();
     let _ = child.wait();
 }
 
-/// A server, ended when it goes.
+/// A running server that is killed on drop.
 struct Server {
     process: Process,
     http: String,
@@ -52,8 +52,8 @@ impl Drop for Server {
     }
 }
 
-/// Where a server listens; the ports were free a moment ago.
-struct Place {
+/// A server's listen addresses. The ports were free when chosen, but are not reserved.
+struct Endpoint {
     http: String,
     peer: String,
 }
@@ -62,14 +62,14 @@ fn free_address() -> Result<String> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }
 
-fn start(dir: &Path, at: usize, places: &[Place], args: &DemoArgs) -> Result<Server> {
+fn start(dir: &Path, at: usize, endpoints: &[Endpoint], args: &DemoArgs) -> Result<Server> {
     let mut command = Command::new(std::env::current_exe()?);
     command
         .arg("serve")
         .arg("--data-dir")
         .arg(dir.join(format!("node{}", at + 1)))
-        .args(["--http", &places[at].http, "--resp", "off"])
-        .args(["--peer-addr", &places[at].peer])
+        .args(["--http", &endpoints[at].http, "--resp", "off"])
+        .args(["--peer-addr", &endpoints[at].peer])
         .args(["--memory", "64MiB", "--log-level", "error"])
         .arg("--cluster-election-timeout")
         .arg(firn_api::duration::print(args.cluster_election_timeout))
@@ -78,10 +78,10 @@ fn start(dir: &Path, at: usize, places: &[Place], args: &DemoArgs) -> Result<Ser
         .stderr(Stdio::null());
     match at {
         0 => command.arg("--init-cluster"),
-        _ => command.args(["--join", &places[0].http]),
+        _ => command.args(["--join", &endpoints[0].http]),
     };
     let (process, stdout) = {
-        // Held, so that a signal finds every process that there is.
+        // Hold the lock while spawning, so that the signal handler cannot miss a process.
         let mut processes = PROCESSES.lock().unwrap_or_else(PoisonError::into_inner);
         let mut child = command.spawn()?;
         let stdout = child.stdout.take();
@@ -95,7 +95,7 @@ fn start(dir: &Path, at: usize, places: &[Place], args: &DemoArgs) -> Result<Ser
     }
     let server = Server {
         process,
-        http: places[at].http.clone(),
+        http: endpoints[at].http.clone(),
     };
     if !line.starts_with("ready ") {
         let detail = format!("node {} did not start", at + 1);
@@ -109,21 +109,21 @@ fn client(address: &str, deadline: Duration) -> Result<Client> {
     Ok(Client::build(builder.deadline(deadline).retries(0))?)
 }
 
-/// Waits until everybody is ready and has a vote.
-fn wait_until_whole(servers: &[&Server], clock: &SystemClock) -> Result<()> {
+/// Waits until all nodes are ready and are voters.
+fn wait_until_ready(servers: &[&Server], clock: &SystemClock) -> Result<()> {
     let begin = clock.monotonic();
     for server in servers {
         let client = client(&server.http, Duration::from_secs(5))?;
         loop {
             let known = client.cluster().ok();
-            let is_whole = known.is_some_and(|known| {
+            let is_ready = known.is_some_and(|known| {
                 let votes = known.members.iter().filter(|m| m.role != "learner");
                 known.trouble.is_none() && votes.count() == NODES
             });
-            if is_whole {
+            if is_ready {
                 break;
             }
-            if clock.monotonic() - begin > PATIENCE {
+            if clock.monotonic() - begin > READY_TIMEOUT {
                 let detail = "the cluster did not become ready";
                 return Err(Failure::new(Exit::Unreachable, detail));
             }
@@ -133,19 +133,20 @@ fn wait_until_whole(servers: &[&Server], clock: &SystemClock) -> Result<()> {
     Ok(())
 }
 
-/// What a client wrote: when it was acknowledged, in milliseconds; `None`: nobody knows whether it was.
+/// A client's keys, each with its acknowledgement time in milliseconds since the start, or `None` if the outcome is
+/// unknown.
 type Written = Vec<(String, Option<u64>)>;
 
-/// Writes until told to stop.
+/// Writes keys until `stop` is set.
 fn write(
     id: u64,
-    places: &[Place],
+    endpoints: &[Endpoint],
     (clock, begin): (&SystemClock, Duration),
     stop: &AtomicBool,
 ) -> Result<Written> {
-    let clients = places
+    let clients = endpoints
         .iter()
-        .map(|place| client(&place.http, Duration::from_secs(2)))
+        .map(|endpoint| client(&endpoint.http, Duration::from_secs(2)))
         .collect::<Result<Vec<_>>>()?;
     let mut written = Vec::new();
     let mut at = id as usize;
@@ -174,7 +175,7 @@ fn write(
     Ok(written)
 }
 
-/// What was seen.
+/// The results of a run.
 struct Report {
     acknowledged: u64,
     unknown: u64,
@@ -183,7 +184,7 @@ struct Report {
     killed_at_ms: u64,
     leader: u64,
     next_leader: u64,
-    /// Acknowledged writes, a number for each step.
+    /// Number of acknowledged writes in each `STEP_MS` interval.
     timeline: Vec<u64>,
 }
 
@@ -207,19 +208,19 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
 
 fn play(args: &DemoArgs, dir: &Path) -> Result<Report> {
     let clock = SystemClock::new();
-    let places = (0..NODES)
+    let endpoints = (0..NODES)
         .map(|_| {
             let (http, peer) = (free_address()?, free_address()?);
-            Ok(Place { http, peer })
+            Ok(Endpoint { http, peer })
         })
         .collect::<Result<Vec<_>>>()?;
     note(format_args!("starting three nodes in {}", dir.display()));
     let mut servers: Vec<Option<Server>> = Vec::new();
     for at in 0..NODES {
-        servers.push(Some(start(dir, at, &places, args)?));
+        servers.push(Some(start(dir, at, &endpoints, args)?));
     }
     let all: Vec<&Server> = servers.iter().flatten().collect();
-    wait_until_whole(&all, &clock)?;
+    wait_until_ready(&all, &clock)?;
     note(format_args!(
         "{} clients write for {}",
         args.clients,
@@ -228,26 +229,26 @@ fn play(args: &DemoArgs, dir: &Path) -> Result<Report> {
     let begin = clock.monotonic();
     let stop = AtomicBool::new(false);
     let written: Mutex<Vec<Result<Written>>> = Mutex::default();
-    let staged = std::thread::scope(|scope| {
+    let failover = std::thread::scope(|scope| {
         for id in 0..args.clients {
-            let (stop, written, places, clock) = (&stop, &written, &places, &clock);
+            let (stop, written, endpoints, clock) = (&stop, &written, &endpoints, &clock);
             scope.spawn(move || {
-                let all = write(id, places, (clock, begin), stop);
+                let all = write(id, endpoints, (clock, begin), stop);
                 let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
                 written.push(all);
             });
         }
-        let staged = stage(args, dir, &places, &mut servers, &clock, begin);
+        let failover = kill_and_restart_leader(args, dir, &endpoints, &mut servers, &clock, begin);
         stop.store(true, Ordering::Relaxed);
-        staged
+        failover
     });
-    let (killed_at_ms, leader, next_leader) = staged?;
+    let (killed_at_ms, leader, next_leader) = failover?;
     let alive: Vec<&Server> = servers.iter().flatten().collect();
-    wait_until_whole(&alive, &clock)?;
+    wait_until_ready(&alive, &clock)?;
     let written = written.into_inner().unwrap_or_else(PoisonError::into_inner);
     let written = written.into_iter().collect::<Result<Vec<_>>>()?.concat();
-    note(format_args!("reading everything that was acknowledged"));
-    let reader = client(&places[0].http, Duration::from_secs(30))?;
+    note(format_args!("reading back all acknowledged writes"));
+    let reader = client(&endpoints[0].http, Duration::from_secs(30))?;
     let acknowledged: Vec<&(String, Option<u64>)> =
         written.iter().filter(|(_, at)| at.is_some()).collect();
     let mut lost = 0;
@@ -263,7 +264,7 @@ fn play(args: &DemoArgs, dir: &Path) -> Result<Report> {
     }
     let mut times: Vec<u64> = acknowledged.iter().filter_map(|(_, at)| *at).collect();
     times.sort_unstable();
-    // The longest silence that began about when the leader was killed.
+    // The longest gap between acknowledgements around the time of the kill.
     let around = times
         .windows(2)
         .filter(|w| w[1] >= killed_at_ms && w[0] < killed_at_ms + 2_000);
@@ -285,11 +286,11 @@ fn play(args: &DemoArgs, dir: &Path) -> Result<Report> {
     })
 }
 
-/// Kills the leader when a third of the time is over, and starts it again after another third.
-fn stage(
+/// Kills the leader after a third of the run and restarts it after two thirds.
+fn kill_and_restart_leader(
     args: &DemoArgs,
     dir: &Path,
-    places: &[Place],
+    endpoints: &[Endpoint],
     servers: &mut [Option<Server>],
     clock: &SystemClock,
     begin: Duration,
@@ -300,23 +301,23 @@ fn stage(
         Ok((known.node, known.leader))
     };
     let mut found = None;
-    for (at, place) in places.iter().enumerate() {
-        let (node, leader) = leader_of(&place.http)?;
+    for (at, endpoint) in endpoints.iter().enumerate() {
+        let (node, leader) = leader_of(&endpoint.http)?;
         if leader == Some(node) {
             found = Some((at, node));
         }
     }
     let Some((at, leader)) = found else {
-        return Err(Failure::new(Exit::Unreachable, "nobody leads"));
+        return Err(Failure::new(Exit::Unreachable, "the cluster has no leader"));
     };
-    // SIGKILL.
+    // Dropping the server sends SIGKILL.
     servers[at] = None;
     let killed_at = (clock.monotonic() - begin).as_millis() as u64;
-    note(format_args!("killed node {leader}, which led"));
+    note(format_args!("killed the leader, node {leader}"));
     clock.sleep(args.time / 3);
-    let (_, next) = leader_of(&places[(at + 1) % NODES].http)?;
-    servers[at] = Some(start(dir, at, places, args)?);
-    note(format_args!("started node {leader} again"));
+    let (_, next) = leader_of(&endpoints[(at + 1) % NODES].http)?;
+    servers[at] = Some(start(dir, at, endpoints, args)?);
+    note(format_args!("restarted node {leader}"));
     clock.sleep(args.time / 3);
     Ok((killed_at, leader, next.unwrap_or(0)))
 }
@@ -335,11 +336,11 @@ fn print(args: &DemoArgs, report: &Report) -> Result<()> {
             "timeline": report.timeline,
         }));
     }
-    let most = report.timeline.iter().max().copied().unwrap_or(1).max(1);
+    let peak = report.timeline.iter().max().copied().unwrap_or(1).max(1);
     let mut out = output::stdout();
     for (step, count) in report.timeline.iter().enumerate() {
         let from = step as u64 * STEP_MS;
-        let bar = "#".repeat((count * 50).div_ceil(most) as usize);
+        let bar = "#".repeat((count * 50).div_ceil(peak) as usize);
         let is_here = (from..from + STEP_MS).contains(&report.killed_at_ms);
         let mark = if is_here {
             format!("  <- node {} killed", report.leader)
@@ -354,12 +355,12 @@ fn print(args: &DemoArgs, report: &Report) -> Result<()> {
     writeln!(out, "lost          {}", report.lost)?;
     writeln!(
         out,
-        "unknown       {} (no answer came; they may or may not be there)",
+        "unknown       {} (no reply; these writes may or may not have been applied)",
         report.unknown
     )?;
     writeln!(
         out,
-        "gap           {} ms without an acknowledged write; node {} led then",
+        "gap           {} ms without an acknowledged write; new leader: node {}",
         report.gap_ms, report.next_leader
     )?;
     out.flush()?;

@@ -1,4 +1,4 @@
-//! `firn doctor`: looks at the machine and says what will hurt, before it does.
+//! `firn doctor`: checks the machine for problems that affect the server.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::output::{self, ReportFormat, Table};
 use crate::text::size;
 use crate::{host, text};
 
-/// What one look found. `advice` is there if something should be changed.
+/// The result of one check. `advice` is set if a change is recommended.
 struct Finding {
     what: &'static str,
     found: String,
@@ -78,8 +78,7 @@ fn print(findings: &[Finding], format: ReportFormat) -> Result<()> {
     Ok(())
 }
 
-/// The directory, or the nearest parent that exists, so that a machine can be looked at before the
-/// first start.
+/// Returns `dir` or its nearest existing ancestor, so that the checks work before the data directory is created.
 fn existing_parent(env: &Env, dir: &Path) -> Result<PathBuf> {
     let mut at = dir;
     while !env.fs.exists(at)? {
@@ -88,7 +87,7 @@ fn existing_parent(env: &Env, dir: &Path) -> Result<PathBuf> {
     Ok(at.to_path_buf())
 }
 
-/// Latencies of `rounds` appends of 4 KiB, each synced, sorted; in microseconds.
+/// Measures `rounds` synced appends of 4 KiB. Returns the sorted latencies in microseconds.
 pub(crate) fn measure_sync(env: &Env, dir: &Path, rounds: usize) -> firn_io::Result<Vec<u64>> {
     const BLOCK: usize = 4096;
     let path = dir.join(format!("firn-doctor-{:016x}.tmp", env.entropy.next_u64()));
@@ -111,9 +110,9 @@ pub(crate) fn measure_sync(env: &Env, dir: &Path, rounds: usize) -> firn_io::Res
 
 fn sync_latency(env: &Env, dir: &Path) -> Finding {
     const ROUNDS: usize = 200;
-    /// Above this a write waits so long that heartbeats and clients notice.
+    /// A p99 latency above this delays heartbeats and clients noticeably.
     const SLOW_MICROS: u64 = 10_000;
-    /// Below this no disk has answered: the page cache, or a drive cache that lies.
+    /// A median below this means that syncs stop at the page cache or a volatile drive cache.
     const IMPLAUSIBLE_MICROS: u64 = 5;
     let what = "fdatasync";
     let micros = match measure_sync(env, dir, ROUNDS) {
@@ -126,17 +125,17 @@ fn sync_latency(env: &Env, dir: &Path) -> Finding {
     let (median, p99) = (micros[micros.len() / 2], micros[micros.len() * 99 / 100]);
     let found = format!("p50 {median} us, p99 {p99} us in {}", dir.display());
     let advice = if median < IMPLAUSIBLE_MICROS {
-        "no disk is so fast: it is a file system in memory, or syncs are ignored; \
-         acknowledged writes may not survive power loss"
+        "syncs are too fast for a real disk: the file system is in memory or ignores syncs, so acknowledged writes \
+         may not survive power loss"
     } else {
-        "this disk is slow to sync: writes with durability=sync wait for it; \
-         use another disk, or durability=buffered where that is enough"
+        "this disk is slow to sync, which delays writes with durability=sync; use another disk, or \
+         durability=buffered if losing recent writes on power loss is acceptable"
     };
     Finding::new(what, found).advise(median < IMPLAUSIBLE_MICROS || p99 > SLOW_MICROS, advice)
 }
 
 fn space(env: &Env, dir: &Path) -> Result<Finding> {
-    const LEAST: u64 = 1 << 30;
+    const MIN_FREE_BYTES: u64 = 1 << 30;
     let space = env.fs.space(dir)?;
     let share = space.available * 100 / space.total.max(1);
     let found = format!(
@@ -145,31 +144,32 @@ fn space(env: &Env, dir: &Path) -> Result<Finding> {
         size(space.total)
     );
     Ok(Finding::new("disk space", found).advise(
-        space.available < LEAST || share < 10,
-        "compaction needs room to rewrite; keep a tenth of the disk free",
+        space.available < MIN_FREE_BYTES || share < 10,
+        "compaction needs free space to rewrite files; keep at least 10 % of the disk and 1 GiB free",
     ))
 }
 
 fn open_files() -> Option<Finding> {
-    /// For limits.connections as it is by default, and what the store keeps for itself.
-    const ENOUGH: u64 = 32_768;
+    /// Covers the default `limits.connections` plus the store's own files.
+    const MIN_OPEN_FILES: u64 = 32_768;
     let limits = host::kernel("/proc/self/limits")?;
     let line = limits
         .lines()
         .find(|line| line.starts_with("Max open files"))?;
-    // What this command could raise of it is raised.
+    // `main` has already raised the soft limit as far as possible.
     let soft = line.split_whitespace().nth(3)?;
-    let few = soft.parse::<u64>().is_ok_and(|soft| soft < ENOUGH);
+    let few = soft.parse::<u64>().is_ok_and(|soft| soft < MIN_OPEN_FILES);
     Some(Finding::new("open files (ulimit -Hn)", soft).advise(
         few,
         format!(
-            "raise it to at least {ENOUGH}: `ulimit -Hn {ENOUGH}`, or LimitNOFILE= in the unit"
+            "raise the limit to at least {MIN_OPEN_FILES}: `ulimit -Hn {MIN_OPEN_FILES}`, \
+             or LimitNOFILE= in the systemd unit"
         ),
     ))
 }
 
 fn clock(env: &Env) -> Finding {
-    /// 2025-01-01: before this version was written.
+    /// 2025-01-01, which predates this release.
     const TOO_EARLY_MS: u64 = 1_735_689_600_000;
     /// 2100-01-01.
     const TOO_LATE_MS: u64 = 4_102_444_800_000;
@@ -184,9 +184,9 @@ fn clock(env: &Env) -> Finding {
     let source = source.unwrap_or_else(|| "unknown".into());
     let found = format!("Unix time {}, source {source}", wall / 1000);
     let advice = if sane {
-        "the wall clock moved against the monotonic clock within 0.1 s: check the time service"
+        "the wall clock drifted from the monotonic clock within 0.1 s: check time synchronization (NTP)"
     } else {
-        "the wall clock is wrong: expiry (TTL) depends on it; run a time service"
+        "the wall clock is wrong, and key expiry (TTL) depends on it: enable time synchronization (NTP)"
     };
     Finding::new("clock", found).advise(!sane || drift > DRIFT, advice)
 }
@@ -210,8 +210,7 @@ fn memory_limit(budget: u64) -> Finding {
     let found = format!("{} usable, budget {}", size(limit), size(budget));
     Finding::new("memory", found).advise(
         budget > limit / 4 * 3,
-        "the budget leaves too little for connections and the page cache: \
-         give the store at most three quarters",
+        "the budget leaves too little memory for connections and the page cache: use at most 75 % of usable memory",
     )
 }
 
@@ -232,7 +231,7 @@ fn kernel() -> Vec<Finding> {
         let high = swap && swappiness.parse::<u64>().is_ok_and(|value| value > 10);
         findings.push(Finding::new("vm.swappiness", found).advise(
             high,
-            "a cache in swap is slower than no cache: sysctl vm.swappiness=1",
+            "a swapped-out cache is slower than no cache: sysctl vm.swappiness=1",
         ));
     }
     if let Some(ratio) =
@@ -240,13 +239,13 @@ fn kernel() -> Vec<Finding> {
     {
         findings.push(Finding::new("vm.dirty_ratio", ratio.to_string()).advise(
             ratio > 40,
-            "so much unwritten data makes one sync wait for gigabytes: sysctl vm.dirty_ratio=20",
+            "a high ratio can make one sync wait for gigabytes of dirty pages: sysctl vm.dirty_ratio=20",
         ));
     }
     findings
 }
 
-/// Lines about this machine, for the reports of the load generator.
+/// Describes this machine for the report of `firn bench`.
 pub(crate) fn machine(env: &Env, dir: Option<&Path>) -> Vec<(&'static str, String)> {
     let cpu = host::kernel("/proc/cpuinfo").and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("model name"))?;

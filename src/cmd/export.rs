@@ -1,5 +1,4 @@
-//! `firn export`: a range as a stream that `firn import` restores byte for byte. It is of one
-//! instant, from files as from a server.
+//! `firn export`: writes a consistent snapshot of a range, in a format that `firn import` restores exactly.
 
 use std::io::Write;
 

@@ -1,4 +1,4 @@
-//! `firn get`: the value of one key.
+//! `firn get`: prints the value of one key.
 
 use std::io::Write;
 
@@ -21,7 +21,7 @@ pub(crate) fn run(args: &GetArgs) -> Result<()> {
     match args.format {
         Format::Raw => {
             out.write_all(&item.value)?;
-            // Only so that the prompt of a shell starts on a line of its own.
+            // On a terminal, add a newline so that the shell prompt starts on its own line.
             if output::stdout_is_terminal() && !item.value.ends_with(b"\n") {
                 out.write_all(b"\n")?;
             }

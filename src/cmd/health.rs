@@ -1,4 +1,4 @@
-//! `firn health`: for container health checks, which have no curl.
+//! `firn health`: a readiness check for containers that have no curl.
 
 use firn_client::blocking::Client;
 use firn_server::config::Config;
@@ -12,7 +12,7 @@ pub(crate) fn run(args: &HealthArgs) -> Result<()> {
     let (server, is_native) = match store::named_server(args.server.as_ref()) {
         Some(server) => (server, true),
         None => {
-            // Whoever asks may not be allowed to read the file.
+            // The health check's user may lack permission to read the configuration file.
             let config = super::serve::load(&SettingArgs::default()).unwrap_or_else(|failure| {
                 failure.report();
                 Config::default()
@@ -20,10 +20,10 @@ pub(crate) fn run(args: &HealthArgs) -> Result<()> {
             (address_of(&config), config.http_dialect.dialect.is_none())
         }
     };
-    // Whoever asks will ask again.
+    // No retries: the health checker polls.
     let client = Client::build(args.tls.builder(&server)?.retries(0))?;
     match client.ready() {
-        // An older dialect has no such page: that it answers must do.
+        // Legacy dialects have no readiness route, so any status below 500 counts as ready.
         Err(error) if !is_native && error.problem().is_some_and(|p| p.status < 500) => {}
         asked => asked?,
     }
@@ -31,7 +31,7 @@ pub(crate) fn run(args: &HealthArgs) -> Result<()> {
     Ok(())
 }
 
-/// Where this machine finds a server with these settings.
+/// The address at which a local client reaches a server with this configuration.
 fn address_of(config: &Config) -> String {
     let scheme = if config.tls_cert.is_some() {
         "https://"

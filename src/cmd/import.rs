@@ -1,8 +1,8 @@
-//! `firn import`: many entries from a file, a directory or stdin.
+//! `firn import`: imports entries from a file, a directory or stdin.
 //!
-//! A source gives one entry after the other; entries gather in a batch until it is full and are
-//! then written together. So memory is bounded by a batch and one entry, an import that was cut can
-//! go on with `--skip`, and one that is repeated ends in the same state.
+//! A format reader yields entries one at a time, and the importer writes them in batches. Memory use is therefore
+//! bounded by one batch and one entry. An interrupted import can resume with `--skip`, and repeating an import gives
+//! the same result.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -33,32 +33,31 @@ mod pages;
 mod rdb;
 mod table;
 
-/// Longest line of input: six bytes for each of a key and of a value, as JSON has them at worst, and
-/// what is around them.
+/// Maximum line length: the largest key and value at six bytes per JSON-escaped byte, plus framing.
 const MAX_LINE_BYTES: usize = (MAX_KEY_BYTES + MAX_VALUE_BYTES) * 6 + 4096;
-/// Longest stanza: one that could be a value, and what may be wrong with it.
+/// Maximum stanza length. It exceeds the value limit, so that a slightly oversized stanza is a skippable error.
 const MAX_STANZA_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
-/// Keys remembered to report duplicates; an import of more keys reports those among the first.
-const MAX_REMEMBERED: usize = 4 << 20;
-/// Operations in one batch, however small they are.
+/// Maximum number of keys tracked for duplicate detection. Duplicates are no longer counted after that.
+const MAX_TRACKED_KEYS: usize = 4 << 20;
+/// Maximum number of operations per batch.
 const MAX_BATCH_OPS: usize = 4096;
-/// The field that is the key of a stanza, if none is named.
+/// The default key field of a stanza.
 const KEY_FIELD: &str = "Package";
 
-/// One entry of the input. `read` is how many bytes of input it took.
+/// An input entry. `read` is the number of input bytes consumed.
 struct Entry {
     key: Vec<u8>,
     value: Vec<u8>,
-    /// The value is what `DUMP` returned of a hash, a list or another type.
+    /// Whether `value` is the `DUMP` payload of a hash, list or other non-string type.
     is_typed: bool,
-    /// The key was deleted: only logs of other systems say so.
+    /// Whether the entry deletes its key.
     deleted: bool,
     expiry: Option<Expiry>,
     read: u64,
 }
 
 impl Entry {
-    /// One that stays.
+    /// A string entry without expiry.
     fn of(key: Vec<u8>, value: Vec<u8>, read: u64) -> Self {
         Self {
             key,
@@ -78,13 +77,13 @@ pub(crate) fn run(args: &ImportArgs) -> Result<()> {
     };
     let of_directory = kind == Source::Dir || kind.system().is_some();
     let refused = if of_directory && args.path == Path::new("-") {
-        "this kind needs a directory: name it after the kind"
+        "this format cannot be read from stdin: pass a directory"
     } else if args.repeat.is_some() && kind != Source::Dir {
-        "--repeat is for --format dir"
+        "--repeat requires --format dir"
     } else if args.key_field.is_some() && !kind.has_fields() {
-        "--key is for --format csv, json, ndjson and deb822"
+        "--key requires --format csv, json, ndjson or deb822"
     } else if args.db.is_some() && kind != Source::Rdb {
-        "--db is for --format rdb"
+        "--db requires --format rdb"
     } else {
         let mut importer = Importer::open(args, kind)?;
         return match importer.feed() {
@@ -95,40 +94,40 @@ pub(crate) fn run(args: &ImportArgs) -> Result<()> {
     Err(Failure::usage(refused))
 }
 
-/// How far an import is, for who ends it.
+/// The import's progress, shared with the signal handler.
 #[derive(Debug, Default)]
-struct Reached {
+struct ResumePoint {
     /// Entries stored by this import.
     stored: AtomicU64,
-    /// Entries of the input that need not be read again: they are stored, left out or skipped.
+    /// Number of leading input entries that are stored or skipped. This is the `--skip` value for resuming.
     done: AtomicU64,
 }
 
-impl Reached {
+impl ResumePoint {
     fn note(&self) {
         let done = self.done.load(Ordering::Acquire);
         note(format_args!(
-            "{} entries are stored; to go on: --skip {done}",
+            "{} entries are stored; to resume, pass --skip {done}",
             count(self.stored.load(Ordering::Acquire))
         ));
     }
 }
 
-/// Gathers entries into batches and writes them.
+/// Collects entries into batches and writes them.
 struct Importer<'a> {
     args: &'a ImportArgs,
     kind: Source,
     store: Option<Store>,
-    /// Operations to be written, with the numbers of their entries in the input.
+    /// Pending operations, each with the number of its entry in the input.
     batch: Vec<(u64, Op)>,
     batch_bytes: usize,
     progress: Progress,
     /// Bytes of input read.
     position: u64,
-    /// Entries of the input that were taken: gathered, stored, left out or skipped.
-    met: u64,
-    reached: Arc<Reached>,
-    /// A write failed: nothing more is written.
+    /// Number of input entries processed so far: batched, stored or skipped.
+    processed: u64,
+    reached: Arc<ResumePoint>,
+    /// Set after a failed write. No further writes are attempted.
     failed: bool,
     bad: u64,
     duplicates: u64,
@@ -148,7 +147,7 @@ impl<'a> Importer<'a> {
             .then(|| input::len(&args.path))
             .flatten();
         let progress = Progress::new("import", total);
-        let reached = Arc::new(Reached::default());
+        let reached = Arc::new(ResumePoint::default());
         if store.is_some() {
             let (shown, reached) = (progress.shown(), Arc::clone(&reached));
             host::on_end(move || {
@@ -164,7 +163,7 @@ impl<'a> Importer<'a> {
             batch_bytes: 0,
             progress,
             position: 0,
-            met: 0,
+            processed: 0,
             reached,
             failed: false,
             bad: 0,
@@ -175,7 +174,7 @@ impl<'a> Importer<'a> {
         })
     }
 
-    /// Takes everything of the input.
+    /// Reads and processes the whole input.
     fn feed(&mut self) -> Result<()> {
         let args = self.args;
         let prefix = args.prefix.as_bytes();
@@ -198,7 +197,8 @@ impl<'a> Importer<'a> {
                     _ => input::open_text(&args.path)?,
                 })?;
                 let mut lines = Lines::of(&args.store.ns);
-                // Until there is an entry, what is wrong may be that the file is another one.
+                // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
+                // wrong.
                 let mut first = Some(head);
                 let mut give = |entry: Result<Entry>| {
                     let entry = match entry {
@@ -232,12 +232,12 @@ impl<'a> Importer<'a> {
         }
     }
 
-    /// Takes one entry, or what is wrong with it, and the file that it is in if there are several.
+    /// Processes one entry or parse error. `path` names the source file if the input has several.
     fn take(&mut self, path: Option<&Path>, entry: Result<Entry>) -> Result<()> {
-        if self.met < self.args.skip {
-            self.met += 1;
+        if self.processed < self.args.skip {
+            self.processed += 1;
             self.position += entry.map_or(0, |entry| entry.read);
-            self.reached.done.store(self.met, Ordering::Release);
+            self.reached.done.store(self.processed, Ordering::Release);
             return Ok(());
         }
         let entry = match entry.and_then(within_limits) {
@@ -247,12 +247,13 @@ impl<'a> Importer<'a> {
                     Some(path) => failure.advise_at_least(|| format!("in {}", path.display())),
                     None => failure,
                 };
-                return self.leave_out(failure);
+                return self.skip_bad_entry(failure);
             }
         };
         self.position += entry.read;
         let bytes = entry.key.len() + entry.value.len();
-        if self.seen.len() < MAX_REMEMBERED && !self.seen.insert(self.hasher.hash_one(&entry.key)) {
+        if self.seen.len() < MAX_TRACKED_KEYS && !self.seen.insert(self.hasher.hash_one(&entry.key))
+        {
             self.duplicates += 1;
             self.first_duplicate
                 .get_or_insert_with(|| entry.key.clone());
@@ -260,7 +261,7 @@ impl<'a> Importer<'a> {
         if self.batch_bytes + bytes > self.args.batch_size || self.batch.len() >= MAX_BATCH_OPS {
             self.flush()?;
         }
-        self.met += 1;
+        self.processed += 1;
         self.batch_bytes += bytes;
         let Entry {
             key,
@@ -282,23 +283,23 @@ impl<'a> Importer<'a> {
         } else {
             Op::Put { key, value, expiry }
         };
-        self.batch.push((self.met, op));
+        self.batch.push((self.processed, op));
         self.progress.advance(1, bytes as u64, self.position);
         Ok(())
     }
 
-    /// Goes on without an entry, if that is wanted.
-    fn leave_out(&mut self, failure: Failure) -> Result<()> {
+    /// Reports and skips a bad entry with `--skip-bad`. Otherwise returns the failure.
+    fn skip_bad_entry(&mut self, failure: Failure) -> Result<()> {
         if !self.args.skip_bad {
             return Err(failure);
         }
-        self.met += 1;
+        self.processed += 1;
         self.bad += 1;
         failure.report();
         Ok(())
     }
 
-    /// Writes what is gathered. Afterwards everything that was taken is done.
+    /// Writes the pending batch. On success, all entries processed so far count as done.
     fn flush(&mut self) -> Result<()> {
         let (numbers, ops): (Vec<_>, Vec<_>) = std::mem::take(&mut self.batch).into_iter().unzip();
         self.batch_bytes = 0;
@@ -307,17 +308,17 @@ impl<'a> Importer<'a> {
             false => self.write(numbers, ops),
         };
         if outcome.is_ok() {
-            self.reached.done.store(self.met, Ordering::Release);
+            self.reached.done.store(self.processed, Ordering::Release);
         }
         self.failed |= outcome.is_err();
         outcome
     }
 
-    /// Writes operations at once; or one by one if they are too large together.
+    /// Writes operations as one batch, or one by one if the server rejects the batch as too large.
     fn write(&mut self, numbers: Vec<u64>, ops: Vec<Op>) -> Result<()> {
         let mut alone = ops;
         if alone.len() > 1 {
-            // Only a server refuses batches of the size that they have here.
+            // Only a server can reject a batch of this size, so only then keep a copy for the retry.
             let again = matches!(self.store, Some(Store::Remote(_))).then(|| alone.clone());
             match (self.write_at_once(alone), again) {
                 (Ok(()), _) => return Ok(()),
@@ -376,7 +377,7 @@ impl<'a> Importer<'a> {
         write(&mut plain)
     }
 
-    /// Ends early: stores what was whole, and says how to go on.
+    /// Ends the import after an error: stores the pending entries and prints how to resume.
     fn stop(mut self, mut failure: Failure) -> Result<()> {
         if !self.failed
             && let Err(second) = self.flush()
@@ -387,7 +388,7 @@ impl<'a> Importer<'a> {
         self.progress.finish();
         match self.store {
             Some(store) => {
-                if self.met > 0 {
+                if self.processed > 0 {
                     self.reached.note();
                 }
                 if let Err(second) = store.close() {
@@ -396,8 +397,8 @@ impl<'a> Importer<'a> {
                 }
             }
             None => note(format_args!(
-                "it would stop after {} entries; nothing was stored",
-                count(self.met)
+                "the import would stop after {} entries; nothing was stored",
+                count(self.processed)
             )),
         }
         Err(failure)
@@ -417,18 +418,18 @@ impl<'a> Importer<'a> {
         if self.args.skip > 0 {
             note(format_args!(
                 "{} entries skipped",
-                count(self.args.skip.min(self.met))
+                count(self.args.skip.min(self.processed))
             ));
         }
         if let Some(key) = &self.first_duplicate {
             let example = escape(key);
             let number = count(self.duplicates);
             note(format_args!(
-                "{number} keys came again, the first is {example}: the last entry won"
+                "{number} duplicate keys, the first is {example}: the last entry won"
             ));
         }
         if self.bad > 0 {
-            note(format_args!("{} bad entries left out", count(self.bad)));
+            note(format_args!("{} bad entries skipped", count(self.bad)));
         }
         match self.store {
             Some(store) => store.close(),
@@ -446,7 +447,10 @@ impl<'a> Importer<'a> {
                 let relative = found.path.strip_prefix(root).unwrap_or(&found.path);
                 let key = [&prefix, relative.as_os_str().as_bytes()].concat();
                 if found.len > MAX_VALUE_BYTES as u64 {
-                    let message = format!("{}: larger than a value may be", found.path.display());
+                    let message = format!(
+                        "{}: larger than the maximum value size of {MAX_VALUE_BYTES} bytes",
+                        found.path.display()
+                    );
                     return self.take(None, Err(Failure::new(Exit::Refused, message)));
                 }
                 let value = host::read_input(&found.path, MAX_VALUE_BYTES);
@@ -461,7 +465,7 @@ impl<'a> Importer<'a> {
     }
 }
 
-/// What the store would refuse is told here, where the entry is known.
+/// Checks the store's size limits in advance, so that the error can name the key.
 fn within_limits(entry: Entry) -> Result<Entry> {
     let refuse = |what: &str, len: usize, max: usize| {
         let key = escape(entry.key.get(..64).unwrap_or(&entry.key));
@@ -479,7 +483,7 @@ fn within_limits(entry: Entry) -> Result<Entry> {
 
 type Give<'a> = dyn FnMut(Result<Entry>) -> Result<()> + 'a;
 
-/// The next line with its newline; empty at the end.
+/// Reads the next line, including its newline, into `line`. Returns its length, or 0 at the end of the input.
 fn next_line(input: &mut Input, line: &mut Vec<u8>, number: &mut u64) -> Result<usize> {
     line.clear();
     let read = input
@@ -496,8 +500,8 @@ fn next_line(input: &mut Input, line: &mut Vec<u8>, number: &mut u64) -> Result<
     Ok(read)
 }
 
-/// Stanzas of `Field: value` lines with blank lines between. The value is the stanza as it is, its
-/// last newline included, the blank line not.
+/// Reads stanzas of `Field: value` lines separated by blank lines. The value is the unmodified stanza, with its last
+/// newline but without the blank line.
 fn deb822(mut input: Input, field: &str, give: &mut Give<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut stanza = Vec::new();
@@ -516,7 +520,7 @@ fn deb822(mut input: Input, field: &str, give: &mut Give<'_>) -> Result<()> {
             stanza.extend_from_slice(&line);
             if stanza.len() > MAX_STANZA_BYTES {
                 return Err(Failure::usage(format!(
-                    "line {first_line}: a stanza without an end"
+                    "line {first_line}: the stanza is longer than {MAX_STANZA_BYTES} bytes"
                 )));
             }
             continue;
@@ -529,7 +533,7 @@ fn deb822(mut input: Input, field: &str, give: &mut Give<'_>) -> Result<()> {
             give(match entry {
                 Some(key) => Ok(Entry::of(key, value, read)),
                 None => Err(Failure::usage(format!(
-                    "line {first_line}: a stanza without {field}: say which field is the key, as --key NAME"
+                    "line {first_line}: a stanza without {field}: select the key field with --key NAME"
                 ))),
             })?;
         }
@@ -539,7 +543,7 @@ fn deb822(mut input: Input, field: &str, give: &mut Give<'_>) -> Result<()> {
     }
 }
 
-/// The value of the field `name` if this line has it; names do not mind upper and lower case.
+/// Returns the field's value if `line` is the field `name`. Field names are case-insensitive.
 fn field_value(line: &[u8], name: &str) -> Option<Vec<u8>> {
     let (head, rest) = line.split_at_checked(name.len())?;
     let value = rest.strip_prefix(b":")?;
@@ -547,8 +551,8 @@ fn field_value(line: &[u8], name: &str) -> Option<Vec<u8>> {
         .then(|| value.trim_ascii().to_vec())
 }
 
-/// A JSON object a line, of which the member `key` is the key if it is given; a trailer, if there is one, must
-/// agree.
+/// Reads one JSON object per line. If `key` is given, it names the field to use as the key. The count in the optional
+/// trailer must match the number of entries.
 fn ndjson(
     mut input: Input,
     key: Option<&str>,
@@ -574,13 +578,14 @@ fn ndjson(
         if let Some(trailer) = trailer(&line) {
             if trailer.count != entries {
                 let promised = trailer.count;
-                let message =
-                    format!("line {number}: {promised} entries promised, {entries} found");
+                let message = format!(
+                    "line {number}: the trailer expects {promised} entries, but {entries} were found"
+                );
                 return Err(Failure::new(Exit::Corruption, message));
             }
             if trailer.next_cursor.is_some() {
                 note(format_args!(
-                    "the trailer says that there is more: this is only a part"
+                    "the input is only one page: its trailer indicates more entries"
                 ));
             }
             ended = true;
@@ -595,13 +600,13 @@ fn ndjson(
     }
     if !ended && key.is_none() {
         note(format_args!(
-            "the input has no trailer: if it is an export, it may have been cut"
+            "the input has no trailer: if it is an export, it may be truncated"
         ));
     }
     Ok(())
 }
 
-/// The trailer, if the line is one. An entry may have members of any name beside its own.
+/// Parses `line` as a trailer. An object with a key is an entry, even if it also has the trailer's fields.
 fn trailer(line: &[u8]) -> Option<StreamEnd> {
     let trailer: StreamEnd = serde_json::from_slice(line).ok()?;
     let entry: std::result::Result<EntryBody, _> = serde_json::from_slice(line);
@@ -609,7 +614,7 @@ fn trailer(line: &[u8]) -> Option<StreamEnd> {
     (trailer.end && !keyed).then_some(trailer)
 }
 
-/// A dump: its checksums and its end are checked as it is read.
+/// Reads a `firn` dump, verifying its checksums and end marker.
 fn dumped(input: Input, give: &mut Give<'_>) -> Result<()> {
     let mut reader = dump::Reader::new(input)?;
     while let Some(dump::Entry {
@@ -632,8 +637,8 @@ fn dumped(input: Input, give: &mut Give<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Key, tab, value; the value ends with the line and may hold tabs. If the first line ends as those of Windows
-/// do, all are taken to.
+/// Reads lines of key, tab and value. The value may contain tabs. If the first line ends in CRLF, CRLF is stripped from
+/// all lines.
 fn lines(mut input: Input, give: &mut Give<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut end: &[u8] = b"\n";
@@ -645,7 +650,7 @@ fn lines(mut input: Input, give: &mut Give<'_>) -> Result<()> {
         if number == 1 && line.ends_with(b"\r\n") {
             end = b"\r\n";
             note(format_args!(
-                "lines end as those of Windows do: the carriage returns are left out"
+                "the input has Windows line endings: removing the carriage returns"
             ));
         }
         let text = line.strip_suffix(end).unwrap_or(&line);
@@ -654,7 +659,7 @@ fn lines(mut input: Input, give: &mut Give<'_>) -> Result<()> {
             continue;
         }
         if number == 1 {
-            look_at_first(text)?;
+            check_first_line(text)?;
         }
         let tab = text.iter().position(|&byte| byte == b'\t');
         give(match tab {
@@ -669,18 +674,18 @@ fn lines(mut input: Input, give: &mut Give<'_>) -> Result<()> {
     }
 }
 
-/// Refuses a first line that is all lines of a file from elsewhere, and tells of quotes that a table would not mean.
-fn look_at_first(line: &[u8]) -> Result<()> {
+/// Rejects files with CR-only line endings, and warns about quoted keys, which suggest CSV.
+fn check_first_line(line: &[u8]) -> Result<()> {
     let mut rows = line.split(|&byte| byte == b'\r');
     if rows.next().is_some_and(|row| row.contains(&b'\t')) && rows.any(|row| row.contains(&b'\t')) {
         return Err(Failure::usage(
-            "lines end with carriage returns alone: make newlines of them, as `tr '\\r' '\\n' < FILE`",
+            "lines end with carriage returns alone: convert them to newlines with `tr '\\r' '\\n' < FILE`",
         ));
     }
     let key = line.split(|&byte| byte == b'\t').next().unwrap_or_default();
     if matches!(key, [b'"', .., b'"']) {
         note(format_args!(
-            "keys have quotes, which belong to them here: if this is a table, say --format csv"
+            "the quotes around the keys are stored as part of the keys: if this is CSV, pass --format csv"
         ));
     }
     Ok(())
@@ -692,9 +697,9 @@ mod tests {
 
     #[test]
     fn a_first_line_that_is_all_lines_is_refused() {
-        assert!(look_at_first(b"a\t1\rb\t2").is_err());
-        assert!(look_at_first(b"a\t1\r2").is_ok());
-        assert!(look_at_first(b"\"a\"\t1").is_ok());
+        assert!(check_first_line(b"a\t1\rb\t2").is_err());
+        assert!(check_first_line(b"a\t1\r2").is_ok());
+        assert!(check_first_line(b"\"a\"\t1").is_ok());
     }
 
     fn input(text: &[u8]) -> Input {
@@ -755,7 +760,7 @@ mod tests {
         assert_eq!(all, [(b"a".to_vec(), b"1".to_vec())]);
     }
 
-    /// The worst line is one that has six bytes for each of the largest key and value.
+    /// In the longest possible line, every byte of the largest key and value is escaped to six bytes.
     #[test]
     fn every_exported_line_is_read() {
         let mut line = Vec::new();

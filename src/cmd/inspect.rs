@@ -1,4 +1,4 @@
-//! `firn inspect`: what a store consists of. Offline it opens for reading only and changes nothing.
+//! `firn inspect`: shows a store's files and statistics. A data directory is opened read-only.
 
 use std::io::Write;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub(crate) fn run(args: &InspectArgs) -> Result<()> {
     Ok(())
 }
 
-/// What lies in the directory, by kind; each file if asked.
+/// Summarizes the directory's files by kind. If `each` is set, also lists every file.
 fn files(dir: &Path, each: bool) -> Result<Value> {
     let env = Env::os(1);
     let mut kinds: Vec<(&str, u64, u64)> = Vec::new();
@@ -99,13 +99,13 @@ fn files(dir: &Path, each: bool) -> Result<Value> {
     Ok(report)
 }
 
-/// What `CURRENT` names.
+/// Returns the manifest name stored in `CURRENT`.
 fn current(env: &Env, dir: &Path) -> Result<String> {
-    const LONGEST: usize = 4096;
+    const MAX_CURRENT_BYTES: usize = 4096;
     let file = env
         .fs
         .open(&dir.join(names::CURRENT), firn_io::fs::OpenMode::Read)?;
-    let mut bytes = vec![0; LONGEST];
+    let mut bytes = vec![0; MAX_CURRENT_BYTES];
     let read = file.read_at(&mut bytes, 0)?;
     Ok(escape(bytes[..read].trim_ascii()))
 }
@@ -179,7 +179,7 @@ fn print(report: &Value, out: &mut dyn Write) -> Result<()> {
     Ok(())
 }
 
-/// A list of objects of the same kind, as columns.
+/// Prints a list of objects with the same fields as a table.
 fn rows_table(rows: &[Value], out: &mut dyn Write) -> Result<()> {
     let mut head: Vec<&str> = rows[0]
         .as_object()
@@ -187,7 +187,7 @@ fn rows_table(rows: &[Value], out: &mut dyn Write) -> Result<()> {
         .flatten()
         .map(|(name, _)| name.as_str())
         .collect();
-    // What a row is about comes first; the sort is stable.
+    // Identifying columns come first. The stable sort keeps the order of the others.
     head.sort_by_key(|column| !["kind", "level", "name"].contains(column));
     let mut table = Table::new(&head);
     for row in rows {

@@ -1,4 +1,4 @@
-//! The verbs, one file each, and what several of them need.
+//! The subcommands, one per file, and their shared helpers.
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -34,7 +34,7 @@ mod watch;
 
 pub(crate) use crate::cmd::doctor::machine;
 
-/// Does what the command line says.
+/// Runs a subcommand.
 pub(crate) fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Serve(args) => serve::run(args),
@@ -67,12 +67,12 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// The bytes of a key on the command line.
+/// Decodes a key argument.
 fn key_bytes(argument: &OsStr, keys: KeyArgs) -> Result<Vec<u8>> {
     keys.key_encoding.decode(argument.as_bytes())
 }
 
-/// The range that the flags name.
+/// Converts the range flags to a [`Range`].
 fn range_of(args: &RangeArgs, keys: KeyArgs) -> Result<Range> {
     let bytes = |argument: &Option<std::ffi::OsString>| {
         argument
@@ -101,22 +101,22 @@ fn range_of(args: &RangeArgs, keys: KeyArgs) -> Result<Range> {
     })
 }
 
-/// Whether a destructive act may go on: `--yes`, or a person who types `yes`. Without a terminal
-/// nobody is asked.
+/// Confirms a destructive operation, with `--yes` or an interactive prompt. Fails if there is neither `--yes` nor a
+/// terminal.
 fn confirm(yes: bool, what: &str) -> Result<()> {
     if yes {
         return Ok(());
     }
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
         let mut err = io::stderr().lock();
-        write!(err, "{what}. Type yes to go on: ")?;
+        write!(err, "{what}. Type yes to continue: ")?;
         err.flush()?;
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;
         if answer.trim() == "yes" {
             return Ok(());
         }
-        return Err(Failure::usage("nothing was done"));
+        return Err(Failure::usage("cancelled; nothing was done"));
     }
-    Err(Failure::usage(format!("{what}: say --yes to do it")))
+    Err(Failure::usage(format!("{what}: pass --yes to confirm")))
 }

@@ -1,4 +1,4 @@
-//! `firn ns`: namespaces.
+//! `firn ns`: lists, creates and drops namespaces.
 
 use std::io::Write;
 
@@ -18,7 +18,7 @@ pub(crate) fn run(args: NsArgs) -> Result<()> {
             if !store.create_namespace(&name)? {
                 return Err(Failure::new(
                     Exit::NotFound,
-                    format!("namespace {name:?} exists already"),
+                    format!("namespace {name:?} already exists"),
                 ));
             }
             store.close()
@@ -35,7 +35,7 @@ pub(crate) fn run(args: NsArgs) -> Result<()> {
     }
 }
 
-/// These verbs name their namespace themselves: the one of `--ns` need not exist.
+/// Opens the default namespace. These commands ignore `--ns`, so that namespace need not exist.
 fn open(args: StoreArgs, access: Access) -> Result<Store> {
     Store::open(
         &StoreArgs {
@@ -63,7 +63,7 @@ fn list(format: NsFormat, args: StoreArgs) -> Result<()> {
             writeln!(out, "{}", escape(name.as_bytes()))?;
         }
     } else {
-        let mut table = output::Table::new(&["name", "keys (about)"]);
+        let mut table = output::Table::new(&["name", "keys (estimated)"]);
         for (name, keys) in &names {
             let keys = keys.map_or("-".into(), |keys| keys.to_string());
             table.row([escape(name.as_bytes()), keys]);

@@ -1,4 +1,4 @@
-//! `firn put`: a value under a key, perhaps on a condition, perhaps for a time.
+//! `firn put`: stores a value under a key, with an optional condition and TTL.
 
 use std::io::Write;
 use std::os::unix::ffi::OsStringExt;

@@ -1,4 +1,4 @@
-//! `firn repair`: makes a damaged directory usable again, and says what is gone.
+//! `firn repair`: repairs a damaged data directory and reports any data loss.
 
 use std::io::Write;
 
@@ -20,12 +20,12 @@ pub(crate) fn run(args: &RepairArgs) -> Result<()> {
     }
     if firn_engine::directory::is_node(&*env.fs, &dir)? {
         let what = format!(
-            "{} is that of a node of a cluster, which is not repaired",
+            "cannot repair {}: it belongs to a node of a cluster",
             dir.display()
         );
         return Err(Failure::usage(what).advise(
-            "tables that are damaged are mended by the others while it runs; if it does not start, empty the \
-             directory and start it with --join: it comes back as a new node (firn verify says what is damaged)",
+            "a running node repairs damaged tables from its peers. If it does not start, empty the directory and \
+             start it with --join to add it as a new node (`firn verify` shows the damage)",
         ));
     }
     if args.dry_run {

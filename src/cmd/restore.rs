@@ -1,4 +1,4 @@
-//! `firn restore`: a store as it was at any moment, in a directory of its own or in one that is in use.
+//! `firn restore`: point-in-time restore into a new data directory or an existing store.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -25,13 +25,13 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let env = Env::os(2);
     let into_store = args.server.is_some() || args.data_dir.is_some();
     if args.target.is_none() && !into_store {
-        // With the place in the variable the one argument is the directory.
+        // If the environment supplies the backup location, a single argument is the target directory.
         let only = args.place.place.take();
         let only = only.filter(|only| !only.contains("://") && args.place.named().is_ok());
         args.target = only.map(PathBuf::from);
         if args.target.is_none() {
             return Err(Failure::usage(
-                "restore to where? Name the place of the backups and a new directory, or --server ADDR",
+                "a restore target is required: pass the backup location and either a new directory or --server ADDR",
             ));
         }
         for (flag, is_given) in [
@@ -41,13 +41,13 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         ] {
             if is_given {
                 let detail =
-                    format!("{flag} is for a store that is in use: name it with --server ADDR");
+                    format!("{flag} requires an existing store as the target: pass --server ADDR");
                 return Err(Failure::usage(detail));
             }
         }
     }
     let now_ms = env.clock.unix_ms();
-    let at_ms = args.at.as_deref().map(|at| moment(at, now_ms));
+    let at_ms = args.at.as_deref().map(|at| parse_time(at, now_ms));
     let at_ms = at_ms.transpose().map_err(Failure::usage)?;
     let vault = args.place.open(&env, false)?;
     if let Some(target) = &args.target {
@@ -57,7 +57,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         writeln!(out, "{}: as of {}", target.display(), done.describe())?;
         return Ok(out.flush()?);
     }
-    // Entries of all types go the way of an export.
+    // Restore to a temporary directory, then export and import, which handles all data types.
     let scratch = host::TempDir::new("firn-restore")?;
     let (dir, dump) = (scratch.path().join("store"), scratch.path().join("dump"));
     let done = make(&env, &vault, &args, at_ms, &dir)?;
@@ -103,11 +103,14 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             tls: args.tls,
         },
     })?;
-    output::note(format_args!("they are as of {}", done.describe()));
+    output::note(format_args!(
+        "restored the entries as of {}",
+        done.describe()
+    ));
     Ok(())
 }
 
-/// Makes the store in a new directory.
+/// Restores the backup into the new directory `target`.
 fn make(
     env: &Env,
     vault: &Vault,
@@ -139,18 +142,18 @@ fn make(
     let done = done?;
     for what in &done.skipped {
         output::note(format_args!(
-            "a newer backup of the files is damaged, an older one and more log were taken: {what}"
+            "a newer backup is damaged, so an older backup and more of the log were used: {what}"
         ));
     }
     if had_users && !args.with_users && args.target.is_some() {
         output::note(format_args!(
-            "users and roles were left out: whoever reaches the new server may do everything, unless you make new ones \
-             or restore with --with-users"
+            "users and roles were not restored: any client of the new server has full access, unless you create \
+             users or restore with --with-users"
         ));
     }
     if let Some(at_ms) = at_ms.filter(|at_ms| !done.is_reached && done.time_ms + 60_000 < *at_ms) {
         output::note(format_args!(
-            "the last write that the backups have before {} is of {}",
+            "the last write in the backups before {} is from {}",
             utc(at_ms),
             utc(done.time_ms)
         ));
@@ -158,14 +161,14 @@ fn make(
     Ok(done)
 }
 
-/// A moment as people write it, in Unix milliseconds.
-fn moment(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
+/// Parses the argument of `--at` into Unix milliseconds.
+fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
     let text = text.trim();
     let ms = |at: i64| u64::try_from(at).map_err(|_| format!("{text} is before 1970"));
     if let Ok(at) = DateTime::parse_from_rfc3339(text) {
         return ms(at.timestamp_millis());
     }
-    // As `firn backup list` prints it.
+    // Accept the `UTC` suffix that `firn backup list` prints.
     let (bare, is_utc) = match text
         .strip_suffix("UTC")
         .or_else(|| text.strip_suffix(['Z', 'z']))
@@ -203,10 +206,12 @@ fn moment(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
     if let Some(at) = at {
         return match is_utc {
             true => ms(at.and_utc().timestamp_millis()),
-            // Where the clock was put back an hour has two meanings: the first one.
+            // A local time is ambiguous when daylight saving time ends. Use the earlier one.
             false => match Local.from_local_datetime(&at).earliest() {
                 Some(at) => ms(at.timestamp_millis()),
-                None => Err(format!("{text}: the clock was put forward over this time")),
+                None => Err(format!(
+                    "{text} does not exist in the local time zone: the clock was put forward"
+                )),
             },
         };
     }
@@ -216,8 +221,8 @@ fn moment(text: &str, now_ms: u64) -> std::result::Result<u64, String> {
             Ok(now_ms.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)))
         }
         _ => Err(format!(
-            "{text:?} is no moment: write 2026-12-20 14:05, 14:05 for today, or 10m for ten minutes ago; with Z behind \
-             it in UTC"
+            "invalid time {text:?}: use 2026-12-20 14:05, 14:05 for today, or 10m for ten minutes ago; append Z \
+             for UTC"
         )),
     }
 }
@@ -240,9 +245,9 @@ mod tests {
             ("10m", 600),
             ("1.5h ago", 5_400),
         ] {
-            assert_eq!(moment(text, now), Ok(now - ago_s * 1_000), "{text}");
+            assert_eq!(parse_time(text, now), Ok(now - ago_s * 1_000), "{text}");
         }
-        let local = moment("2026-12-20 14:05", now).unwrap();
+        let local = parse_time("2026-12-20 14:05", now).unwrap();
         assert!(local.abs_diff(now) < 15 * 3_600_000);
         for text in [
             "yesterday",
@@ -253,7 +258,9 @@ mod tests {
             "14:05 o'clock",
         ] {
             assert!(
-                moment(text, now).unwrap_err().contains("14:05 for today"),
+                parse_time(text, now)
+                    .unwrap_err()
+                    .contains("14:05 for today"),
                 "{text}"
             );
         }

@@ -1,4 +1,4 @@
-//! `firn scan`: the entries of a range in order, in any format.
+//! `firn scan`: prints the entries of a range in key order.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -73,15 +73,15 @@ fn print(
             Ok(true)
         }),
         Format::Table => {
-            // A table is for a person: long values are cut.
-            const WIDEST: usize = 60;
+            // Truncate long values to keep the table readable.
+            const MAX_VALUE_CHARS: usize = 60;
             let mut table = output::Table::new(&["key", "value", "version", "expires_at_ms"]);
             store.scan(range, &mut |seen| {
                 let mut shown = match seen.kind {
                     Some(kind) => format!("({kind})"),
                     None => escape(seen.value),
                 };
-                if let Some((at, _)) = shown.char_indices().nth(WIDEST) {
+                if let Some((at, _)) = shown.char_indices().nth(MAX_VALUE_CHARS) {
                     shown.truncate(at);
                     shown.push_str("...");
                 }

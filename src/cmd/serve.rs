@@ -1,10 +1,10 @@
-//! `firn serve`: settings to configuration, then the server's own main.
+//! `firn serve`: loads the configuration and runs the server.
 
 use crate::exit::Result;
 use crate::flags::{ServeArgs, SettingArgs};
 use crate::host;
 
-/// The variable that names the configuration file.
+/// Environment variable with the path of the configuration file.
 const CONFIG: &str = "FIRN_CONFIG";
 
 pub(crate) fn run(args: ServeArgs) -> Result<()> {
@@ -12,7 +12,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     Ok(firn_server::serve::main(config)?)
 }
 
-/// File < environment < flags.
+/// Loads and validates the configuration. Flags override the environment, which overrides the file.
 pub(crate) fn load(settings: &SettingArgs) -> Result<firn_server::config::Config> {
     let file = settings.config.clone().or_else(|| host::path_in(CONFIG));
     let environment = host::environment();

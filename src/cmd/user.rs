@@ -1,4 +1,4 @@
-//! `firn user` and `firn role`: who may ask a server, and what they may do.
+//! `firn user` and `firn role`: manage users, roles and permissions.
 
 use std::io::Write;
 use std::path::Path;
@@ -12,29 +12,29 @@ use crate::flags::{AccessArgs, RoleAction, RoleArgs, UserAction, UserArgs};
 use crate::output::{self, ReportFormat, note};
 use crate::store;
 
-/// Longest password.
-const PASSWORD_BYTES: usize = 4 << 10;
+/// Maximum size of a password file.
+const MAX_PASSWORD_BYTES: usize = 4 << 10;
 
 fn connect(args: &AccessArgs) -> Result<Client> {
     args.tls.connect(&store::server(args.server.as_ref()))
 }
 
-/// The password in a file, without the end of its line.
+/// Reads a password from a file and strips the line ending.
 fn password(file: &Path) -> Result<String> {
-    let bytes = crate::host::read_input(file, PASSWORD_BYTES)?;
+    let bytes = crate::host::read_input(file, MAX_PASSWORD_BYTES)?;
     let text = firn_api::text::decode_saved(&bytes).map_err(Failure::usage)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(Failure::usage(format!(
-            "{}: there is no password in it",
+            "{}: the file contains no password",
             file.display()
         )));
     }
     Ok(password.to_owned())
 }
 
-/// What was named, if something was.
-fn some(list: Vec<String>) -> Option<Vec<String>> {
+/// Returns `None` for an empty list, which leaves the attribute unchanged.
+fn non_empty(list: Vec<String>) -> Option<Vec<String>> {
     (!list.is_empty()).then_some(list)
 }
 
@@ -52,18 +52,18 @@ pub(crate) fn run(args: UserArgs) -> Result<()> {
         } => {
             let grant = match &grant[..] {
                 [one] if one == "none" => Some(Vec::new()),
-                _ => some(grant),
+                _ => non_empty(grant),
             };
             let change = UserBody {
                 enabled,
                 password: new_password_file.as_deref().map(password).transpose()?,
                 grants: grant,
-                roles: some(role),
-                channels: some(channel),
+                roles: non_empty(role),
+                channels: non_empty(channel),
                 ..UserBody::default()
             };
             connect(&access)?.set_user(&name, &change)?;
-            note(format_args!("user {name} is as you said"));
+            note(format_args!("saved user {name}"));
             Ok(())
         }
         UserAction::Token {
@@ -92,7 +92,7 @@ pub(crate) fn run(args: UserArgs) -> Result<()> {
         }
         UserAction::Delete { name, access } => {
             connect(&access)?.delete_user(&name)?;
-            note(format_args!("there is no user {name} now"));
+            note(format_args!("deleted user {name}"));
             Ok(())
         }
         UserAction::Hash { file } => {
@@ -109,9 +109,9 @@ fn list(client: &Client, format: ReportFormat) -> Result<()> {
     if format == ReportFormat::Json {
         return output::print_json(&json!(users));
     }
-    let mut table = output::Table::new(&["name", "may log in", "roles", "permissions", "tokens"]);
+    let mut table = output::Table::new(&["name", "enabled", "roles", "permissions", "tokens"]);
     for user in &users {
-        // What ACL SETUSER was told is shown as it was told.
+        // Rules from `ACL SETUSER` are shown in their original syntax.
         let permissions = [&user.grants[..], &user.keys, &user.commands].concat();
         table.row([
             user.name.clone(),
@@ -143,12 +143,12 @@ pub(crate) fn roles(args: RoleArgs) -> Result<()> {
             access,
         } => {
             connect(&access)?.set_role(&name, &grant)?;
-            note(format_args!("role {name} is as you said"));
+            note(format_args!("saved role {name}"));
             Ok(())
         }
         RoleAction::Delete { name, access } => {
             connect(&access)?.delete_role(&name)?;
-            note(format_args!("there is no role {name} now"));
+            note(format_args!("deleted role {name}"));
             Ok(())
         }
     }

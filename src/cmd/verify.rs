@@ -1,4 +1,4 @@
-//! `firn verify`: every checksum and invariant of files or of a running server.
+//! `firn verify`: checks every checksum and invariant of a data directory or a running server.
 
 use std::io::Write;
 use std::path::Path;
@@ -44,22 +44,22 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<()> {
     }
 }
 
-/// Verifies a directory with a progress line: that of a database, or of a node with its replicated log.
+/// Verifies a data directory, including the Raft log of a cluster node, and shows progress.
 pub(crate) fn verify_files(dir: &Path) -> Result<VerifyReport> {
     let (env, dir) = (firn_io::Env::os(1), host::absolute(dir));
     let mut progress = Progress::new("verify", Some(0));
-    let mut tell = |now: &VerifyProgress| progress.set(0, now.bytes_done, now.bytes_total);
-    let of_node = firn_replica::check::verify_dir(&env, &dir, &mut tell);
+    let mut on_progress = |now: &VerifyProgress| progress.set(0, now.bytes_done, now.bytes_total);
+    let of_node = firn_replica::check::verify_dir(&env, &dir, &mut on_progress);
     let of_node = of_node.map_err(firn_server::serve::ServeError::from)?;
     let report = match of_node {
         Some(report) => report,
-        None => verify_dir(&env, &store::existing_dir(&dir)?, &mut tell)?,
+        None => verify_dir(&env, &store::existing_dir(&dir)?, &mut on_progress)?,
     };
     progress.finish();
     Ok(report)
 }
 
-/// Prints what was found.
+/// Prints a verification report.
 pub(crate) fn print(report: &VerifyReport, format: ReportFormat) -> Result<()> {
     if format == ReportFormat::Json {
         return output::print_json(&json!({
@@ -93,7 +93,7 @@ pub(crate) fn print(report: &VerifyReport, format: ReportFormat) -> Result<()> {
     Ok(())
 }
 
-/// One line a problem.
+/// Prints one line per problem.
 pub(crate) fn print_problems(problems: &[Problem], out: &mut dyn Write) -> Result<()> {
     for problem in problems {
         writeln!(out, "  {problem}")?;
@@ -101,7 +101,7 @@ pub(crate) fn print_problems(problems: &[Problem], out: &mut dyn Write) -> Resul
     Ok(())
 }
 
-/// What is no problem and yet worth a look.
+/// Prints findings that are not errors but deserve attention.
 pub(crate) fn print_notes(notes: &[Problem], out: &mut dyn Write) -> Result<()> {
     if notes.is_empty() {
         return Ok(());

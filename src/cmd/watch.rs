@@ -1,4 +1,4 @@
-//! `firn watch`: changes as they are committed, and where to go on.
+//! `firn watch`: prints changes as they are committed, and the version to resume from.
 
 use std::io::Write;
 
@@ -34,16 +34,16 @@ pub(crate) fn run(args: &WatchArgs) -> Result<()> {
         .build()?;
     let client = client.namespace(&args.ns);
     let mut watch = client.watch(options);
-    // Nobody knows how much of the output was read if it cannot be written any more.
+    // After an output error, print no resume version: it is unknown how much the reader received.
     let stopped = runtime.block_on(print(&mut watch, args))?;
-    // The same version would be refused again.
+    // Print no resume version for these errors, because the server would reject it again.
     let stopped = match stopped {
         Some(error) if error.code() == Some(Code::InvalidArgument) => return Err(error.into()),
         Some(error) if error.code() == Some(Code::VersionTooOld) => return Err(too_old(error)),
         other => other,
     };
     if let Some(next) = watch.next_version() {
-        output::note(format_args!("go on with --from {next}"));
+        output::note(format_args!("resume with --from {next}"));
     }
     stopped.map_or(Ok(()), |error| Err(error.into()))
 }
@@ -51,7 +51,8 @@ pub(crate) fn run(args: &WatchArgs) -> Result<()> {
 fn too_old(error: firn_client::Error) -> Failure {
     let oldest = error.problem().and_then(|problem| problem.oldest_version);
     let advice = oldest.map(|oldest| {
-        format!("`firn scan` and `firn export` read what there is; --from {oldest} prints the changes that are left")
+        format!("read the current data with `firn scan` or `firn export`; --from {oldest} prints the retained \
+            changes")
     });
     let failure = Failure::from(error);
     match advice {
@@ -60,9 +61,10 @@ fn too_old(error: firn_client::Error) -> Failure {
     }
 }
 
-/// Prints changes until there are enough, a signal comes or the watch fails, which is the error that it returns.
+/// Prints changes until `--limit` is reached, a signal arrives or the watch fails. A watch failure is returned as
+/// `Ok(Some(_))`, and an output error as `Err`.
 async fn print(watch: &mut Watch, args: &WatchArgs) -> Result<Option<firn_client::Error>> {
-    // Locked for each change only: the lock cannot be held while waiting.
+    // Stdout is locked separately for each change, because the lock cannot be held across an await.
     let interrupted = firn_server::serve::termination();
     tokio::pin!(interrupted);
     let mut left = args.limit.unwrap_or(u64::MAX);
@@ -103,7 +105,7 @@ fn text(event: &WatchEvent, keys_only: bool) -> String {
             let (start, end) = (escape(start), escape(end));
             format!("{version}\tdelete_range\t{namespace}\t{start}\t{end}")
         }
-        // What a newer server may add is shown as well as it can be.
+        // Unknown change types from a newer server also end up here.
         _ => format!("{version}\tdrop_namespace\t{namespace}"),
     }
 }

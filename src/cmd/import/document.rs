@@ -1,15 +1,15 @@
-//! One JSON document: an object of keys and values, or a list of entries, as several programs write them.
+//! Imports a JSON document: an object of keys and values, or an array of entries in one of several formats.
 //!
-//! | Document | An entry is |
+//! | Document | Entries |
 //! |---|---|
-//! | `{"a":"1","b":{"c":2}}` | each member; what is no string is stored as JSON |
-//! | `[{"key":"a","value":"1"}]` | each element, as in lines of JSON |
-//! | `[{"id":7,"name":"Ada"}]` with `--key id` | each element: a member is the key, the element the value |
-//! | `[{"key":"a","flags":0,"value":"MQ=="}]` | what `consul kv export` prints |
-//! | `{"header":{..},"kvs":[..]}` | what `etcdctl get -w json` prints |
-//! | `{"entries":[..],"count":..}` | a page of a range of FirnDB |
+//! | `{"a":"1","b":{"c":2}}` | one per field; non-string values are stored as JSON |
+//! | `[{"key":"a","value":"1"}]` | one per element, as in NDJSON |
+//! | `[{"id":7,"name":"Ada"}]` with `--key id` | one per element: the field is the key, the element is the value |
+//! | `[{"key":"a","flags":0,"value":"MQ=="}]` | output of `consul kv export` |
+//! | `{"header":{..},"kvs":[..]}` | output of `etcdctl get -w json` |
+//! | `{"entries":[..],"count":..}` | one page of a FirnDB range response |
 //!
-//! It is read piece by piece: memory holds one entry.
+//! The document is streamed, so memory use does not depend on its size.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -27,13 +27,13 @@ use crate::input::Input;
 use crate::output::note;
 use crate::text::json_error;
 
-/// Longest name or value.
+/// Maximum size of a field name or value.
 const MAX_BYTES: usize = super::MAX_LINE_BYTES;
 
-/// An object of as many bytes may be one of several, an object a line.
+/// Objects up to this size are buffered, in case they turn out to be the first line of an NDJSON file.
 const LINE_BYTES: u64 = 1 << 20;
 
-/// The list that an object is about, if it begins as those of etcd and of FirnDB do.
+/// Returns the quoted name of the entry array if the document starts like an etcd or FirnDB response.
 fn list_of(head: &[u8]) -> Option<&'static [u8]> {
     let head = head.iter().filter(|byte| !byte.is_ascii_whitespace());
     let head: Vec<u8> = head.take(64).copied().collect();
@@ -46,7 +46,7 @@ fn list_of(head: &[u8]) -> Option<&'static [u8]> {
     }
 }
 
-/// Reads a document, of whose elements the member `key` is the key if it is given.
+/// Reads a document. If `key` is given, it names the field of each element to use as the key.
 pub(super) fn read(
     mut input: Input,
     key: Option<&str>,
@@ -71,18 +71,19 @@ pub(super) fn read(
             })?;
             if !is_whole {
                 note(format_args!(
-                    "the document says that there is more: it is one page of several, and has no other entries"
+                    "the document is only one page of several: the other pages are not imported"
                 ));
             }
         }
         (b'{', None) if key.is_some() => {
             return Err(Failure::usage(
-                "--key is for a list of objects, and this is one object: if there is one a line, say --format \
-                 ndjson",
+                "--key requires an array of objects, but the input is one object: for one object per line, pass \
+                 --format ndjson",
             ));
         }
         (b'{', None) => {
-            // What is on a line of its own would be stored as names and values, so it waits for what follows it.
+            // Hold the entries back until the object ends. If another object follows, the input is NDJSON, and its
+            // fields must not be stored as keys.
             let (mut held, mut bytes) = (Vec::new(), 0);
             text.each(b'}', &mut |name, value| {
                 let read = (name.len() + value.len()) as u64;
@@ -95,23 +96,21 @@ pub(super) fn read(
                 }
             })?;
             if bytes <= LINE_BYTES && text.first()? == Some(b'{') {
-                return Err(text.wrong("another object begins: say --format ndjson"));
+                return Err(text.wrong("found a second object: pass --format ndjson"));
             }
             held.into_iter().try_for_each(&mut give)?;
         }
         _ => {
-            return Err(
-                text.wrong("an object of keys and values, or a list of entries, is expected")
-            );
+            return Err(text.wrong("expected an object of keys and values, or an array of entries"));
         }
     }
     match text.first()? {
         None => Ok(()),
-        Some(_) => Err(text.wrong("something follows the document")),
+        Some(_) => Err(text.wrong("unexpected data after the document")),
     }
 }
 
-/// A document on its way, of which only one value is held.
+/// A streaming JSON tokenizer that holds one value at a time.
 struct Text {
     input: Input,
     line: u64,
@@ -123,7 +122,7 @@ impl Text {
         Failure::usage(format!("the JSON document, line {line}: {what}"))
     }
 
-    /// The first byte that is no blank, which stays; `None` at the end.
+    /// Skips whitespace and returns the next byte without consuming it. Returns `None` at the end of the input.
     fn first(&mut self) -> Result<Option<u8>> {
         loop {
             let first = self.input.fill_buf()?.first().copied();
@@ -138,17 +137,18 @@ impl Text {
     }
 
     fn peek(&mut self) -> Result<u8> {
-        self.first()?.ok_or_else(|| self.wrong("it ends too early"))
+        self.first()?
+            .ok_or_else(|| self.wrong("unexpected end of input"))
     }
 
-    /// The next byte that is no blank.
+    /// Consumes and returns the next non-whitespace byte.
     fn next(&mut self) -> Result<u8> {
         let byte = self.peek()?;
         self.input.consume(1);
         Ok(byte)
     }
 
-    /// Calls `take` with every value up to `end`, and with its name in an object.
+    /// Calls `take` with each name and value up to the closing byte `end`. Names are empty in an array.
     fn each(
         &mut self,
         end: u8,
@@ -171,8 +171,8 @@ impl Text {
         }
     }
 
-    /// Calls `take` with every element of the member `list` of an object that has one. Returns `false` if the object
-    /// says that there are others elsewhere.
+    /// Calls `take` with each element of the object's array field `list`. Returns `false` if the object indicates
+    /// further pages.
     fn each_of(
         &mut self,
         list: &[u8],
@@ -191,7 +191,7 @@ impl Text {
             } else if self.next()? == b'[' {
                 self.each(b']', &mut |_, element| take(element))?;
             } else {
-                return Err(self.wrong("a list is expected"));
+                return Err(self.wrong("expected an array"));
             }
             if self.is_over(b'}')? {
                 return Ok(is_whole);
@@ -199,32 +199,32 @@ impl Text {
         }
     }
 
-    /// The name of a member.
+    /// Reads a field name and the colon after it.
     fn name(&mut self) -> Result<Vec<u8>> {
         let name = self.value()?;
         match self.next()? {
             b':' => Ok(name),
-            _ => Err(self.wrong("a name without a value")),
+            _ => Err(self.wrong("expected a colon after the field name")),
         }
     }
 
-    /// Whether a list or an object ends here, or goes on.
+    /// Consumes a comma or the closing byte `end`. Returns `true` for `end`.
     fn is_over(&mut self, end: u8) -> Result<bool> {
         match self.next()? {
             b',' => Ok(false),
             byte if byte == end => Ok(true),
-            _ => Err(self.wrong("a comma or the end is expected")),
+            _ => Err(self.wrong("expected a comma or a closing bracket")),
         }
     }
 
-    /// The text of one value. Whether it is well-formed shows when it is read.
+    /// Returns the source text of the next value, without validating it.
     fn value(&mut self) -> Result<Vec<u8>> {
         self.peek()?;
         let mut value = Vec::new();
         let (mut depth, mut quoted, mut escaped) = (0_u64, false, false);
         loop {
             if self.input.fill_buf()?.is_empty() {
-                return Err(self.wrong("it ends too early"));
+                return Err(self.wrong("unexpected end of input"));
             }
             let bytes = self.input.buffer();
             let mut end = None;
@@ -261,7 +261,7 @@ impl Text {
     }
 }
 
-/// What an element of a list says.
+/// Converts an array element to an entry.
 fn entry(
     element: &[u8],
     key: Option<&str>,
@@ -279,7 +279,7 @@ fn entry(
     lines.entry(element)
 }
 
-/// What is stored of a JSON value: the text of a string, and of anything else the JSON.
+/// Returns the bytes to store for a JSON value: the decoded text of a string, or else the JSON source.
 fn stored(value: &[u8]) -> std::result::Result<Vec<u8>, String> {
     if value.starts_with(b"\"") {
         let text = serde_json::from_slice::<String>(value);
@@ -289,7 +289,7 @@ fn stored(value: &[u8]) -> std::result::Result<Vec<u8>, String> {
     read.map(|_| value.to_vec()).map_err(|e| json_error(&e))
 }
 
-/// The object as the value of the key that is one of its members.
+/// Builds an entry whose key is the object's field `name` and whose value is the whole object.
 pub(super) fn keyed(text: &[u8], name: &str) -> std::result::Result<Entry, String> {
     let text = text.trim_ascii();
     let mut members = BTreeMap::new();
@@ -301,22 +301,20 @@ pub(super) fn keyed(text: &[u8], name: &str) -> std::result::Result<Entry, Strin
     read.and_then(|()| json.end()).map_err(|e| e.to_string())?;
     let key = members.get(name).ok_or_else(|| {
         let known: Vec<_> = members.keys().map(String::as_str).collect();
-        format!("there is no member {name:?} among {}", known.join(", "))
+        format!("no field {name:?} among {}", known.join(", "))
     })?;
     if [&b"null"[..], b"\"\""].contains(key) {
-        return Err(format!(
-            "the member {name:?} is the key, and there is nothing in it"
-        ));
+        return Err(format!("the key field {name:?} is empty"));
     }
     Ok(Entry::of(stored(key)?, text.to_vec(), text.len() as u64))
 }
 
-/// A pair as Consul and etcd write it.
+/// A key/value pair in a Consul or etcd export.
 #[derive(Deserialize)]
 struct Pair {
     key: String,
     value: Option<String>,
-    /// Consul has it, and keys as they are.
+    /// Present only in Consul exports, whose keys are not base64-encoded.
     flags: Option<IgnoredAny>,
 }
 

@@ -1,4 +1,4 @@
-//! An entry as a JSON object: what exports, pages, changefeeds and `firn batch` say of one.
+//! Parses an entry from a JSON object, as found in exports, range responses, changefeeds and `firn batch` input.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::output::note;
 use crate::store::Expiry;
 use crate::text::{count, escape, json_error};
 
-/// The members that mean something.
+/// The recognized fields of an entry.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Line {
@@ -55,23 +55,23 @@ const KNOWN: [&str; 15] = [
     "more",
 ];
 
-/// Reads entries, and remembers which members meant nothing.
+/// Parses entries and counts their unknown fields.
 #[derive(Debug)]
 pub(super) struct Lines<'a> {
-    /// Where the entries go.
+    /// The import's target namespace.
     namespace: &'a str,
-    left_out: BTreeMap<String, u64>,
+    unknown_fields: BTreeMap<String, u64>,
 }
 
 impl<'a> Lines<'a> {
     pub(super) fn of(namespace: &'a str) -> Self {
         Self {
             namespace,
-            left_out: BTreeMap::new(),
+            unknown_fields: BTreeMap::new(),
         }
     }
 
-    /// The entry that an object says; else what is wrong with it.
+    /// Parses a JSON object into an entry, or returns an error message.
     pub(super) fn entry(&mut self, object: &[u8]) -> Result<Entry, String> {
         let line = match serde_json::from_slice::<Object<Line>>(object) {
             Ok(line) => line.0,
@@ -84,21 +84,21 @@ impl<'a> Lines<'a> {
         if let Some(ns) = line.ns.filter(|ns| ns != self.namespace) {
             let into = self.namespace;
             return Err(format!(
-                "it is of the namespace {ns:?}, and the import goes into {into:?}: import each by itself, \
-                 with --ns"
+                "the entry belongs to namespace {ns:?}, but the import target is {into:?}: import each namespace \
+                 separately with --ns"
             ));
         }
         if line.if_absent || line.if_exists || line.if_version.is_some() {
-            return Err("an import knows no conditions: `firn batch` does".into());
+            return Err("import does not support conditions: use `firn batch`".into());
         }
         let key = bytes_member("key", line.key.as_deref(), line.key_b64.as_deref())?;
         let value = bytes_member("value", line.value.as_deref(), line.value_b64.as_deref())?;
         let key = key.ok_or(
-            "key is missing: say which member is the key, as --key id, or --format json for an object of keys \
-             and values",
+            "key is missing: select the key field, as in --key id, or pass --format json for an object of keys and \
+             values",
         )?;
         let expiry = match (line.ttl, line.expires_at_ms) {
-            (Some(_), Some(_)) => return Err("ttl and expires_at_ms exclude each other".into()),
+            (Some(_), Some(_)) => return Err("ttl and expires_at_ms are mutually exclusive".into()),
             (Some(ttl), None) => Some(Expiry::after(&ttl)?),
             (None, at) => at.map(Expiry::AtMs),
         };
@@ -107,7 +107,7 @@ impl<'a> Lines<'a> {
             Some("delete") => (Vec::new(), true),
             Some(op) => {
                 return Err(format!(
-                    "op {op:?}: an import takes put and delete, `firn batch` takes others"
+                    "op {op:?}: import supports only put and delete; use `firn batch` for other operations"
                 ));
             }
         };
@@ -123,32 +123,34 @@ impl<'a> Lines<'a> {
 
     fn without_unknown(&mut self, mut members: Map<String, Value>) -> Result<Line, String> {
         if members.contains_key("expires_at") {
-            return Err("expires_at: write expires_at_ms, in Unix milliseconds".into());
+            return Err(
+                "expires_at is not supported: use expires_at_ms, in Unix milliseconds".into(),
+            );
         }
         members.retain(|name, _| {
             let is_known = KNOWN.contains(&name.as_str());
-            if !is_known && (self.left_out.len() < 8 || self.left_out.contains_key(name)) {
-                *self.left_out.entry(name.clone()).or_default() += 1;
+            if !is_known
+                && (self.unknown_fields.len() < 8 || self.unknown_fields.contains_key(name))
+            {
+                *self.unknown_fields.entry(name.clone()).or_default() += 1;
             }
             is_known
         });
         serde_json::from_value(Value::Object(members)).map_err(|e| e.to_string())
     }
 
-    /// Tells of the members that meant nothing.
+    /// Reports the unknown fields that were ignored.
     pub(super) fn note(&self) {
-        if self.left_out.is_empty() {
+        if self.unknown_fields.is_empty() {
             return;
         }
-        let names = self.left_out.iter();
+        let names = self.unknown_fields.iter();
         let names = names.map(|(name, times)| {
             let (name, times) = (escape(name.as_bytes()), count(*times));
             format!("{name} ({times} times)")
         });
         let names = names.collect::<Vec<_>>().join(", ");
-        note(format_args!(
-            "members that an entry does not have were left out: {names}"
-        ));
+        note(format_args!("ignored unknown fields: {names}"));
     }
 }
 
@@ -206,7 +208,7 @@ mod tests {
             assert_eq!(entry.value, b"1");
             assert!(entry.expiry.is_some());
         }
-        let left = lines.left_out.into_iter().collect::<Vec<_>>();
+        let left = lines.unknown_fields.into_iter().collect::<Vec<_>>();
         assert_eq!(left, [("city".into(), 2), ("end".into(), 2)]);
     }
 }

@@ -1,4 +1,4 @@
-//! What a file is, by its first bytes: one whose kind nobody named, or that is not what was asked for.
+//! Detects a file's format from its first bytes, when `--format` is missing or does not match the file.
 
 use std::path::Path;
 
@@ -10,23 +10,23 @@ use crate::exit::{Failure, Result};
 use crate::flags::Source;
 use crate::input;
 
-/// How files that can be read begin, and what they are.
-const KINDS: [(&[u8], Source, &str); 4] = [
-    (b"FIRNDMP", Source::Dump, "this is a dump of FirnDB"),
-    (b"REDIS", Source::Rdb, "this is a file of Redis (RDB)"),
+/// Supported formats: magic bytes, format and description.
+const SUPPORTED: [(&[u8], Source, &str); 4] = [
+    (b"FIRNDMP", Source::Dump, "this is a FirnDB dump"),
+    (b"REDIS", Source::Rdb, "this is a Redis RDB file"),
     (b"Package: ", Source::Deb822, "this is a list of packages"),
     (
         b"VERSION=",
         Source::MdbDump,
-        "this is what mdb_dump or db_dump prints",
+        "this is the output of mdb_dump or db_dump",
     ),
 ];
 
-/// How others begin, what they are, and what to do.
-const OTHERS: [(&[u8], &str, &str); 10] = [
+/// Unsupported formats: magic bytes, description and advice.
+const UNSUPPORTED: [(&[u8], &str, &str); 10] = [
     (
         b"*2\r\n$6\r\nSELECT\r\n",
-        "an append-only file of Redis",
+        "a Redis append-only file",
         super::rdb::SAVE,
     ),
     (
@@ -41,35 +41,39 @@ const OTHERS: [(&[u8], &str, &str); 10] = [
     ),
     (
         b"BZh",
-        "packed by bzip2",
-        "unpack it: `bzip2 -dc FILE | firn import ...`",
+        "compressed with bzip2",
+        "decompress it: `bzip2 -dc FILE | firn import ...`",
     ),
     (
         b"\xfd7zXZ\0",
-        "packed by xz",
-        "unpack it: `xz -dc FILE | firn import ...`",
+        "compressed with xz",
+        "decompress it: `xz -dc FILE | firn import ...`",
     ),
     (b"7z\xbc\xaf", "a 7-Zip archive", "unpack it"),
     (
         b"PAR1",
         "a Parquet file",
-        "write it as CSV, with DuckDB for example",
+        "convert it to CSV, for example with DuckDB",
     ),
     (
         b"SQLite format 3\0",
-        "a database of SQLite",
+        "an SQLite database",
         "export the table: `sqlite3 -csv -header FILE 'SELECT ...'`",
     ),
-    (b"\x1f\x8b", "packed by gzip twice", "unpack it once"),
+    (
+        b"\x1f\x8b",
+        "compressed with gzip twice",
+        "decompress it once",
+    ),
     (
         b"\x28\xb5\x2f\xfd",
-        "packed by zstd twice",
-        "unpack it once",
+        "compressed with zstd twice",
+        "decompress it once",
     ),
 ];
 
-/// What stands between key and value in lines of several programs, and how to make a tab of it.
-const BETWEEN: [(&str, &str); 5] = [
+/// Common key/value separators, each with a `sed` script that converts it to a tab.
+const SEPARATORS: [(&str, &str); 5] = [
     (" ==> ", "s/ ==> /\\t/"),
     (" = ", "s/ = /\\t/"),
     ("=", "s/=/\\t/"),
@@ -77,119 +81,129 @@ const BETWEEN: [(&str, &str); 5] = [
     ("\t", ""),
 ];
 
-/// What the first bytes of a file say.
-enum Told {
-    /// It can be read as this.
+/// The result of format detection.
+enum Detected {
+    /// A supported format and its description.
     Kind(Source, &'static str),
-    /// What it is, and what to do.
+    /// A description with advice, for input that cannot be imported automatically.
     Other(String),
 }
 
-impl Told {
+impl Detected {
     fn text(self) -> String {
         match self {
-            Self::Kind(kind, what) => format!("{what}: say --format {}", kind.name()),
+            Self::Kind(kind, what) => format!("{what}: pass --format {}", kind.name()),
             Self::Other(text) => text,
         }
     }
 }
 
-/// The kind of a file that nobody has named.
+/// Detects the format of a file when `--format` is not given.
 pub(super) fn kind_of(path: &Path) -> Result<Source> {
     let unknown = |why: &str| Failure::usage(format!("{}: {why}", path.display()));
     if path == Path::new("-") {
-        return Err(Failure::usage("say with --format what comes on stdin"));
+        return Err(Failure::usage(
+            "--format is required when reading from stdin",
+        ));
     }
     if path.is_dir() {
         return Err(unknown(
-            "this is a directory: say --format dir to import its files, or which system's data it is",
+            "this is a directory: pass --format dir to import its files, or the format of the legacy server that \
+             wrote it",
         ));
     }
     if !path.is_file() {
-        // What was looked at would be gone.
+        // Detection would consume the start of a pipe.
         return Err(unknown(
-            "this can be read only once: say with --format what comes",
+            "cannot detect the format of a pipe or a missing file; check the path, or pass --format",
         ));
     }
     let (head, _) = input::look(input::open(path)?)?;
     if head.is_empty() {
         return Err(unknown("the file is empty"));
     }
-    let told = match known(&head) {
-        Some(told) => Some(told),
+    let detected = match known(&head) {
+        Some(detected) => Some(detected),
         None => {
             let (head, _) = input::look(input::open_text(path)?)?;
             at(&head, None)
         }
     };
-    match told {
-        Some(Told::Kind(kind, _)) => Ok(kind),
-        Some(Told::Other(text)) => Err(unknown(&text)),
-        None => Err(unknown(
-            "its first bytes do not say what it is: name the kind with --format",
-        )),
+    match detected {
+        Some(Detected::Kind(kind, _)) => Ok(kind),
+        Some(Detected::Other(text)) => Err(unknown(&text)),
+        None => Err(unknown("cannot detect the file format; pass --format")),
     }
 }
 
-/// The failure of a file that begins with `head`, if there is no entry yet; if it is not what was asked for, it
-/// says what it is.
+/// Replaces `failure` with a format hint if `head` does not look like the format `asked`. `head` is `None` once an
+/// entry has been parsed.
 pub(super) fn instead(head: Option<Vec<u8>>, asked: Source, failure: Failure) -> Failure {
     match head.and_then(|head| at(&head, Some(asked))) {
-        Some(told) => Failure::usage(told.text()),
+        Some(detected) => Failure::usage(detected.text()),
         None => failure,
     }
 }
 
-/// What a file is that says so with its first bytes.
-fn known(head: &[u8]) -> Option<Told> {
-    if let Some((_, kind, what)) = KINDS.iter().find(|(magic, ..)| head.starts_with(magic)) {
-        return Some(Told::Kind(*kind, what));
+/// Detects a format by its magic bytes.
+fn known(head: &[u8]) -> Option<Detected> {
+    if let Some((_, kind, what)) = SUPPORTED.iter().find(|(magic, ..)| head.starts_with(magic)) {
+        return Some(Detected::Kind(*kind, what));
     }
-    if let Some((_, what, next)) = OTHERS.iter().find(|(magic, ..)| head.starts_with(magic)) {
-        return Some(Told::Other(format!("this is {what}: {next}")));
+    if let Some((_, what, next)) = UNSUPPORTED
+        .iter()
+        .find(|(magic, ..)| head.starts_with(magic))
+    {
+        return Some(Detected::Other(format!("this is {what}: {next}")));
     }
     let is_tar = head.get(257..262) == Some(b"ustar");
     let text = "this is a tar archive: unpack it, and import the directory with --format dir";
-    is_tar.then(|| Told::Other(text.into()))
+    is_tar.then(|| Detected::Other(text.into()))
 }
 
-/// What this file is; `None` if its first bytes say nothing, or what was asked for.
-fn at(head: &[u8], asked: Option<Source>) -> Option<Told> {
+/// Detects a format by magic bytes or text heuristics. Returns `None` if the format is unknown or matches `asked`.
+fn at(head: &[u8], asked: Option<Source>) -> Option<Detected> {
     let is_asked = |kind: Source| asked == Some(kind);
-    if let Some(told) = known(head) {
-        let is_new = !matches!(&told, Told::Kind(kind, _) if is_asked(*kind));
-        return is_new.then_some(told);
+    if let Some(detected) = known(head) {
+        let is_new = !matches!(&detected, Detected::Kind(kind, _) if is_asked(*kind));
+        return is_new.then_some(detected);
     }
     let chunk = head.utf8_chunks().next()?;
-    // It may be cut within a character; what is no text before that, nobody can tell.
+    // `head` may end inside a character. Invalid UTF-8 before that means a legacy encoding or binary data.
     if chunk.valid().len() + chunk.invalid().len() < head.len() {
         let is_text = !head.iter().any(|byte| matches!(byte, 0..=8 | 14..=31));
-        let told = "this is text in a code page: save the file as UTF-8";
-        return (asked.is_none() && is_text).then(|| Told::Other(told.into()));
+        let detected = "this text is not UTF-8: save the file as UTF-8";
+        return (asked.is_none() && is_text).then(|| Detected::Other(detected.into()));
     }
     let text = chunk.valid().trim_start();
     let line = text.lines().find(|line| !line.starts_with('#'))?;
     if text.starts_with(['{', '[']) {
-        // As `firn export` and `firn scan` print.
+        // The output of `firn export` and `firn scan` starts like this.
         if asked.is_none()
             && ["{\"key", "{\"end\""]
                 .iter()
                 .any(|own| text.starts_with(own))
         {
-            return Some(Told::Kind(Source::Ndjson, "these are lines of JSON"));
+            return Some(Detected::Kind(
+                Source::Ndjson,
+                "this is NDJSON (one JSON object per line)",
+            ));
         }
         if asked.is_none() && head.len() >= input::HEAD_BYTES && !text.contains('\n') {
-            // Rows may be as long as that, and so may a document.
+            // A first line this long could be either NDJSON or a JSON document.
             return None;
         }
         let is_cut = serde_json::from_str::<Object<IgnoredAny>>(line).is_err();
-        // An object by itself that names no key is one of keys and values.
+        // A single object without a `key` field is a map of keys to values.
         let is_alone = asked.is_none() && text.lines().count() == 1;
         return match is_cut || is_alone {
             _ if is_asked(Source::Json) => None,
-            true => Some(Told::Kind(Source::Json, "this is one JSON document")),
+            true => Some(Detected::Kind(Source::Json, "this is one JSON document")),
             false if is_asked(Source::Ndjson) => None,
-            false => Some(Told::Kind(Source::Ndjson, "these are lines of JSON")),
+            false => Some(Detected::Kind(
+                Source::Ndjson,
+                "this is NDJSON (one JSON object per line)",
+            )),
         };
     }
     let separator = table::separator(line.as_bytes());
@@ -200,24 +214,23 @@ fn at(head: &[u8], asked: Option<Source>) -> Option<Told> {
     let names_key = |name: &str| name.trim_matches('"').eq_ignore_ascii_case("key");
     let has_names = separator == Some(b'\t') && line.split('\t').any(names_key);
     if matches!(separator, Some(b',' | b';')) || asked.is_none() && has_names {
-        return Some(Told::Kind(Source::Csv, "this is CSV"));
+        return Some(Detected::Kind(Source::Csv, "this is CSV"));
     }
-    let (between, script) = BETWEEN
+    let (between, script) = SEPARATORS
         .into_iter()
         .find(|(between, _)| line.contains(between))?;
     if between == "\t" {
-        let told = "these are lines of key, tab, value: say --format lines; or csv, if the first one names the \
-                    columns";
+        let detected = "this is tab-separated text: pass --format lines, or --format csv if the first line is a header";
         let is_either = is_asked(Source::Lines) || is_asked(Source::Csv);
-        return (!is_either).then(|| Told::Other(told.into()));
+        return (!is_either).then(|| Detected::Other(detected.into()));
     }
-    Some(Told::Other(format!(
-        "this is text with {between:?} between key and value: make a tab of it, as `sed '{script}' FILE | firn \
-         import --format lines`"
+    Some(Detected::Other(format!(
+        "this is text with {between:?} between key and value: convert the separator to a tab, as in `sed \
+         '{script}' FILE | firn import --format lines`"
     )))
 }
 
-/// Whether a line is one of a stanza: a name, a colon, a value.
+/// Whether a line looks like a deb822 field: `Name: value`.
 fn is_field(line: &str) -> bool {
     let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     line.split_once(':').is_some_and(|(name, _)| is_name(name))
@@ -230,7 +243,7 @@ mod tests {
     #[test]
     fn a_file_says_what_it_is() {
         let kind = |head: &[u8]| match at(head, None) {
-            Some(Told::Kind(kind, _)) => Some(kind),
+            Some(Detected::Kind(kind, _)) => Some(kind),
             _ => None,
         };
         for (head, is) in [
@@ -247,7 +260,7 @@ mod tests {
             ),
             (&[b"{\"id\":\"", &[b'v'; 5_000][..]].concat(), None),
             (b"key\tvalue\na\t1\n", Some(Source::Csv)),
-            // Rows under names, or lines of keys and values.
+            // Ambiguous: a TSV header or a key/value line.
             (b"a\t1\n", None),
         ] {
             assert_eq!(kind(head), is, "{}", head.escape_ascii());
@@ -270,8 +283,8 @@ mod tests {
             (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "BGSAVE"),
             (b"user/1: Ada\n", "s/: /\\t/"),
         ] {
-            let told = at(head, Some(Source::Deb822)).unwrap().text();
-            assert!(told.contains(part), "{told}");
+            let detected = at(head, Some(Source::Deb822)).unwrap().text();
+            assert!(detected.contains(part), "{detected}");
         }
         for (head, asked) in [
             (&b""[..], Source::Ndjson),

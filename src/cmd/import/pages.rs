@@ -1,5 +1,5 @@
-//! What `mdb_dump` (LMDB) and `db_dump` (Berkeley DB) print: a head, and then a line for each key and one for
-//! its value, each after a blank.
+//! Imports the output of `mdb_dump` (LMDB) and `db_dump` (Berkeley DB): a header, then alternating key and value lines
+//! that each start with a space.
 //!
 //! ```text
 //! VERSION=3
@@ -38,20 +38,20 @@ pub(super) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
                 databases += u32::from(text.starts_with(b"VERSION="));
                 if databases > 1 {
                     return Err(wrong(
-                        "another database begins: dump each by itself, with -s NAME",
+                        "found a second database: dump each one separately with -s NAME",
                     ));
                 }
             }
             _ => {
                 let digits = text
                     .strip_prefix(b" ")
-                    .ok_or_else(|| wrong("no blank before the data"))?;
+                    .ok_or_else(|| wrong("expected a space before the data"))?;
                 let bytes = match is_print {
                     true => printed(digits),
                     false => KeyEncoding::Hex.decode(digits).ok(),
                 };
-                let bytes =
-                    bytes.ok_or_else(|| wrong("this is not in the format that the head names"))?;
+                let bytes = bytes
+                    .ok_or_else(|| wrong("the data does not match the format in the header"))?;
                 match key.take() {
                     None => key = Some(bytes),
                     Some(key) => give(Ok(Entry::of(key, bytes, 2 * line.len() as u64)))?,
@@ -60,13 +60,13 @@ pub(super) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
         }
     }
     if !is_head || databases == 0 {
-        let message = "the dump has no end (DATA=END): it was cut short";
+        let message = "the dump has no DATA=END line: it was cut short";
         return Err(Failure::new(Exit::Corruption, message));
     }
     Ok(())
 }
 
-/// Text in which `\\` is a backslash and `\xx` any other byte.
+/// Decodes the `print` format, in which `\\` is a backslash and `\xx` is a byte in hexadecimal.
 fn printed(text: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter().copied();

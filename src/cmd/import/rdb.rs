@@ -1,5 +1,5 @@
-//! Files of Redis (`dump.rdb`): values of all types with their expiry. Those of modules, and other databases than the
-//! wanted one, are passed over and counted.
+//! Imports Redis RDB files (`dump.rdb`): all data types except module types, with expiry times. Module values and keys
+//! in other databases are skipped and counted.
 //!
 //! ```text
 //! file   := "REDIS" version ( 0xfe database | 0xfd s u32 | 0xfc ms u64 | other | type key value )* 0xff crc64
@@ -19,11 +19,10 @@ use crate::output::note;
 use crate::store::Expiry;
 use crate::text::count;
 
-/// What to do with a file that Redis appends commands to.
-pub(super) const SAVE: &str =
-    "have Redis save all of it (redis-cli BGSAVE), and import dump.rdb instead";
+/// Advice for a Redis append-only file (AOF).
+pub(super) const SAVE: &str = "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
 
-/// Reads the strings of the database with this number.
+/// Reads the keys of database `wanted`: all types except module types, with their expiry times.
 pub(super) fn read(input: Input, wanted: u64, give: &mut Give<'_>) -> Result<()> {
     let mut file = File {
         from: input,
@@ -31,29 +30,29 @@ pub(super) fn read(input: Input, wanted: u64, give: &mut Give<'_>) -> Result<()>
         offset: 0,
         kept: None,
     };
-    let mut left_out = BTreeMap::new();
-    let read = entries(&mut file, wanted, &mut left_out, give);
-    for ((database, kind), number) in left_out {
+    let mut skipped = BTreeMap::new();
+    let read = entries(&mut file, wanted, &mut skipped, give);
+    for ((database, kind), number) in skipped {
         let number = count(number);
         match database == wanted {
             true => note(format_args!(
-                "{number} keys with a {kind} were left out: it means something to its module only"
+                "skipped {number} keys with a {kind}: module types are not supported"
             )),
             false => note(format_args!(
-                "{number} keys of database {database} were left out: import them with --db {database}"
+                "skipped {number} keys of database {database}: import them with --db {database}"
             )),
         }
     }
     read
 }
 
-type LeftOut = BTreeMap<(u64, &'static str), u64>;
+type Skipped = BTreeMap<(u64, &'static str), u64>;
 
-fn entries(file: &mut File, wanted: u64, left: &mut LeftOut, give: &mut Give<'_>) -> Result<()> {
+fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut Give<'_>) -> Result<()> {
     let magic: [u8; 9] = file.array()?;
     if !magic.starts_with(b"REDIS") {
         return Err(Failure::usage(
-            "this is no file of Redis: it does not begin with REDIS",
+            "not a Redis RDB file: it does not begin with REDIS",
         ));
     }
     let (mut database, mut expiry) = (0, None);
@@ -64,7 +63,7 @@ fn entries(file: &mut File, wanted: u64, left: &mut LeftOut, give: &mut Give<'_>
             0xfe => database = file.length()?,
             0xfd => expiry = Some(u64::from(u32::from_le_bytes(file.array()?)) * 1_000),
             0xfc => expiry = Some(u64::from_le_bytes(file.array()?)),
-            // Sizes, when it was used, where it is, functions, what made the file.
+            // Skip metadata: table sizes, LFU and LRU data, slot info, functions, module data and auxiliary fields.
             0xfb => file.skip_lengths(2)?,
             0xf9 => file.skip(1)?,
             0xf8 => file.skip_lengths(1)?,
@@ -88,7 +87,7 @@ fn entries(file: &mut File, wanted: u64, left: &mut LeftOut, give: &mut Give<'_>
             kind => {
                 let key = file.string()?;
                 let is_wanted = database == wanted && kind != 7;
-                // The same bytes as those of DUMP.
+                // Capture the serialized value, which is the body of a `DUMP` payload.
                 file.kept = is_wanted.then(|| vec![kind]);
                 let name = file.skip_value(kind)?;
                 match file.kept.take() {
@@ -105,19 +104,19 @@ fn entries(file: &mut File, wanted: u64, left: &mut LeftOut, give: &mut Give<'_>
     }
 }
 
-/// A length, or what stands in its place.
+/// A length, or the marker of a specially encoded string.
 enum Length {
     Plain(u64),
-    /// A number of so many bytes.
+    /// An integer of this many bytes.
     Number(usize),
-    Packed,
+    Compressed,
 }
 
 struct File {
     from: Input,
     crc: u64,
     offset: u64,
-    /// What is read is kept, too.
+    /// If set, receives a copy of every byte read.
     kept: Option<Vec<u8>>,
 }
 
@@ -126,7 +125,7 @@ impl File {
         let offset = self.offset;
         Failure::new(
             Exit::Corruption,
-            format!("{what} at offset {offset} of the file of Redis"),
+            format!("{what} at offset {offset} of the RDB file"),
         )
     }
 
@@ -158,7 +157,7 @@ impl File {
         Ok(self.array::<1>()?[0])
     }
 
-    /// So many bytes; memory grows as they come.
+    /// Reads `len` bytes. The buffer grows as data arrives, because the length may be corrupt.
     fn bytes(&mut self, len: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let read = self.from.by_ref().take(len).read_to_end(&mut bytes);
@@ -190,8 +189,8 @@ impl File {
             0xc0 => Length::Number(1),
             0xc1 => Length::Number(2),
             0xc2 => Length::Number(4),
-            0xc3 => Length::Packed,
-            _ => return Err(self.damaged("an impossible length")),
+            0xc3 => Length::Compressed,
+            _ => return Err(self.damaged("invalid length encoding")),
         })
     }
 
@@ -205,21 +204,21 @@ impl File {
     fn length(&mut self) -> Result<u64> {
         match self.any_length()? {
             Length::Plain(length) => Ok(length),
-            _ => Err(self.damaged("no length")),
+            _ => Err(self.damaged("expected a length")),
         }
     }
 
     fn string(&mut self) -> Result<Vec<u8>> {
         let number = match self.any_length()? {
             Length::Plain(len) => return self.bytes(len),
-            Length::Packed => {
-                let (packed, len) = (self.length()?, self.length()?);
-                let packed = self.bytes(packed)?;
+            Length::Compressed => {
+                let (compressed, len) = (self.length()?, self.length()?);
+                let compressed = self.bytes(compressed)?;
                 let len = usize::try_from(len)
                     .ok()
                     .filter(|&len| len <= 2 * MAX_VALUE_BYTES);
-                let bytes = len.and_then(|len| unpack(&packed, len));
-                return bytes.ok_or_else(|| self.damaged("a string that cannot be unpacked"));
+                let bytes = len.and_then(|len| unpack(&compressed, len));
+                return bytes.ok_or_else(|| self.damaged("invalid compressed string"));
             }
             Length::Number(1) => i32::from(i8::from_le_bytes(self.array()?)),
             Length::Number(2) => i32::from(i16::from_le_bytes(self.array()?)),
@@ -233,7 +232,7 @@ impl File {
             let len = match self.any_length()? {
                 Length::Plain(len) => len,
                 Length::Number(len) => len as u64,
-                Length::Packed => (self.length()?, self.length()?).0,
+                Length::Compressed => (self.length()?, self.length()?).0,
             };
             self.skip(len)?;
         }
@@ -247,7 +246,7 @@ impl File {
         Ok(())
     }
 
-    /// Passes over a value that is no string, and says what it is.
+    /// Reads past a non-string value and returns its type name.
     fn skip_value(&mut self, kind: u8) -> Result<&'static str> {
         Ok(match kind {
             1 | 2 | 14 => {
@@ -263,7 +262,8 @@ impl File {
             3 | 5 => {
                 for _ in 0..self.length()? {
                     self.skip_strings(1)?;
-                    // A score as text, where 253 and more stand for what is no number; or as eight bytes.
+                    // Type 5 stores the score in eight bytes. Type 3 stores it as text, with lengths from 253 up for
+                    // NaN and the infinities.
                     let len = if kind == 5 { 8 } else { self.byte()?.into() };
                     self.skip(if len > 252 { 0 } else { len })?;
                 }
@@ -291,9 +291,9 @@ impl File {
             }
             7 => {
                 self.skip_module()?;
-                "value of a module"
+                "module value"
             }
-            // Hashes whose fields expire.
+            // Hashes with field expiry.
             24 => {
                 self.skip(8)?;
                 for _ in 0..self.length()? {
@@ -308,14 +308,15 @@ impl File {
                 "hash"
             }
             _ => {
-                let what = format!("a value of the unknown type {kind}");
-                let advice = "delete such keys where the file was saved, and save it again";
+                let what = format!("unknown value type {kind}");
+                let advice =
+                    "delete keys of this type on the source server and save the file again";
                 return Err(self.damaged(&what).advise(advice));
             }
         })
     }
 
-    /// What a module has stored: the module, and values that say what they are.
+    /// Skips module data: the module ID, then type-tagged values.
     fn skip_module(&mut self) -> Result<()> {
         self.length()?;
         loop {
@@ -325,7 +326,7 @@ impl File {
                 3 => self.skip(4)?,
                 4 => self.skip(8)?,
                 5 => self.skip_strings(1)?,
-                _ => return Err(self.damaged("an impossible value of a module")),
+                _ => return Err(self.damaged("invalid module value")),
             }
         }
     }
@@ -351,20 +352,21 @@ impl File {
         Ok(())
     }
 
-    /// Checks the sum at the end, and that it is the end. Files before version 5 have no sum, and zero was not
-    /// computed.
+    /// Verifies the final checksum and that no data follows it. Files before version 5 have no checksum, and zero means
+    /// that checksums were disabled.
     fn end(&mut self, magic: &[u8; 9]) -> Result<()> {
         if magic[5..] >= b"0005"[..] {
             let computed = self.crc;
             let stored = u64::from_le_bytes(self.array()?);
             if stored != 0 && stored != computed {
-                return Err(self.damaged("a wrong checksum"));
+                return Err(self.damaged("wrong checksum"));
             }
         }
         match self.from.fill_buf()?.is_empty() {
             true => Ok(()),
             false => Err(Failure::usage(format!(
-                "this is an append-only file of Redis, and its commands, which are newer, were not read: {SAVE}"
+                "this is a Redis append-only file; the newer commands after its RDB preamble were not imported: \
+                 {SAVE}"
             ))),
         }
     }

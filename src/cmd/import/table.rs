@@ -1,8 +1,8 @@
-//! CSV: rows under a line with the names of the columns, as spreadsheets and databases export them.
+//! Imports CSV with a header row, as exported by spreadsheets and databases.
 //!
-//! Columns called `key` and `value`, and no others, are that. Of any other table the key is the column that
-//! `--key` names, or the one called `key`, and the value is the row as a JSON object. Columns are separated by
-//! commas, semicolons or tabs: by what the first line has most of.
+//! If the only columns are `key` and `value`, they are stored as such. Otherwise the key is the column given with
+//! `--key` (default: `key`), and the value is the row as a JSON object. The separator is whichever of comma, semicolon
+//! and tab occurs most often in the first line.
 
 use std::io::BufRead;
 
@@ -13,12 +13,12 @@ use super::{Entry, Give, MAX_LINE_BYTES};
 use crate::exit::{Failure, Result};
 use crate::input::Input;
 
-/// What may stand between columns.
+/// Supported column separators.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
 
-const CODE_PAGE: &str = "this is no UTF-8 but a code page: save the file as UTF-8";
+const NOT_UTF8: &str = "invalid UTF-8: save the file as UTF-8";
 
-/// The separator that a first line has most of; `None` if it has none.
+/// Returns the most frequent unquoted separator in the first line, if there is one.
 pub(super) fn separator(head: &[u8]) -> Option<u8> {
     let line = head.split(|&byte| byte == b'\n').next().unwrap_or(head);
     let mut quoted = false;
@@ -29,16 +29,19 @@ pub(super) fn separator(head: &[u8]) -> Option<u8> {
             counts[at] += 1;
         }
     }
-    let most = counts.into_iter().max().filter(|&most| most > 0)?;
-    let at = counts.into_iter().position(|count| count == most)?;
+    let max_count = counts
+        .into_iter()
+        .max()
+        .filter(|&max_count| max_count > 0)?;
+    let at = counts.into_iter().position(|count| count == max_count)?;
     Some(SEPARATORS[at])
 }
 
-/// Which columns are what.
+/// The column names, and the positions of the key and the value.
 struct Columns {
     names: Vec<String>,
     key: usize,
-    /// There are a key and a value, and nothing else.
+    /// Set only if the columns are exactly `key` and `value`.
     value: Option<usize>,
 }
 
@@ -46,12 +49,12 @@ impl Columns {
     fn of(names: &Row, wanted: Option<&str>) -> std::result::Result<Self, String> {
         let names = names.cells().map(std::str::from_utf8);
         let names = names.collect::<std::result::Result<Vec<_>, _>>();
-        let names = names.map_err(|_| format!("line 1: {CODE_PAGE}"))?;
+        let names = names.map_err(|_| format!("line 1: {NOT_UTF8}"))?;
         let mut names: Vec<_> = names
             .into_iter()
             .map(|name| name.trim().to_owned())
             .collect();
-        // Lines of some spreadsheets end with separators.
+        // Some spreadsheets write trailing separators.
         while names.pop_if(|name| name.is_empty()).is_some() {}
         let at = |wanted: &str| {
             names
@@ -61,15 +64,15 @@ impl Columns {
         let shown = names.join(", ");
         for (number, name) in names.iter().enumerate() {
             if names[..number].contains(name) {
-                return Err(format!("line 1: two columns are called {name:?}: {shown}"));
+                return Err(format!("line 1: duplicate column {name:?} in {shown}"));
             }
         }
         let key = match wanted {
             Some(name) => at(name).ok_or_else(|| format!("there is no column {name:?} among {shown}"))?,
             None => at("key").ok_or_else(|| {
                 format!(
-                    "line 1 should name the columns, and has {shown}: if these are names, say which is the key, as \
-                     --key {}; if not, put a line with the names above it",
+                    "line 1 must be a header with a key column, but has {shown}: if this is the header, select the \
+                     key column, as in --key {}; otherwise add a header line",
                     names.first().map_or("id", String::as_str)
                 )
             })?,
@@ -81,24 +84,20 @@ impl Columns {
     fn entry(&self, row: &Row) -> std::result::Result<Entry, String> {
         let mut more = row.cells().skip(self.names.len());
         let next = match row.len < self.names.len() {
-            true => {
-                "a line break within a cell needs quotes around it, and an empty cell its separator"
-            }
-            false if more.any(|cell| !cell.is_empty()) => {
-                "lines above the names of the columns have to go"
-            }
+            true => "quote cells that contain line breaks, and keep the separators of empty cells",
+            false if more.any(|cell| !cell.is_empty()) => "remove any lines above the header",
             false => "",
         };
         if !next.is_empty() {
             let (columns, cells) = (self.names.len(), row.len);
             return Err(format!(
-                "{cells} cells, and the first line names {columns} columns: {next}"
+                "{cells} cells, but the header has {columns} columns: {next}"
             ));
         }
         let mut cells = Vec::with_capacity(row.len);
         for cell in row.cells() {
             let text = std::str::from_utf8(cell);
-            cells.push(text.map_err(|_| CODE_PAGE)?);
+            cells.push(text.map_err(|_| NOT_UTF8)?);
         }
         let read = row.cells().map(|cell| cell.len() as u64 + 1).sum();
         let key = cells[self.key].as_bytes().to_vec();
@@ -107,9 +106,7 @@ impl Columns {
         }
         if key.is_empty() {
             let name = &self.names[self.key];
-            return Err(format!(
-                "the column {name:?} is the key, and there is nothing in it"
-            ));
+            return Err(format!("the key column {name:?} is empty"));
         }
         let mut object = Vec::new();
         for (name, cell) in self.names.iter().zip(cells) {
@@ -123,7 +120,7 @@ impl Columns {
     }
 }
 
-/// The cells of a row, one behind the other, and where each ends.
+/// A row's concatenated cells and their end offsets.
 struct Row {
     bytes: Vec<u8>,
     ends: Vec<usize>,
@@ -152,7 +149,8 @@ impl Row {
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::OutputFull if filled > MAX_LINE_BYTES => {
                     let line = reader.line();
-                    let what = "a row is longer than an entry can be: a quote has no end";
+                    let what =
+                        "the row exceeds the maximum entry size: check for an unclosed quote";
                     return Err(Failure::usage(format!("line {line}: {what}")));
                 }
                 ReadRecordResult::OutputFull => self.bytes.resize(2 * self.bytes.len(), 0),
@@ -166,14 +164,14 @@ impl Row {
 
 pub(super) fn read(mut input: Input, key: Option<&str>, give: &mut Give<'_>) -> Result<()> {
     let head = input.fill_buf()?;
-    // A line for Excel.
-    let told = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
-    let separator = told.or_else(|| separator(head)).unwrap_or(b',');
-    if told.is_some() {
+    // Excel's `sep=` line declares the separator.
+    let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
+    let separator = declared.or_else(|| separator(head)).unwrap_or(b',');
+    if declared.is_some() {
         input.read_until(b'\n', &mut Vec::new())?;
     }
     let mut reader = ReaderBuilder::new().delimiter(separator).build();
-    reader.set_line(if told.is_some() { 2 } else { 1 });
+    reader.set_line(if declared.is_some() { 2 } else { 1 });
     let mut row = Row {
         bytes: vec![0; 4096],
         ends: vec![0; 64],
@@ -185,7 +183,7 @@ pub(super) fn read(mut input: Input, key: Option<&str>, give: &mut Give<'_>) -> 
     let columns = Columns::of(&row, key).map_err(Failure::usage)?;
     let mut line = reader.line();
     while row.read(&mut input, &mut reader)? {
-        // Spreadsheets leave rows without a word in them.
+        // Skip the blank rows that spreadsheets export.
         if row.cells().any(|cell| !cell.trim_ascii().is_empty()) {
             let entry = columns.entry(&row);
             give(entry.map_err(|detail| Failure::usage(format!("line {line}: {detail}"))))?;
