@@ -1,4 +1,4 @@
-//! What a place with backups, and the file beside a store, may hold.
+//! Fuzz targets for backup objects and the store's time index file.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use firn_backup::times::Times;
 use firn_engine::SeqNo;
 use firn_io::fs::mem::MemFs;
 
-/// A list of files, and the name of one.
+/// Decodes a base backup's file list and parses object names.
 pub fn backup_base(data: &[u8]) {
     if let Ok(base) = Base::decode(data) {
         assert!(base.files.len() <= data.len());
@@ -22,14 +22,14 @@ pub fn backup_base(data: &[u8]) {
     }
 }
 
-/// An object of the log; its records are in order.
+/// Decodes a backed-up log segment.
 pub fn backup_log(data: &[u8]) {
     if let Ok(segment) = Segment::decode(data) {
         assert!(segment.records.len() <= data.len());
     }
 }
 
-/// The file that says when versions were written.
+/// Opens the time index, which maps versions to write times.
 pub fn backup_times(data: &[u8]) {
     let disk = MemFs::new();
     disk.write_file("/TIMES", data).expect("a disk in memory");

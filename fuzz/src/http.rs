@@ -1,4 +1,4 @@
-//! What clients send.
+//! Fuzz targets for HTTP and gRPC requests.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,8 +18,7 @@ use firn_server::grpc::loopback::GrpcLoopback;
 
 use crate::START_MS;
 
-/// Text that clients send as parameters: percent-encoding, base64, cursors, durations, sizes. What
-/// is read and printed again is the same.
+/// Parses request parameters: percent-encoding, base64, cursors, durations and sizes. Each must survive a round trip.
 pub fn text(data: &[u8]) {
     let mut out = Vec::new();
     let _ = text::push_member(&mut out, "key", data, Enc::Auto);
@@ -68,8 +67,8 @@ pub fn text(data: &[u8]) {
     text::push_json_string(&mut out, text);
 }
 
-/// The bytes of a connection: requests as HTTP has them on the wire. Each input meets a new database
-/// with a few keys. Every answer must begin as HTTP does, and none may be an internal error.
+/// Sends the input as raw HTTP to a new database with a few keys. Any response must be HTTP, and none may be an
+/// internal error.
 pub fn http(data: &[u8]) {
     let reply = exchange(None, data);
     for status in ["500", "502"] {
@@ -81,16 +80,16 @@ pub fn http(data: &[u8]) {
     }
 }
 
-/// The same in a dialect, which the first byte chooses. There a 500 may be the right answer.
+/// Sends raw HTTP in the dialect that the first byte selects. In a dialect, status 500 can be the correct response.
 pub fn dialects(data: &[u8]) {
     let (&first, bytes) = data.split_first().unwrap_or((&0, &[]));
     let (dialect, _, _) = Dialect::ALL[usize::from(first) % Dialect::ALL.len()];
     exchange(Some(dialect), bytes);
 }
 
-/// Messages of gRPC: the low bits of the first byte choose the method. If its highest bit is set, what
-/// follows are the frames of the request as they are, else the message of a single frame. Every call
-/// must end with a status, and none may be an internal error.
+/// Makes a gRPC call. The low bits of the first byte select the method. If its high bit is set, the rest is the raw
+/// request body. Otherwise it is the message of a single frame. Every call must end with a status, which must not be an
+/// internal error for a well-framed request.
 pub fn grpc(data: &[u8]) {
     const INTERNAL: i32 = 13;
     let (&first, bytes) = data.split_first().unwrap_or((&0, &[]));

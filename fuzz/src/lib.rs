@@ -1,15 +1,13 @@
-//! Every decoder of FirnDB, each as a function that takes any bytes and must return.
+//! Fuzz targets for all of FirnDB's decoders. Each is a function that must return for any input.
 //!
-//! A target panics when it finds something: a panic of the code under test, or a rule of the
-//! target's own that does not hold (each target says which). libFuzzer calls the functions through
-//! `fuzz_targets/`; the binary of this crate calls them on the stable toolchain, with the seeds in
-//! `corpus/` and mutations of them.
+//! A finding is a panic, either in the code under test or from an invariant that the target documents and asserts.
+//! libFuzzer calls the targets through `fuzz_targets/`. This crate's binary calls them on the stable toolchain, with
+//! the seeds in `corpus/` and their mutations.
 //!
-//! Checksums would turn away nearly every mutation before it reaches anything worth testing. So
-//! formats with checksums have two targets: one takes the bytes of a file as they are, the other
-//! takes the contents and puts them into a file whose checksums are right ([`log_frames`],
-//! [`table_parts`], [`block`], [`blob_records`], [`manifest_edits`]). What writes those files here
-//! is written after `docs/file-format.md`, not after the encoders, and so checks that page too.
+//! Checksums would reject almost every mutation before it reaches interesting code. Formats with checksums therefore
+//! have two targets: one takes raw file bytes, and the other wraps its input in a file with valid checksums
+//! ([`log_frames`], [`table_parts`], [`block`], [`blob_records`], [`manifest_edits`]). These wrappers follow
+//! `docs/file-format.md` instead of using the real encoders, so they test that page too.
 
 mod backup;
 mod http;
@@ -46,7 +44,7 @@ pub use crate::table::{blob, blob_records, block, table, table_parts};
 /// A decoder under test.
 pub type Target = fn(&[u8]);
 
-/// All of them. The names are those of the folders in `corpus/` and of the files in `fuzz_targets/`.
+/// All targets. The names match the folders in `corpus/` and the files in `fuzz_targets/`.
 pub const TARGETS: &[(&str, Target)] = &[
     ("log_segment", log_segment),
     ("log_frames", log_frames),
@@ -75,10 +73,10 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("backup_times", backup_times),
 ];
 
-/// When every input begins, in Unix milliseconds.
+/// The clock's initial time for every input, in Unix milliseconds.
 const START_MS: u64 = 1_700_000_000_000;
 
-/// A world on this disk without threads or chance.
+/// A deterministic, single-threaded environment on `disk`.
 fn world(disk: &MemFs) -> Env {
     let clock = Arc::new(ManualClock::new(START_MS));
     Env {
@@ -89,7 +87,7 @@ fn world(disk: &MemFs) -> Env {
     }
 }
 
-/// A disk with one file, and that file.
+/// Creates an in-memory disk with one file, and opens that file.
 fn disk_with(path: &str, bytes: &[u8]) -> (MemFs, Arc<dyn File>) {
     let disk = MemFs::new();
     let parent = path.rsplit_once('/').map_or("/", |(dir, _)| dir);
@@ -107,7 +105,7 @@ fn checksum(parts: &[&[u8]]) -> [u8; 4] {
     mask(sum).to_le_bytes()
 }
 
-/// Takes an input apart; at its end there are zeros and nothing.
+/// Reads fields from an input. Past its end, numbers are zero and slices are empty.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -129,14 +127,14 @@ impl<'a> Input<'a> {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
 
-    /// A length of two bytes, then as much.
+    /// Reads a byte string with a two-byte length prefix.
     fn bytes(&mut self) -> &'a [u8] {
         let len = self.u16();
         self.take(usize::from(len))
     }
 }
 
-/// The other way round.
+/// Appends a byte string with a two-byte length prefix.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     let len = u16::try_from(bytes.len()).expect("seeds are small");
     out.extend_from_slice(&len.to_le_bytes());

@@ -13,7 +13,7 @@ use firn_io::wal::{Log, LogOptions, Lsn, Tail, reader};
 use crate::{Input, checksum, disk_with, world};
 
 const DIR: &str = "/wal";
-/// Inputs leave out the zeros at the end of a segment; more than these are not added.
+/// Inputs omit a segment's trailing zeros. They are padded up to at most this size.
 const MOST_ZEROS: usize = 16 << 10;
 const SEGMENT_BYTES: usize = 4096;
 const SALT: u64 = 7;
@@ -22,10 +22,10 @@ fn name(number: u32) -> String {
     format!("{DIR}/{number:016x}.wal")
 }
 
-/// A segment's file, but for the zeros at its end.
+/// Treats the input as a segment file without its trailing zeros.
 ///
-/// The log is then read, recovered and read again: recovery must keep every record that reading
-/// finds, and find nothing to cut off the second time.
+/// The WAL is read, recovered and read again. Recovery must keep every record that reading finds, and leave no torn
+/// tail.
 pub fn log_segment(data: &[u8]) {
     let mut bytes = data.to_vec();
     let capacity = data.get(32..40).and_then(|b| b.try_into().ok());
@@ -38,7 +38,7 @@ pub fn log_segment(data: &[u8]) {
     read_and_recover(disk_with(&name(1), &bytes).0);
 }
 
-/// Frames with checksums that are right, over up to four segments.
+/// Builds up to four segments of frames with valid checksums.
 ///
 /// ```text
 /// input := step*
@@ -49,7 +49,7 @@ pub fn log_segment(data: &[u8]) {
 /// bytes := length u16 | as many bytes
 /// ```
 ///
-/// `synced` is in units of eight bytes. Kinds below 3 become 3 more.
+/// `synced` is in units of eight bytes. Kinds 0 to 2 select the other steps.
 pub fn log_frames(data: &[u8]) {
     let mut input = Input(data);
     let mut segments = vec![segment(1)];
@@ -164,7 +164,7 @@ fn read_and_recover(disk: MemFs) {
         {
             assert!(
                 opened.is_err(),
-                "recovery takes a log that is damaged: {error}"
+                "recovery accepts a damaged log: {error}"
             );
         }
         return;
@@ -172,30 +172,30 @@ fn read_and_recover(disk: MemFs) {
     let Ok((log, _)) = opened else { return };
     assert_eq!(
         replayed, records,
-        "recovery finds other records than reading"
+        "recovery and reading find different records"
     );
     let first = log.segments().first().map_or(0, |segment| segment.0);
     let mut tail = Tail::new(Lsn::new(first, 0));
     let mut followed = Vec::new();
     while let Some(record) = tail
         .next(&log, log.synced())
-        .expect("what is recovered can be followed")
+        .expect("a recovered log can be tailed")
     {
         followed.push((record.start, record.kind, record.payload.to_vec()));
     }
     assert_eq!(
         followed, records,
-        "following finds other records than reading"
+        "tailing and reading find different records"
     );
     drop(log);
-    let (again, report) = read(&disk).expect("what recovery left is sound");
+    let (again, report) = read(&disk).expect("a recovered log is readable");
     assert_eq!(again, records, "recovery changed the records");
     assert_eq!(report.torn_bytes, 0, "recovery left a torn tail");
 }
 
-/// The payload of a log record. Operations that are read must end by themselves.
+/// Decodes the payload of a WAL record. Iteration must yield all operations or end with an error.
 pub fn batch(data: &[u8]) {
-    // The same bytes may be the record of a drop.
+    // The same bytes may also be a namespace drop record.
     if let Ok(drop) = DropRecord::decode(data) {
         let again = drop.encode();
         assert_eq!(
@@ -224,6 +224,6 @@ pub fn batch(data: &[u8]) {
     assert!(bytes <= data.len() && good <= count);
     assert!(
         ended || good == count,
-        "operations are missing and nobody says so"
+        "operations are missing without an error"
     );
 }

@@ -2,16 +2,14 @@
 //!
 //! ```text
 //! firn-fuzz [TARGET...] [--seconds S | --runs N] [--seed SEED]
-//! firn-fuzz TARGET FILE        one input, for instance one that was found
-//! firn-fuzz list               the names of the targets
-//! firn-fuzz seeds              write the seed corpus anew
+//! firn-fuzz TARGET FILE        run one input, for example a finding
+//! firn-fuzz list               list the targets
+//! firn-fuzz seeds              regenerate the seed corpus
 //! ```
 //!
-//! Every target first meets its seeds as they are, then mutations of them: `--runs` of each target,
-//! or for `--seconds` in total. The same seed gives the same inputs in the same order. An input
-//! that makes a target panic, or take longer than ten seconds, is written to
-//! `artifacts/TARGET/`. Nothing guides the mutations: libFuzzer, which is guided by coverage, finds
-//! more in more time.
+//! Each target runs its seeds unchanged, then mutations of them: `--runs` per target, or for `--seconds` in total. The
+//! same seed gives the same inputs in the same order. An input that panics or takes longer than ten seconds is saved in
+//! `artifacts/TARGET/`. Mutations are unguided. Given more time, coverage-guided libFuzzer finds more.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -34,7 +32,7 @@ use firn_io::rng::Rng;
 
 /// An input that takes longer is a finding.
 const TOO_SLOW: Duration = Duration::from_secs(10);
-/// The seed of runs that name none.
+/// The default for `--seed`.
 const SEED: u64 = 1;
 
 fn main() -> ExitCode {
@@ -103,7 +101,7 @@ fn corpus(name: &str) -> Result<Vec<(PathBuf, Vec<u8>)>, String> {
 
 struct Plan {
     targets: Vec<(&'static str, Target)>,
-    /// Of each target; without it until the time is over.
+    /// Mutations per target. If `None`, the run is limited by `time`.
     runs: Option<u64>,
     time: Duration,
     seed: u64,
@@ -121,7 +119,7 @@ impl Plan {
         while let Some(&word) = words.next() {
             let mut number = || {
                 let number = words.next().and_then(|text| text.parse().ok());
-                number.ok_or_else(|| format!("{word} wants a number"))
+                number.ok_or_else(|| format!("{word} requires a number"))
             };
             match word {
                 "--runs" => plan.runs = Some(number()?),
@@ -129,7 +127,7 @@ impl Plan {
                 "--seed" => plan.seed = number()?,
                 _ => match TARGETS.iter().find(|row| row.0 == word) {
                     Some(&row) => plan.targets.push(row),
-                    None => return Err(format!("{word} is no target; `list` shows them")),
+                    None => return Err(format!("unknown target {word}; `list` shows all targets")),
                 },
             }
         }
@@ -199,8 +197,8 @@ impl Session {
 
     fn try_input(&mut self, bytes: &[u8]) {
         let target = self.target;
-        // Every input begins anew: nothing that a panic leaves behind is looked at again. What was
-        // slow may have waited for a busy machine: only what is slow each time counts.
+        // Each input starts from fresh state, so catching a panic is safe. A busy machine can slow any one run, so an
+        // input counts as slow only if all three runs are.
         let mut took = Duration::MAX;
         let mut result = Ok(());
         for _ in 0..3 {

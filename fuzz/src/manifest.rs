@@ -15,13 +15,12 @@ pub(crate) const ID: FileId = FileId(7);
 const DIR: &str = "/db";
 const FILE: &str = "/db/MANIFEST-000007";
 
-/// The file of a manifest; see `recover`.
+/// Treats the input as a manifest file. See `recover` for the invariants.
 pub fn manifest(data: &[u8]) {
     recover(disk_with(FILE, data).0);
 }
 
-/// Edits (each a length of two bytes, then the payload of a frame) in a manifest whose checksums are
-/// right.
+/// Wraps the input's edits (each a two-byte length and a frame payload) in a manifest with valid checksums.
 pub fn manifest_edits(data: &[u8]) {
     let mut input = Input(data);
     let mut file = b"FIRNMAN\0\x01\0\0\0\x07\0\0\0\0\0\0\0".to_vec();
@@ -43,8 +42,8 @@ pub fn manifest_edits(data: &[u8]) {
     recover(disk_with(FILE, &file).0);
 }
 
-/// Reads the manifest and builds the state. A state that is taken must be sound, and the manifest
-/// that a writer begins with it must describe the same.
+/// Recovers the state from the manifest. An accepted state must be consistent, and must be unchanged after it is
+/// written to a new manifest.
 fn recover(disk: MemFs) {
     let dir = Path::new(DIR);
     let _ = manifest::read(&disk, dir, ID, |_, _| Ok(()));
@@ -55,7 +54,7 @@ fn recover(disk: MemFs) {
         state
             .current(id)
             .check()
-            .expect("a version that is taken is sound");
+            .expect("an accepted version is consistent");
     }
     set_current(&disk, dir, ID).expect("a disk in memory");
     let Ok(written) = VersionSet::<(), ()>::open(world(&disk), dir, purger()) else {
@@ -72,7 +71,7 @@ fn recover(disk: MemFs) {
     assert_eq!(read.last_seqno(), state.last_seqno());
 }
 
-/// The payload of one frame. An edit that is read and written again is the same edit.
+/// Decodes one frame's payload. An accepted edit must survive a round trip.
 pub fn version_edit(data: &[u8]) {
     let Ok(edit) = VersionEdit::decode(data) else {
         return;
@@ -82,7 +81,7 @@ pub fn version_edit(data: &[u8]) {
     assert_eq!(VersionEdit::decode(&out), Ok(edit));
 }
 
-/// The file CURRENT.
+/// Treats the input as the CURRENT file.
 pub fn current(data: &[u8]) {
     let (disk, _) = disk_with("/db/CURRENT", data);
     if let Ok(id) = read_current(&disk, Path::new(DIR)) {

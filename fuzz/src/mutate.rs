@@ -1,8 +1,8 @@
-//! Mutations of an input: what a damaged disk, a cut connection or an enemy makes of it.
+//! Random mutations that model disk corruption, truncated connections and malicious input.
 
 use firn_io::rng::Rng;
 
-/// Numbers at which decoders go wrong.
+/// Boundary values that often break decoders.
 const EDGES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0xffff_ffff, u64::MAX];
 /// Inputs do not grow beyond this.
 const MOST_BYTES: usize = 16 << 10;

@@ -1,16 +1,15 @@
-//! What arrives on a connection of another node: frames, and the hello in the first one. Frames that are
-//! taken must be the bytes that came, and the bytes of a hello that is taken those of one that says the
-//! same.
+//! Fuzz target for peer frames and the handshake. Every accepted frame or handshake message must re-encode to the bytes
+//! that it was decoded from.
 
 use bytes::BytesMut;
 use firn_io::checksum::{crc32c, crc32c_append};
 use firn_peer::frame::{Decoded, Frame, HEADER_BYTES, decode};
 use firn_peer::hello::{Hello, Refusal, Welcome};
 
-/// Longest body: small, so that limits are met.
+/// Maximum body size. It is small so that inputs reach the limit.
 const MOST: usize = 4096;
 
-/// Bytes of a connection, as they are, and with the checksums that frames of these lengths would have.
+/// Decodes a connection's bytes, both unchanged and with corrected frame checksums.
 pub fn peer(data: &[u8]) {
     frames(data);
     frames(&with_checksums(data));
@@ -18,7 +17,7 @@ pub fn peer(data: &[u8]) {
 }
 
 fn frames(data: &[u8]) {
-    // As a whole, and a few bytes at a time: the frames are the same.
+    // Decoding all at once and a few bytes at a time must give the same frames.
     let (mut whole, mut found) = (BytesMut::from(data), Vec::new());
     let end = loop {
         match decode(&mut whole, MOST) {
@@ -31,7 +30,7 @@ fn frames(data: &[u8]) {
         }
     };
     let taken: Vec<u8> = found.iter().flat_map(Frame::encode).collect();
-    assert!(data.starts_with(&taken), "a frame changed on its way");
+    assert!(data.starts_with(&taken), "a frame changed in a round trip");
     for frame in &found {
         hellos(&frame.body);
     }
@@ -53,7 +52,7 @@ fn frames(data: &[u8]) {
     assert_eq!((frames.next(), end), (None, Ok(())));
 }
 
-/// Frames that begin where the lengths say, with the right checksums.
+/// Patches the frame headers in `data` to have valid lengths, kinds and checksums.
 fn with_checksums(data: &[u8]) -> Vec<u8> {
     let (mut bytes, mut at) = (data.to_vec(), 0);
     while let Some(frame) = bytes

@@ -1,25 +1,24 @@
-//! What nodes of a cluster send and store. What is taken must be encoded to something that is taken
-//! again and says the same.
+//! Fuzz targets for Raft entries and messages. Every accepted input must survive an encode and decode round trip.
 
 use bytes::Bytes;
 use firn_replica::command::{Command, Write};
 use firn_replica::message::{Answer, Request};
 use firn_replica::types::Entry;
 
-/// An entry of the log, and the command in it.
+/// Decodes a log entry and its command.
 pub fn replica_entry(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let Ok(entry) = Entry::decode(&bytes) else {
         return;
     };
     let again = Entry::decode(&entry.to_bytes().into());
-    assert_eq!(again.as_ref(), Ok(&entry), "an entry changed on its way");
+    assert_eq!(again.as_ref(), Ok(&entry), "an entry changed in a round trip");
     if let firn_replica::types::Payload::Command(body) = &entry.payload {
         replica_command(body);
     }
 }
 
-/// A command: many writes.
+/// Decodes a command, which holds several writes.
 pub fn replica_command(data: &[u8]) {
     if let Ok(command) = Command::decode(data) {
         let count = command.len();
@@ -33,15 +32,15 @@ pub fn replica_command(data: &[u8]) {
     }
 }
 
-/// A request or an answer.
+/// Decodes a request or a response.
 pub fn replica_message(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     if let Ok(request) = Request::decode(&bytes) {
         let again = Request::decode(&request.encode().into());
-        assert_eq!(again, Ok(request), "a request changed on its way");
+        assert_eq!(again, Ok(request), "a request changed in a round trip");
     }
     if let Ok(answer) = Answer::decode(data) {
         let again = Answer::decode(&answer.encode());
-        assert_eq!(again, Ok(answer), "an answer changed on its way");
+        assert_eq!(again, Ok(answer), "a response changed in a round trip");
     }
 }

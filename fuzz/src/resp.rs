@@ -1,4 +1,4 @@
-//! What clients send to the RESP port.
+//! Fuzz target for the RESP parser and the argument decoders.
 
 use firn_server::resp::parse;
 use firn_server::resp::parse::{Found, Parser};
@@ -8,7 +8,7 @@ use firn_service::data::number::{Float, Parsed};
 
 const MAX_BULK: usize = 1_000;
 
-/// The requests in a stream and how it ends, when it arrives in pieces of `sizes`, again and again.
+/// Parses `data` in pieces whose lengths cycle through `sizes`. Returns the requests and the protocol error, if any.
 fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>) {
     let mut parser = Parser::new(MAX_BULK, 20_000);
     let (mut buffer, mut found, mut rest) = (Vec::new(), Vec::new(), data);
@@ -37,8 +37,8 @@ fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>)
     (found, None)
 }
 
-/// The bytes of a connection. However they are cut, they are the same requests and the same error.
-/// What is sent as a pattern, a number or a dumped value without its checksum is taken for one.
+/// Parses a connection's bytes. The requests and the error must not depend on how the bytes are split. Each argument is
+/// also decoded as a glob pattern, a number and, with a checksum appended, a `DUMP` payload.
 pub fn resp(data: &[u8]) {
     let whole = requests(data, &[data.len().max(1)]);
     assert_eq!(requests(data, &[1]), whole);
@@ -63,7 +63,7 @@ pub fn resp(data: &[u8]) {
             let dumped = [arg.as_slice(), &dump::crc64(0, arg).to_le_bytes()].concat();
             if let Ok(value) = dump::restore(&dumped, MAX_BULK) {
                 let bytes = value.encode();
-                // What is packed may come back longer than it may be.
+                // Re-encoding a compressed value may exceed the size limit.
                 if let Ok(again) = dump::restore(&dump::seal(bytes.clone()), MAX_BULK) {
                     assert_eq!(again.encode(), bytes);
                 }

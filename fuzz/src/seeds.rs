@@ -1,4 +1,4 @@
-//! Makes the seed corpus: for every target a few small inputs, from what the real encoders write.
+//! Generates the seed corpus: a few small inputs per target, produced by the real encoders.
 
 use std::path::Path;
 
@@ -169,7 +169,7 @@ fn commands() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// A message for some methods, by their place in the list of methods.
+/// gRPC messages. The first byte of each is the index of its method.
 fn messages() -> Vec<Seed> {
     let field = |number: u8, bytes: &[u8]| {
         let len = u8::try_from(bytes.len()).expect("short");
@@ -208,7 +208,7 @@ fn messages() -> Vec<Seed> {
     ]
 }
 
-/// A connection for each dialect, by its place in the list of dialects.
+/// One connection per dialect. The first byte is the index of the dialect.
 fn dialects() -> Vec<Seed> {
     let all = [
         (
@@ -305,7 +305,7 @@ fn dialects() -> Vec<Seed> {
 }
 
 fn batch() -> Vec<u8> {
-    // As the log of a database has it.
+    // Take the encoded batch from a real WAL.
     let disk = MemFs::new();
     let db = Db::open_with(world(&disk), "/db", options()).expect("a database");
     let mut batch = WriteBatch::new();

@@ -14,12 +14,12 @@ pub(crate) const ID: FileId = FileId(5);
 /// Entries of a table that are looked up one by one.
 const LOOKUPS: usize = 40;
 
-/// The file of an SSTable. See `read_table` for what must hold.
+/// Treats the input as an SSTable file. See `read_table` for the invariants.
 pub fn table(data: &[u8]) {
     read_table(data);
 }
 
-/// The blocks of an SSTable, put into a file whose checksums and footer are right.
+/// Wraps the input's blocks in an SSTable with valid checksums and a valid footer.
 ///
 /// ```text
 /// input   := count u8 (modulo 8) | stored data block * count | filter | range tombstones
@@ -36,7 +36,7 @@ pub fn table_parts(data: &[u8]) {
         store(&mut file, input.bytes(), compression);
     }
     let mut handles = [(0, 0); 4];
-    // In the order of the file; the footer has another one.
+    // Blocks are written in file order, which differs from the order of the footer's handles.
     for at in [1, 2, 0, 3] {
         let bytes = input.bytes();
         if at == 0 || at == 3 || !bytes.is_empty() {
@@ -47,13 +47,13 @@ pub fn table_parts(data: &[u8]) {
     read_table(&file);
 }
 
-/// One data block in a table made for it: compression u8, then the block as stored.
+/// Wraps one data block in a minimal table. Input: compression u8, then the stored block.
 pub fn block(data: &[u8]) {
     let mut input = Input(data);
     let compression = input.u8();
     let mut file = Vec::new();
     let (_, stored) = store(&mut file, input.0, compression);
-    // Before every key a separator that is after all of them.
+    // An index with one entry, whose separator sorts after the block's keys.
     let mut index = vec![1, 0];
     put_varint(&mut index, stored);
     index.push(20);
@@ -72,7 +72,7 @@ pub fn block(data: &[u8]) {
     read_table(&file);
 }
 
-/// Appends a block in its envelope; returns where it is.
+/// Appends a block with its trailer. Returns its offset and length.
 fn store(file: &mut Vec<u8>, payload: &[u8], compression: u8) -> (u64, u64) {
     let offset = file.len() as u64;
     file.extend_from_slice(payload);
@@ -96,8 +96,8 @@ fn footer(file: &mut Vec<u8>, handles: [(u64, u64); 4]) {
     file.extend_from_slice(&out);
 }
 
-/// Opens a table and reads it in every way. If `verify` finds no fault, scans in both directions
-/// find as many entries as it does, ascending, and every entry is found by its key.
+/// Opens a table and exercises every read path. If `verify` passes, scans in both directions must find the same number
+/// of entries as it does, in order, and lookups must find the sampled entries.
 fn read_table(bytes: &[u8]) {
     let (_disk, file) = disk_with("/db/000005.sst", bytes);
     let cache = Arc::new(BlockCache::new(1 << 20));
@@ -148,7 +148,7 @@ fn read_table(bytes: &[u8]) {
             |a: &(Vec<u8>, Trailer), b: &(Vec<u8>, Trailer)| a.0 < b.0 || a.0 == b.0 && a.1 > b.1;
         assert!(
             sample.is_sorted_by(order),
-            "verify lets entries pass that do not ascend"
+            "verify accepts entries that are out of order"
         );
     }
     let mut iter = table.iter(ReadOptions::default());
@@ -181,7 +181,7 @@ fn read_table(bytes: &[u8]) {
     let _ = table.get(&[0xff; 9], key_hash(&[0xff; 9]), SeqNo::MAX);
 }
 
-/// Steps until the end: the number of entries and of bytes; `None` after an error.
+/// Calls `step` until the end. Returns the number of entries and value bytes, or `None` after an error.
 fn scan(mut step: impl FnMut(bool, &mut usize) -> firn_engine::Result<bool>) -> Option<(u64, u64)> {
     let (mut entries, mut bytes) = (0, 0);
     let mut len = 0;
@@ -192,7 +192,7 @@ fn scan(mut step: impl FnMut(bool, &mut usize) -> firn_engine::Result<bool>) -> 
     Some((entries, bytes))
 }
 
-/// A blob file; see `read_blobs`. Its first bytes are taken for a pointer, too.
+/// Treats the input as a blob file (see `read_blobs`), and its first bytes as a blob pointer.
 pub fn blob(data: &[u8]) {
     for len in 0..data.len().min(BlobPointer::MAX_ENCODED_BYTES + 1) {
         if let Some(pointer) = BlobPointer::decode(&data[..len]) {
@@ -209,7 +209,7 @@ pub fn blob(data: &[u8]) {
     read_blobs(data);
 }
 
-/// Records with checksums that are right.
+/// Wraps the input's records in a blob file with valid checksums.
 ///
 /// ```text
 /// input  := record*

@@ -32,18 +32,18 @@ use crate::tree::version::KeyRange;
 /// The name of the namespace that always exists.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
-/// A handle to a namespace: an ordered set of keys with a tree of its own. Cheap to clone. A handle
-/// outlives its namespace; calls with it then answer [`Error::NamespaceNotFound`].
+/// A handle to a namespace: an ordered key space with its own LSM tree. Cheap to clone. After the namespace is dropped,
+/// calls with the handle return [`Error::NamespaceNotFound`].
 #[derive(Clone, Debug)]
 pub struct Namespace(Arc<Tree>);
 
 impl Namespace {
-    /// Its number.
+    /// The namespace ID.
     pub fn id(&self) -> NamespaceId {
         self.0.id
     }
 
-    /// Its name.
+    /// The namespace name.
     pub fn name(&self) -> &str {
         &self.0.name
     }
@@ -80,7 +80,7 @@ pub struct Db {
     handle: Arc<Handle>,
 }
 
-/// Closes the database when the last [`Db`] is gone; jobs in the background hold the core only.
+/// Closes the database when the last [`Db`] is dropped. Background jobs hold only the core.
 #[derive(Debug)]
 struct Handle {
     core: Arc<Core>,
@@ -89,30 +89,29 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // The error was reported to whoever waited for a write; there is nobody left to tell.
+        // Pending writers already received the error, and `drop` cannot return it.
         let _ = close(&self.core, None);
     }
 }
 
 impl Db {
-    /// Opens the database in `dir` on the real disk, and recovers it if it was not closed.
+    /// Opens the database in `dir`, and recovers it if it was not closed cleanly.
     ///
-    /// Errors: another process has it open; it does not exist and `create_if_missing` is off; it is
-    /// damaged (nothing is changed then); its format is newer than this build.
+    /// Errors: another process has it open; it does not exist and `create_if_missing` is off; it is damaged (nothing is
+    /// changed); its format is newer than this build.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         Self::open_with(Env::os(options.background_threads.max(1)), dir, options)
     }
 
-    /// The same, in a world of the caller's.
+    /// Like [`Db::open`], with the caller's file system, clock and executor.
     pub fn open_with(env: Env, dir: impl AsRef<Path>, options: Options) -> Result<Self> {
         Self::of(recovery::open(env, dir.as_ref(), options)?)
     }
 
-    /// Opens the database in `dir` as the state of a replicated log, which is then its only log:
-    /// [`Db`] reads, the [`Applier`] writes. See [`crate::external`].
+    /// Opens the database in `dir` as the state machine of a replicated log, without a WAL. Read through the [`Db`] and
+    /// write through the [`Applier`]. See [`crate::external`].
     ///
-    /// Errors as [`Db::open`]; or its own log has operations that are in no SSTable: it was not
-    /// closed.
+    /// Errors: as for [`Db::open`], or the WAL holds unflushed operations because the database was not closed cleanly.
     #[doc(hidden)]
     pub fn open_external(
         env: Env,
@@ -140,24 +139,24 @@ impl Db {
         &self.handle.core
     }
 
-    /// Where the files are.
+    /// The database directory.
     pub fn dir(&self) -> &Path {
         &self.core().dir
     }
 
     // ---- formats --------------------------------------------------------------------------------
 
-    /// The level of formats, see [`crate::base::formats`].
+    /// The format version, see [`crate::base::formats`].
     #[doc(hidden)]
     pub fn format_level(&self) -> u16 {
         self.core().versions.format_level()
     }
 
-    /// For whoever is about to store something that came with `level`. A database of its own is raised to it if it is
-    /// below, durably and for good: builds that do not know the level refuse it from then on.
+    /// Call before storing data that requires format version `level`. A standalone database is upgraded durably and
+    /// irreversibly if necessary. Builds that do not support the version then refuse to open it.
     ///
-    /// Errors: [`Error::FormatLevel`], if its log is a cluster's, which is to be raised first; this build does not
-    /// know the level; the disk refuses to write.
+    /// Errors: [`Error::FormatLevel`] on a cluster node, where the cluster must be upgraded first; this build does not
+    /// support the version; a write fails.
     #[doc(hidden)]
     pub fn need_format_level(&self, level: u16) -> Result<()> {
         let core = self.core();
@@ -184,7 +183,7 @@ impl Db {
         self.handle.default.clone()
     }
 
-    /// The namespace of this name. Errors: there is none.
+    /// Looks up a namespace by name. Errors: it does not exist.
     pub fn namespace(&self, name: &str) -> Result<Namespace> {
         self.core().check_open()?;
         let tree = self.core().trees.load().by_name(name).cloned();
@@ -192,7 +191,7 @@ impl Db {
             .ok_or_else(|| Error::NamespaceNotFound(name.into()))
     }
 
-    /// All namespaces, in the order in which they were made.
+    /// All namespaces, in creation order.
     pub fn namespaces(&self) -> Vec<Namespace> {
         self.core()
             .trees
@@ -203,13 +202,13 @@ impl Db {
             .collect()
     }
 
-    /// Makes a namespace; durable on return. Errors: the name is taken, empty, or too long.
+    /// Creates a namespace, durably. Errors: the name is taken, empty or too long.
     pub fn create_namespace(&self, name: &str) -> Result<Namespace> {
         self.create(name, None)
     }
 
-    /// The same under a number of the caller's, who writes again what another database had in it. Errors: also if the
-    /// number is taken.
+    /// Like [`Db::create_namespace`], with a given ID, for replaying another database's writes. Also fails if the ID is
+    /// taken.
     #[doc(hidden)]
     pub fn create_numbered_namespace(&self, name: &str, id: NamespaceId) -> Result<Namespace> {
         self.create(name, Some(id))
@@ -234,7 +233,7 @@ impl Db {
         if core.trees.load().by_name(name).is_some() {
             return Err(Error::NamespaceExists(name.into()));
         }
-        // Namespaces come and go in order with writes: what was written before is durable first.
+        // Namespace changes are ordered with writes, so earlier writes must become durable first.
         let log = core.log()?;
         core.sync_log(log, log.appended())?;
         let (id, levels) = core.versions.create_namespace(name, id)?;
@@ -246,7 +245,7 @@ impl Db {
         Ok(Namespace(tree))
     }
 
-    /// The namespace of this name, made if it is not there.
+    /// Returns the namespace with this name, creating it if necessary.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -272,9 +271,10 @@ impl Db {
         }
     }
 
-    /// Removes a namespace with everything in it; durable on return. Its space is given back as
-    /// soon as no scan or snapshot reads it. Errors: it does not exist, or is the default one. The
-    /// disk failed: it is out of reach until it is dropped again or the next open decides.
+    /// Durably removes a namespace and its data. The space is freed once no scan or snapshot reads it.
+    ///
+    /// Errors: the namespace does not exist or is the default one. After an I/O error it is inaccessible until the drop
+    /// is retried or the next open determines the outcome.
     pub fn drop_namespace(&self, name: &str) -> Result<()> {
         let core = self.core();
         core.check_open()?;
@@ -282,7 +282,7 @@ impl Db {
         let _one_at_a_time = core.namespace_change.lock();
         core.check_open()?;
         let present = core.trees.load().by_name(name).cloned();
-        // Or a drop of it failed, and this one tries again.
+        // This call may be the retry of a failed drop.
         let half_gone = || {
             let leaving = core.leaving.lock();
             leaving.iter().find(|tree| &*tree.name == name).cloned()
@@ -295,7 +295,7 @@ impl Db {
                 "the default namespace cannot be dropped".into(),
             ));
         }
-        // Its flush and compaction must not add files to what is being dropped.
+        // Flushes and compactions must not add files to a namespace that is being dropped.
         let _no_compaction = work::CompactionPause::new(core);
         let log = core.log()?;
         let (last, end) = {
@@ -314,7 +314,7 @@ impl Db {
         core.sync_log(log, end).map_err(Error::in_doubt)?;
         core.wait_for(|_| (!tree.flushing.load(Ordering::Acquire)).then_some(()));
         match core.versions.drop_namespace(tree.id, last) {
-            // The log has it. The rest is done when there is room, which this may make.
+            // The drop is durable in the WAL. The manifest is updated once there is space, which the drop may free.
             Err(error) if error.is_out_of_space() => work::disk_full(core, &error.to_string()),
             dropped => {
                 dropped?;
@@ -342,26 +342,27 @@ impl Db {
         Ok(self.core().write(&mut batch, &WriteOptions::sync())?.last)
     }
 
-    /// Writes a batch, all or nothing, and waits until it is acknowledged as `options` ask.
+    /// Writes a batch atomically and waits for the durability that `options` request.
     ///
-    /// Errors: a condition does not hold, a namespace does not exist, the disk is full, or writes
-    /// come too fast: nothing was written. The log failed: it may have been written, if
-    /// [`Error::is_outcome_unknown`] says so, and the database takes no further writes.
+    /// Errors: nothing is written if a condition fails, a namespace does not exist, the disk is full or a write stall
+    /// rejects the batch. After a WAL failure the database accepts no more writes, and the batch may have been written
+    /// if [`Error::is_outcome_unknown`] is true.
     pub fn write(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Commit> {
         self.core().write(&mut batch, options)
     }
 
-    /// The same, leaving the batch's memory with the caller. The batch may be written again.
+    /// Like [`Db::write`], but borrows the batch, so that it can be reused or written again.
     pub fn write_reusing(&self, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Commit> {
         self.core().write(batch, options)
     }
 
-    /// Puts a batch in order without waiting until it is acknowledged. Errors as [`Db::write`].
+    /// Assigns a batch its position in the write order without waiting for the acknowledgement. Errors as
+    /// [`Db::write`].
     pub fn submit(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Ticket> {
         self.core().submit(&mut batch, options)
     }
 
-    /// The same, leaving the batch's memory with the caller. The batch may be submitted again.
+    /// Like [`Db::submit`], but borrows the batch, so that it can be reused or submitted again.
     pub fn submit_reusing(&self, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Ticket> {
         self.core().submit(batch, options)
     }
@@ -396,11 +397,10 @@ impl Db {
         self.core().get_now(&namespace.0, key)
     }
 
-    /// The same, but with what is on its way up to `at_least`, though nobody was told of it yet:
-    /// neither is it certain to survive, nor may it be passed on before it is. For a caller that
-    /// writes on the condition that the version is still this one ([`SeqNo::MAX`] asks for the
-    /// newest), or that waits for the [`Ticket`] of that operation before it answers. At
-    /// [`SeqNo::MAX`] one half of a batch may be seen without the other.
+    /// Like [`Db::get_entry`], but also sees unacknowledged writes up to `at_least`. They may be lost in a crash, so
+    /// the caller must not expose them before they are durable. It must either write on the condition that the version
+    /// is unchanged, or wait for the write's [`Ticket`] before replying. [`SeqNo::MAX`] reads the newest version, and
+    /// may see part of a batch.
     #[doc(hidden)]
     pub fn get_entry_at_least(
         &self,
@@ -411,7 +411,7 @@ impl Db {
         self.core().get_at_least(&namespace.0, key, at_least)
     }
 
-    /// Several keys at one instant, in the order asked for.
+    /// Reads several keys from one snapshot. The results are in the order of `keys`.
     pub fn multi_get(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         let core = self.core();
         core.check_tree(&namespace.0)?;
@@ -420,7 +420,7 @@ impl Db {
         core.multi_get_at(&namespace.0, &state, keys, snapshot)
     }
 
-    /// Opens a scan at the present instant.
+    /// Opens a scan over a snapshot of the current state.
     pub fn scan(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
         let core = self.core();
         core.check_tree(&namespace.0)?;
@@ -429,7 +429,7 @@ impl Db {
         core.scan_at(&namespace.0, state, snapshot, None, options)
     }
 
-    /// The same with what is on its way, as [`Db::get_entry_at_least`] reads it at [`SeqNo::MAX`].
+    /// Like [`Db::scan`], but also sees unacknowledged writes, as [`Db::get_entry_at_least`] does at [`SeqNo::MAX`].
     #[doc(hidden)]
     pub fn scan_newest(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
         let core = self.core();
@@ -438,7 +438,7 @@ impl Db {
         core.scan_at(&namespace.0, state, SeqNo::MAX, None, options)
     }
 
-    /// Pins the present instant, over all namespaces.
+    /// Takes a consistent snapshot of all namespaces.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -481,7 +481,7 @@ impl Db {
         Ok(bytes)
     }
 
-    /// The number of keys, estimated: entries less twice the tombstones.
+    /// Estimates the number of keys as the entries minus twice the tombstones.
     pub fn approximate_count(&self, namespace: &Namespace) -> u64 {
         approximate_keys(&namespace.0)
     }
@@ -495,13 +495,13 @@ impl Db {
 
     /// Opens a changefeed: every durable batch from a version on, in order. See [`Watch`].
     ///
-    /// Errors: [`Error::WatchTooOld`]; the version is beyond the newest; the filter is wrong; there
-    /// is no namespace of the filter's name.
+    /// Errors: [`Error::WatchTooOld`]; the version is in the future; the filter is invalid or names an unknown
+    /// namespace.
     pub fn watch(&self, options: WatchOptions) -> Result<Watch> {
         Watch::open(self.core(), options)
     }
 
-    /// Whether another log is the database's: it is the state of a cluster's node.
+    /// Whether the database uses an external log, as the state machine of a cluster node.
     #[doc(hidden)]
     pub fn knows_another_log(&self) -> bool {
         self.core().external.is_some()
@@ -512,9 +512,9 @@ impl Db {
         self.core().oldest_watchable()
     }
 
-    /// Keeps the log from a version on, whatever its age: at most `most` bytes of it, and none if the disk is full. For
-    /// others it keeps as many as it says, in place of [`Options::changefeed_bytes`]. Another call takes the place of
-    /// this one. Errors: as [`Db::watch`].
+    /// Retains the WAL from version `from` regardless of age, up to `most` bytes, unless the disk is full. `others`
+    /// replaces [`Options::changefeed_bytes`] as the retention for other readers. Each call overrides the previous one.
+    /// Errors: as for [`Db::watch`].
     #[doc(hidden)]
     pub fn keep_log(&self, from: SeqNo, (most, others): (u64, u64)) -> Result<()> {
         self.core().check_open()?;
@@ -542,9 +542,8 @@ impl Db {
         work::wait_idle(self.core())
     }
 
-    /// Compacts the keys from `start` (inclusive) to `end` (exclusive) down to the last level with
-    /// data, and waits for it. Nobody needs to call this; it gives space back at once that would
-    /// come back by itself.
+    /// Compacts the keys from `start` (inclusive) to `end` (exclusive) into the last level with data, and waits for
+    /// completion. This is optional: it only frees space sooner than background compaction would.
     pub fn compact_range(
         &self,
         namespace: &Namespace,
@@ -557,8 +556,8 @@ impl Db {
         crate::compaction::run::compact_range(self.core(), &namespace.0, start, end)
     }
 
-    /// Makes a copy of the database in `dir`, at one instant over all namespaces, by hard links
-    /// where the file system allows. It is a database of its own. Errors: `dir` exists.
+    /// Creates a consistent copy of all namespaces in `dir`, using hard links where the file system allows. The copy is
+    /// a standalone database. Errors: `dir` exists.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -576,23 +575,23 @@ impl Db {
         self.checkpoint_version(dir).map(|_| ())
     }
 
-    /// The same. Returns the version of the newest write in the copy.
+    /// Like [`Db::checkpoint`], but returns the version of the newest write in the copy.
     #[doc(hidden)]
     pub fn checkpoint_version(&self, dir: &Path) -> Result<SeqNo> {
         self.core().check_open()?;
         checkpoint::copy(self.core(), dir)
     }
 
-    /// The same, or for a node of a cluster a copy of the last state that its files have, and when that was. `since`:
-    /// the caller has all writes from this version on.
+    /// Like [`Db::checkpoint_version`], but a cluster node may copy its last flushed state and return that state's time
+    /// in Unix milliseconds. The caller must have all writes from version `since` on.
     #[doc(hidden)]
     pub fn checkpoint_since(&self, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
         self.core().check_open()?;
         checkpoint::copy_since(self.core(), dir, since)
     }
 
-    /// Reads everything and checks every checksum and invariant, while the database is in use.
-    /// Problems are in the report; an error means that the check itself could not go on.
+    /// Checks all checksums and invariants while the database is in use. Corruption is listed in the report. An error
+    /// means that the check itself could not run.
     pub fn verify(&self) -> Result<VerifyReport> {
         self.core().check_open()?;
         let report = verify::verify_open(self.core())?;
@@ -602,23 +601,22 @@ impl Db {
         Ok(report)
     }
 
-    /// The SSTables that may be in [`Db::damages`].
+    /// The SSTables reported as damaged. Unlike [`Db::damages`], this does not reread them.
     #[doc(hidden)]
     pub fn damaged_files(&self) -> BTreeSet<FileId> {
         self.core().damaged.lock().keys().copied().collect()
     }
 
-    /// The SSTables that reads, compactions or [`Db::verify`] found damaged and that are still in use. Each of
-    /// them is read as a whole.
+    /// The live SSTables that reads, compactions or [`Db::verify`] found damaged. Rereads each of them in full.
     #[doc(hidden)]
     pub fn damages(&self) -> Result<Vec<Damage>> {
         self.core().check_open()?;
         refill::damages(self.core())
     }
 
-    /// What is visible in a range of keys of a namespace now, up to about `most` bytes of keys and values: what
-    /// another copy may be refilled with. Where much was deleted it ends earlier, perhaps without an entry, but never
-    /// where it began. Values that have expired are among it until compaction drops them.
+    /// Returns the visible entries in a key range, up to about `most` bytes of keys and values, for repairing another
+    /// replica. In a mostly deleted range the view ends early, possibly without entries, but it always advances.
+    /// Expired values are included until compaction drops them.
     #[doc(hidden)]
     pub fn view(&self, namespace: NamespaceId, range: KeyRange, most: usize) -> Result<RangeView> {
         let Some(tree) = self.tree(namespace)? else {
@@ -628,11 +626,11 @@ impl Db {
         refill::view(self.core(), &tree, range, most)
     }
 
-    /// Makes a damaged SSTable whole with what another copy of the database has in its ranges: views that follow
-    /// each other, each no older than [`Damage::newest`]. While both are in use; compaction rests meanwhile.
+    /// Repairs a damaged SSTable online from another replica's views. The views must cover the damaged ranges in order,
+    /// and none may be older than [`Damage::newest`]. Compaction is paused meanwhile.
     ///
-    /// Errors: this is not the state of a replicated log; the views are not of the ranges, or contradict what can
-    /// be read here; the disk. Nothing was changed then.
+    /// Errors: the database is not a replica; the views do not match the ranges or contradict the local data; an I/O
+    /// error. Nothing is changed on error.
     #[doc(hidden)]
     pub fn refill(&self, damage: &Damage, views: &[RangeView]) -> Result<Refill> {
         let Some(tree) = self.tree(damage.namespace)? else {
@@ -643,7 +641,7 @@ impl Db {
         done
     }
 
-    /// Tells the listener why a damaged SSTable could not be refilled, once for each reason.
+    /// Reports to the listener why a damaged SSTable could not be repaired, once per reason.
     #[doc(hidden)]
     pub fn note_not_refilled(&self, damage: &Damage, reason: &str) {
         self.core().note_not_refilled(damage.file, reason);
@@ -656,7 +654,7 @@ impl Db {
         Ok(tree.cloned())
     }
 
-    /// Is told of events from now on, in place of any listener before it.
+    /// Sets the event listener, replacing any previous one.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -680,37 +678,35 @@ impl Db {
         self.core().observer.set_listener(listener);
     }
 
-    /// From now on reads blocks that are not cached through a mapping of their file, where the system has it in
-    /// memory: that spares a system call for each. What was read so counts as memory of the process, beside
-    /// [`Options::memory_bytes`], until the system needs it. A read that fails is an error as always: by a handler of
-    /// `SIGBUS`, which the program must not replace while it reads.
+    /// Enables memory-mapped reads of uncached blocks, which saves a system call per block in the page cache. Mapped
+    /// pages count toward the process's memory, on top of [`Options::memory_bytes`], until the kernel reclaims them. A
+    /// `SIGBUS` handler turns failed reads into errors, so the program must not replace that handler while it reads.
     pub fn map_tables(&self) {
         self.core().map_tables();
     }
 
-    /// What can be measured now.
+    /// Returns the current statistics.
     pub fn stats(&self) -> Stats {
         stats(self.core())
     }
 
-    /// Flushes memtables, syncs the log, stops background work and releases the directory. Every
-    /// later call answers [`Error::Closed`], reads at a [`Snapshot`] too; a second close does
-    /// nothing. A scan that is open may be read on as long as nobody else opens the directory, who
-    /// may remove its files. Errors: the log could not be synced; the directory is released all the
-    /// same.
+    /// Flushes the memtables, syncs the WAL, stops background work and unlocks the directory. Later calls, including
+    /// reads from a [`Snapshot`], return [`Error::Closed`]. Closing again does nothing. An open scan stays usable until
+    /// the directory is reopened, which may remove its files.
+    ///
+    /// Errors: the WAL fsync failed. The directory is unlocked anyway.
     pub fn close(&self) -> Result<()> {
         close(self.core(), None)
     }
 
-    /// As [`Db::close`], but flushes for so long at most. What is not flushed by then is in the log, and the next open
-    /// takes longer for it.
+    /// Like [`Db::close`], but limits the time spent flushing. Unflushed data stays in the WAL and slows the next open.
     pub fn close_within(&self, most: Duration) -> Result<()> {
         close(self.core(), Some(most))
     }
 }
 
-/// A pinned instant over all namespaces: reads see exactly the operations up to it. Holding one
-/// keeps the space of what is deleted or overwritten meanwhile.
+/// A consistent view of all namespaces: reads see exactly the operations up to its sequence number. While it is held,
+/// data that is deleted or overwritten later keeps its disk space.
 #[derive(Debug)]
 pub struct Snapshot {
     core: Arc<Core>,
@@ -734,7 +730,7 @@ impl Drop for Snapshot {
 }
 
 impl Snapshot {
-    /// The newest operation that it sees.
+    /// The newest sequence number visible in the snapshot.
     pub fn seqno(&self) -> SeqNo {
         self.seqno
     }
@@ -751,7 +747,7 @@ impl Snapshot {
             .get_at(&namespace.0, &namespace.0.state(), key, self.seqno)
     }
 
-    /// Several keys, in the order asked for.
+    /// Reads several keys. The results are in the order of `keys`.
     pub fn multi_get(&self, namespace: &Namespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         self.core.check_tree(&namespace.0)?;
         let state = namespace.0.state();
@@ -762,7 +758,7 @@ impl Snapshot {
     /// Opens a scan.
     pub fn scan(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
         self.core.check_tree(&namespace.0)?;
-        // The scan has a pin of its own: it may outlive the snapshot.
+        // The scan takes its own pin because it may outlive the snapshot.
         self.core.snapshots.pin_again(self.seqno);
         let state = namespace.0.pin_state();
         let scan = self
@@ -881,7 +877,7 @@ fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
     if core.closed.load(Ordering::Acquire) {
         return Ok(());
     }
-    // Flushing makes the next open quick; if it fails, the log still has everything.
+    // Flushing speeds up the next open. If it fails, the WAL still has all data.
     if core.poisoned.lock().is_none() && !core.disk_full.load(Ordering::Acquire) {
         let rotated = {
             let commit = core.lock_commit();
@@ -894,7 +890,7 @@ fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
         let _ = rotated.and_then(|()| work::wait_for_flushes_until(core, until));
     }
     {
-        // Under the lock: a write that was let in is in the log before the log is closed.
+        // The commit lock ensures that every admitted write reaches the WAL before it is closed.
         let _no_write = core.lock_commit();
         if core.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
@@ -902,8 +898,7 @@ fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
     }
     core.work_done.notify_all();
     core.feed.wake();
-    // Whatever changes the manifest ends first: as soon as the directory is released it may be
-    // somebody else's.
+    // Wait for all manifest writers: once the directory is unlocked, another process may open it.
     let _no_change = core.namespace_change.lock();
     work::wait_stopped(core);
     if core.external.is_some() {

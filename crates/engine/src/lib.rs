@@ -5,17 +5,17 @@
 //! # let dir = dir.path().join("db");
 //! use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
 //!
-//! let db = Db::open(&dir, Options::default())?; // makes the directory if it is not there
-//! db.put(b"greeting", b"hello")?; // on the disk when it returns
+//! let db = Db::open(&dir, Options::default())?; // creates the directory if it is missing
+//! db.put(b"greeting", b"hello")?; // durable on return
 //! assert_eq!(db.get(b"greeting")?.unwrap(), b"hello");
 //!
-//! // Several keys, all or nothing, in a namespace of their own.
+//! // An atomic batch in a separate namespace.
 //! let users = db.namespace_or_create("users")?;
 //! let mut batch = WriteBatch::new();
 //! batch.put(&users, b"1", b"Ada")?.put(&users, b"2", b"Grace")?;
 //! db.write(batch, &WriteOptions::sync())?;
 //!
-//! // In the order of keys, forwards or backwards.
+//! // Scans are in key order, forwards or backwards.
 //! let mut scan = db.scan(&users, ScanOptions::all().reverse())?;
 //! while scan.next()? {
 //!     println!("{:?} = {:?}", scan.key(), scan.value());
@@ -33,25 +33,25 @@
 //! | open a database, and tune it | [`Db::open`], [`Options`] |
 //! | read one key, or several at once | [`Db::get`], [`Db::get_in`], [`Db::multi_get`] |
 //! | write one key, or several as one | [`Db::put`], [`Db::delete`], [`WriteBatch`] |
-//! | write only if nobody else did | [`Condition`], [`Db::get_entry`] |
+//! | write conditionally (compare-and-set) | [`Condition`], [`Db::get_entry`] |
 //! | let a key expire | [`WriteBatch::put_expiring`] |
-//! | choose between speed and power loss | [`Durability`], [`WriteOptions`] |
+//! | trade durability for speed | [`Durability`], [`WriteOptions`] |
 //! | read a range of keys in order | [`Db::scan`], [`ScanOptions`] |
 //! | read many keys as of one instant | [`Db::snapshot`] |
 //! | keep sets of keys apart | [`Db::namespace_or_create`], [`Namespace`] |
 //! | follow changes as they happen | [`Db::watch`] |
 //! | make a backup while in use | [`Db::checkpoint`] |
-//! | find damage, and save what is left | [`Db::verify`], [`verify_dir`], [`repair_dir`] |
-//! | know what went wrong | [`Error`] |
-//! | see what it does | [`Db::stats`], [`Db::set_listener`] |
+//! | detect and repair corruption | [`Db::verify`], [`verify_dir`], [`repair_dir`] |
+//! | handle errors | [`Error`] |
+//! | monitor the database | [`Db::stats`], [`Db::set_listener`] |
 //!
-//! # What to know
+//! # Guarantees and limits
 //!
-//! * One process at a time has a directory open. In it, any number of threads share a [`Db`].
-//! * Calls block until they are done. [`Db::submit`] does not wait for the disk and can call back.
-//! * Keys and values are any bytes, up to [`MAX_KEY_BYTES`] and [`MAX_VALUE_BYTES`].
-//! * An acknowledged write survives what its [`Durability`] says. A batch is atomic, across namespaces too.
-//! * Damage on disk is found and reported, never returned as data.
+//! * Only one process can open a directory. Any number of its threads can share a [`Db`].
+//! * Calls block until they complete. [`Db::submit`] does not wait for the disk and supports a callback.
+//! * Keys and values are arbitrary bytes, up to [`MAX_KEY_BYTES`] and [`MAX_VALUE_BYTES`].
+//! * [`Durability`] sets which failures an acknowledged write survives. A batch is atomic, also across namespaces.
+//! * Corruption on disk is detected and reported, never returned as data.
 //! * The feature `zstd` adds [`Compression::Zstd`], and needs a C compiler.
 
 // Module order, bottom first (a module names only modules above it in this list): `base::sync`, `base::prefetch`,
@@ -103,7 +103,7 @@ pub use crate::read::{Scan, ScanOptions};
 #[doc(inline)]
 pub use firn_io::Env;
 
-/// Parts of what the items of the front page take and return.
+/// Supporting types that appear in the main API's arguments and results.
 pub mod types {
     pub use crate::base::event::{
         Counters, LevelStats, LogStats, MemoryStats, NamespaceStats, WatchStats,
@@ -116,7 +116,7 @@ pub mod types {
 #[doc(hidden)]
 pub use crate::base::event::Counters;
 
-// For `firn-replica`, whose log takes the place of the engine's own.
+// For `firn-replica`, whose Raft log replaces the WAL.
 #[doc(hidden)]
 pub use crate::external::{
     apply::{Applier, Outcome},
@@ -125,7 +125,7 @@ pub use crate::external::{
 #[doc(hidden)]
 pub use crate::integrity::refill::{Damage, RangeView, Refill, ViewEntry};
 
-// Modules had these paths before they had folders. Programs may go on using them.
+// Former module paths, kept for compatibility.
 #[doc(hidden)]
 pub use crate::{
     base::{batch, directory, error, event, formats, key, names, options},
@@ -137,7 +137,7 @@ pub use crate::{
     tree::{overview, read_debt, trees, version, voids},
 };
 
-/// The program in the README is compiled.
+/// Compiles the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 pub struct Readme;

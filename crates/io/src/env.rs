@@ -1,4 +1,4 @@
-//! Everything that the outside world is to the store, in one value.
+//! The store's access to the operating system, replaceable in tests.
 
 use std::sync::Arc;
 
@@ -8,17 +8,16 @@ use crate::fs::Fs;
 use crate::fs::os::OsFs;
 use crate::rng::{Entropy, OsEntropy};
 
-/// The file system, the clock, the source of chance and the background executor that a store uses.
-/// Cheap to clone.
+/// The file system, clock, entropy source and background executor that a store uses. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Env {
-    /// Where files are.
+    /// The file system.
     pub fs: Arc<dyn Fs>,
-    /// What time it is.
+    /// The wall clock and the monotonic clock.
     pub clock: Arc<dyn Clock>,
-    /// Where chance comes from.
+    /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
-    /// Who does the background work.
+    /// The executor for background jobs.
     pub exec: Arc<dyn Executor>,
 }
 

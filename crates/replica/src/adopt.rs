@@ -1,28 +1,27 @@
-//! Acts on the directory of a node that is not running: a database of its own becomes the first node
-//! of a cluster; one node that is left becomes a cluster of one.
+//! Offline operations on a node's directory: converting a standalone database into the first node of a cluster, and
+//! forcing a surviving node into a single-node cluster.
 //!
 //! # Adopting a database
 //!
-//! A database that had a log of its own keeps its files where they are. Its state is then taken for
-//! that after entry 0.0, the one that makes a cluster, with that cluster of one as the membership; the
-//! replicated log begins behind it, so whoever joins is sent a snapshot.
+//! The database's files stay in place. They become the state after entry 0.0, which bootstraps a single-node cluster.
+//! The Raft log starts after that entry, so joining nodes receive a snapshot.
 //!
-//! 1. The engine opens the database with its own log, flushes everything and closes it.
-//! 2. HOME: the state is the directory itself, and begins with entry 0.0.
-//! 3. The engine opens it without its log and writes the position, the time and the membership: one
-//!    edit of the manifest. **From here on it is a node**, and the engine refuses to open it otherwise.
-//! 4. The engine's own log is renamed to `wal.gone`, and its segments are removed. Other files in it stay there.
-//! 5. The node starts, and makes its log (see [`crate::node`]).
+//! 1. Open the database with its WAL, flush it and close it.
+//! 2. Write HOME: the state is the directory itself and starts at entry 0.0.
+//! 3. Open the database without its WAL, and write the log position, time and membership in one manifest edit. **From
+//!    here on it is a node**, and the engine refuses to open it standalone.
+//! 4. Rename the WAL directory to `wal.gone` and remove its segments. Other files in it are kept.
+//! 5. Start the node, which creates its Raft log (see [`crate::node`]).
 //!
-//! After a crash before 3 it is a database of its own, which may be used as such; the next attempt
-//! begins anew. After 3 only 4 is left to be done, and 5 is always done when there is no log yet.
+//! After a crash before step 3, the directory is still a usable standalone database, and the next attempt starts over.
+//! After step 3 only step 4 remains. Step 5 runs whenever there is no Raft log.
 //!
-//! # Recovering from the loss of a majority
+//! # Recovering from quorum loss
 //!
-//! [`recover`] appends to the log of one node that it is the only member, in a term above all that it
-//! knows. When it starts it elects itself and commits all that its log has, whether or not a majority
-//! had it: of what was acknowledged, this node's log is all that is left. What only the others had is
-//! lost, which nobody can know from here; the others must never come back with what they have.
+//! [`recover`] appends a membership entry that makes this node the only member, in a term above any it has seen. On
+//! restart the node elects itself and commits its whole log, including entries that never reached a quorum, because
+//! that log is the only remaining record of acknowledged writes. Entries that only other nodes had are lost, and this
+//! node cannot detect that. The other nodes must never rejoin with their old data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,9 +39,9 @@ use crate::log_store::{LogStore, LogStoreOptions};
 use crate::machine::{LogLink, Machine, Owner};
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 
-/// The entry that makes a cluster.
+/// The entry that bootstraps a cluster.
 const FIRST: LogId = LogId { term: 0, index: 0 };
-/// Bytes of the log that are looked at together.
+/// Bytes read from the log per batch.
 const READ_BYTES: usize = 16 << 20;
 
 fn alone(node: NodeId, member: Member) -> Membership {
@@ -52,7 +51,7 @@ fn alone(node: NodeId, member: Member) -> Membership {
     }
 }
 
-/// Whether `root` is a database of its own, or on its way from there to a node.
+/// Whether `root` is a standalone database, or one whose adoption is unfinished.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -61,12 +60,12 @@ pub fn is_adoptable(env: &Env, root: &Path) -> Result<bool> {
     Ok(fs.exists(&root.join(CURRENT))? && !fs.exists(&root.join("raft"))?)
 }
 
-/// Makes the database in `root` node `node`, a cluster of one that others can join. Returns whether
-/// it did: a directory that is a node already, or empty, stays as it is.
+/// Converts the database in `root` into node `node` of a single-node cluster that others can join. Returns `false` and
+/// changes nothing if the directory is empty or already a node.
 ///
 /// # Errors
-/// The database is open elsewhere, damaged, or cannot be read or written; the directory is another
-/// node's. What is said on the module's page about a crash holds for errors too.
+/// The database is open elsewhere or damaged; an I/O error; the directory belongs to another node. An error leaves the
+/// same state as a crash at that step, so the call can be retried.
 pub fn adopt(
     env: &Env,
     root: &Path,
@@ -79,7 +78,7 @@ pub fn adopt(
     }
     Home::check_claim(&*env.fs, root)?;
     if !env.fs.exists(&root.join("HOME"))? {
-        // It fails for a database that was a replica's and lost its HOME.
+        // This fails for a replica's database that has lost its HOME.
         let db = Db::open_with(env.clone(), root, options.clone())?;
         db.flush()?;
         db.close()?;
@@ -92,7 +91,7 @@ pub fn adopt(
     let link: Arc<LogLink> = Arc::default();
     let open = || Db::open_external(env.clone(), root, options.clone(), Arc::clone(&link) as _);
     let (db, applier) = match open() {
-        // Somebody used it as a database since an earlier attempt.
+        // The database was used standalone after an earlier attempt, so its WAL must be flushed again.
         Err(firn_engine::Error::InvalidArgument(_)) => {
             let db = Db::open_with(env.clone(), root, options.clone())?;
             db.flush()?;
@@ -109,7 +108,7 @@ pub fn adopt(
         Some(at) if at == first => {}
         Some(at) => {
             let detail = format!(
-                "{}: its state is at entry {}.{}, but it has no replicated log: it was lost",
+                "{}: its state is at entry {}.{}, but its replicated log is missing",
                 root.display(),
                 at.term,
                 at.index
@@ -138,24 +137,24 @@ pub fn adopt(
                 env.fs.remove_file(&aside.join(entry.name))?;
             }
         }
-        // It stays if it holds other files, or is a link to a directory on another disk.
+        // This fails harmlessly if the directory holds other files or is a symbolic link to another disk.
         let _ = env.fs.remove_dir(&aside);
     }
     Ok(true)
 }
 
-/// What was found by [`recover`].
+/// The node's state before [`recover`] changed it.
 #[derive(Clone, Debug)]
 pub struct Recovered {
-    /// The last entry of the log that is left.
+    /// The last entry of the surviving log.
     pub last: Option<LogId>,
-    /// The last entry of which the node knew that a majority had it.
+    /// The last entry that the node knew to be committed.
     pub committed: Option<LogId>,
-    /// Who belonged to the cluster, as of the end of its log.
+    /// The cluster membership as of the end of the log.
     pub before: Membership,
 }
 
-/// The membership that the log ends with, or what the files have if it has none.
+/// The last membership in the log, or `found` (that of the state machine) if the log has none.
 fn last_membership(log: &LogStore, mut found: Membership) -> Result<Membership> {
     let (purged, last) = log.bounds();
     let mut next = purged.map_or(0, |id| id.index + 1);
@@ -172,11 +171,11 @@ fn last_membership(log: &LogStore, mut found: Membership) -> Result<Membership> 
     Ok(found)
 }
 
-/// Makes a node that is not running the only member of its cluster. See the module's page for what
-/// that means. Done twice it does no more than once.
+/// Makes a stopped node the only member of its cluster. Writes that only other nodes had are lost, and those nodes must
+/// not rejoin with their data. Repeating the call is harmless.
 ///
 /// # Errors
-/// It is running; it is another node's directory, or no node's; it is damaged.
+/// The node is running; the directory is damaged, belongs to another node or is not a node's.
 pub fn recover(
     env: &Env,
     log_env: &Env,
@@ -185,7 +184,7 @@ pub fn recover(
     options: &Options,
 ) -> Result<Recovered> {
     if !env.fs.exists(&root.join("HOME"))? {
-        let detail = format!("{}: it is no node of a cluster", root.display());
+        let detail = format!("{}: not the directory of a cluster node", root.display());
         return Err(Error::InvalidArgument(detail));
     }
     let home = Home::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
@@ -213,7 +212,7 @@ pub fn recover(
         },
         payload: Payload::Membership(alone(node, member)),
     };
-    // What becomes of them, the sync below says.
+    // The sync below reports any failure of these writes.
     log.save_vote(vote, Box::new(|_| {}))?;
     log.append(vec![entry], Box::new(|_| {}))?;
     log.sync()?;
@@ -261,7 +260,7 @@ mod tests {
         }
     }
 
-    /// A database with something in SSTables and something only in its log.
+    /// Creates a database with data both in SSTables and only in the WAL.
     fn fill(disk: &MemFs) {
         let db = Db::open_with(env(Arc::new(disk.clone())), ROOT, options()).unwrap();
         db.put(b"old", b"1").unwrap();
@@ -280,7 +279,7 @@ mod tests {
         assert_eq!(new.as_deref(), Some(&b"2"[..]));
     }
 
-    /// It is node 1 alone at entry 0.0, with everything in it, and its log begins behind that.
+    /// Checks that node 1 is the only member at entry 0.0, has all data, and has a log that starts after that entry.
     fn check_node(disk: &MemFs) {
         let env = env(Arc::new(disk.clone()));
         let home = Home::open(Arc::clone(&env.fs), Path::new(ROOT), 1, &*env.entropy).unwrap();
@@ -316,8 +315,8 @@ mod tests {
         assert!(!adopt(&env, Path::new("/none"), 1, member(), &options()).unwrap());
     }
 
-    /// Power is lost before every operation of the adoption. What is found is a database, or a node,
-    /// or on the way; it can always be made a node, with everything in it.
+    /// Simulates a power loss before every operation of an adoption. Each crash image, whether a database, a node or in
+    /// between, can be adopted without data loss.
     #[test]
     fn adoption_survives_power_loss_at_every_step() {
         let disk = MemFs::new();
@@ -341,7 +340,7 @@ mod tests {
         assert!(images.len() > 50, "{}", images.len());
         for (number, image) in images.iter().enumerate() {
             let env = env(Arc::new(image.clone()));
-            // Every other one is used as a database first, if it still is one.
+            // Use every second image as a standalone database first, if it still opens as one.
             if number % 2 == 0 {
                 match Db::open_with(env.clone(), ROOT, options()) {
                     Ok(db) => {
@@ -368,7 +367,7 @@ mod tests {
         let env = env(Arc::new(disk.clone()));
         let root = Path::new(ROOT);
         let refused = recover(&env, &env, root, 1, &options()).unwrap_err();
-        assert!(refused.to_string().contains("no node"), "{refused}");
+        assert!(refused.to_string().contains("cluster node"), "{refused}");
         fill(&disk);
         adopt(&env, root, 1, member(), &options()).unwrap();
         let found = recover(&env, &env, root, 1, &options()).unwrap();

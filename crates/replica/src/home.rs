@@ -1,43 +1,40 @@
-//! The directory of a node.
+//! A node's data directory.
 //!
 //! ```text
-//! HOME                 whose it is, and which of the directories below is the state
-//! raft/                the replicated log (see `log_store`)
+//! HOME                 the node ID, and which subdirectory is the current state
+//! raft/                the Raft log (see `log_store`)
 //! state-000001/        the engine's directory
-//! snapshots/3-1200/    a snapshot for others: hard links to the engine's files
-//! incoming/            a snapshot of another node's on its way here (see `transfer`)
+//! snapshots/3-1200/    an outgoing snapshot: hard links to the engine's files
+//! incoming/            a snapshot being received (see `transfer`)
 //! ```
 //!
-//! A directory that was a database of its own before keeps its engine where it is: then the state is
-//! the directory itself, number 0, and nothing is copied.
+//! An adopted standalone database is not copied. Its state has number 0 and is the directory itself.
 //!
 //! ```text
 //! HOME   magic 8 bytes "FIRNHOME" | version u32 (2 or 3) | node u64 | incarnation u64 | state u64
 //!        | installed: u8 0, or 1 and term u64, index u64 | version 3: level u16
-//!        | crc u32 (masked CRC-32C of all before)
+//!        | crc u32 (masked CRC-32C of the preceding bytes)
 //! ```
 //!
-//! *Level* is that of formats (see [`firn_engine::formats`]). Version 3 is written from level 2 on: builds that do
-//! not know the level do not know the version either, and refuse the directory by this file, which is read before
-//! anything else.
+//! *Level* is the format version (see [`firn_engine::formats`]). From format version 2 on, HOME has version 3. Builds
+//! without format versions cannot parse it, and since HOME is read first, they reject the whole directory.
 //!
-//! The *incarnation* is drawn when the directory is made and never changes: a disk that was wiped
-//! comes back with another one, which the other nodes notice (the number of a node is given once).
-//! Version 1 had none; it is drawn when such a file is read first, and the file written anew.
+//! The *incarnation* is a random number chosen when the directory is created. It never changes, so peers can detect a
+//! node that returns with a wiped disk (node IDs are never reused). A version 1 file has none, and is rewritten with
+//! one when it is first opened.
 //!
-//! *Installed* is the last entry in the snapshot that the state began with, if it did: until the log
-//! knows of it, the log may end before it.
+//! *Installed* is the last entry of the snapshot that the state started from, if any. The Raft log may end before that
+//! entry until it has been purged up to it.
 //!
-//! HOME is written beside and renamed into place, with the directory synced, so there is always the
-//! old one or the new one. A crash while a snapshot is put into place leaves either the old state in
-//! force and a directory that nobody names, or the new one; what nobody names goes with the next
-//! opening. Snapshots for others do not outlive the process.
+//! HOME is replaced atomically by a rename and a directory sync. A crash during a snapshot installation leaves either
+//! the new state, or the old state and an unreferenced directory. The next open removes unreferenced states and the
+//! outgoing snapshots of the previous process.
 //!
 //! # Files of other programs
 //!
-//! A directory becomes a node's only if nothing foreign in it has a name that a node overwrites or removes
-//! ([`Home::check_claim`]). Files that are put there later stay too. Opening removes only states with a number that
-//! this node has used, and of `snapshots/` only abandoned scratch directories and copies of a replica's state.
+//! A directory becomes a node's only if no foreign entry has a name that a node overwrites or removes
+//! ([`Home::check_claim`]). Files added later are kept too. Opening removes only states with a number that this node
+//! has used and, in `snapshots/`, only abandoned scratch directories and copies of a replica's state.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -65,7 +62,7 @@ const VERSION: u32 = 3;
 const VERSION_WITHOUT_LEVEL: u32 = 2;
 const VERSION_WITHOUT_INCARNATION: u32 = 1;
 
-/// See the module's page.
+/// A node's data directory and the contents of its HOME file.
 #[derive(Clone, Debug)]
 pub struct Home {
     fs: Arc<dyn Fs>,
@@ -77,7 +74,7 @@ pub struct Home {
     level: u16,
 }
 
-/// The number in the name of a state's directory, half-made or not.
+/// Parses the name of a complete or partial state directory.
 fn state_number(name: &str) -> Option<u64> {
     let number = name.strip_prefix("state-")?;
     let number = number.strip_suffix(".partial").unwrap_or(number);
@@ -85,7 +82,7 @@ fn state_number(name: &str) -> Option<u64> {
     (parsed > 0 && number == format!("{parsed:06}")).then_some(parsed)
 }
 
-/// Whether `dir` is a snapshot that a node made for others, or what is left of one.
+/// Whether `dir` is an outgoing snapshot, complete or partial.
 fn is_snapshot(fs: &dyn Fs, dir: &Path, name: &str) -> Result<bool> {
     // TERM-INDEX-NUMBER. Earlier releases wrote it as NAME.partial first.
     let numbers = name.strip_suffix(".partial").unwrap_or(name).split('-');
@@ -116,9 +113,9 @@ fn is_snapshot(fs: &dyn Fs, dir: &Path, name: &str) -> Result<bool> {
 }
 
 impl Home {
-    /// Opens the directory of node `node`, or makes it one. Errors: it is another node's; HOME is
-    /// damaged, or missing where there is a log. Not to be called while the node runs: snapshots for
-    /// others are removed.
+    /// Opens or initializes the directory of node `node`. Must not be called while the node runs, because it removes
+    /// outgoing snapshots. Errors: the directory belongs to another node; HOME is damaged, or is missing although there
+    /// is a Raft log.
     pub fn open(fs: Arc<dyn Fs>, root: &Path, node: NodeId, entropy: &dyn Entropy) -> Result<Self> {
         let mut home = Self {
             fs,
@@ -138,7 +135,7 @@ impl Home {
             }
         } else {
             if home.fs.exists(&home.log_dir())? {
-                let detail = "it is missing, but there is a replicated log";
+                let detail = "the file is missing, but there is a replicated log";
                 return Err(firn_io::Error::corruption(&path, 0, detail).into());
             }
             Self::check_claim(&*home.fs, root)?;
@@ -185,11 +182,11 @@ impl Home {
         Ok(())
     }
 
-    /// The directory of a node, whichever it is, as it is: nothing is changed, and a node may be running there.
-    /// `None`: it is no node's.
+    /// Reads the HOME of any node without changing anything, so the node may be running. Returns `None` if `root` is
+    /// not a node's directory.
     ///
     /// # Errors
-    /// HOME is damaged, or of a newer build.
+    /// HOME is damaged or was written by a newer build.
     pub fn look(fs: Arc<dyn Fs>, root: &Path) -> Result<Option<Self>> {
         let mut home = Self {
             fs,
@@ -208,7 +205,7 @@ impl Home {
         Ok(Some(home))
     }
 
-    /// Whose it is.
+    /// The ID of the node that owns the directory.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -258,7 +255,7 @@ impl Home {
                 path.display()
             )));
         }
-        // Who only looks takes any.
+        // A read-only open accepts any node ID.
         if self.node == 0 {
             self.node = node;
         }
@@ -301,10 +298,10 @@ impl Home {
         Ok(self.fs.write_whole(&self.root.join(HOME), &out)?)
     }
 
-    /// Removes states that are not in force, and snapshots.
+    /// Removes obsolete states and outgoing snapshots.
     fn tidy(&self) -> Result<()> {
         for entry in self.fs.list(&self.root)? {
-            // The next number is that of a state in the making.
+            // The next number belongs to an unfinished installation.
             let number = state_number(&entry.name).filter(|&number| number <= self.state + 1);
             let is_current = entry.name == self.state_name(self.state);
             if entry.is_dir && number.is_some() && !is_current {
@@ -328,8 +325,7 @@ impl Home {
         format!("state-{state:06}")
     }
 
-    /// Notes that the state begins with this entry although no snapshot brought it: the directory
-    /// was a database of its own.
+    /// Records `installed` as the state's first entry without a snapshot, when a standalone database is adopted.
     pub(crate) fn begin_at(&mut self, installed: LogId) -> Result<()> {
         if self.installed == Some(installed) {
             return Ok(());
@@ -338,13 +334,12 @@ impl Home {
         self.write()
     }
 
-    /// The level of formats that the directory has.
+    /// The directory's format version.
     pub fn level(&self) -> u16 {
         self.level
     }
 
-    /// Raises the level, or leaves it if it is there; durable on return. To be done before anything that came with it
-    /// is in the directory.
+    /// Durably raises the format version to at least `level`. Call before storing any data that requires it.
     pub(crate) fn raise(&mut self, level: u16) -> Result<()> {
         if level <= self.level {
             return Ok(());
@@ -357,17 +352,17 @@ impl Home {
         written
     }
 
-    /// Which making of this directory it is: never 0, and with near certainty no other one's.
+    /// The random ID of this directory instance. Never 0, and almost certainly unique.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// Where the log is.
+    /// The directory of the Raft log.
     pub fn log_dir(&self) -> PathBuf {
         self.root.join("raft")
     }
 
-    /// Where the state is that is in force.
+    /// The directory of the current state.
     pub fn state_dir(&self) -> PathBuf {
         match self.state {
             0 => self.root.clone(),
@@ -375,22 +370,22 @@ impl Home {
         }
     }
 
-    /// Where snapshots for others are.
+    /// The directory of outgoing snapshots.
     pub fn snapshots(&self) -> PathBuf {
         self.root.join("snapshots")
     }
 
-    /// Where a snapshot of another node's arrives.
+    /// The directory of the incoming snapshot.
     pub fn incoming(&self) -> PathBuf {
         self.root.join("incoming")
     }
 
-    /// The last entry in the snapshot that the state began with.
+    /// The last entry of the snapshot that the state started from.
     pub fn installed(&self) -> Option<LogId> {
         self.installed
     }
 
-    /// A directory for a state that is in the making; whatever was there is gone.
+    /// Creates an empty directory for the next state, removing leftovers of earlier attempts.
     pub fn begin_state(&self) -> Result<PathBuf> {
         let name = self.state_name(self.state + 1);
         let partial = self.root.join(format!("{name}.partial"));
@@ -403,8 +398,8 @@ impl Home {
         Ok(partial)
     }
 
-    /// Puts the state that was begun, and whose files are durable, into force. The old one stays
-    /// until the next opening.
+    /// Makes the state from [`Home::begin_state`] current. Its files must be durable. The old state is kept until the
+    /// next open.
     pub fn switch(&mut self, installed: Option<LogId>) -> Result<()> {
         let next = self.state + 1;
         let name = self.state_name(next);
@@ -479,7 +474,7 @@ mod tests {
         assert_eq!(again.incarnation(), home.incarnation());
     }
 
-    /// Up to the release that knew no levels the file has version 2; that one refuses version 3.
+    /// Releases without format versions write HOME version 2 and reject version 3.
     #[test]
     fn the_level_is_written_from_the_second_on() {
         let disk = MemFs::new();
@@ -575,8 +570,8 @@ mod tests {
         );
     }
 
-    /// Power is lost before every operation of a switch: the old state or the new one is in force,
-    /// and the new one is whole.
+    /// Simulates a power loss before every operation of a switch. Either the old state or the complete new one is
+    /// current.
     #[test]
     fn a_switch_is_all_or_nothing() {
         let disk = MemFs::new();

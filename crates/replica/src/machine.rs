@@ -1,35 +1,32 @@
-//! The state machine: entries of the log become the state of the engine, in the same way on every
-//! node.
+//! The Raft state machine: applies log entries to the engine, deterministically on every node.
 //!
-//! The engine runs without a log of its own (see [`firn_engine::external`]): what it has in memory is
-//! in the replicated log, and its manifest says up to which entry its files go. Entries are applied
-//! one at a time, in order; after a restart, from the one after the manifest's on. What the entry does
-//! depends on nothing but the entry and the state before it: conditions are decided here, sequence
-//! numbers count, and time is what leaders wrote into the entries.
+//! The engine runs without a WAL (see [`firn_engine::external`]). The Raft log covers its memtables, and its manifest
+//! records the last flushed entry. Entries are applied one at a time, in order, and after a restart from the entry
+//! after that one. The effect of an entry depends only on the entry and the preceding state: conditions are evaluated
+//! here, sequence numbers are counted, and time comes from the timestamps that leaders wrote into the entries.
 //!
-//! With the manifest's position goes what consensus has to know as of that entry:
+//! The manifest stores the Raft metadata as of that entry, next to its position:
 //!
 //! ```text
 //! owner state   version u8 (1) | entry of the membership: optional log id | membership
 //! ```
 //!
-//! The **level** of formats (see [`firn_engine::formats`]) is raised by an entry too. It is in HOME before the engine
-//! may store anything of it, and in the engine's manifest, by which snapshots carry it; both may have it before the
-//! position is durable, since only what is committed is applied.
+//! The **format version** (see [`firn_engine::formats`]) is also raised by an entry. It is written to HOME before the
+//! engine stores data that requires it, and to the manifest, through which snapshots carry it. Both may be ahead of the
+//! durable position. That is safe because only committed entries are applied.
 //!
-//! The leader has all nodes cut their memtables behind the same entry when its own are nearly full (see
-//! [`crate::command`]): then large values are in the same blob files everywhere, and a node that was away is sent only
-//! those that it lacks. Each also makes cuts of its own: where the leader's came too late, for a snapshot that the last
-//! cut does not serve, when it closes. Files are alike again from the next common one on.
+//! When its memtables are nearly full, the leader makes all nodes cut theirs after the same entry (see
+//! [`crate::command`]). Blob files are then identical on all nodes, and a lagging node needs only those it lacks. A
+//! node also cuts on its own: if the leader's cut comes too late, for a snapshot that the last cut does not cover, and
+//! on close. Files are identical again from the next common cut on.
 //!
-//! The log can do without the entries that the files have: a **mark** says up to which one that is. It costs at most a
-//! flush, and on a full disk, where nothing can be flushed, the log still gives up what was flushed before.
+//! The **mark** is the purge point: the last flushed entry, up to which the Raft log may be discarded. Advancing it
+//! costs at most one flush. On a full disk it still advances to the last successful flush.
 //!
-//! A **snapshot** is the engine's files as of one entry, that of the last cut if it can be, linked into a directory of
-//! their own. It is made when a node has to be sent one, stays as it is while the engine goes on, and goes when nobody
-//! was sent it for a while, since it holds files that were deleted. It is installed by making a new state directory,
-//! opening it, and switching to it (see [`crate::home`]); readers of the old state go on until they let go of it, new
-//! ones get the new one.
+//! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last cut.
+//! It is created on demand and is immutable. It is released after a period without transfers, since it pins deleted
+//! files. Installation creates a new state directory, switches to it (see [`crate::home`]) and opens it. Existing
+//! readers keep their handle to the old state, and new readers get the new one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -62,21 +59,21 @@ use crate::types::{Entry, LogId, Membership, NodeId, Payload};
 
 const OWNER_VERSION: u8 = 1;
 
-/// One part in so many of a disk is kept free at most.
+/// At most the disk size divided by this is kept free.
 const SMALL_PART: u64 = 4;
-/// What waits for room on a full disk looks again after this.
+/// Interval between retries while the disk is full.
 const ROOM_AGAIN: Duration = Duration::from_millis(500);
 
-/// A longer entry is applied in the background.
+/// Entries larger than this are applied on a background thread.
 const INLINE_BYTES: usize = 256 << 10;
 
-/// How a refusal of a snapshot begins whose files are damaged: who sent it looks at its own.
+/// Prefix of the error for a corrupt snapshot. A sender that receives it verifies its own copy.
 pub(crate) const DAMAGED_SNAPSHOT: &str = "a damaged snapshot";
 
-/// Is told of every entry, after it was applied and before readers and writers are answered.
+/// Called for every entry after it is applied and before readers and writers get their replies.
 pub type ApplyListener = Arc<dyn Fn(&Entry, &[Outcome]) + Send + Sync>;
 
-/// The replicated log as the engine sees it, known before it is open.
+/// The engine's handle to the Raft log. It is created before the log is open.
 #[derive(Default)]
 pub(crate) struct LogLink {
     store: OnceLock<LogStore>,
@@ -89,9 +86,9 @@ impl fmt::Debug for LogLink {
 }
 
 impl LogLink {
-    /// The log is open.
+    /// Connects the opened log.
     pub(crate) fn set_log(&self, store: LogStore) {
-        // Set once, by who opens the node.
+        // Called only once, while the node opens.
         let _ = self.store.set(store);
     }
 }
@@ -107,7 +104,7 @@ impl ExternalLog for LogLink {
     }
 
     fn flushed(&self, _applied: Applied) {
-        // Consensus lets go of entries when it is told so, see `Machine::build_mark`.
+        // The log is purged only through `Machine::build_mark`.
     }
 }
 
@@ -125,7 +122,7 @@ fn log_id(applied: Applied) -> LogId {
     }
 }
 
-/// What consensus knows as of an entry.
+/// The Raft metadata as of an entry: the membership and the entry that set it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) membership_id: Option<LogId>,
@@ -141,7 +138,7 @@ impl Owner {
         out.into()
     }
 
-    /// Nothing was ever applied if there is no byte.
+    /// Empty input means that no entry was ever applied.
     fn decode(dir: &Path, bytes: &[u8]) -> Result<Self> {
         if bytes.is_empty() {
             return Ok(Self::default());
@@ -160,11 +157,11 @@ impl Owner {
     }
 }
 
-/// A snapshot: the files of an engine as of one entry. Cheap to clone; the files go when the last
-/// clone does.
+/// The engine's files as of one entry. Cheap to clone. The files of a locally created snapshot are removed when the
+/// last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// What it is of.
+    /// The snapshot's log position and membership.
     pub meta: SnapshotMeta,
     files: Arc<SnapshotFiles>,
 }
@@ -174,7 +171,7 @@ struct SnapshotFiles {
     env: Env,
     dir: PathBuf,
     is_ours: bool,
-    /// Found out when it is sent first: all files are read.
+    /// The file list with checksums, computed on the first transfer by reading all files.
     listed: OnceCell<Arc<[SnapshotFile]>>,
 }
 
@@ -183,7 +180,7 @@ impl Drop for SnapshotFiles {
         if self.is_ours {
             let (fs, dir) = (Arc::clone(&self.env.fs), std::mem::take(&mut self.dir));
             let remove = move || {
-                // What is left over goes with the next opening of the node.
+                // The node's next open removes any leftovers.
                 let Ok(entries) = fs.list(&dir) else { return };
                 for entry in entries {
                     let _ = fs.remove_file(&dir.join(entry.name));
@@ -196,7 +193,7 @@ impl Drop for SnapshotFiles {
 }
 
 impl Snapshot {
-    /// A snapshot whose files somebody put into `dir`; they stay there.
+    /// Wraps the files received into `dir`. Dropping the snapshot does not remove them.
     pub fn received(env: Env, dir: PathBuf, meta: SnapshotMeta) -> Self {
         let files = SnapshotFiles {
             env,
@@ -210,18 +207,18 @@ impl Snapshot {
         }
     }
 
-    /// Where its files are: the file system, and the directory in it.
+    /// The file system and directory that hold the snapshot's files.
     pub fn location(&self) -> (&Arc<dyn Fs>, &Path) {
         (&self.files.env.fs, &self.files.dir)
     }
 
-    /// What its files are, as soon as somebody found out.
+    /// The cached file list, filled on the first transfer.
     pub(crate) fn listed(&self) -> &OnceCell<Arc<[SnapshotFile]>> {
         &self.files.listed
     }
 }
 
-/// Those who wait until an entry is applied.
+/// Wakes tasks that wait for an entry to be applied.
 #[derive(Debug, Default)]
 pub(crate) struct AppliedWatch(Mutex<Watched>);
 
@@ -240,7 +237,7 @@ impl AppliedWatch {
         let ready = std::mem::replace(&mut watched.waiting, later);
         drop(watched);
         for (_, tell) in ready {
-            // Whoever waited may have given up.
+            // The waiter may have been cancelled.
             let _ = tell.send(());
         }
     }
@@ -250,7 +247,7 @@ impl AppliedWatch {
         self.0.lock().applied >= Some(index)
     }
 
-    /// Ends when the entry is applied; `None` if it is already.
+    /// Returns a receiver that completes when the entry is applied, or `None` if it already is.
     pub(crate) fn wait(&self, index: u64) -> Option<oneshot::Receiver<()>> {
         let mut watched = self.0.lock();
         if watched.applied >= Some(index) {
@@ -269,13 +266,13 @@ struct Opened {
     applier: Arc<Applier>,
     owner: Owner,
     applied: Option<LogId>,
-    /// Up to where the log is not needed, as consensus was told last.
+    /// The purge point last reported to Raft.
     mark: Option<SnapshotMeta>,
-    /// The last one that was made for another node, as long as it may be of use.
+    /// The last outgoing snapshot, cached for reuse.
     snapshot: Option<Snapshot>,
-    /// An entry failed half-way: the state is not to be used any more.
+    /// Set if an entry or an installation failed, or a snapshot was corrupt. The state must not be used afterwards.
     failed: Option<String>,
-    /// For a planted bug.
+    /// Whether an entry was applied since opening. Used only by an injected bug.
     has_begun: bool,
 }
 
@@ -286,15 +283,15 @@ struct Shared {
     db: ArcSwap<Db>,
     opened: Mutex<Opened>,
     watch: AppliedWatch,
-    /// See [`Machine::cut_due`]; 0: it is not.
+    /// See [`Machine::cut_due`]. 0 if no cut is due.
     cut_due: AtomicU64,
     /// See [`Machine::time_ms`] and [`Machine::may_expire`].
     time_ms: AtomicU64,
     may_expire: AtomicBool,
     level: AtomicU16,
-    /// The node runs: what finds no room is tried again. One that starts says so and ends.
+    /// Whether to retry on a full disk. Off during startup, when the node exits with an error instead.
     waits_for_room: AtomicBool,
-    /// Held by who makes a snapshot.
+    /// Serializes snapshot creation.
     snapshots: tokio::sync::Mutex<()>,
     listener: Option<ApplyListener>,
 }
@@ -307,7 +304,7 @@ impl Shared {
     }
 }
 
-/// See the module's page. Cheap to clone; all clones are one state.
+/// The Raft state machine. Cheap to clone; all clones share one state.
 #[derive(Clone)]
 pub(crate) struct Machine {
     shared: Arc<Shared>,
@@ -319,7 +316,7 @@ impl fmt::Debug for Machine {
     }
 }
 
-/// An engine that was opened as the state, and what its manifest says.
+/// An opened engine, with the log position and Raft metadata from its manifest.
 struct State {
     db: Db,
     applier: Applier,
@@ -349,14 +346,14 @@ impl Owner {
     }
 }
 
-/// The level of formats of a database that nobody has open.
+/// Reads the format version of a closed database.
 fn level_of(env: &Env, dir: &Path) -> Result<u16> {
     let versions = VersionSet::<(), ()>::recover_read_only(env.clone(), dir, Arc::new(|_, _| ()))?;
     Ok(versions.format_level())
 }
 
 impl Machine {
-    /// Opens the state that is in force in `home`.
+    /// Opens the current state of `home`.
     pub(crate) fn open(
         env: Env,
         mut home: Home,
@@ -365,7 +362,7 @@ impl Machine {
         listener: Option<ApplyListener>,
     ) -> Result<Self> {
         let state = open_state(&env, &home.state_dir(), &options, &link)?;
-        // One may be ahead of the other after a crash; a database of its own has raised itself.
+        // HOME and the manifest can differ after a crash, or if the database was upgraded while standalone.
         home.raise(state.db.format_level())?;
         state.applier.raise_format_level(home.level())?;
         let level = AtomicU16::new(home.level());
@@ -375,7 +372,7 @@ impl Machine {
         }
         let time_ms = AtomicU64::new(state.applier.time_ms());
         let may_expire = AtomicBool::new(state.applier.may_expire());
-        // After opening what was applied is what is in the files.
+        // Right after opening, everything applied is flushed.
         let mark = state.applied.is_some();
         let mark = mark.then(|| state.owner.clone().into_meta(state.applied));
         let opened = Opened {
@@ -408,9 +405,8 @@ impl Machine {
         })
     }
 
-    /// Opens the log that belongs to the state, and makes it known to the engine. Only a state that a
-    /// snapshot just brought, or that was a database of its own, may be ahead of its log: then what the
-    /// log has is replaced by the mark that the entries before are gone.
+    /// Opens the Raft log and connects it to the engine. The state may be ahead of the log only after a snapshot
+    /// installation or an adoption. The log is then emptied and purged up to the state's entry.
     pub(crate) fn open_log(
         &self,
         env: Env,
@@ -429,7 +425,7 @@ impl Machine {
             && log.id_at(applied.index) != Some(applied)
             && log.bounds().0 < Some(applied)
         {
-            // Of what the log has, the snapshot knows better.
+            // The snapshot supersedes all entries in the log.
             log.truncate_after(None)?;
             log.purge(applied)?;
         }
@@ -437,7 +433,7 @@ impl Machine {
         Ok(log)
     }
 
-    /// The database to read. After a snapshot was installed it is another one.
+    /// The current database, for reads. Installing a snapshot replaces it.
     pub(crate) fn db(&self) -> Db {
         Db::clone(&self.shared.db.load())
     }
@@ -447,28 +443,28 @@ impl Machine {
         self.shared.opened.lock().applied
     }
 
-    /// The membership, and the entry that it came with, as of the last entry that was applied.
+    /// The applied membership, with the ID of the entry that set it.
     pub(crate) fn membership(&self) -> (Option<LogId>, Membership) {
         let opened = self.shared.opened.lock();
         (opened.owner.membership_id, opened.owner.membership.clone())
     }
 
-    /// The time that the entries tell, in Unix milliseconds. Does not wait for an entry that is being applied.
+    /// The cluster time of the applied entries, in Unix milliseconds. Does not block while an entry is being applied.
     pub(crate) fn time_ms(&self) -> u64 {
         self.shared.time_ms.load(Ordering::Acquire)
     }
 
-    /// The level of formats.
+    /// The format version.
     pub(crate) fn level(&self) -> u16 {
         self.shared.level.load(Ordering::Acquire)
     }
 
-    /// Whether there may be values that expire. Nor does this.
+    /// Whether any value may have an expiry. Does not block while an entry is being applied.
     pub(crate) fn may_expire(&self) -> bool {
         self.shared.may_expire.load(Ordering::Acquire)
     }
 
-    /// Where the state in force is, and where a snapshot may arrive.
+    /// The directories of the current state and of the incoming snapshot.
     pub(crate) fn dirs(&self) -> (PathBuf, PathBuf) {
         let opened = self.shared.opened.lock();
         (opened.home.state_dir(), opened.home.incoming())
@@ -478,8 +474,8 @@ impl Machine {
         &self.shared.watch
     }
 
-    /// Applies an entry. An error is final: the node has to stop, and a restart tries again. One at a time; others
-    /// may ask how things are meanwhile.
+    /// Applies an entry. Calls must not overlap, but status queries may run concurrently. Any error except
+    /// [`Error::DiskFull`] is fatal: the node must stop, and retries the entry after a restart.
     pub(crate) fn apply(&self, entry: &Entry) -> Result<Vec<Outcome>> {
         let shared = &*self.shared;
         let (applier, before, is_twice) = {
@@ -503,7 +499,7 @@ impl Machine {
         let opened = &mut *shared.opened.lock();
         let (outcomes, owner) = match applied {
             Ok(applied) => applied,
-            // Nothing was done yet.
+            // Nothing was changed, so the entry can be retried.
             Err(Error::DiskFull) => return Err(Error::DiskFull),
             Err(error) => {
                 opened.failed = Some(format!("entry {}: {error}", entry.id));
@@ -528,10 +524,10 @@ impl Machine {
         Ok(outcomes)
     }
 
-    /// Notes a level of formats, durably, before anything that came with it can be stored.
+    /// Durably raises the format version, before data that requires it can be stored.
     fn raise(&self, level: u16) -> Result<()> {
         if let Some(detail) = formats::unknown(level) {
-            return Err(Error::Failed(format!("the cluster was raised: {detail}")));
+            return Err(Error::Failed(format!("the cluster was upgraded: {detail}")));
         }
         let opened = &mut *self.shared.opened.lock();
         let raised = opened.home.raise(level);
@@ -543,7 +539,7 @@ impl Machine {
         })
     }
 
-    /// The same; what takes long is done in the background.
+    /// Like [`Machine::apply`], but applies large entries on a background thread and retries an upgrade on a full disk.
     pub(crate) async fn apply_in_turn(&self, entry: Entry) -> Result<Vec<Outcome>> {
         let bytes = match &entry.payload {
             Payload::Command(bytes) => bytes.len(),
@@ -555,26 +551,26 @@ impl Machine {
         }
         loop {
             match self.apply(&entry) {
-                // The level of formats must be on the disk before anything else is applied.
+                // The format version must be durable before any later entry is applied.
                 Err(Error::DiskFull) => sleep(ROOM_AGAIN).await,
                 applied => return applied,
             }
         }
     }
 
-    /// Whether the engine has so much to flush that the next entry should wait.
+    /// Whether the flush backlog is so large that the next entry should wait.
     pub(crate) fn must_wait(&self) -> bool {
         self.shared.opened.lock().applier.must_wait()
     }
 
-    /// Has everything that was applied flushed, in the background.
+    /// Starts a background flush of all applied entries.
     pub(crate) fn flush_soon(&self) -> Result<bool> {
         let applier = Arc::clone(&self.shared.opened.lock().applier);
         Ok(applier.flush_soon()?)
     }
 
-    /// Whether a cut will soon be necessary, see [`Applier::nearly_full`]: a number that is another one after each cut.
-    /// Does not wait for an entry that is being applied.
+    /// If a cut will soon be needed (see [`Applier::nearly_full`]), returns a token that changes with each cut. Does
+    /// not block while an entry is being applied.
     pub(crate) fn cut_due(&self) -> Option<u64> {
         let due = self.shared.cut_due.load(Ordering::Relaxed);
         (due > 0).then_some(due)
@@ -585,12 +581,12 @@ impl Machine {
         self.shared.opened.lock().applier.flush_error()
     }
 
-    /// Whether files cannot be written for want of room, see [`Applier::is_short_of_room`].
+    /// Whether file writes are failing for lack of space, see [`Applier::is_short_of_room`].
     pub(crate) fn is_short_of_room(&self) -> bool {
         self.shared.opened.lock().applier.is_short_of_room()
     }
 
-    /// Whether the disk is full as far as is known, see [`Applier::is_disk_full`].
+    /// Whether the disk is known to be full, see [`Applier::is_disk_full`].
     pub(crate) fn is_disk_full(&self) -> bool {
         self.shared.opened.lock().applier.is_disk_full()
     }
@@ -601,14 +597,13 @@ impl Machine {
         applier.wants_cut()
     }
 
-    /// Whether nothing more should be taken into the log, see [`Applier::is_overfull`].
+    /// Whether the log should stop accepting entries, see [`Applier::is_overfull`].
     pub(crate) fn is_overfull(&self) -> bool {
         self.shared.opened.lock().applier.is_overfull()
     }
 
-    /// Looks at the disk, and tells the engine when it is full: when there is less room than the next segment of the
-    /// log and the next flush may take, or the log found none. Returns whether it is full, and how much there is
-    /// beyond that. For the background.
+    /// Checks the free space. Marks the disk as full if the next log segment and the next flush may not fit, or if the
+    /// log ran out of space. Returns whether the disk is full, and the free bytes beyond that reserve. Blocks.
     pub(crate) fn look_at_disk(&self, log_segment: u64, log_is_short: bool) -> Result<(bool, u64)> {
         let (applier, dir) = {
             let opened = self.shared.opened.lock();
@@ -616,19 +611,19 @@ impl Machine {
         };
         let space = self.shared.env.fs.space(&dir)?;
         if space.total == 0 {
-            // Some file systems in user space say nothing. What does not fit is found out when it is written.
+            // Some FUSE file systems report no size. A full disk then shows only when a write fails.
             if log_is_short {
-                applier.note_disk_full("the log finds no room");
+                applier.note_disk_full("the Raft log is out of disk space");
             }
             return Ok((applier.is_disk_full(), u64::MAX));
         }
-        // On a small disk everything is smaller, or the room on it would never be used.
+        // Cap the reserve, or a small disk would always count as full.
         let most = space.total / SMALL_PART;
         let needed = applier.flush_bytes().saturating_add(log_segment).min(most);
         applier.keep_free(log_segment.saturating_mul(2).min(most));
         if !applier.is_disk_full() && (space.available < needed || log_is_short) {
             let detail = format!(
-                "{} bytes are free, less than the {needed} that the log and the next flush may take",
+                "{} bytes are free, less than the {needed} that the log and the next flush may need",
                 space.available
             );
             applier.note_disk_full(&detail);
@@ -639,18 +634,17 @@ impl Machine {
         ))
     }
 
-    /// The node has started: from now on it waits for room where there is none.
+    /// Called once the node has started. From then on a full disk causes a retry instead of an error.
     pub(crate) fn wait_for_room(&self) {
         self.shared.waits_for_room.store(true, Ordering::Relaxed);
     }
 
-    /// Up to where the log is not needed.
+    /// The purge point: the log is not needed up to this entry.
     pub(crate) fn mark(&self) -> Option<SnapshotMeta> {
         self.shared.opened.lock().mark.clone()
     }
 
-    /// Moves the mark, after a flush. Where there is no room for one it goes to what is in the files already. For the
-    /// background.
+    /// Flushes and advances the purge point. On a full disk it advances to the last successful flush. Blocks.
     fn make_mark(&self) -> Result<SnapshotMeta> {
         let (applier, dir, before) = {
             let opened = self.shared.opened.lock();
@@ -671,12 +665,12 @@ impl Machine {
         Ok(opened.mark.clone().unwrap_or_default())
     }
 
-    /// The same in the background.
+    /// Runs [`Machine::make_mark`] on a background thread.
     pub(crate) async fn build_mark(&self) -> Result<SnapshotMeta> {
         self.in_background(Priority::Low, Self::make_mark).await
     }
 
-    /// A snapshot that has this entry: the one that there is, or else a new one. For the background.
+    /// Returns a snapshot that includes entry `wanted`, reusing the cached one if possible. Blocks.
     fn make_snapshot(&self, wanted: Option<LogId>) -> Result<Snapshot> {
         let shared = &*self.shared;
         let (applier, snapshots, at, before) = {
@@ -693,12 +687,12 @@ impl Machine {
         if let Some(before) = before.filter(|before| before.meta.last >= wanted) {
             return Ok(before);
         }
-        // Where it may be up to.
+        // The directory is named after the last applied entry. The snapshot may end earlier.
         let at = at.unwrap_or_default();
         shared.env.fs.create_dir_durable(&snapshots)?;
         let mut number = 0;
         let dir = loop {
-            // One that is about to be removed may have the name.
+            // A snapshot that awaits removal may still have this name.
             let dir = snapshots.join(format!("{}-{}-{number}", at.term, at.index));
             if !shared.env.fs.exists(&dir)? {
                 break dir;
@@ -720,20 +714,20 @@ impl Machine {
         Ok(snapshot)
     }
 
-    /// The same in the background, and without holding up the thread. Who asks meanwhile gets the same one.
+    /// Runs [`Machine::make_snapshot`] on a background thread. Concurrent callers share the snapshot.
     pub(crate) async fn snapshot_with(&self, wanted: Option<LogId>) -> Result<Snapshot> {
         let _one_at_a_time = self.shared.snapshots.lock().await;
         let make = move |machine: &Self| machine.make_snapshot(wanted);
         self.in_background(Priority::Low, make).await
     }
 
-    /// Lets go of the last snapshot: its files go when nobody is sent them any more.
+    /// Releases the cached snapshot. Its files are removed when its last transfer ends.
     pub(crate) fn forget_snapshot(&self) {
         let snapshot = self.shared.opened.lock().snapshot.take();
         drop(snapshot);
     }
 
-    /// Replaces the state by a snapshot. Reads and writes files: for the background.
+    /// Replaces the state with a snapshot. Blocks on file I/O.
     fn install_now(&self, snapshot: &Snapshot) -> Result<()> {
         let shared = &*self.shared;
         let mut home = shared.opened.lock().home.clone();
@@ -745,7 +739,7 @@ impl Machine {
         } else {
             move_files(snapshot.location(), (&shared.env.fs, &partial))?;
             home.raise(level_of(&shared.env, &partial)?)?;
-            // Nothing of the old state is flushed any more, and its files are no longer locked.
+            // Closing stops the old state's flushes and unlocks its files.
             shared.db.load().close()?;
             home.switch(snapshot.meta.last)?;
         }
@@ -758,7 +752,7 @@ impl Machine {
         let found = (state.applied, &state.owner.membership_id);
         if found != (snapshot.meta.last, &snapshot.meta.membership_id) {
             let detail = format!(
-                "{}: the snapshot is of {:?} and not of {:?}",
+                "{}: the snapshot ends at entry {:?}, expected {:?}",
                 home.state_dir().display(),
                 state.applied,
                 snapshot.meta.last
@@ -783,7 +777,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Does `work` in the background and waits for it without holding up the thread.
+    /// Runs `work` on a background thread and awaits its result.
     async fn in_background<T: Send + 'static>(
         &self,
         priority: Priority,
@@ -792,15 +786,14 @@ impl Machine {
         let (tell, told) = oneshot::channel();
         let machine = self.clone();
         let job = move || {
-            // Whoever asked may be gone with the node.
+            // The caller may be gone if the node is shutting down.
             let _ = tell.send(work(&machine));
         };
         self.shared.env.exec.submit(priority, Box::new(job));
         told.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// Reads all of a snapshot that somebody else made and says what is wrong with it, before
-    /// anything of it is used: a node whose disk is damaged shall not pass the damage on.
+    /// Verifies a received snapshot in full before it is used, so that corruption does not spread between nodes.
     pub(crate) async fn check_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         self.in_background(Priority::High, move |machine| {
             let (fs, dir) = snapshot.location();
@@ -817,23 +810,22 @@ impl Machine {
         .await
     }
 
-    /// Reads all of a snapshot of this state, which another node refused, and fails if it is damaged
-    /// indeed: a node that cannot bring others up to date must not lead.
+    /// Verifies a local snapshot that a peer rejected, and marks the state as failed if it is corrupt. A node that
+    /// cannot bring followers up to date must not lead.
     pub(crate) async fn fail_if_damaged(&self, snapshot: Snapshot) {
         if let Err(error @ Error::Protocol(_)) = self.check_snapshot(snapshot).await {
             self.shared.opened.lock().failed = Some(error.to_string());
         }
     }
 
-    /// Why the state is not to be used any more, if so.
+    /// The fatal error that made the state unusable, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         self.shared.opened.lock().failed.clone()
     }
 
-    /// Replaces the state by a snapshot. An error is final, as that of an entry is.
+    /// Replaces the state with a snapshot. An error is fatal.
     pub(crate) async fn install(&self, snapshot: Snapshot) -> Result<()> {
-        // It closes the old engine, which waits for compactions: on their threads it would wait for
-        // itself.
+        // Closing the old engine waits for compactions, so running on a compaction thread could deadlock.
         let installed = self
             .in_background(Priority::High, move |machine| {
                 machine.install_now(&snapshot)
@@ -850,14 +842,14 @@ impl Machine {
         content_hash(&self.db())
     }
 
-    /// Flushes, for so long at most, and closes the engine.
+    /// Closes the engine, limiting the time spent flushing.
     pub(crate) fn close(&self, most: Duration) -> Result<()> {
         Ok(self.shared.db.load().close_within(most)?)
     }
 }
 
-/// Applies an entry to an engine. `before` is what consensus knew, if the entry changes that. Returns what became of
-/// its writes, and what consensus knows from now on. `raise` notes the level of formats that it brings, if it does.
+/// Applies an entry to an engine. For a membership entry, `before` is the previous Raft metadata. Returns the outcomes
+/// of the writes, and the new metadata if it changed. Calls `raise` if the entry upgrades the format version.
 fn apply(
     applier: &Applier,
     before: &Owner,
@@ -896,8 +888,8 @@ fn apply(
     }
 }
 
-/// Moves all files of a directory, which are durable there, into another, durably: as copies where that is of another
-/// file system.
+/// Durably moves all files of a directory, which must already be synced, into another. Copies them if the file systems
+/// differ.
 fn move_files(from: (&Arc<dyn Fs>, &Path), to: (&Arc<dyn Fs>, &Path)) -> Result<()> {
     for entry in from
         .0
@@ -915,8 +907,7 @@ fn move_files(from: (&Arc<dyn Fs>, &Path), to: (&Arc<dyn Fs>, &Path)) -> Result<
     Ok(to.0.sync_dir(to.1)?)
 }
 
-/// A number that two databases have in common if they have the same keys, values, versions, expiries
-/// and namespaces. Reads everything.
+/// Hashes all namespaces, keys, values, versions and expiry times, for comparing replicas. Reads the whole database.
 pub fn content_hash(db: &Db) -> Result<u64> {
     let mut hash = Xxh3::new();
     for namespace in db.namespaces() {

@@ -1,38 +1,35 @@
-//! How a snapshot gets from one node to another, over any [`Transport`].
+//! Snapshot transfer between nodes, over any [`Transport`].
 //!
-//! # The steps
+//! # Protocol
 //!
-//! 1. *Offer*: the sender says what the snapshot is of, and name, length and XXH3 of each of its files.
-//!    The receiver answers how much of each it has already: all of it if an earlier transfer brought
-//!    it or a file of its own state has the same contents (those with large values do, see
-//!    [`crate::machine`]), a beginning of it if a transfer was cut short, or nothing.
-//! 2. *Chunks* bring the rest, file by file, each file in order; several are on their way at once. Each
-//!    has its own CRC-32C, and a file is taken only if its hash is right in the end. The sender keeps
-//!    to a rate, so that the log, which goes over another connection, has the larger share of the
-//!    network and of the disk.
-//! 3. *Install*: the receiver puts the files together under their names, consensus installs them
-//!    ([`crate::machine`]), and the answer says whom the receiver follows.
+//! 1. *Offer*: the sender sends the snapshot's metadata, and the name, length and XXH3 of each file. The receiver
+//!    replies with the number of bytes that it has of each. It has a whole file if an earlier transfer delivered it or
+//!    its own state has an identical one (as with blob files, see [`crate::machine`]), and a prefix if a transfer was
+//!    interrupted.
+//! 2. *Chunks* carry the rest, file by file and in order, with several in flight. Each chunk has a CRC-32C, and a file
+//!    is accepted only if its hash matches. The sender limits its rate, to leave most of the network and disk bandwidth
+//!    to log replication, which uses another connection.
+//! 3. *Install*: the receiver assembles the files under their real names, Raft installs them ([`crate::machine`]), and
+//!    the response carries the receiver's vote.
 //!
-//! Every step may be repeated, and what was lost on the way is asked for by offering again.
+//! Every step is idempotent. After a lost message the sender repeats the offer to learn what is missing.
 //!
-//! # On the receiver's disk
+//! # Files on the receiver
 //!
 //! ```text
-//! incoming/0123456789abcdef-4096    a file of the snapshot: its XXH3 and its length
-//! incoming/ready/000012.sst         the same by name, while it is installed
+//! incoming/0123456789abcdef-4096    a snapshot file, named by its XXH3 and length
+//! incoming/ready/000012.sst         that file under its real name, during installation
 //! ```
 //!
-//! The names are what the files shall contain, so that what is there may be used by whatever snapshot
-//! comes next, from whatever sender, and nothing of another file's can get into one. Nothing in the
-//! directory is trusted for being there: what was not received in this process is read and hashed
-//! before it counts. It may therefore go at any time, and does, when nothing came for
-//! [`KEEP_INCOMING`].
+//! Files are content-addressed, so any later snapshot from any sender can reuse them, and the bytes of different files
+//! cannot mix. Existing files are not trusted: data that this process did not receive is hashed before it counts. The
+//! directory can therefore be removed at any time, and is removed after [`KEEP_INCOMING`] without activity.
 //!
-//! # A crash between any two steps
+//! # Crash safety
 //!
-//! The old state stays in force until consensus switches to the new one, which is one rename (see
-//! [`crate::home`]). Files are synced before they count as complete, and the directory with their names
-//! before the installation begins, which moves them. Of the sender nothing is on the disk but the snapshot itself.
+//! The old state stays current until Raft switches to the new one by a single rename (see [`crate::home`]). Each file
+//! is synced before it counts as complete, and the `ready` directory is synced before the installation moves the files.
+//! The sender stores nothing but the snapshot itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -60,17 +57,17 @@ use crate::message::{
 use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use crate::types::{LogId, Vote};
 
-/// What a transfer brought stays this long after the last word of it.
+/// How long received files are kept after the last message of a transfer.
 pub const KEEP_INCOMING: Duration = Duration::from_secs(600);
-/// This much of the receiver's disk stays free.
+/// Bytes that a transfer must leave free on the receiver's disk.
 pub const RESERVE_BYTES: u64 = 64 << 20;
-/// A file is hashed in pieces of this size, so that other background work has its turn.
+/// Bytes hashed per background job, so that other jobs can run in between.
 const HASH_BYTES: usize = 1 << 20;
-/// Offers in one attempt to send. Consensus makes the next attempt.
+/// Maximum offers per transfer attempt. Raft starts the next attempt.
 const MAX_OFFERS: usize = 16;
-/// Pause before an offer that follows a step that failed.
+/// Delay between a failed step and the next offer.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The directory with the links, in `incoming`.
+/// The subdirectory of `incoming` in which the snapshot is assembled.
 const READY: &str = "ready";
 
 /// How snapshots are sent.
@@ -78,11 +75,11 @@ const READY: &str = "ready";
 pub struct TransferOptions {
     /// Bytes of a chunk, at most [`MAX_CHUNK_BYTES`]. Default: 1 MiB.
     pub chunk_bytes: usize,
-    /// Chunks that are on their way at once. Default: 4.
+    /// Maximum chunks in flight. Default: 4.
     pub in_flight: usize,
-    /// Bytes a second to one receiver; 0: no limit. Default: 64 MiB.
+    /// Rate limit per receiver in bytes per second, or 0 for none. Default: 64 MiB.
     pub bytes_per_second: u64,
-    /// How long a step may be without an answer before it is repeated. Default: 10 s.
+    /// Timeout of each request, after which the step is retried. Default: 10 s.
     pub timeout: Duration,
 }
 
@@ -97,22 +94,22 @@ impl Default for TransferOptions {
     }
 }
 
-/// Does `work`, which is short, in the background and waits for it without holding up the thread.
+/// Runs the short job `work` on a background thread and awaits its result.
 async fn in_background<T: Send + 'static>(
     env: &Env,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let (tell, told) = oneshot::channel();
     let job = move || {
-        // Whoever asked may be gone.
+        // The caller may have been cancelled.
         let _ = tell.send(work());
     };
-    // Not behind a compaction: the other side waits.
+    // The peer is waiting, so do not queue behind compactions.
     env.exec.submit(Priority::High, Box::new(job));
     told.await.unwrap_or(Err(Error::Closed))
 }
 
-/// Hashes the first `bytes` of a file, in pieces. `None`: it is shorter.
+/// Hashes the first `bytes` of a file, in several jobs. Returns `None` if the file is shorter.
 async fn hash_file(env: &Env, file: &Arc<dyn File>, bytes: u64) -> Result<Option<Box<Xxh3>>> {
     let mut hash = Box::new(Xxh3::new());
     let mut offset = 0;
@@ -142,7 +139,7 @@ async fn hash_file(env: &Env, file: &Arc<dyn File>, bytes: u64) -> Result<Option
     Ok(Some(hash))
 }
 
-/// The files of a snapshot that is to be sent.
+/// Lists and hashes the files of an outgoing snapshot.
 pub(crate) async fn list_files(env: &Env, snapshot: &Snapshot) -> Result<Arc<[SnapshotFile]>> {
     let (fs, dir) = snapshot.location();
     let (fs, dir) = (Arc::clone(fs), dir.to_path_buf());
@@ -155,7 +152,7 @@ pub(crate) async fn list_files(env: &Env, snapshot: &Snapshot) -> Result<Arc<[Sn
     entries.sort_unstable();
     if entries.len() > MAX_SNAPSHOT_FILES {
         return Err(Error::Failed(format!(
-            "{}: {} files, at most {MAX_SNAPSHOT_FILES} make a snapshot",
+            "{}: {} files exceed the snapshot limit of {MAX_SNAPSHOT_FILES}",
             dir.display(),
             entries.len()
         )));
@@ -166,7 +163,7 @@ pub(crate) async fn list_files(env: &Env, snapshot: &Snapshot) -> Result<Arc<[Sn
         let bytes = file.len()?;
         let hash = hash_file(env, &file, bytes).await?;
         let hash = hash.ok_or_else(|| {
-            let detail = format!("{}: it shrinks", file.path().display());
+            let detail = format!("{}: truncated while being hashed", file.path().display());
             Error::Failed(detail)
         })?;
         files.push(SnapshotFile {
@@ -178,7 +175,7 @@ pub(crate) async fn list_files(env: &Env, snapshot: &Snapshot) -> Result<Arc<[Sn
     Ok(files.into())
 }
 
-/// What is needed to send.
+/// The sending side of snapshot transfers.
 #[derive(Clone, Debug)]
 pub(crate) struct Sender {
     pub(crate) env: Env,
@@ -186,17 +183,17 @@ pub(crate) struct Sender {
     pub(crate) options: TransferOptions,
 }
 
-/// What became of a round of chunks.
+/// The outcome of sending the missing chunks.
 enum Sent {
-    /// All are there.
+    /// The receiver accepted all chunks.
     All,
-    /// Something was lost, or the receiver has something else than was thought.
+    /// A chunk was lost, or the receiver's progress differs from what it reported.
     OfferAgain,
 }
 
 impl Sender {
-    /// Brings a snapshot to a node and has it installed there. Answers whom that node follows by
-    /// then. Dropping the future gives up; what is there by then is not sent again.
+    /// Sends a snapshot to a node and installs it there. Returns that node's vote. Dropping the future cancels the
+    /// transfer, and a later one skips the data already received.
     pub(crate) async fn send(
         self,
         to: Peer,
@@ -238,7 +235,7 @@ impl Sender {
                     .zip(&*files)
                     .all(|(have, file)| *have <= file.bytes);
             if !is_possible {
-                let detail = "it claims to have what does not exist".to_owned();
+                let detail = "the reported progress does not match the offered files".to_owned();
                 return Err(refused(&to, Answer::Refused(Refusal::Malformed(detail))));
             }
             match self.send_chunks(&to, &snapshot, &files, &have).await? {
@@ -248,7 +245,7 @@ impl Sender {
             let install = Request::SnapshotInstall { vote, last }.encode().into();
             match self.ask(&to, install).await {
                 Ok(Answer::Installed(follows)) => return Ok(follows),
-                // Something is missing after all.
+                // The receiver still lacks data, so offer again.
                 Ok(Answer::Refused(Refusal::Malformed(detail))) => {
                     problem = TransportError::Unreachable(detail);
                 }
@@ -351,7 +348,7 @@ fn refused(to: &Peer, answer: Answer) -> TransportError {
     TransportError::Unreachable(format!("node {} refuses the snapshot: {why}", to.id))
 }
 
-/// Whether a chunk is there. If not, another offer may help, unless there is an error.
+/// Whether the receiver accepted a chunk. `Ok(false)` means that a new offer may help.
 fn is_taken(
     to: &Peer,
     answer: std::result::Result<Bytes, TransportError>,
@@ -365,26 +362,26 @@ fn is_taken(
     }
 }
 
-/// A file that is on its way here.
+/// A file being received, and the number of bytes that have arrived.
 #[derive(Debug)]
 struct Incoming {
     file: SnapshotFile,
     have: u64,
 }
 
-/// The file whose chunks are coming now.
+/// The file that chunks are currently written to.
 struct Open {
     number: usize,
     file: Arc<dyn File>,
-    /// Of what is there of it.
+    /// The running hash of the bytes received so far.
     hash: Box<Xxh3>,
 }
 
-/// A file of the state in force.
+/// A file of the receiver's current state.
 struct OwnFile {
     name: String,
     bytes: u64,
-    /// Of its contents, once somebody looked; nothing if they cannot be read.
+    /// The content hash, computed on demand. `Some(None)` if the file is unreadable.
     checksum: Option<Option<u64>>,
 }
 
@@ -392,13 +389,13 @@ struct Arriving {
     vote: Vote,
     meta: SnapshotMeta,
     files: Vec<Incoming>,
-    /// Some of the files have the same contents.
+    /// Whether several files have identical contents.
     has_twins: bool,
     open: Option<Open>,
 }
 
 impl Arriving {
-    /// A file is whole; one with the same contents is the same file here.
+    /// Marks all duplicates of a completed file as complete, since they share one file on disk.
     fn complete(&mut self, whole: &SnapshotFile) {
         if self.has_twins {
             for twin in self
@@ -415,14 +412,14 @@ impl Arriving {
 #[derive(Default)]
 struct InboxState {
     arriving: Option<Arriving>,
-    /// What was installed last, and what was answered: the answer may have been lost.
+    /// The sender's vote, last entry and response of the last installation, kept in case the response was lost.
     done: Option<(Vote, Option<LogId>, Vote)>,
-    /// The last word of a transfer, or the start of the node.
+    /// The time of the last transfer message, or of the node's start.
     touched: Option<Instant>,
     is_swept: bool,
 }
 
-/// The receiver's end. One snapshot comes at a time; another offer takes the place of the one before.
+/// The receiving side. It handles one snapshot at a time, and a new offer replaces the previous one.
 pub(crate) struct Inbox {
     env: Env,
     dir: PathBuf,
@@ -445,7 +442,7 @@ fn cannot(what: &str, error: &dyn fmt::Display) -> Refusal {
     Refusal::Failed(format!("{what}: {error}"))
 }
 
-/// Names come from another node and become names in a directory of this one.
+/// Validates a file name from a peer before it is used in a local path.
 fn is_plain_name(name: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
     !name.is_empty()
@@ -477,14 +474,14 @@ fn check_offer(files: &[SnapshotFile]) -> std::result::Result<(), Refusal> {
     let mut total = 0_u64;
     for file in files {
         if !is_plain_name(&file.name) {
-            return malformed(format!("{:?} is no name of a file", file.name));
+            return malformed(format!("{:?} is not a valid file name", file.name));
         }
         if !names.insert(file.name.as_str()) {
-            return malformed(format!("{} is there twice", file.name));
+            return malformed(format!("{} is listed twice", file.name));
         }
         total = match total.checked_add(file.bytes) {
             Some(total) => total,
-            None => return malformed("its files are longer than any disk"),
+            None => return malformed("the total file size overflows"),
         };
     }
     Ok(())
@@ -499,8 +496,8 @@ impl Inbox {
         }
     }
 
-    /// A snapshot is at hand: how much of each file is there? `own` is the state in force, which may
-    /// have the same files.
+    /// Handles an offer, and returns how many bytes of each file are already present. `own` is the directory of the
+    /// current state, whose files may be reused.
     pub(crate) async fn offer(
         &self,
         (vote, meta, files): (Vote, SnapshotMeta, Vec<SnapshotFile>),
@@ -541,11 +538,11 @@ impl Inbox {
         let missing: u64 = files.iter().map(|i| i.file.bytes - i.have).sum();
         let space = self.env.fs.space(&self.dir);
         let available = space
-            .map_err(|error| cannot("looking for space", &error))?
+            .map_err(|error| cannot("checking free space", &error))?
             .available;
         if available < missing.saturating_add(RESERVE_BYTES) {
             return Err(Refusal::Failed(format!(
-                "it needs {missing} bytes more, and {RESERVE_BYTES} bytes shall stay free, but the disk \
+                "it needs {missing} bytes more and {RESERVE_BYTES} bytes must stay free, but the disk \
                  of {} has {available}",
                 self.dir.display()
             )));
@@ -553,7 +550,7 @@ impl Inbox {
         Ok(())
     }
 
-    /// Looks what is there of each file already. Removes what other transfers left in the directory.
+    /// Determines how much of each file is already present. Removes unneeded files of earlier transfers.
     async fn prepare(&self, files: &[SnapshotFile], own: &Path) -> Result<Vec<Incoming>> {
         let wanted: BTreeSet<String> = files.iter().map(slot).collect();
         let (env, dir, own_dir) = (self.env.clone(), self.dir.clone(), own.to_path_buf());
@@ -604,7 +601,7 @@ impl Inbox {
         Ok(incoming)
     }
 
-    /// The length of a file if it is whole. If not, it is removed.
+    /// Returns the file's length if its hash matches. Otherwise removes the file and returns 0.
     async fn verified(&self, file: &SnapshotFile, path: &Path) -> Result<u64> {
         let opened = self.env.fs.open(path, OpenMode::Read)?;
         let is_right = opened.len()? == file.bytes
@@ -612,7 +609,7 @@ impl Inbox {
                 .await?
                 .is_some_and(|hash| hash.digest() == file.checksum);
         if is_right {
-            // It may be from before a crash.
+            // The file may have been written but not synced before a crash.
             let synced = in_background(&self.env, move || Ok(opened.sync_data()?));
             synced.await?;
             return Ok(file.bytes);
@@ -621,8 +618,9 @@ impl Inbox {
         Ok(0)
     }
 
-    /// Takes a file of the own state `dir` if it has the same contents: one of those that never change and are as long.
-    /// SSTables have other names on other nodes; a blob file has its number in its checksums.
+    /// Links an identical file from the current state in `dir`, and returns its length, or 0 if there is none.
+    /// Candidates are immutable files of equal length. SSTable names differ between nodes, but a blob file must have
+    /// the same name, because its number is part of its checksums.
     async fn find_own(
         &self,
         file: &SnapshotFile,
@@ -641,7 +639,7 @@ impl Inbox {
                 continue;
             }
             let own = dir.join(&candidate.name);
-            // It may be compacted away at any time, or not be readable any more: then it is sent.
+            // Compaction may remove the file at any time. If it is unreadable, the sender's copy is transferred.
             if candidate.checksum.is_none() {
                 candidate.checksum = Some(self.checksum(&own, file.bytes).await.unwrap_or(None));
             }
@@ -656,7 +654,7 @@ impl Inbox {
         Ok(0)
     }
 
-    /// Reads a file and makes sure that it is durable: a flush may have written it just now.
+    /// Hashes a file and syncs it, because a flush may have only just written it.
     async fn checksum(&self, path: &Path, bytes: u64) -> Result<Option<u64>> {
         let opened = self.env.fs.open(path, OpenMode::Read)?;
         let hash = hash_file(&self.env, &opened, bytes).await?;
@@ -664,7 +662,7 @@ impl Inbox {
         Ok(hash.map(|hash| hash.digest()))
     }
 
-    /// A part of a file.
+    /// Handles one chunk of a file.
     pub(crate) async fn chunk(&self, chunk: SnapshotChunk) -> std::result::Result<Answer, Refusal> {
         let state = &mut *self.state.lock().await;
         state.touched = Some(Instant::now());
@@ -693,7 +691,7 @@ impl Inbox {
         }
         if chunk.offset != incoming.have {
             return malformed(format!(
-                "of {} there are {} bytes, and the chunk is at {}",
+                "{} has {} bytes, but the chunk starts at {}",
                 incoming.file.name, incoming.have, chunk.offset
             ));
         }
@@ -722,14 +720,14 @@ impl Inbox {
             Ok(_) => {
                 incoming.have = 0;
                 let removed = self.env.fs.remove_file(&path);
-                removed.map_err(|error| cannot("removing what is damaged", &error))?;
+                removed.map_err(|error| cannot("removing a corrupt file", &error))?;
                 malformed(format!(
-                    "{} arrived with another checksum than offered",
+                    "{} does not match the offered checksum",
                     incoming.file.name
                 ))
             }
             Err(error) => {
-                // What is in the file is not known.
+                // The file's contents are unknown after a failed write.
                 state.arriving = None;
                 let _ = self.env.fs.remove_file(&path);
                 Err(cannot("writing a snapshot", &error))
@@ -737,10 +735,10 @@ impl Inbox {
         }
     }
 
-    /// Opens a file of which `have` bytes are there.
+    /// Opens a file to continue writing after its first `have` bytes.
     async fn open(&self, number: usize, path: &Path, have: u64) -> Result<Open> {
         if have == 0 {
-            // Never emptied: it might be a link to a file that is in use.
+            // Never truncate: the file may be a hard link to a live file.
             if self.env.fs.exists(path)? {
                 self.env.fs.remove_file(path)?;
             }
@@ -772,7 +770,8 @@ impl Inbox {
         in_background(&self.env, write).await
     }
 
-    /// All parts are there: `install` puts them into force and answers whom this node follows.
+    /// Assembles the received files and passes them to `install`, which switches the state and returns this node's
+    /// vote.
     pub(crate) async fn install<F>(
         &self,
         vote: Vote,
@@ -796,7 +795,7 @@ impl Inbox {
         let missing = arriving.files.iter().find(|i| i.have < i.file.bytes);
         if let Some(missing) = missing {
             return malformed(format!(
-                "of {} there are {} of {} bytes",
+                "{} is incomplete: {} of {} bytes",
                 missing.file.name, missing.have, missing.file.bytes
             ));
         }
@@ -823,14 +822,14 @@ impl Inbox {
             Ok(fs.sync_dir(&to)?)
         });
         if let Err(error) = linked.await {
-            // Some files may have been moved: all of them are sent again.
+            // Some files may already have been moved, so the transfer must start over.
             state.arriving = None;
             self.sweep(state).await;
-            return Err(cannot("putting a snapshot together", &error));
+            return Err(cannot("assembling a snapshot", &error));
         }
         let snapshot = Snapshot::received(self.env.clone(), ready, meta);
         let installed = install(snapshot).await;
-        // In force or not: what is here is of no use any more.
+        // The received files are no longer needed, whether or not the installation succeeded.
         state.arriving = None;
         self.sweep(state).await;
         let follows = installed.map_err(|error| cannot("installing a snapshot", &error))?;
@@ -838,9 +837,9 @@ impl Inbox {
         Ok(Answer::Installed(follows))
     }
 
-    /// Removes what nobody continued. Called now and then.
+    /// Removes the files of an abandoned transfer. Called periodically.
     pub(crate) async fn tidy(&self) {
-        // Something arrives: it is not abandoned.
+        // A held lock means that a transfer is active.
         let Ok(mut state) = self.state.try_lock() else {
             return;
         };
@@ -864,11 +863,11 @@ impl Inbox {
                     false => fs.remove_file(&dir.join(entry.name))?,
                 }
             }
-            // It stays if it holds foreign files.
+            // This fails harmlessly if the directory holds foreign files.
             let _ = fs.remove_dir(&dir);
             Ok(())
         });
-        // What is left over is in nobody's way, and goes the next time.
+        // Leftovers are harmless, and the next cleanup removes them.
         state.is_swept = removed.await.is_ok();
     }
 }

@@ -7,30 +7,30 @@
 //!              [ value_len varint | value ]          unless kind is Delete
 //! ```
 //!
-//! The value has the form that the kind prescribes (see [`Kind`]): `PutExpiring` starts with the
-//! expiry, `RangeDelete` holds the end of the range. Operation `i` has sequence number
-//! `base_seqno + i`; the commit fills in the base just before the record is appended.
+//! The value's encoding depends on the [`Kind`]: `PutExpiring` starts with the expiry, and `RangeDelete` holds the end
+//! of the range. Operation `i` has sequence number `base_seqno + i`. The commit path fills in the base just before it
+//! appends the record.
 //!
-//! Conditions travel beside the operations, never in the log: they are decided before the append.
+//! Conditions are not logged. They are evaluated before the append.
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, NamespaceId, SeqNo};
 use crate::base::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use firn_io::codec;
 
-/// Room before the first operation: the longest header. A shorter one ends there too.
+/// Bytes reserved for the longest header. The short header is aligned to the end of this space.
 const HEADER_BYTES: usize = 12;
-/// Bytes of the count that a header of fewer operations than [`MANY`] lacks.
+/// Size of the extended count, which batches with fewer than [`MANY`] operations omit.
 const SPARED_BYTES: usize = 4;
-/// This many operations and more have their count in four bytes of its own.
+/// Batches with at least this many operations store their count in a separate `u32`.
 const MANY: u32 = 255;
 
-/// The first word of a header: the number of the first operation, and the count if it fits.
+/// The first word of a header: the base sequence number, and the count if it fits.
 fn header_word(base: SeqNo, count: u32) -> u64 {
     base.0 | u64::from(count.min(MANY)) << 56
 }
 
-/// Bytes by which the header of so many operations is shorter than the longest one.
+/// The number of reserved header bytes that a batch of `count` operations leaves unused.
 fn spared_bytes(count: u32) -> usize {
     if count < MANY { SPARED_BYTES } else { 0 }
 }
@@ -38,9 +38,9 @@ fn spared_bytes(count: u32) -> usize {
 /// The sequence numbers of a written batch: operation `i` has version `first + i`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// Of the first operation.
+    /// The sequence number of the first operation.
     pub first: SeqNo,
-    /// Of the last operation.
+    /// The sequence number of the last operation.
     pub last: SeqNo,
 }
 
@@ -57,7 +57,7 @@ pub struct Commit {
 /// batch.put(&stock, b"apples", &[10])?;
 /// db.write(batch, &WriteOptions::sync())?;
 ///
-/// // Takes one away. Who else writes the key meanwhile is not overwritten.
+/// // Decrement the count without overwriting a concurrent update.
 /// while let Some(apples) = db.get_entry(&stock, b"apples")? {
 ///     let mut batch = WriteBatch::new();
 ///     batch.require(&stock, b"apples", Condition::VersionEquals(apples.version))?;
@@ -75,14 +75,14 @@ pub struct Commit {
 pub enum Condition {
     /// The key does not exist.
     Absent,
-    /// The key exists, in whatever version.
+    /// The key exists, with any version.
     Exists,
     /// The key exists and was last written by the operation with this sequence number.
     VersionEquals(SeqNo),
 }
 
 impl Condition {
-    /// Whether it holds for a key whose newest version is `version` (`None`: it does not exist).
+    /// Evaluates the condition against a key's newest version, which is `None` if the key does not exist.
     pub fn holds(self, version: Option<SeqNo>) -> bool {
         match self {
             Self::Absent => version.is_none(),
@@ -95,20 +95,20 @@ impl Condition {
 /// A condition on a key.
 #[derive(Clone, Debug)]
 pub struct Requirement {
-    /// Whose key.
+    /// The key's namespace.
     pub namespace: NamespaceId,
     /// The key.
     pub key: Vec<u8>,
-    /// What must be true of it.
+    /// The condition that must hold.
     pub condition: Condition,
 }
 
-/// How long an entry of a batch shall live. See [`WriteBatch::put_living`].
+/// The time to live of a batch entry. See [`WriteBatch::put_living`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
-    /// Where in the log record the moment is (u64, little-endian) at which the entry ceases to exist.
+    /// Offset of the entry's expiry time (u64, little-endian) in the log record.
     pub position: usize,
-    /// From when it is written until then, in milliseconds.
+    /// The time to live in milliseconds.
     pub ms: u64,
 }
 
@@ -123,12 +123,11 @@ pub struct Savepoint {
     lifetimes: usize,
 }
 
-/// Operations that take effect together or not at all, across namespaces too. Of several operations
-/// on one key the last one wins.
+/// Operations that are applied atomically, also across namespaces. If several operations affect one key, the last one
+/// wins.
 ///
-/// Limits are checked as operations are added: keys up to [`MAX_KEY_BYTES`], values up to
-/// [`MAX_VALUE_BYTES`], the whole up to [`MAX_BATCH_BYTES`]. An operation that is refused leaves the
-/// batch as it was.
+/// Limits are checked as operations are added: [`MAX_KEY_BYTES`] per key, [`MAX_VALUE_BYTES`] per value and
+/// [`MAX_BATCH_BYTES`] in total. A rejected operation leaves the batch unchanged.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -149,10 +148,10 @@ pub struct WriteBatch {
     encoded: Vec<u8>,
     count: u32,
     requirements: Vec<Requirement>,
-    /// Every namespace that an operation names, once.
+    /// The distinct namespaces of the operations.
     namespaces: Vec<NamespaceId>,
     only_deletes: bool,
-    /// Positions are those in `encoded`.
+    /// Positions are offsets into `encoded`.
     lifetimes: Vec<Lifetime>,
 }
 
@@ -192,8 +191,7 @@ impl WriteBatch {
         self.add(namespace.into(), Kind::Put, key, [value, &[]])
     }
 
-    /// Sets a key that ceases to exist at `expires_at_ms` (Unix milliseconds). Errors: a limit is
-    /// exceeded.
+    /// Sets a key that expires at `expires_at_ms` (Unix milliseconds). Errors: a limit is exceeded.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -219,9 +217,9 @@ impl WriteBatch {
         self.add(namespace.into(), Kind::PutExpiring, key, [&expiry, value])
     }
 
-    /// Sets a key that shall live so many milliseconds from when it is written: until `expires_at_ms`, by the clock
-    /// of the caller. Whoever writes the batch by another clock makes that moment anew, see
-    /// [`WriteBatch::lifetimes`]; a database with a log of its own takes it as it is. Errors: a limit is exceeded.
+    /// Sets a key with a time to live of `ms` milliseconds, which ends at `expires_at_ms` by the caller's clock. A
+    /// writer with another clock recomputes the expiry from [`WriteBatch::lifetimes`]. A standalone database uses it
+    /// unchanged. Errors: a limit is exceeded.
     #[doc(hidden)]
     pub fn put_living(
         &mut self,
@@ -236,9 +234,9 @@ impl WriteBatch {
         Ok(self)
     }
 
-    /// Sets a key to a typed value, see [`Value::is_typed`](crate::Value::is_typed). `expiry`: for how many
-    /// milliseconds it shall live, if that is how it was asked for, and until when. The database needs the level of
-    /// formats [`TYPED`](crate::base::formats::TYPED). Errors: a limit is exceeded.
+    /// Sets a key to a typed value, see [`Value::is_typed`](crate::Value::is_typed). `expiry` holds the time to live in
+    /// milliseconds, if the expiry was given that way, and the expiry time. Requires format version
+    /// [`TYPED`](crate::base::formats::TYPED). Errors: a limit is exceeded.
     #[doc(hidden)]
     pub fn put_typed(
         &mut self,
@@ -259,8 +257,8 @@ impl WriteBatch {
         Ok(self)
     }
 
-    /// What was added by [`WriteBatch::put_living`], with positions in the record that [`WriteBatch::seal`] returns
-    /// once all operations are there.
+    /// The times to live in the batch. Once all operations are added, the positions are offsets into the record that
+    /// [`WriteBatch::seal`] returns.
     #[doc(hidden)]
     pub fn lifetimes(&self) -> impl Iterator<Item = Lifetime> {
         let spared = self.spared();
@@ -292,8 +290,7 @@ impl WriteBatch {
         self.add(namespace.into(), Kind::RangeDelete, start, [end, &[]])
     }
 
-    /// Makes the whole batch depend on the state of a key just before it. Errors: the key is too
-    /// long.
+    /// Makes the whole batch conditional on the state of a key just before the batch. Errors: the key is too long.
     pub fn require(
         &mut self,
         namespace: impl Into<NamespaceId>,
@@ -364,7 +361,7 @@ impl WriteBatch {
         self.encoded.len() - self.spared()
     }
 
-    /// Bytes of the room for the header that it does not need.
+    /// The number of reserved header bytes that are unused.
     fn spared(&self) -> usize {
         spared_bytes(self.count)
     }
@@ -406,17 +403,17 @@ impl WriteBatch {
         self.lifetimes.truncate(savepoint.lifetimes);
     }
 
-    /// Whether it can only free space, never take it (beyond the record itself).
+    /// Whether the batch contains only deletes, and so needs no space beyond its log record.
     pub(crate) fn only_deletes(&self) -> bool {
         self.only_deletes
     }
 
-    /// The namespaces that its operations name.
+    /// The distinct namespaces of the operations.
     pub(crate) fn namespaces(&self) -> &[NamespaceId] {
         &self.namespaces
     }
 
-    /// What must hold for it to be written.
+    /// The conditions that must hold for the batch to be written.
     #[doc(hidden)]
     pub fn requirements(&self) -> &[Requirement] {
         &self.requirements
@@ -457,13 +454,13 @@ fn check(limit: &'static str, max: usize, actual: usize) -> Result<()> {
 /// One operation of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation<'a> {
-    /// What it does.
+    /// The type of operation.
     pub kind: Kind,
-    /// Where.
+    /// The target namespace.
     pub namespace: NamespaceId,
-    /// To which key; the start of a range delete.
+    /// The key, or the start of a range delete.
     pub key: &'a [u8],
-    /// The value in the form that the kind prescribes.
+    /// The value, encoded according to `kind`.
     pub value: &'a [u8],
 }
 
@@ -478,7 +475,7 @@ pub struct BatchReader<'a> {
 }
 
 impl<'a> BatchReader<'a> {
-    /// Reads the header of a log record; says what is wrong with it.
+    /// Decodes the header of a log record. The error describes the corruption.
     pub fn new(record: &'a [u8]) -> std::result::Result<Self, &'static str> {
         let mut reader = codec::Reader::new(record);
         const SHORT: &str = "the batch is shorter than its header";
@@ -489,7 +486,7 @@ impl<'a> BatchReader<'a> {
             few => few,
         };
         if count < MANY && word >> 56 == u64::from(MANY) {
-            return Err("the batch has its count in the wrong place");
+            return Err("the batch uses the extended count for too few operations");
         }
         let last = base
             .checked_add(u64::from(count))
@@ -508,7 +505,7 @@ impl<'a> BatchReader<'a> {
         })
     }
 
-    /// The batch as it would be logged if its first operation had this number.
+    /// Re-encodes the batch with `base` as its first sequence number.
     pub fn encode_at(&self, base: SeqNo) -> Vec<u8> {
         let operations = self.operations.rest.rest();
         let header = HEADER_BYTES - spared_bytes(self.count);
@@ -540,7 +537,7 @@ impl<'a> Operations<'a> {
         (self.rest.remaining(), self.left)
     }
 
-    /// Goes on where an iterator over the same record had so much left.
+    /// Resumes iterating over `record` at a position returned by [`Operations::left`].
     pub(crate) fn resume(record: &'a [u8], (bytes, left): (usize, u32)) -> Self {
         let skip = record.len().saturating_sub(bytes);
         let rest = codec::Reader::new(record.get(skip..).unwrap_or_default());

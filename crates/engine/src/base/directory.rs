@@ -14,9 +14,9 @@
 //!
 //! # Nodes
 //!
-//! The directory of a node of a cluster has a file `HOME`, and the engine's files in it or in a directory below. They
-//! are the state after some entry of the node's log, and only the node puts the two together: who opened them as a
-//! database would read what is outdated, or write what nobody keeps.
+//! A cluster node's directory has a `HOME` file, and the engine's files in it or in a subdirectory. These files hold
+//! the state after some Raft entry, and only the node combines them with its log. Opening them as a standalone database
+//! would read stale data, or make writes that the node discards.
 
 use std::path::{Path, PathBuf};
 
@@ -27,10 +27,10 @@ use firn_io::wal::segment;
 use crate::base::error::{Error, Result};
 use crate::base::names::{self, FileKind};
 
-/// The file that every node's directory has, and its first bytes.
+/// The name and magic number of the file that marks a node's directory.
 const HOME: &str = "HOME";
 const HOME_MAGIC: &[u8; 8] = b"FIRNHOME";
-/// What a node has below its directory: states, snapshots of them, and its log.
+/// A node's subdirectories: states, snapshots and the Raft log.
 const STATE_PREFIX: &str = "state-";
 const PARTS: [&str; 3] = ["snapshots", "incoming", "raft"];
 
@@ -43,19 +43,19 @@ fn is_home(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let read = fs
         .open(&path, OpenMode::Read)
         .and_then(|file| file.read_at(&mut magic, 0));
-    // Whatever else has this name is not ours.
+    // Another program's file may have the same name.
     Ok(read.is_ok() && magic == *HOME_MAGIC)
 }
 
-/// Whether a directory is that of a node of a cluster.
+/// Whether a directory belongs to a cluster node.
 ///
 /// # Errors
-/// The disk.
+/// I/O.
 pub fn is_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     is_home(fs, dir)
 }
 
-/// Whether a directory lies in that of a node, and is a state of it or a snapshot.
+/// Whether `dir` is a state, snapshot or log directory inside a node's directory.
 fn is_part_of_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let name = |dir: &Path| Some(dir.file_name()?.to_str()?.to_owned());
     let (Some(own), Some(parent)) = (name(dir), dir.parent()) else {
@@ -70,20 +70,21 @@ fn is_part_of_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     }
 }
 
-/// What is said of a node's directory to those who take it for a database.
+/// The error for an attempt to open a node's directory as a standalone database.
 pub(crate) fn refusal(dir: &Path) -> Error {
     Error::InvalidArgument(format!(
         "{} belongs to a node of a cluster, a replica whose newest writes are in its replicated log: only the node \
-         opens it. Start the node (firn serve with --peer-addr, as before) and ask it, or open a checkpoint that it \
-         makes",
+         can open it. Start the node (firn serve with --peer-addr, as before) and connect to it, or open one of its \
+         checkpoints",
         dir.display()
     ))
 }
 
-/// Refuses what is not opened as a database: a node's directory in which there is none, and what lies in it.
+/// Rejects directories that must not be opened as a database: a node's directory without engine files, a node's
+/// subdirectories, and the `wal` and `lost` subdirectories of a database.
 ///
 /// # Errors
-/// It is such a directory; or the disk.
+/// `dir` is such a directory; I/O.
 pub fn check(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let has_database = fs.exists(&dir.join(names::CURRENT))?;
     if is_part_of_node(fs, dir)? || (!has_database && is_home(fs, dir)?) {
@@ -95,7 +96,7 @@ pub fn check(fs: &dyn Fs, dir: &Path) -> Result<()> {
         && fs.exists(&parent.join(names::CURRENT))?
     {
         let (dir, parent) = (dir.display(), parent.display());
-        let detail = format!("{dir} is a part of the database in {parent}: name that one");
+        let detail = format!("{dir} is a part of the database in {parent}: use that directory instead");
         return Err(Error::InvalidArgument(detail));
     }
     Ok(())
@@ -147,7 +148,7 @@ fn log_entries(fs: &dyn Fs, wal: &Path) -> Result<Vec<DirEntry>> {
     }
 }
 
-/// The first entry of `dir` that has a name of the engine's and cannot be a leftover of creating a database there.
+/// The first entry of `dir` that has an engine file name and cannot be a leftover of creating a database there.
 fn first_foreign(fs: &dyn Fs, dir: &Path) -> Result<Option<String>> {
     for entry in fs.list(dir)? {
         let path = dir.join(&entry.name);
@@ -182,7 +183,7 @@ pub fn check_owner(fs: &dyn Fs, dir: &Path) -> Result<()> {
         if fs.exists(&dir.join(names::CURRENT))? {
             return has_own_file(fs, dir);
         }
-        // Without CURRENT only data shows that there was a database, which repair can bring back.
+        // Without CURRENT, only data files show that there is a database for repair to recover.
         let is_data = |entry: &DirEntry| {
             let kind = names::parse(&entry.name);
             matches!(kind, Some(FileKind::Sstable(_) | FileKind::Blob(_)))
@@ -205,18 +206,18 @@ pub fn check_owner(fs: &dyn Fs, dir: &Path) -> Result<()> {
     }
 }
 
-/// A database or a node's directory right below one that is neither: whoever would make a database there has most
-/// likely left out the last part of its name.
+/// Finds a database or node directory directly below `dir`, if `dir` itself is neither. A user who is about to create a
+/// database in `dir` has then probably omitted the last path component.
 ///
 /// # Errors
-/// The disk.
+/// I/O.
 pub fn below(fs: &dyn Fs, dir: &Path) -> Result<Option<PathBuf>> {
     if !fs.exists(dir)? || fs.exists(&dir.join(names::CURRENT))? || is_home(fs, dir)? {
         return Ok(None);
     }
     for entry in fs.list(dir)?.into_iter().filter(|entry| entry.is_dir) {
         let inner = dir.join(&entry.name);
-        // A directory that cannot be looked into is nobody's hint.
+        // Ignore unreadable directories: the result is only a hint.
         if matches!(fs.exists(&inner.join(names::CURRENT)), Ok(true))
             || matches!(is_home(fs, &inner), Ok(true))
         {
@@ -258,7 +259,7 @@ mod tests {
             };
             Db::open_with(env.clone(), dir, options)
         };
-        // One that has nothing to do with it, and a file that only has the name.
+        // An unrelated directory with a foreign file named HOME.
         disk.create_dir_durable(Path::new("/other")).unwrap();
         disk.write_file("/other/HOME", b"sweet home").unwrap();
         for dir in ["/other", "/other/state-1"] {
@@ -291,24 +292,24 @@ mod tests {
         assert_eq!(
             disk.list(Path::new("/node")).unwrap().len(),
             1,
-            "nothing was made"
+            "nothing was created"
         );
-        // What somebody keeps beside the node's own is theirs.
+        // Other subdirectories of a node's directory belong to the user.
         open("/node/checkpoints/monday", false)
             .unwrap()
             .close()
             .unwrap();
         let error = open("/other/wal", false).unwrap_err().to_string();
-        assert!(error.contains("name that one"), "{error}");
+        assert!(error.contains("use that directory"), "{error}");
         let inner = |dir: &str| below(&disk, Path::new(dir)).unwrap();
         assert_eq!(inner("/"), Some("/node".into()));
         assert_eq!(
             inner("/node/checkpoints"),
             Some("/node/checkpoints/monday".into())
         );
-        assert_eq!(inner("/other"), None, "it is one itself");
+        assert_eq!(inner("/other"), None, "it is itself a database");
         assert_eq!(inner("/none"), None);
         disk.write_file("/node/state-000001/CURRENT", b"").unwrap();
-        assert_eq!(inner("/node"), None, "there is no better one below");
+        assert_eq!(inner("/node"), None, "a node's state is not suggested");
     }
 }

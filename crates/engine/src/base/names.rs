@@ -8,8 +8,8 @@
 //! 000013.blob        large values (see `blob`)
 //! wal/               the write-ahead log's segments (see `firn_io::wal`)
 //! LOCK               held by the process that has the database open
-//! BALLAST            reserved space, given back when the disk is full
-//! lost/              what `repair` could not use
+//! BALLAST            reserved space, released when the disk is full
+//! lost/              damaged files set aside by `repair`
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub const FORMAT_VERSION: u32 = 1;
 
 /// The name of the file that names the manifest in use.
 pub const CURRENT: &str = "CURRENT";
-/// The name under which a new `CURRENT` is written before it takes its place.
+/// The temporary name of a new `CURRENT`, before its rename.
 pub const CURRENT_TMP: &str = "CURRENT.tmp";
 /// The lock file's name.
 pub const LOCK: &str = "LOCK";
@@ -35,7 +35,7 @@ pub const LOCK: &str = "LOCK";
 pub const BALLAST: &str = "BALLAST";
 /// The name of the log's directory.
 pub const WAL_DIR: &str = "wal";
-/// The name of the directory into which `repair` moves what it cannot use.
+/// The name of the directory into which `repair` moves damaged files.
 pub const LOST_DIR: &str = "lost";
 
 /// The path of an SSTable.
@@ -53,7 +53,7 @@ pub fn manifest_name(id: FileId) -> String {
     format!("MANIFEST-{id}")
 }
 
-/// What a file in the database directory is.
+/// The type and number of a file in the database directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
     /// An SSTable.

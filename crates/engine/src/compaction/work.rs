@@ -1,15 +1,14 @@
-//! Background work: what runs, when, and what happens when it fails.
+//! Schedules flushes and compactions, and handles their failures.
 //!
-//! [`schedule`] is called whenever something may have become due (a memtable was retired, a job
-//! ended, a retry timer fired) and submits at most one flush per tree and as many compactions as
-//! there are threads to spare. Jobs never call each other; the end of one schedules the next.
+//! [`schedule`] is called whenever work may have become due: a memtable was rotated, a job ended or a retry timer
+//! fired. It submits at most one flush per tree, and as many compactions as there are spare threads. Jobs never call
+//! each other. Each one calls the scheduler when it ends.
 //!
-//! A failed job leaves the database as it was, is told to the listener, and is tried again after a
-//! delay that doubles up to half a minute. Flushes and compactions fail apart: a damaged SSTable, of
-//! which no compaction is possible, holds up no flush. Nor does a failure block writes by itself:
-//! writers wait only when memtables cannot be flushed. When the reason is a full disk, the ballast is
-//! given back, puts are refused, and while jobs are tried again a timer looks whether there is room,
-//! and has the deletes that came in flushed and compacted: they are what frees space.
+//! A failed job leaves the database unchanged, is reported to the listener, and is retried with exponential backoff of
+//! up to 30 s. Flushes and compactions back off independently, so a damaged SSTable that blocks compaction does not
+//! delay flushes. A failure does not block writes directly: writers stall only when memtables cannot be flushed. On a
+//! full disk the ballast is released and puts are rejected. While jobs are retried, a timer polls for free space and
+//! forces new deletes to be flushed and compacted, since only that frees space.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,11 +27,11 @@ use crate::external::flush::flush_oldest;
 use crate::external::state::External;
 use crate::tree::Tree;
 
-/// First delay before a failed job is tried again.
+/// Initial backoff before a failed job is retried.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
-/// Longest delay.
+/// Maximum backoff.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// How often a full disk is looked at, and how soon a job is tried again for which too many files were open.
+/// Interval between polls of a full disk, and the retry delay of a job that ran out of space or file descriptors.
 const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// Starts whatever is due.
@@ -41,7 +40,7 @@ pub fn schedule(core: &Arc<Core>) {
     if core.closed.load(Ordering::Acquire) {
         return;
     }
-    // What rests comes back here by its timer.
+    // During a backoff, the retry timer calls the scheduler again.
     if !work.flush.must_rest() {
         match &core.external {
             Some(external) => submit_cut(core, &mut work, external),
@@ -73,7 +72,7 @@ pub fn schedule(core: &Arc<Core>) {
     reclaim::set_alarm(core);
 }
 
-/// Has the oldest memtable of a tree flushed. Returns false if it must wait.
+/// Submits a flush of the tree's oldest immutable memtable. Returns `false` if a checkpoint holds it back.
 fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> bool {
     let state = tree.state();
     let Some(oldest) = state.immutables.last() else {
@@ -86,7 +85,7 @@ fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> boo
         return false;
     }
     if tree.flushing.swap(true, Ordering::AcqRel) {
-        // The end of that flush has the next one submitted.
+        // The running flush schedules the next one when it ends.
         return true;
     }
     work.flushes += 1;
@@ -98,7 +97,7 @@ fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> boo
 
 fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
     let result = match core.closed.load(Ordering::Acquire) {
-        // The log has it.
+        // The data is safe in the WAL.
         true => Ok(()),
         false => flush::flush_oldest(core, tree),
     };
@@ -110,7 +109,7 @@ fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
     finish(core, work, Task::Flush, result);
 }
 
-/// Has the oldest cut of the replicated log flushed, if there is one.
+/// Submits a flush of the oldest cut of the replicated log, if there is one.
 fn submit_cut(core: &Arc<Core>, work: &mut WorkState, external: &External) {
     if !external.begin_flush() {
         return;
@@ -134,13 +133,13 @@ fn run_cut(core: &Arc<Core>) {
 
 fn run_compaction(core: &Arc<Core>, job: Job) {
     let result = match run::run(core, &job) {
-        // Its namespace was dropped under it.
+        // The namespace was dropped concurrently.
         Err(_) if job.is_obsolete() => Ok(()),
         result => result,
     };
     core.trim_after_job();
     let mut work = core.work.lock();
-    // Under the lock: who picks must not read the levels of before, then find the marks gone.
+    // Release the inputs under the lock. Otherwise the picker could read the old levels, then see the inputs as free.
     job.release();
     core.overview.look_at(job.tree_id());
     work.prompt_compactions -= usize::from(job.spares_reads());
@@ -151,7 +150,7 @@ fn run_compaction(core: &Arc<Core>, job: Job) {
     core.shrink_tables();
 }
 
-/// What a background job does.
+/// The type of a background job.
 #[derive(Clone, Copy)]
 enum Task {
     Flush,
@@ -181,7 +180,7 @@ impl Task {
     }
 }
 
-/// Ends a job: notes how it went, wakes who waits, starts what is next.
+/// Records a job's result, wakes waiters, and schedules the next job or a retry.
 fn finish(
     core: &Arc<Core>,
     mut work: parking_lot::MutexGuard<'_, WorkState>,
@@ -250,7 +249,7 @@ fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
             schedule(&core);
             let mut work = core.work.lock();
             if task.running(&work) == 0 {
-                // What failed is not due any more: its namespace was dropped, for example.
+                // The failed work is no longer due, for example because its namespace was dropped.
                 *task.attempts(&mut work) = Attempts::default();
                 core.work_done.notify_all();
             }
@@ -258,7 +257,7 @@ fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
     );
 }
 
-/// Looks for room later, if that is not arranged already.
+/// Starts the timer that polls for free space, unless it is already running.
 fn look_for_room_later(core: &Arc<Core>) {
     if std::mem::replace(&mut core.work.lock().room_armed, true) {
         return;
@@ -287,12 +286,13 @@ fn look_for_room_later(core: &Arc<Core>) {
     );
 }
 
-/// Takes namespaces out of the manifest whose drop is in the log and found no space there. False if some are left.
+/// Completes namespace drops that are in the WAL but whose manifest edit ran out of space. Returns `false` if any
+/// remain.
 fn complete_drops(core: &Arc<Core>) -> bool {
     if core.leaving.lock().is_empty() || core.poisoned.lock().is_some() {
         return true;
     }
-    // Whoever has this lock may be dropping one.
+    // The holder of this lock may be dropping one of these namespaces.
     let Some(_no_change) = core.namespace_change.try_lock() else {
         return false;
     };
@@ -318,8 +318,8 @@ fn complete_drops(core: &Arc<Core>) -> bool {
     is_done
 }
 
-/// Retires what memtables hold while the disk is full. Nearly all of it is deletes, which free space
-/// only once they are flushed and compacted, and no put will fill the memtable up.
+/// Rotates the memtables while the disk is full. They hold mostly deletes, which free space only after a flush and a
+/// compaction, and without puts they would never fill up.
 fn retire_for_room(core: &Core) {
     let work = core.work.lock();
     if work.flush.last_error.is_some() || work.flushes > 0 {
@@ -328,13 +328,13 @@ fn retire_for_room(core: &Core) {
     drop(work);
     let commit = core.lock_commit();
     for tree in core.trees.load().iter() {
-        // Without a log nothing was written, and at the next tick there is another try.
+        // Rotation fails only without a usable WAL, when nothing can be written. The next poll retries.
         let _ = core.rotate(&commit, tree);
     }
 }
 
-/// Goes into the state in which puts are refused: gives the ballast back, so that deletes can be
-/// logged and memtables flushed, and looks for room from time to time.
+/// Enters the disk-full state, in which puts are rejected. Releases the ballast, so that deletes can be logged and
+/// memtables flushed, and starts polling for free space.
 pub fn disk_full(core: &Arc<Core>, detail: &str) {
     if core.disk_full.swap(true, Ordering::AcqRel) {
         return;
@@ -342,14 +342,14 @@ pub fn disk_full(core: &Arc<Core>, detail: &str) {
     core.observer.emit(Event::DiskFull {
         detail: detail.to_string(),
     });
-    // Now compaction takes what it would have left alone.
+    // On a full disk, compaction picks work that it would otherwise skip.
     for tree in core.trees.load().iter() {
         core.overview.look_at(tree.id);
     }
-    // If there is no ballast there is nothing to give back.
+    // The ballast may not exist.
     let _ = core.env.fs.remove_file(&core.dir.join(names::BALLAST));
-    // Nor is log that only watches want worth more than writes. What fails here fails again, and is
-    // reported, after the next flush.
+    // Also drop WAL segments that are kept only for watches. A failure here recurs and is reported after the next
+    // flush.
     let _ = core.trim_log();
     core.work_done.notify_all();
     look_for_room_later(core);
@@ -370,7 +370,7 @@ fn look_for_room(core: &Arc<Core>) {
     }
 }
 
-/// Whether there is room for writes; restores the ballast if so.
+/// Checks whether there is enough free space for writes, and restores the ballast if so.
 fn make_room(core: &Core) -> Result<bool> {
     let space = core.env.fs.space(&core.dir)?;
     let ballast = ballast_bytes(core, space.total);
@@ -387,20 +387,20 @@ fn make_room(core: &Core) -> Result<bool> {
     Ok(true)
 }
 
-/// The ballast: as configured; on a small disk a hundredth of it, but what a flush needs.
+/// The ballast size in bytes: the configured size, capped at 1% of the disk or the space for a flush, whichever is
+/// larger, and at an eighth of the disk.
 fn ballast_bytes(core: &Core, total: u64) -> u64 {
     let given = core.settings.given.ballast_bytes;
     if given == 0 {
         return 0;
     }
-    // What is given back must be enough to log deletes and to flush a memtable, or a small disk
-    // would stay full.
+    // The released space must suffice to log deletes and flush a memtable, or a small disk would stay full.
     let log = core.settings.log_segment_bytes.saturating_mul(2);
     let flush = (core.settings.memtable_bytes as u64 * 5 / 4).saturating_add(log);
     given.min((total / 100).max(flush)).min(total / 8)
 }
 
-/// Reserves the ballast, if it is not there. Errors: no room for it.
+/// Allocates the ballast if it is missing. Errors: there is not enough space.
 pub fn place_ballast(core: &Core) -> Result<()> {
     let bytes = ballast_bytes(core, core.env.fs.space(&core.dir)?.total);
     let path = core.dir.join(names::BALLAST);
@@ -415,18 +415,18 @@ pub fn place_ballast(core: &Core) -> Result<()> {
     Ok(())
 }
 
-/// Tells the pacer how far behind the background is.
+/// Updates the write pacer with the current flush and compaction backlog.
 pub fn update_pacing(core: &Core) {
     core.pacer.update(run::load(core));
 }
 
-/// Waits until no flush is due or running; errors if one fails. What failed before is tried again at once,
-/// not when its retry is due: the error is of now, not of a disk that was full a moment ago.
+/// Waits until no flush is due or running, and fails if a flush fails. Earlier errors are cleared first, so the result
+/// reflects the current state, not a disk that was full a moment ago.
 pub fn wait_for_flushes(core: &Arc<Core>) -> Result<()> {
     wait_for_flushes_until(core, None)
 }
 
-/// The same, but no longer than until this time of the monotonic clock, which is no error.
+/// Like [`wait_for_flushes`], but returns `Ok` once the monotonic clock reaches `until`.
 pub fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Result<()> {
     core.work.lock().flush.last_error = None;
     schedule(core);
@@ -454,8 +454,7 @@ pub fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Resu
     })
 }
 
-/// Waits until nothing is due or running and no file is left that nobody needs; errors if something
-/// fails.
+/// Waits until no job is due or running and all obsolete files are removed. Fails if a job fails.
 pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
     loop {
         wait_for_flushes(core)?;
@@ -474,21 +473,21 @@ pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
     }
 }
 
-/// Waits until no job runs; for closing. New ones are not started once `closed` is set.
+/// Waits for running jobs during close. No new job starts once `closed` is set.
 pub fn wait_stopped(core: &Core) {
     core.wait_for(|work| (work.compactions == 0 && work.flushes == 0).then_some(()));
 }
 
-/// Keeps compaction from starting while the guard lives, and waits for those that run.
+/// A guard that keeps background compactions from starting.
 #[derive(Debug)]
 pub struct CompactionPause {
     core: Arc<Core>,
 }
 
 impl CompactionPause {
-    /// Pauses.
+    /// Pauses compaction and waits for running compactions to end.
     pub fn new(core: &Arc<Core>) -> Self {
-        // One at a time: two that compact by themselves would not see each other's inputs.
+        // The pause is exclusive: two manual compactions would not see each other's inputs.
         core.wait_for(|work| (work.compaction_paused == 0).then(|| work.compaction_paused += 1));
         let pause = Self {
             core: Arc::clone(core),
@@ -499,7 +498,7 @@ impl CompactionPause {
 }
 
 impl CompactionPause {
-    /// Pauses if no compaction runs and nobody else has paused. Waits for nothing.
+    /// Pauses without blocking. Returns `None` if a compaction is running or another pause is held.
     pub fn now(core: &Arc<Core>) -> Option<Self> {
         let mut work = core.work.lock();
         if work.compactions > 0 || work.compaction_paused > 0 {

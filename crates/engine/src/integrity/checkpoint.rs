@@ -1,16 +1,16 @@
-//! Checkpoint: a consistent copy of the whole database, made while it is in use.
+//! Checkpoints: consistent copies of a live database.
 //!
-//! 1. One cut through all trees: under the commit lock every active memtable is retired. (If another log is the
-//!    database's, the last cut will do, see [`Applier::checkpoint`](crate::Applier::checkpoint).) From then
-//!    until 3 only memtables from before the cut are flushed.
-//! 2. Wait for their flush: everything before the cut is then in SSTables, nothing after it is.
-//! 3. Pin the levels of all trees; let flushes go on.
-//! 4. Link (or, across file systems, copy) the pinned files into a scratch directory beside the target,
-//!    write a manifest and CURRENT there, sync, and rename the directory into place.
+//! 1. Cut all trees at one point: rotate every active memtable under the commit lock. (With an external log the last
+//!    cut may suffice, see [`Applier::checkpoint`](crate::Applier::checkpoint).) Until step 3, only memtables from
+//!    before the cut are flushed.
+//! 2. Wait for these flushes. The SSTables then hold exactly the data before the cut.
+//! 3. Pin the levels of all trees, and resume flushing.
+//! 4. Hard-link (or, across file systems, copy) the pinned files into a scratch directory beside the target, write a
+//!    manifest and CURRENT there, sync, and rename the directory into place.
 //!
-//! Writers go on throughout; they wait only if they fill a whole memtable during 2. The target appears
-//! whole or not at all, and only its owner can access it. A crash leaves at worst the scratch directory `NAME.partial`,
-//! which the next checkpoint of that name removes. A foreign directory of that name stays (see [`ScratchDir`]).
+//! Writers stall only if they fill a whole memtable during step 2. The target appears atomically, and only its owner
+//! can access it. A crash leaves at worst the scratch directory `NAME.partial`, which the next checkpoint of that name
+//! removes. A foreign directory of that name is left alone (see [`ScratchDir`]).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,14 +27,14 @@ use crate::external::state::{AppliedState, External};
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{Levels, Tree};
 
-/// Makes a checkpoint in `dir`, which must not exist: a database of its own, with a log of its own, whatever this one
-/// has. Returns the version of its newest operation.
+/// Creates a checkpoint in `dir`, which must not exist. The copy is a standalone database with its own WAL, even if the
+/// source uses an external log. Returns the copy's last sequence number.
 pub fn copy(core: &Arc<Core>, dir: &Path) -> Result<SeqNo> {
     Ok(make(core, dir, true, false)?.last_seqno)
 }
 
-/// The same, but if another log is the database's and `since` is at most the first write behind its last cut, the copy
-/// has the state at that cut, and nothing is flushed for it. Returns also when that was, in Unix milliseconds.
+/// Like [`copy`], but avoids a flush if the database uses an external log and `since` is at most the first write after
+/// its last cut. The copy then holds the state at that cut, and the cut's time is returned in Unix milliseconds.
 pub fn copy_since(core: &Arc<Core>, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
     let is_known = |cut: SeqNo| cut > SeqNo::ZERO && since.0 <= cut.0 + 1;
     if core.external.is_none() || !is_known(core.versions.last_seqno()) {
@@ -44,8 +44,8 @@ pub fn copy_since(core: &Arc<Core>, dir: &Path, since: SeqNo) -> Result<(SeqNo, 
     Ok((pinned.last_seqno, pinned.time_ms))
 }
 
-/// The same, but if another log is the database's, the copy goes on with that log. Returns where that stood. What was
-/// applied since the last cut is left out unless `all` is asked for.
+/// Like [`copy`], but with an external log the copy keeps its position in that log, which is returned. Entries applied
+/// since the last cut are included only if `all` is set.
 pub fn checkpoint(core: &Arc<Core>, dir: &Path, all: bool) -> Result<Option<VersionEdit>> {
     Ok(make(core, dir, all, true)?.position)
 }
@@ -79,18 +79,18 @@ fn make(core: &Arc<Core>, dir: &Path, all: bool, with_position: bool) -> Result<
     result.map(|()| pinned)
 }
 
-/// The state at one instant.
+/// The pinned state to copy.
 struct Pinned {
     trees: Vec<(NamespaceId, String, Arc<Levels>)>,
-    /// The newest operation.
+    /// The last sequence number included.
     last_seqno: SeqNo,
-    /// Where the replicated log stood and which namespace would have been next, if the copy is to go on with that log.
+    /// The Raft log position and the next namespace ID, if the copy continues that log.
     position: Option<VersionEdit>,
-    /// When that was, if the copy is not told.
+    /// The time of the cut in Unix milliseconds, if the copy does not keep the position.
     time_ms: Option<u64>,
 }
 
-/// Lifts the restriction on flushes, however the checkpoint ends.
+/// Resumes flushing when dropped, also after an error.
 struct FlushGate<'a>(&'a Arc<Core>);
 
 impl Drop for FlushGate<'_> {
@@ -103,7 +103,7 @@ impl Drop for FlushGate<'_> {
     }
 }
 
-/// Steps 1 to 3: the levels of all trees at one instant.
+/// Flushes and pins the levels of all trees at one cut (steps 1 to 3).
 fn pin(core: &Arc<Core>, all: bool) -> Result<Pinned> {
     if let Some(external) = &core.external {
         return pin_external(core, external, all);
@@ -130,8 +130,8 @@ fn pin(core: &Arc<Core>, all: bool) -> Result<Pinned> {
     })
 }
 
-/// The same where another log is the database's: the state at one cut of that log. Namespaces come
-/// and go with the cuts, so the manifest has those of this one.
+/// [`pin`] for a database with an external log. Namespace changes reach the manifest with each cut, so the manifest
+/// lists exactly the namespaces of this cut.
 fn pin_external(core: &Arc<Core>, external: &External, all: bool) -> Result<Pinned> {
     core.check_open()?;
     external.check_whole()?;
@@ -161,7 +161,7 @@ fn pin_external(core: &Arc<Core>, external: &External, all: bool) -> Result<Pinn
     })
 }
 
-/// Step 4, but for the rename.
+/// Links the pinned files into `dir` and writes its manifest (step 4 without the rename).
 fn fill(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
     let fs = &core.env.fs;
     let mut ops = Vec::new();

@@ -1,14 +1,13 @@
-//! Inspection: what a database directory or one of its files consists of, in types, for people and
-//! scripts who want to look inside. It changes nothing and takes no lock.
+//! Typed descriptions of a database directory and its files, for debugging tools. Inspection is read-only and takes no
+//! lock.
 //!
-//! [`inspect`] describes: of a directory, the state that its manifest leads to and every file in it;
-//! of a file, what its header, footer or properties say. [`walk`] goes through a file and hands out
-//! each part in order: edits of a manifest, blocks, entries and range tombstones of an SSTable,
-//! records of a blob file or of a log segment. Damage is among what is found, not an error, and what
-//! can be read behind it follows.
+//! [`inspect`] returns a summary: for a directory, the manifest's state and all files; for a file, its header, footer
+//! or properties. [`walk`] visits the parts of a file in order: manifest edits; an SSTable's blocks, entries and range
+//! tombstones; the records of a blob file or WAL segment. Damage is reported as an item, not as an error, and the walk
+//! continues where possible.
 //!
-//! A file is recognized by its name, as `names` tells. The numbers in the names of blob files,
-//! manifests and log segments are part of their checksums, so a renamed file shows as damaged.
+//! Files are recognized by name (see `names`). The numbers of blob files, manifests and WAL segments are part of their
+//! checksums, so a renamed file appears damaged.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ use crate::tree::version::manifest;
 use crate::tree::version::set::VersionSet;
 use crate::tree::version::{BlobMeta, FileMeta};
 
-/// What a path is and what it consists of.
+/// A description of a directory or file.
 #[derive(Clone, Debug)]
 pub enum Inspection {
     /// A database directory.
@@ -56,50 +55,50 @@ pub struct Directory {
     pub manifest: Option<FileId>,
     /// The namespaces, by number.
     pub namespaces: Vec<NamespaceFiles>,
-    /// No SSTable has a later operation.
+    /// Upper bound of the sequence numbers in SSTables.
     pub last_seqno: SeqNo,
     /// The lowest log position that recovery needs.
     pub log_start: Option<Lsn>,
-    /// The last replicated command that the SSTables have.
+    /// The last Raft entry reflected in the SSTables.
     pub applied: Option<Applied>,
-    /// Every file in the directory and in the log's, by path.
+    /// All files in the directory and in the WAL directory, sorted by path.
     pub files: Vec<FoundFile>,
-    /// Why parts of this are missing.
+    /// Problems that left this description incomplete.
     pub problems: Vec<Problem>,
 }
 
-/// The files of a namespace, by its manifest.
+/// The files of a namespace according to the manifest.
 #[derive(Clone, Debug)]
 pub struct NamespaceFiles {
-    /// Its number.
+    /// The namespace ID.
     pub id: NamespaceId,
-    /// Its name.
+    /// The namespace name.
     pub name: String,
-    /// Its SSTables have all its operations up to here.
+    /// All operations up to this sequence number are in SSTables.
     pub flushed: SeqNo,
     /// The SSTables of each level: L0 newest first, others by key.
     pub levels: Vec<Vec<FileMeta>>,
-    /// Its blob files.
+    /// The blob files.
     pub blobs: Vec<BlobMeta>,
 }
 
 /// A file in a database directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundFile {
-    /// Where it is.
+    /// The file's path.
     pub path: PathBuf,
-    /// What its name says that it is.
+    /// The file's role, derived from its name.
     pub role: FileRole,
-    /// Its length.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// The database needs it. `false`: it is left over, and the next open may remove it.
+    /// Whether the database needs the file. If not, the next open may remove it.
     pub in_use: bool,
 }
 
-/// What a file in a database directory is.
+/// The role of a file in a database directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileRole {
-    /// CURRENT, or one that was being written.
+    /// `CURRENT` or `CURRENT.tmp`.
     Current,
     /// A manifest.
     Manifest,
@@ -109,18 +108,18 @@ pub enum FileRole {
     Blob,
     /// A segment of the log.
     LogSegment,
-    /// A log file that waits for its use.
+    /// A spare WAL segment, kept for reuse.
     LogSpare,
-    /// The lock.
+    /// The lock file.
     Lock,
     /// Reserved space.
     Ballast,
-    /// None of ours.
+    /// Any other file.
     Other,
 }
 
 impl FileRole {
-    /// A word for it.
+    /// The role's name in command output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Current => "current",
@@ -136,31 +135,31 @@ impl FileRole {
     }
 }
 
-/// What a manifest says in sum; [`walk`] gives its edits.
+/// A summary of a manifest. [`walk`] lists its edits.
 #[derive(Clone, Debug, Default)]
 pub struct Manifest {
-    /// Its number.
+    /// The file number.
     pub id: FileId,
-    /// Its length.
+    /// The file size in bytes.
     pub file_bytes: u64,
-    /// Edits in it.
+    /// The number of edits.
     pub edits: u64,
-    /// Where the last of them ends.
+    /// The offset at which the last edit ends.
     pub end: u64,
-    /// Bytes behind it: a write that was under way when the power failed.
+    /// Bytes after the last edit: a write torn by a power loss.
     pub torn_bytes: u64,
-    /// Where it is damaged.
+    /// Damage found in the file.
     pub problems: Vec<Problem>,
 }
 
-/// What an SSTable says of itself; [`walk`] gives its blocks, range tombstones and entries.
+/// A summary of an SSTable. [`walk`] lists its blocks, range tombstones and entries.
 #[derive(Clone, Debug, Default)]
 pub struct Sstable {
-    /// Its number.
+    /// The file number.
     pub id: FileId,
-    /// Its length.
+    /// The file size in bytes.
     pub file_bytes: u64,
-    /// Its properties, if they can be read.
+    /// The table properties, if readable.
     pub properties: Option<Properties>,
     /// Data blocks.
     pub data: Part,
@@ -170,103 +169,103 @@ pub struct Sstable {
     pub range_tombstones: Option<Part>,
     /// The index.
     pub index: Option<Part>,
-    /// Where it is damaged, but for its data.
+    /// Damage found outside the data blocks.
     pub problems: Vec<Problem>,
 }
 
-/// Where a part of a file is.
+/// A byte range in a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// Where it begins.
+    /// The start offset.
     pub offset: u64,
-    /// Its length as stored.
+    /// The stored length in bytes.
     pub bytes: u64,
 }
 
-/// A segment of the log, in sum; [`walk`] gives its records.
+/// A summary of a WAL segment. [`walk`] lists its records.
 #[derive(Clone, Debug, Default)]
 pub struct LogSegment {
-    /// Its number.
+    /// The segment number.
     pub number: u32,
-    /// Its length.
+    /// The file size in bytes.
     pub file_bytes: u64,
-    /// Records in it.
+    /// The number of records.
     pub records: u64,
-    /// Operations in them.
+    /// The number of operations in all batches.
     pub operations: u64,
-    /// The least and the greatest sequence number.
+    /// The lowest and the highest sequence number.
     pub seqnos: Option<(SeqNo, SeqNo)>,
-    /// Where it is damaged.
+    /// Damage found in the file.
     pub problems: Vec<Problem>,
 }
 
-/// A part of a file, in the order in which [`walk`] meets it.
+/// A part of a file, as visited by [`walk`].
 #[derive(Clone, Debug)]
 pub enum Item<'a> {
     /// An edit of a manifest.
     Edit {
-        /// Where its frame starts.
+        /// The offset of the edit's frame.
         offset: u64,
-        /// What it says.
+        /// The decoded edit.
         edit: VersionEdit,
     },
     /// A range tombstone of an SSTable. They come before the entries.
     RangeTombstone(RangeTombstone),
     /// A data block of an SSTable. Its entries follow.
     Block {
-        /// Its number, from 0.
+        /// The block's index, from 0.
         number: u64,
-        /// Where it is.
+        /// The block's offset.
         offset: u64,
     },
     /// An entry of an SSTable.
     Entry {
-        /// Its key.
+        /// The user key.
         key: &'a [u8],
-        /// When it was written.
+        /// The sequence number.
         seqno: SeqNo,
-        /// What it says.
+        /// The entry kind.
         kind: Kind,
-        /// The stored value, in the form that the kind prescribes.
+        /// The stored value, encoded according to `kind`.
         value: &'a [u8],
     },
     /// A record of a blob file.
     BlobRecord {
-        /// Where it is.
+        /// The record's offset.
         offset: u64,
         /// The user key.
         key: &'a [u8],
         /// Bytes of the value as stored.
         stored_bytes: u64,
-        /// Bytes of the value.
+        /// Bytes of the uncompressed value.
         value_bytes: u64,
-        /// How it is compressed, by number (see [`crate::base::options::Compression`]).
+        /// The numeric compression type (see [`crate::base::options::Compression`]).
         compression: u8,
     },
     /// A record of a log segment. If it is a batch, its operations follow.
     LogRecord {
-        /// Where it is.
+        /// The record's position in the WAL.
         start: Lsn,
-        /// Its kind, by number.
+        /// The numeric record kind.
         kind: u8,
-        /// Bytes of its payload.
+        /// The payload size in bytes.
         bytes: u64,
     },
     /// An operation of a batch in the log.
     Operation {
-        /// Its sequence number.
+        /// The operation's sequence number.
         seqno: SeqNo,
-        /// What it does.
+        /// The decoded operation.
         operation: Operation<'a>,
     },
-    /// Something that is damaged.
+    /// Damage found at this point.
     Problem(Problem),
 }
 
-/// Whether a walk goes on.
+/// Whether a walk continues.
 pub type Flow = std::ops::ControlFlow<()>;
 
-/// What a path names.
+/// The file type and number parsed from a path.
 enum Target {
     Current,
     Manifest(FileId),
@@ -299,7 +298,7 @@ fn target(path: &Path) -> Result<Target> {
     }
 }
 
-/// The number of a log segment of this name.
+/// Parses the file name of a WAL segment.
 fn segment_number(name: &str) -> Option<u32> {
     let digits = name
         .strip_suffix(".wal")
@@ -314,10 +313,10 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Describes a database directory or a file of one.
+/// Describes a database directory or one of its files.
 ///
-/// Errors: the path does not exist or is nothing of a database; the disk refuses to read it; a blob
-/// file or CURRENT that cannot be read at all. Other damage is in the description.
+/// Errors: the path does not exist, is not part of a database or cannot be read; a blob file or CURRENT is entirely
+/// unreadable. Other damage is listed in the description.
 pub fn inspect(env: &Env, path: &Path) -> Result<Inspection> {
     if let Ok(listing) = env.fs.list(path) {
         crate::integrity::verify::check_is_database(&listing, path)?;
@@ -341,11 +340,11 @@ pub fn inspect(env: &Env, path: &Path) -> Result<Inspection> {
     })
 }
 
-/// Goes through a file and gives `each` its parts in order, until `each` breaks.
+/// Calls `each` with the parts of a file in order, until it returns `Break`.
 ///
-/// Errors: the path is no file of a database, or cannot be opened.
+/// Errors: the path is not a database file, or cannot be opened.
 pub fn walk(env: &Env, path: &Path, each: &mut dyn FnMut(Item<'_>) -> Flow) -> Result<()> {
-    // That `each` broke off is known to it.
+    // The caller already knows whether `each` stopped the walk.
     let _ = match target(path)? {
         Target::Current => {
             let detail = "CURRENT has no parts: it names a manifest".to_string();
@@ -491,9 +490,9 @@ fn walk_manifest(
     }
 }
 
-/// Ends a walk that can only be ended by an error.
+/// The error used to stop a reader that has no other way to stop early.
 fn broken_off() -> Error {
-    Error::Closed("the walk was broken off")
+    Error::Closed("the caller stopped the walk")
 }
 
 // ---- SSTables -----------------------------------------------------------------------------------
@@ -616,7 +615,7 @@ fn walk_blob(
                 compression: record.compression,
             }),
             Ok(None) => return Ok(Flow::Continue(())),
-            // Where the next record starts cannot be known.
+            // The start of the next record is unknown, so the walk ends.
             Err(error) => return Ok(each(Item::Problem(Problem::of(error, path)))),
         };
         if flow.is_break() {
@@ -627,8 +626,7 @@ fn walk_blob(
 
 // ---- the log ------------------------------------------------------------------------------------
 
-/// Reads the records of one segment. What follows in other segments is looked at only to tell damage
-/// from the end of the log.
+/// Reads the records of one segment. Later segments are read only to distinguish damage from the end of the WAL.
 fn read_segment(
     env: &Env,
     path: &Path,

@@ -1,4 +1,4 @@
-//! The files of a database as a whole: opened after a crash, copied, checked, repaired, looked into.
+//! Operations on all files of a database: recovery, checkpoints, verification, repair and inspection.
 
 pub mod checkpoint;
 pub mod inspect;

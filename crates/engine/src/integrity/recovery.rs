@@ -1,21 +1,20 @@
-//! Opening a database: CURRENT, manifest, clean-up, log.
+//! Opens a database and recovers it from the manifest and the WAL.
 //!
-//! 1. Check that the directory is not another program's (see `directory`), and lock it.
-//! 2. Read the manifest that CURRENT names: the namespaces, their files, and up to which sequence
-//!    number each is in SSTables. A new manifest is begun, so that the old one is never appended to
-//!    after a doubtful write.
-//! 3. Check that every file that it names is there, by name and length.
-//! 4. Replay the log into memtables, leaving out what SSTables have. A torn tail that nobody was
-//!    promised is cut; damage anywhere else is an error, and then no data was changed. Namespaces
-//!    whose drop is in the log and not in the manifest yet are dropped.
-//! 5. Remove files that no manifest names: what a crash left of a flush, a compaction, a manifest.
-//!    After 4, because a log that begins too late shows that the manifest is not the latest.
-//! 6. Begin to accept calls. SSTables are opened in the background, or when they are first read, so
-//!    opening takes as long as the log is long, however large the database is.
+//! 1. Check that the directory does not belong to another program (see `directory`), and lock it.
+//! 2. Read the manifest named in CURRENT: the namespaces, their files, and each one's flushed sequence number. Start a
+//!    new manifest, so that nothing is appended after a possibly torn write.
+//! 3. Check the name and length of every file in the manifest.
+//! 4. Replay the WAL into memtables, skipping flushed operations. An unacknowledged torn tail is truncated. Damage
+//!    elsewhere is an error and changes no data. Finish namespace drops that are in the WAL but not yet in the
+//!    manifest.
+//! 5. Remove orphan files left by a crashed flush, compaction or manifest switch. This follows step 4, because a WAL
+//!    that starts too late reveals that the manifest is stale.
+//! 6. Start serving. SSTables are opened in the background or on first read, so the time to open depends on the size of
+//!    the WAL, not of the database.
 //!
-//! Each step can be repeated: a crash in the middle leads to the same state at the next open. So if one of them finds
-//! no space, the ballast is given up and all begins again; what finds none still is left for later. The database then
-//! is where a full disk would have brought it while it was open: it reads, it takes deletes, and it looks for room.
+//! Every step is idempotent: a crash during recovery leads to the same state at the next open. If a step runs out of
+//! space, the ballast is released and recovery restarts. Work that still does not fit is deferred. The database then
+//! opens in the disk-full state: it serves reads and deletes, and polls for free space.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -62,7 +61,7 @@ pub fn open(env: Env, dir: &Path, options: Options) -> Result<Arc<Core>> {
     open_as(env, dir, options, None)
 }
 
-/// Opens the database in `dir` with another log in place of its own.
+/// Opens the database in `dir` with an external log instead of its own WAL.
 pub fn open_external(
     env: Env,
     dir: &Path,
@@ -70,7 +69,7 @@ pub fn open_external(
     log: Arc<dyn ExternalLog>,
 ) -> Result<Arc<Core>> {
     if options.read_only {
-        let detail = "a replicated log writes: read_only must be off";
+        let detail = "cannot open a replica's state machine read-only: turn read_only off";
         return Err(Error::InvalidArgument(detail.into()));
     }
     open_as(env, dir, options, Some(log))
@@ -93,7 +92,7 @@ fn open_as(
         let detail = format!("there is no database in {}", dir.display());
         return Err(Error::InvalidArgument(detail));
     }
-    // A node has checked its directory already: there, files without a magic number are damage.
+    // A node has already checked its directory. There, a file without a magic number is damaged, not foreign.
     if external.is_none() {
         directory::check_owner(&*env.fs, dir)?;
     }
@@ -117,17 +116,17 @@ fn open_as(
     }
 }
 
-/// Gives the space back that was held for this. If there is no ballast there is nothing to give back.
+/// Removes the ballast, if there is one, to free disk space.
 fn give_up_ballast(env: &Env, dir: &Path) {
     let removed = env.fs.remove_file(&dir.join(names::BALLAST));
     if removed.is_ok() {
-        // Some file systems have the space only then.
+        // Some file systems free the space only after a directory sync.
         let _ = env.fs.sync_dir(dir);
     }
 }
 
-/// Opens the database whose directory is locked; takes the lock once it is open. `is_full`: it was tried, and there was
-/// no space.
+/// Opens a database whose directory is locked, and takes `lock` on success. `is_full` means that an earlier attempt ran
+/// out of space.
 fn open_locked(
     (env, external): (Env, Option<Arc<dyn ExternalLog>>),
     dir: &Path,
@@ -154,8 +153,8 @@ fn open_locked(
         return Err(directory::refusal(dir));
     }
     if external.is_none() && !read_only && is_replicas {
-        let detail = "it is a copy of a replica's state, at a place in the log of its cluster, and can be read only: \
-                      `firn export` and `firn import` make a database of its contents";
+        let detail = "this is a copy of a replica's state, which can only be opened read-only: \
+                      use `firn export` and `firn import` to create a standalone database from it";
         return Err(Error::InvalidArgument(format!(
             "{}: {detail}",
             dir.display()
@@ -194,7 +193,7 @@ fn open_locked(
         && (is_replicas || log_options.from.is_none())
         && !env.fs.exists(&wal_dir)?
     {
-        // A checkpoint: everything is in SSTables, and nobody has written to it yet.
+        // A checkpoint that was never written to has all its data in SSTables.
         (None, wal::reader::ScanReport::default())
     } else if read_only {
         (
@@ -203,7 +202,7 @@ fn open_locked(
         )
     } else {
         let replayed = Log::replay(env.clone(), &wal_dir, log_options, apply)?;
-        // Memtables are filled while the log waits for the disk.
+        // Fill the memtables while opening the WAL waits for the disk.
         replay.finish_in_background();
         let (log, report) = replayed.open()?;
         remove_orphans(&env, dir, &versions)?;
@@ -224,7 +223,7 @@ fn open_locked(
         };
         match dropped {
             Err(error) if is_full && error.is_out_of_space() => {
-                // Its drop is in the log, which is kept for it.
+                // The drop is recorded in the WAL, which is retained until the manifest has it too.
                 leaving.extend(trees.get(id).cloned());
             }
             dropped => dropped?,
@@ -305,7 +304,7 @@ fn open_locked(
             retire_replayed(&core)?;
         }
         if !is_full {
-            // Without the ballast the database works; a full disk then has less room for deletes.
+            // The database works without the ballast, but a full disk then leaves less space for deletes.
             let _ = work::place_ballast(&core);
         }
         work::schedule(&core);
@@ -327,9 +326,9 @@ fn open_locked(
     Ok(core)
 }
 
-/// Takes the directory for this process, making it first if need be.
+/// Locks the directory, creating it if necessary.
 fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
-    // Where there is CURRENT, the directory's own name was synced before.
+    // If CURRENT exists, the directory's entry in its parent is already durable.
     if !env.fs.exists(&dir.join(names::CURRENT))? {
         env.fs.create_private_dir_durable(dir)?;
     }
@@ -342,7 +341,7 @@ fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
     }
 }
 
-/// Removes files in the background once the last reader has let go of them.
+/// Returns a purger, which removes files in the background once their last reader is gone.
 fn purger(dir: &Path, removals: &Arc<Removals>) -> Purger {
     let (dir, removals) = (dir.to_path_buf(), Arc::clone(removals));
     Arc::new(move |id, class| {
@@ -353,7 +352,7 @@ fn purger(dir: &Path, removals: &Arc<Removals>) -> Purger {
     })
 }
 
-/// Removes what a crash left behind.
+/// Removes files that the manifest does not reference.
 fn remove_orphans(env: &Env, dir: &Path, versions: &VersionSet<TableSlot, BlobSlot>) -> Result<()> {
     let live: BTreeSet<_> = versions.live_files().into_iter().collect();
     for entry in env.fs.list(dir)? {
@@ -364,7 +363,7 @@ fn remove_orphans(env: &Env, dir: &Path, versions: &VersionSet<TableSlot, BlobSl
         };
         if orphan && !entry.is_dir {
             match env.fs.remove_file(&dir.join(&entry.name)) {
-                // Who had the database open before was about to remove it.
+                // The previous instance may have removed the file concurrently.
                 Err(error) if error.is_not_found() => {}
                 removed => removed?,
             }
@@ -373,7 +372,7 @@ fn remove_orphans(env: &Env, dir: &Path, versions: &VersionSet<TableSlot, BlobSl
     Ok(())
 }
 
-/// Has what was replayed flushed, if it is more than one memtable's worth: the log may hold several.
+/// Rotates all memtables for flushing if the replayed data fills a memtable. The WAL may hold several times that.
 fn retire_replayed(core: &Core) -> Result<()> {
     if core.memtables_bytes.load(Ordering::Relaxed) < core.settings.memtable_bytes {
         return Ok(());
@@ -385,11 +384,10 @@ fn retire_replayed(core: &Core) -> Result<()> {
     Ok(())
 }
 
-/// So many tables are opened by one job: other work need not wait for all.
+/// Tables opened per background job, so that other jobs can run in between.
 const OPENED_AT_ONCE: usize = 4;
 
-/// Opens tables in the background, the upper levels first: nobody waits for it, and the first reads need not do
-/// it.
+/// Opens tables in the background, upper levels first, so that the first reads need not open them.
 fn open_tables(core: &Arc<Core>) {
     let trees = core.trees.load();
     let states: Vec<_> = trees.iter().map(|tree| tree.state()).collect();
@@ -402,7 +400,8 @@ fn open_tables(core: &Arc<Core>) {
     open_some(core, files.map(Arc::downgrade).collect());
 }
 
-/// Opens the first of these and has another job go on. They are held by nobody meanwhile: some may be gone.
+/// Submits a job that opens the next few tables and resubmits itself. The references are weak, so compaction can remove
+/// tables meanwhile.
 fn open_some(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
     if files.is_empty() {
         return know_ranges(core);
@@ -414,7 +413,7 @@ fn open_some(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
         for file in now.iter().filter_map(Weak::upgrade) {
             match core.open_ahead([&file]) {
                 Ok(true) => {}
-                // No more of them are opened ahead. What comes after is due all the same.
+                // Stop opening tables ahead, but still load the range tombstones.
                 Ok(false) => {
                     files.clear();
                     break;
@@ -422,7 +421,7 @@ fn open_some(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
                 Err(error) => {
                     core.note_error(&error);
                     if matches!(error, Error::Io(_)) {
-                        // The next one might take as long to fail.
+                        // Give up: the next table might take as long to fail.
                         return;
                     }
                 }
@@ -435,7 +434,7 @@ fn open_some(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
     core.env.exec.submit(Priority::Low, Box::new(open));
 }
 
-/// Makes known which ranges files delete: what lies in them may go unread.
+/// Loads the range tombstones of all files, so that the data they cover can be dropped without reading it.
 fn know_ranges(core: &Arc<Core>) {
     let mut unknown = VecDeque::new();
     for tree in core.trees.load().iter() {
@@ -447,7 +446,7 @@ fn know_ranges(core: &Arc<Core>) {
     know_some(core, unknown);
 }
 
-/// The same of the first of these, and has another job go on.
+/// Submits a job that loads the range tombstones of the next few files and resubmits itself.
 fn know_some(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<TableFile>)>) {
     if files.is_empty() {
         return work::schedule(core);
@@ -466,7 +465,7 @@ fn know_some(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<TableFile>
     core.env.exec.submit(Priority::Low, Box::new(know));
 }
 
-/// Tells the commit path of every sync, whoever did it.
+/// Notifies the commit path of every WAL fsync, on whichever thread it ran.
 fn listen_to_syncs(core: &Arc<Core>) -> Result<()> {
     let weak = Arc::downgrade(core);
     core.log()?.set_sync_listener(Arc::new(move |result| {
@@ -482,13 +481,13 @@ fn listen_to_syncs(core: &Arc<Core>) -> Result<()> {
     Ok(())
 }
 
-/// Puts log records back into memtables.
+/// Replays WAL records into memtables.
 struct Replay<'a> {
     trees: &'a Trees,
     feed: &'a Feed,
     /// Namespaces whose drop is in the log.
     dropped: Vec<NamespaceId>,
-    /// By namespace, the operations that SSTables have.
+    /// The flushed sequence number of each namespace.
     flushed: BTreeMap<NamespaceId, SeqNo>,
     last_seqno: SeqNo,
     loaders: BTreeMap<NamespaceId, Loader>,
@@ -497,14 +496,14 @@ struct Replay<'a> {
     loading: Arc<Mutex<Option<Loading>>>,
 }
 
-/// What is left to do when all records were read. Whoever takes it holds the lock until it is done.
+/// The final step of replay. The thread that takes it holds the `loading` lock until it is done.
 struct Loading {
     loaders: BTreeMap<NamespaceId, Loader>,
     sorting: Arc<Sorting>,
 }
 
 impl Loading {
-    /// Makes everything part of the memtables.
+    /// Links all sorted runs into the memtables.
     fn run(self) {
         let mut sorted = self.sorting.finish();
         for (id, loader) in self.loaders {
@@ -513,8 +512,7 @@ impl Loading {
     }
 }
 
-/// Runs of entries on their way into the memtables: a background thread sorts them while the next
-/// records are read.
+/// Runs of replayed entries, which background threads sort while recovery reads further records.
 #[derive(Default)]
 struct Sorting {
     state: Mutex<SortingState>,
@@ -523,15 +521,15 @@ struct Sorting {
 
 #[derive(Default)]
 struct SortingState {
-    /// Whoever comes first takes one and sorts it: the background, or recovery when it has nothing
-    /// else to do. So nothing depends on the background having a thread to spare.
+    /// Unsorted runs. The recovery thread also sorts them once it is idle, so replay does not depend on a free
+    /// background thread.
     waiting: VecDeque<(NamespaceId, Run)>,
     running: usize,
     sorted: BTreeMap<NamespaceId, Vec<Run>>,
 }
 
 impl Sorting {
-    /// Sorts one of the runs that wait; false if there is none.
+    /// Sorts one waiting run. Returns `false` if there is none.
     fn run(&self) -> bool {
         let mut state = self.state.lock();
         let Some((id, mut run)) = state.waiting.pop_front() else {
@@ -548,7 +546,7 @@ impl Sorting {
         true
     }
 
-    /// All runs, sorted.
+    /// Sorts the remaining runs, waits for those in progress, and returns all of them.
     fn finish(&self) -> BTreeMap<NamespaceId, Vec<Run>> {
         while self.run() {}
         let mut state = self.state.lock();
@@ -592,7 +590,7 @@ impl<'a> Replay<'a> {
                 .note_dropped(drop.namespace, drop.name.into(), record.start.segment());
             self.dropped.push(drop.namespace);
             if let Some(tree) = self.trees.get(drop.namespace) {
-                // For as long as the manifest has it.
+                // Retain this record while the manifest still lists the namespace.
                 tree.note_record(record.start);
             }
             self.last_seqno = self.last_seqno.max(drop.seqno);
@@ -609,7 +607,7 @@ impl<'a> Replay<'a> {
         let mut seqno = batch.base;
         for operation in batch.operations() {
             let operation = operation.map_err(damaged)?;
-            // A namespace that is gone was dropped; its operations with it.
+            // Skip the operations of dropped namespaces.
             if let Some(tree) = self.trees.get(operation.namespace)
                 && self
                     .flushed
@@ -630,7 +628,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// The order in which versions of a key come does not matter.
+    /// Queues an entry for its memtable. Versions of a key may arrive in any order.
     fn load(&mut self, tree: &Tree, key: &[u8], seqno: SeqNo, kind: Kind, value: &[u8]) {
         let begin = || Loader::new(&tree.state().active);
         let loader = self.loaders.entry(tree.id).or_insert_with(begin);
@@ -645,7 +643,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Has everything made part of the memtables: all records were read.
+    /// Builds the memtables in the background. Called after the last record.
     fn finish_in_background(&mut self) {
         *self.loading.lock() = Some(Loading {
             loaders: std::mem::take(&mut self.loaders),
@@ -661,7 +659,7 @@ impl<'a> Replay<'a> {
         self.exec.submit(Priority::High, Box::new(job));
     }
 
-    /// Makes everything part of the memtables, or waits for who does.
+    /// Builds the memtables, or waits for the background job that is building them.
     fn finish(&mut self) {
         let mut loading = self.loading.lock();
         if let Some(work) = loading.take() {

@@ -1,35 +1,35 @@
-//! Refill: a damaged SSTable gets what it lost from another copy of the database, while both are in use.
+//! Peer repair: restores the lost entries of a damaged SSTable from another replica, while both are in use.
 //!
-//! For copies to which the same operations were applied, as in [`external`](crate::external): they have the same
-//! keys under the same versions, in other files. What cannot be read of an SSTable ([`Damage`]), because it is not what
-//! was written or because the disk does not give it back, is asked for by ranges of keys; a copy answers what is
-//! visible there and as of when ([`RangeView`]); [`refill`] writes the table anew, in its level, with
+//! Replicas that applied the same operations (see [`external`](crate::external)) hold the same keys and versions, in
+//! different files. The corrupt or unreadable parts of an SSTable ([`Damage`]) are requested by key range. A peer
+//! returns the entries visible in that range at some sequence number ([`RangeView`]). [`refill`] then rewrites the
+//! table in its level with:
 //!
-//! * every entry of it that can be read;
-//! * for each key of which the view has a version that is not found here: that version. It was in the table, as all
-//!   that the view sees was written before and nothing else is damaged there;
-//! * for each key that the view has not, and which is visible here: a tombstone of the table's newest sequence number,
-//!   and one for all of them where several follow each other. The table had one that was older or of that age, and
-//!   everything above the table is newer still.
+//! * every readable entry of the old table;
+//! * each version in the view that is missing locally. It must have been in the table, because the local files are at
+//!   least as new as the view and nothing else is damaged in that range;
+//! * a tombstone for each key that is visible locally but absent from the view, or one range tombstone for several
+//!   consecutive keys. It gets the table's highest sequence number: the lost tombstone was no newer, and all data above
+//!   the table is newer.
 //!
-//! Nothing is taken from a file that turns out to be another table than the manifest says.
+//! Nothing is salvaged from a file that holds a different table than the manifest describes.
 //!
-//! What the table had besides, older versions and tombstones that hide nothing, no reader misses.
+//! The table's other lost entries, older versions and tombstones that cover nothing, are invisible to all readers.
 //!
-//! # When it may be done
+//! # Preconditions
 //!
-//! *The view is as new as the table, and the files here are as new as the view* ([`Refill::NotYet`] until then). The
-//! first, or the table could have entries that the view cannot know. The second because, where another log is
-//! applied again after a crash, it is applied to the files, which must be what they were after one entry: a version
-//! that was overwritten since then and left out would be missing to it. *No snapshot is older than the files*
-//! ([`Refill::Busy`]), for the same reason. Values that have expired are in views like others, as long as the copy has
-//! them: copies drop them at different times. So a view says up to when what expired may be missing
-//! ([`RangeView::time_ms`]), and the files here must be as new as that, too.
+//! * The view is at least as new as the table. Otherwise the table could have entries that the view has not seen.
+//! * The local files are at least as new as the view ([`Refill::NotYet`] until then). After a crash the external log is
+//!   replayed onto the files, so they must hold the exact state after one entry. An overwritten version that the view
+//!   omits would be missing from that state.
+//! * No snapshot is older than the files ([`Refill::Busy`]), for the same reason.
+//! * The local files have reached [`RangeView::time_ms`]. Replicas drop expired values at different times, so a view
+//!   includes those that the peer still has, and may lack any that expired up to that time.
 //!
-//! If the two contradict each other (a version here that the view should have, a version in the view that the table
-//! cannot have had), something else is wrong, and nothing is changed.
+//! If the view contradicts the local data (it lacks a version that it must have, or has one that the table cannot have
+//! held), there is some other fault, and nothing is changed.
 //!
-//! A crash before the manifest has the new table leaves the old one and an orphan, one after it the new table.
+//! A crash before the manifest edit leaves the old table and an orphan file. A crash after it leaves the new table.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -58,51 +58,51 @@ use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::version::{FileMeta, KeyRange, VersionBuilder};
 use crate::tree::{Tree, TreeState};
 
-/// An SSTable that cannot be read as a whole.
+/// An SSTable that is partly or entirely unreadable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The namespace that it belongs to.
+    /// The table's namespace.
     pub namespace: NamespaceId,
-    /// Its number.
+    /// The table's file number.
     pub file: FileId,
-    /// A view from before this operation does not help.
+    /// The table's highest sequence number. A view must be at least this new.
     pub newest: SeqNo,
-    /// Where entries may be missing, ascending.
+    /// The key ranges in which entries may be missing, in ascending order.
     pub ranges: Vec<KeyRange>,
 }
 
-/// A key that a copy has.
+/// An entry of a [`RangeView`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ViewEntry {
     /// The key.
     pub key: Vec<u8>,
-    /// The operation that wrote it.
+    /// The sequence number of the write.
     pub version: SeqNo,
-    /// When it ceases to exist, in Unix milliseconds; possibly in the past.
+    /// The expiry time in Unix milliseconds, possibly in the past.
     pub expires_at_ms: Option<u64>,
-    /// Its value.
+    /// The value.
     pub value: Vec<u8>,
-    /// Whether that is typed.
+    /// Whether the value is typed.
     pub is_typed: bool,
 }
 
-/// What a copy has in a range of keys, at one instant.
+/// A replica's entries in a key range, at one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeView {
-    /// The keys that were looked at: those that were asked for, or the first of them.
+    /// The range covered: the requested range or a prefix of it.
     pub range: KeyRange,
-    /// The last operation that it sees.
+    /// The snapshot's sequence number.
     pub seqno: SeqNo,
-    /// What had expired by then (Unix milliseconds) may be missing.
+    /// Entries that expired by this time (Unix milliseconds) may be missing.
     pub time_ms: u64,
-    /// All of them, ascending.
+    /// The visible entries, in key order.
     pub entries: Vec<ViewEntry>,
-    /// Where to go on, if this is not all.
+    /// The start of the next view, if this one covers only a prefix of the requested range.
     pub next: Option<Vec<u8>>,
 }
 
 impl RangeView {
-    /// Whether the keys ascend and are in the range.
+    /// Whether the keys ascend and lie in the range, and no entry is newer than the view.
     fn is_ordered(&self) -> bool {
         let keys = || self.entries.iter().map(|entry| &entry.key[..]);
         let ascend = keys().zip(keys().skip(1)).all(|(a, b)| a < b);
@@ -119,28 +119,27 @@ impl RangeView {
     }
 }
 
-/// What came of it.
+/// The outcome of [`refill`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refill {
-    /// The table is whole again, with so many entries from elsewhere.
+    /// The table was repaired with this many entries from the peer.
     Done(u64),
     /// The table is no longer in use.
     Gone,
-    /// The files here are older than the view, and are to be flushed. Nothing was done.
+    /// The local files are older than the view. Flush and retry. Nothing was changed.
     NotYet,
-    /// A snapshot is older than the files, or compaction runs: to be asked again later. Nothing was done.
+    /// A snapshot is older than the files, or a compaction is running. Retry later. Nothing was changed.
     Busy,
 }
 
-/// A view looks at so many keys and tombstones, visible or not, before it has somebody ask again: a range may be
-/// full of what was deleted.
+/// Maximum keys and tombstones, visible or not, that one view examines. Bounds the work in a mostly deleted range.
 const VIEW_STEPS: u64 = if cfg!(test) { 8 } else { 64 << 10 };
 
-/// What is visible in `range`, up to about `most` bytes of keys and values. It is of one key at least, which need
-/// not exist.
+/// Returns the visible entries in `range`, up to about `most` bytes of keys and values. The view always advances by at
+/// least one key, but may have no entries.
 pub fn view(core: &Arc<Core>, tree: &Arc<Tree>, range: KeyRange, most: usize) -> Result<RangeView> {
-    // The number first: the picture has all up to it, and what compaction replaces meanwhile stays readable at it. The
-    // time last: nothing was dropped that expired later.
+    // Pin the sequence number first, so that the state contains everything up to it and compaction preserves it. Read
+    // the time last, so that no entry with a later expiry has been dropped.
     let seqno = core.snapshots.pin();
     let state = tree.pin_state();
     let time_ms = core.droppable_ms();
@@ -191,7 +190,7 @@ fn scan_options(range: &KeyRange) -> ScanOptions {
     }
 }
 
-/// The SSTables in use that were found damaged so far, all of each read once more.
+/// Rereads each live SSTable that was reported as damaged, and returns those that still are.
 pub fn damages(core: &Core) -> Result<Vec<Damage>> {
     let noted = core.damaged.lock().clone();
     let mut damages = Vec::new();
@@ -204,11 +203,11 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
         {
             let mut salvage = Salvage::open(core, &file.meta);
             if let Err(error) = salvage.walk(|_, _, _| Ok(())) {
-                left.insert(file.meta.id); // Of a format that is not known here.
+                left.insert(file.meta.id); // Unsupported format.
                 core.note_not_refilled(file.meta.id, &error.to_string());
                 continue;
             }
-            // A disk that could not be read may be read again.
+            // A read error may have been transient.
             if salvage.is_damaged {
                 left.insert(file.meta.id);
                 damages.push(Damage {
@@ -225,10 +224,10 @@ pub fn damages(core: &Core) -> Result<Vec<Damage>> {
     Ok(damages)
 }
 
-/// A damaged table as far as it can be read.
+/// The readable parts of a damaged table.
 struct Salvage {
     meta: FileMeta,
-    /// `None`: not even the file can be opened, or it is another table.
+    /// `None` if the file cannot be opened or holds a different table.
     walk: Option<Walk>,
     tombstones: Arc<RangeTombstones>,
     is_damaged: bool,
@@ -250,9 +249,9 @@ impl Salvage {
         if let Ok(mut parts) = file.and_then(|file| Parts::read(file, meta.id))
             && !is_foreign(meta, &parts)
         {
-            // Without the properties nobody knows that it is not another one. Its entries are compared with all that
-            // the others have then; of its range tombstones one cannot tell.
-            // (Without the footer they are guessed.)
+            // Without the properties the table's identity cannot be confirmed, and without the footer they are only
+            // guessed. In that case its whole key range is compared with the peer, and its range tombstones, which
+            // cannot be checked that way, are ignored.
             let is_known = parts.footer.is_some()
                 && parts.properties.is_some()
                 && parts.range_tombstones.is_some();
@@ -265,7 +264,7 @@ impl Salvage {
         salvage
     }
 
-    /// Goes through the entries that can be read, once.
+    /// Visits the readable entries. Can be called only once.
     fn walk(&mut self, mut each: impl FnMut(&[u8], Trailer, &[u8]) -> Result<()>) -> Result<()> {
         let Some(walk) = &mut self.walk else {
             return Ok(());
@@ -290,12 +289,12 @@ impl Salvage {
             return Err(error);
         }
         self.is_damaged |= errors > 0 || strange;
-        // What is wrong besides blocks that cannot be read may be anything.
+        // Any damage other than an unreadable block may affect the whole table.
         self.lacks_all |= errors > walk.unread().len() || strange;
         Ok(())
     }
 
-    /// Where entries may be missing, as far as the walk has come.
+    /// The key ranges in which entries may be missing, according to the walk so far.
     fn ranges(&self) -> Vec<KeyRange> {
         let whole = KeyRange::of_file(&self.meta);
         let Some(walk) = self.walk.as_ref().filter(|_| !self.lacks_all) else {
@@ -308,7 +307,7 @@ impl Salvage {
             };
             let range = clip(after.unwrap_or_default(), last, &whole);
             match ranges.last_mut() {
-                // One begins with the key that the other ends with.
+                // Adjacent blocks share a boundary key, so merge their ranges.
                 Some(before) if before.overlaps(&range) => {
                     (before.end, before.end_exclusive) = (range.end, range.end_exclusive);
                 }
@@ -319,7 +318,7 @@ impl Salvage {
     }
 }
 
-/// From `first` to `last`, both included, as far as it is in `whole`.
+/// Intersects the inclusive range from `first` to `last` with `whole`.
 fn clip(first: Vec<u8>, last: Vec<u8>, whole: &KeyRange) -> KeyRange {
     let (end, end_exclusive) = match &whole.end {
         Some(end) if *end <= last => (end.clone(), whole.end_exclusive),
@@ -332,7 +331,7 @@ fn clip(first: Vec<u8>, last: Vec<u8>, whole: &KeyRange) -> KeyRange {
     }
 }
 
-/// Files that are no part of the database, removed in the end.
+/// Temporary tables, removed on drop.
 struct Scratch<'a> {
     core: &'a Core,
     written: Written,
@@ -349,14 +348,14 @@ impl Drop for Scratch<'_> {
     }
 }
 
-/// What a table lacks.
+/// The entries to add to a damaged table.
 #[derive(Default)]
 struct Patch {
-    /// Ascending.
+    /// In key order.
     entries: Vec<(Vec<u8>, Trailer, Vec<u8>)>,
-    /// There may have been one of a range of any number of keys.
+    /// Range tombstones, because the lost one may have covered any number of keys.
     tombstones: Vec<RangeTombstone>,
-    /// The first of the deleted keys behind all these, and the last if there are more.
+    /// The pending run of deleted keys: its first key, and its last if there are several.
     deleted: Option<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
@@ -372,7 +371,7 @@ impl Patch {
         }
     }
 
-    /// From here on other tombstones, of this number, delete.
+    /// Ends the pending run of deleted keys, and emits its tombstones with `seqno`.
     fn cut(&mut self, seqno: SeqNo) {
         let Some((start, last)) = self.deleted.take() else {
             return;
@@ -390,9 +389,9 @@ impl Patch {
     }
 }
 
-/// Makes the table whole by what another copy has in all its [`Damage::ranges`], in order. See the module's page.
+/// Rewrites a damaged table using a peer's views, which must cover all [`Damage::ranges`] in order.
 ///
-/// Errors: the views are older than the table, or not of its ranges; they contradict what is here; the disk.
+/// Errors: the views are older than the table, do not match its ranges or contradict the local data; an I/O error.
 pub fn refill(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
@@ -402,14 +401,14 @@ pub fn refill(
     core.check_open()?;
     if core.external.is_none() {
         return Err(invalid(
-            "only the state of a replicated log has other copies",
+            "repair from a peer requires a replicated database",
         ));
     }
     if views.iter().any(|view| view.seqno < damage.newest) {
         return Err(invalid("a view is older than the table"));
     }
     if !views.iter().all(RangeView::is_ordered) {
-        return Err(invalid("a view has keys out of order or out of its range"));
+        return Err(invalid("a view has keys out of order or out of range"));
     }
     if let Some(wait) = must_wait(core, views) {
         return Ok(wait);
@@ -418,16 +417,16 @@ pub fn refill(
         return Ok(Refill::Busy);
     };
     let result = core.counted(|| rewrite(core, tree, damage, views));
-    // What it replaced was held until here.
+    // The rewrite held the replaced table open until here.
     core.shrink_tables();
     match result {
-        // Its namespace was dropped under it.
+        // The namespace was dropped concurrently.
         Err(_) if tree.is_dropped() => Ok(Refill::Gone),
         result => result,
     }
 }
 
-/// What to wait for, if the files or snapshots here are too old.
+/// Returns the reason to retry later, if the local files or snapshots are too old.
 fn must_wait(core: &Core, views: &[RangeView]) -> Option<Refill> {
     let newest = views.iter().map(|view| view.seqno).max();
     let time_ms = views.iter().map(|view| view.time_ms).max();
@@ -435,18 +434,18 @@ fn must_wait(core: &Core, views: &[RangeView]) -> Option<Refill> {
     if Some(durable) < newest || Some(core.droppable_ms()) < time_ms {
         return Some(Refill::NotYet);
     }
-    // One between the view and the files would miss what only it can see.
+    // A snapshot between the view and the files could need a version that the view lacks.
     (core.snapshots.oldest() < durable).then_some(Refill::Busy)
 }
 
-/// REQUIRES: no compaction runs, nor will one begin.
+/// REQUIRES: compaction is paused.
 fn rewrite(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
     damage: &Damage,
     views: &[RangeView],
 ) -> Result<Refill> {
-    // The files after what they must have been found new enough for, and before what snapshots must not be older than.
+    // Check before reading the levels, so that they are new enough, and again after, so that no snapshot is older.
     if let Some(wait) = must_wait(core, views) {
         return Ok(wait);
     }
@@ -466,13 +465,13 @@ fn rewrite(
         namespace_name: Arc::clone(&tree.name),
     };
 
-    // What can be read of it, as a table of its own.
+    // Copy the readable entries into a temporary table.
     let mut salvage = Salvage::open(core, &file.meta);
     let tombstones = (*salvage.tombstones).clone();
     let mut outputs = Outputs::new(Place::of(core), options.clone(), tombstones.clone());
     salvage.walk(|key, trailer, value| copy(core, &mut outputs, key, trailer, value))?;
     if !covers(views, &salvage.ranges()) {
-        return Err(invalid("the views are not of what the table lacks"));
+        return Err(invalid("the views do not cover the table's damaged ranges"));
     }
     let scratch = Scratch {
         core,
@@ -490,7 +489,7 @@ fn rewrite(
     }
     let readable = Arc::new(builder.finish().map_err(inconsistent)?.version);
 
-    // What is missing in the files without the rest of it.
+    // Compare the views with the tree in which the temporary table replaces the damaged one.
     let state = Arc::new(TreeState {
         active: Arc::default(),
         immutables: Vec::new(),
@@ -499,7 +498,7 @@ fn rewrite(
     let mut patch = Patch::default();
     for view in views {
         compare(core, tree, &state, &file.meta, view, &mut patch)?;
-        // Nobody looked at what is between this range and the next.
+        // Keys between this range and the next were not compared, so no tombstone may span them.
         if view.next.is_none() {
             patch.cut(file.meta.max_seqno);
         }
@@ -526,7 +525,7 @@ fn rewrite(
             while let Some((key, trailer, value)) = patch.next_if(|p| order(p).is_lt()) {
                 outputs.add(&key, trailer, &value)?;
             }
-            // What the view has and was deleted here since may be there.
+            // An entry of the view that has since been deleted locally may still be in the table. Skip the duplicate.
             patch.next_if(|p| order(p).is_eq());
             copy(core, &mut outputs, key, trailer, entries.value())?;
             entries.next()?;
@@ -565,7 +564,7 @@ fn rewrite(
     Ok(Refill::Done(count))
 }
 
-/// What compactions read at once, too.
+/// The same readahead as in compactions.
 const READAHEAD_BYTES: usize = 256 << 10;
 
 fn invalid(detail: &str) -> Error {
@@ -589,7 +588,7 @@ fn copy(
     outputs.add(key, trailer, value)
 }
 
-/// Whether views that follow each other have all of the ranges.
+/// Whether consecutive views cover exactly the given ranges.
 fn covers(views: &[RangeView], ranges: &[KeyRange]) -> bool {
     let mut views = views.iter();
     ranges.iter().all(|range| {
@@ -608,7 +607,7 @@ fn covers(views: &[RangeView], ranges: &[KeyRange]) -> bool {
     })
 }
 
-/// Adds to `patch` what the files of `state` lack of a view, for the table with this `meta`.
+/// Adds to `patch` the entries and deletions of `view` that `state` lacks. `meta` describes the damaged table.
 fn compare(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
@@ -623,7 +622,7 @@ fn compare(
         let path = names::sstable_path(&core.dir, meta.id);
         let shown = |version: Option<SeqNo>| version.map_or("none".into(), |v| v.0.to_string());
         let (key, here, there) = (show_key(key), shown(here), shown(there));
-        let detail = format!("cannot be refilled: {key} has version {here} here and {there} there");
+        let detail = format!("cannot repair: {key} has version {here} here and {there} on the peer");
         let error = Error::corruption(path, 0, detail);
         core.note_error(&error);
         Err(error)
@@ -637,7 +636,7 @@ fn compare(
             (false, Some(_)) => Ordering::Greater,
             (true, Some(entry)) => here.key().cmp(&entry.key),
         };
-        // No tombstone covers what the view has.
+        // A tombstone must not cover a key that the view has.
         if order != Ordering::Less {
             patch.cut(meta.max_seqno);
         }
@@ -651,12 +650,12 @@ fn compare(
             // Written after the view.
             (Some(ours), _) if ours > view.seqno => {}
             (Some(ours), Some(theirs)) if ours == theirs.version => {}
-            // It had expired there, and has here.
+            // The value has expired on both replicas.
             (Some(ours), theirs)
                 if theirs.is_none_or(|theirs| theirs.version < ours)
                     && here.expires_at_ms().is_some_and(|at| at <= view.time_ms) => {}
-            // Deleted after the view, or expired and dropped: the table never had it. If it had, what deleted it is
-            // still above the table, which no compaction can have passed.
+            // The version is outside the table's range, so it was deleted after the view, or expired and was dropped.
+            // Had it been in the table, its tombstone would still be above it: no compaction can pass a damaged table.
             (None, Some(theirs)) if !in_table(theirs.version) => {}
             (ours, Some(theirs)) => {
                 let version = theirs.version;

@@ -1,31 +1,26 @@
-//! Repair: makes a damaged database one that opens, keeps everything that can be read, and says what
-//! is lost.
+//! Repair: salvages all readable data of a damaged database, so that it opens again, and reports the losses.
 //!
-//! 1. Verify everything (see `verify`). If nothing is wrong, nothing is done.
-//! 2. The state is that of the manifest that CURRENT names. If CURRENT is what is damaged, it is that
-//!    of the newest manifest there is.
-//! 3. *With a state*: sound SSTables stay as they are. Of a damaged one every readable entry goes
-//!    into a new SSTable in the same level; of one that is another table than the manifest says (they
-//!    disagree: something was written to the wrong place) none. An entry whose value was in a
-//!    blob file and cannot be read becomes a tombstone, so that no older value comes to light in its
-//!    place. A tree that then still breaks a rule is merged as in 4.
-//! 4. *Without a state*: the SSTables in the directory say to which namespace they belong. Those of a
-//!    namespace become its L0 if they can be ordered by age, otherwise they are merged into the last
-//!    level; equal keys are ordered by their sequence numbers, so deletes stay deletes. Files that
-//!    compaction had replaced and not yet removed cannot be told from others; merged in, they change
-//!    nothing unless what deleted their keys is gone.
-//! 5. *The log*, if it is sound, stays for the next open to replay. If it is damaged, what is before
-//!    the damage goes into SSTables of L0; what is behind it is lost, since operations may not take
-//!    effect without those before them. If tables were lost without a state, the whole log goes into
-//!    the merge, as it may have what they had.
-//! 6. New files are written beside the old ones, then a new manifest, then CURRENT is renamed.
-//! 7. Damaged files are moved to `lost/`, replaced ones removed.
+//! 1. Verify all files (see `verify`). A clean database is left unchanged.
+//! 2. Load the state from the manifest named in CURRENT. If CURRENT itself is damaged, use the newest manifest.
+//! 3. *With a usable manifest*: intact SSTables are kept. The readable entries of a damaged SSTable are written to a
+//!    new one in the same level. Nothing is salvaged from a file that holds a different table than the manifest
+//!    describes (a misdirected write). An entry whose blob value is unreadable becomes a tombstone, so that no older
+//!    value reappears. A tree that still violates an invariant is merged as in step 4.
+//! 4. *Without one*: each SSTable's properties name its namespace. A namespace's tables become its L0 if they can be
+//!    ordered by age. Otherwise they are merged into the last level. Equal keys are ordered by sequence number, so
+//!    deleted keys stay deleted. Obsolete compaction inputs that were not yet removed look like live files. Merging
+//!    them is harmless unless the tombstones for their keys have been dropped.
+//! 5. An intact WAL is kept for the next open to replay. From a damaged WAL, the records before the damage are written
+//!    to L0. Later records are lost, because an operation must not take effect without its predecessors. If tables were
+//!    lost and there is no manifest, the whole WAL is merged in, since it may still hold their data.
+//! 6. Write the new files beside the old ones, then a new manifest, then replace CURRENT by a rename.
+//! 7. Move damaged files to `lost/` and remove replaced ones.
 //!
-//! A crash before the rename leaves the database as it was, with files that nothing refers to; after
-//! it the repaired one. Repair can be run again at any time.
+//! A crash before the rename leaves the original database plus orphan files. A crash after it leaves the repaired
+//! database. Repair can be rerun at any time.
 //!
-//! Nothing is repaired if anything is of a format that this build does not know, or if no file shows that the
-//! directory is FirnDB's. Nothing in `lost/` is ever replaced.
+//! Repair refuses to run if any file has an unsupported format, or if no file identifies the directory as FirnDB's. It
+//! never overwrites a file in `lost/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -61,41 +56,40 @@ use crate::tree::version::manifest::{self, ManifestWriter};
 use crate::tree::version::set::{DEFAULT_NAMESPACE, VersionSet};
 use crate::tree::version::{BlobMeta, FileMeta, Version, VersionBuilder};
 
-/// So many SSTables may become L0 of a tree without a manifest; more are merged.
+/// Maximum number of SSTables placed in L0 when repairing without a manifest. More are merged.
 const MAX_L0_FILES: usize = 16;
 
-/// What a repair did.
+/// The result of a repair.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairReport {
     /// Whether anything was changed.
     pub changed: bool,
-    /// SSTables kept as they were.
+    /// SSTables kept unchanged.
     pub tables_kept: u64,
-    /// SSTables of which what could be read was written anew.
+    /// SSTables whose readable entries were rewritten.
     pub tables_rewritten: u64,
-    /// SSTables of which nothing could be read or that are missing.
+    /// SSTables that are missing or entirely unreadable.
     pub tables_lost: u64,
     /// Entries of the SSTables of the repaired database, tombstones included.
     pub entries_kept: u64,
-    /// Operations of the log that were written to SSTables because the log could not stay.
+    /// WAL operations written to SSTables because the WAL had to be discarded.
     pub log_operations_kept: u64,
-    /// Operations of the log that could be read and are lost because others before them could not.
+    /// Readable WAL operations that were dropped because they follow damage.
     pub log_operations_lost: u64,
-    /// Everything that is lost, with the keys concerned where they are known.
+    /// All data losses, with the affected keys where known.
     pub losses: Vec<Problem>,
-    /// What was found and is mended without a loss.
+    /// Problems that were fixed without data loss.
     pub notes: Vec<Problem>,
 }
 
-/// Repairs the database in `dir`, which no process may have open: keeps everything that can be read, and says what
-/// is lost. Damaged files go to the directory `lost` in it.
+/// Repairs the database in `dir`, which no process may have open. Keeps all readable data and reports the losses.
+/// Damaged files are moved to the subdirectory `lost`.
 ///
-/// `options` say how new SSTables are written, as in [`Db::open`](crate::db::Db::open). `progress`
-/// is told how far reading is.
+/// `options` configure the new SSTables, as in [`Db::open`](crate::db::Db::open). `progress` is called as files are
+/// read.
 ///
-/// Errors: there is no database in `dir`; it is a node's of a cluster, which the others mend; another process
-/// has it open; a file is of a newer format; the disk refuses to write. After an error nothing is lost that
-/// was there before.
+/// Errors: `dir` holds no database, belongs to a cluster node (which is repaired from its peers) or is open in another
+/// process; a file has a newer format; a write fails. A failed repair loses no data.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -140,12 +134,12 @@ pub fn repair_dir(
     if findings.state.is_none() && !repair.current_is_usable() {
         for (position, id) in repair.manifests().into_iter().rev().enumerate() {
             let mut tried = verify::check_dir(env, dir, Some(id), progress)?;
-            // The newest is the one that was in use, or its beginning was cut off by a crash. An
-            // older one is good only if nothing that it needs was removed since.
+            // The newest manifest was either in use or truncated by a crash during its creation. An older one is usable
+            // only if all of its files still exist.
             let is_good = tried.state.is_some() && (position == 0 || tried.report.is_clean());
             if is_good {
                 std::mem::swap(&mut tried, &mut findings);
-                // What is wrong with CURRENT is mended by writing it.
+                // Writing a new CURRENT fixes its problems without loss.
                 let current = dir.join(names::CURRENT);
                 let problems = tried.report.problems.into_iter();
                 repair
@@ -167,12 +161,12 @@ pub fn repair_dir(
     Ok(repair.report)
 }
 
-/// The state that a repair makes.
+/// The repaired state to install.
 #[derive(Default)]
 struct Plan {
     names: BTreeMap<NamespaceId, String>,
     tables: BTreeMap<NamespaceId, Vec<(usize, FileMeta)>>,
-    /// Those that some table refers to are part of the state.
+    /// Candidate blob files. Only those referenced by a table enter the new manifest.
     blobs: BTreeMap<FileId, BlobMeta>,
     flushed: BTreeMap<NamespaceId, SeqNo>,
     last_seqno: SeqNo,
@@ -180,13 +174,13 @@ struct Plan {
     log_start: Option<Lsn>,
     log_whole_from: Option<Lsn>,
     applied: Option<Applied>,
-    /// `None` is the oldest.
+    /// `None` means the oldest format version.
     format_level: Option<u16>,
-    /// Files that go to `lost/`.
+    /// Files to move to `lost/`.
     damaged: BTreeSet<PathBuf>,
-    /// Files that are not needed any more.
+    /// Obsolete files to remove.
     replaced: BTreeSet<PathBuf>,
-    /// The log goes to `lost/`.
+    /// Whether to move the WAL to `lost/`.
     drop_log: bool,
 }
 
@@ -201,7 +195,7 @@ impl Plan {
             .extend(written.blobs.into_iter().map(|meta| (meta.id, meta)));
     }
 
-    /// The files of a namespace as a version, if they can be one.
+    /// Builds a version from a namespace's files. Fails if they violate an invariant.
     fn version(&self, namespace: NamespaceId) -> std::result::Result<Version, String> {
         let mut builder = VersionBuilder::new(Arc::new(Version::empty()), None);
         let tables = self.tables.get(&namespace).map_or(&[][..], |tables| tables);
@@ -251,7 +245,7 @@ impl Plan {
             log_start: self.log_start.map(|lsn| lsn.0),
             log_whole_from: self.log_whole_from.map(|lsn| lsn.0),
             applied: self.applied,
-            // What was repaired may lack data: it is no longer what the log's other copies have.
+            // The repaired state may lack data, so it no longer matches the other replicas.
             applied_state: None,
             format_level: self.format_level,
             snapshot_end: false,
@@ -259,7 +253,7 @@ impl Plan {
     }
 }
 
-/// What is read out of damaged files in the course of a repair.
+/// A repair in progress.
 struct Repair<'a> {
     env: &'a Env,
     dir: &'a Path,
@@ -311,7 +305,7 @@ impl<'a> Repair<'a> {
         manifests
     }
 
-    /// Whether CURRENT names a manifest that is there, be it damaged: then no other will do.
+    /// Whether CURRENT names an existing manifest. If so, no other manifest is tried, even if that one is damaged.
     fn current_is_usable(&self) -> bool {
         manifest::read_current(&*self.env.fs, self.dir)
             .is_ok_and(|id| self.manifests().contains(&id))
@@ -393,7 +387,7 @@ impl<'a> Repair<'a> {
         Ok(plan)
     }
 
-    /// Keeps the sound tables of a tree and rewrites the others, each in its level.
+    /// Keeps a tree's intact tables and rewrites the damaged ones, each in its level.
     fn mend_tree(&mut self, tree: &TreeFiles, findings: &Findings, plan: &mut Plan) -> Result<()> {
         let blobs = Blobs::new(self.env, self.dir, plan, &findings.bad_blobs);
         let mut kept = Vec::new();
@@ -419,7 +413,7 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Writes what can be read of a table into a new one.
+    /// Copies the readable entries of a table into a new table.
     fn rewrite(
         &mut self,
         namespace: NamespaceId,
@@ -467,7 +461,7 @@ impl<'a> Repair<'a> {
             if !found && meta.entry_count > 0 {
                 self.loss(Problem::new(
                     path,
-                    format!("nothing in it can be read: {what} are lost"),
+                    format!("no entry is readable: {what} are lost"),
                 ));
             }
         } else {
@@ -477,12 +471,12 @@ impl<'a> Repair<'a> {
         Ok(written)
     }
 
-    /// Opens a table as far as it can be read. What is damaged besides the data is no loss by
-    /// itself. `what` is lost if it cannot be opened at all or is another table.
+    /// Opens the readable parts of a table. Damaged metadata alone is not a loss. Reports `what` as lost if the file
+    /// cannot be opened or holds a different table.
     fn open_parts(&mut self, id: FileId, what: &str, findings: &Findings) -> Result<Option<Parts>> {
         let path = names::sstable_path(self.dir, id);
         if findings.foreign_tables.contains(&id) {
-            let detail = format!("it is another table than the manifest says: {what} are lost");
+            let detail = format!("the file holds a different table than the manifest describes: {what} are lost");
             self.loss(Problem::new(path, detail));
             return Ok(None);
         }
@@ -512,7 +506,7 @@ impl<'a> Repair<'a> {
             .last()
             .map_or(0, |&(offset, len)| offset + len as u64);
         if expected.is_none_or(|bytes| bytes > found) && parts.index.is_none() {
-            let detail = "the index cannot be read; what may follow here is lost".to_string();
+            let detail = "the index cannot be read; any data after this offset is lost".to_string();
             self.loss(Problem {
                 path,
                 offset: Some(found),
@@ -522,7 +516,7 @@ impl<'a> Repair<'a> {
         Ok(Some(parts))
     }
 
-    /// The range tombstones of a table; a loss if they cannot be read.
+    /// Takes a table's range tombstones, and reports a loss if they are unreadable.
     fn take_tombstones(
         &mut self,
         parts: &mut Parts,
@@ -542,7 +536,7 @@ impl<'a> Repair<'a> {
         Arc::default()
     }
 
-    /// Moves a walk; what it steps over is a loss.
+    /// Advances to the next readable entry, and reports skipped blocks as losses.
     fn walk_on(&mut self, walk: &mut Walk) -> Result<bool> {
         let path = walk.parts().file.path().to_path_buf();
         let mut unsupported = None;
@@ -588,7 +582,7 @@ impl<'a> Repair<'a> {
                 .properties
                 .as_ref()
                 .map_or(0, |properties| properties.range_tombstone_count);
-            tombstones.push(self.take_tombstones(&mut parts, count, "some of all its keys"));
+            tombstones.push(self.take_tombstones(&mut parts, count, "any key of the table may be affected"));
             let keys = parts.properties.and_then(|properties| properties.keys);
             tables.push((id, keys));
         }
@@ -604,8 +598,8 @@ impl<'a> Repair<'a> {
         let now_ms = self.env.clock.unix_ms();
         let mut filter = DropFilter::new(&snapshots, &tombstones, now_ms, |_: &[u8]| true);
         let blobs = Blobs::new(self.env, self.dir, plan, &findings.bad_blobs);
-        // The value of the last entry is lost, unless the next one is the same entry in another file:
-        // an unfinished compaction or repair leaves such.
+        // An entry whose value is unreadable. It is not lost if the next entry is a duplicate from another file, as
+        // left by an interrupted compaction or repair.
         let mut lost: Option<(Vec<u8>, SeqNo, Problem)> = None;
         while let Some(walk) = stream.top() {
             let (key, trailer, value) = (walk.key(), walk.trailer(), walk.value());
@@ -637,7 +631,7 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// A value is lost: its key does not exist any more.
+    /// Writes a tombstone for an entry whose value is lost, and reports the loss.
     fn give_up(
         &mut self,
         outputs: &mut Outputs<'_>,
@@ -669,7 +663,7 @@ impl<'a> Repair<'a> {
             if manifest.is_some_and(|id| problem.path == self.dir.join(names::manifest_name(id))) {
                 let mut problem = problem.clone();
                 problem.detail = format!(
-                    "{}; without it, files that were already replaced cannot be told from others",
+                    "{}; without it, obsolete files cannot be distinguished from live ones",
                     problem.detail
                 );
                 self.report.notes.push(problem);
@@ -692,7 +686,7 @@ impl<'a> Repair<'a> {
                 SeqNo::ZERO
             };
             floors.insert(namespace, floor);
-            // What is in tables is not replayed; of the rest the conversion says where it ends.
+            // Operations already in tables are not replayed. `convert_log` raises this value if it converts the WAL.
             plan.flushed.insert(namespace, newest.unwrap_or_default());
             plan.last_seqno = plan.last_seqno.max(newest.unwrap_or_default());
         }
@@ -736,11 +730,11 @@ impl<'a> Repair<'a> {
         Ok(plan)
     }
 
-    /// What the readable beginnings of manifests say.
+    /// Collects hints from the readable prefix of each manifest.
     fn hints(&self) -> Hints {
         let mut hints = Hints::default();
         for id in self.manifests() {
-            // The error is known already; what came before it is what is wanted.
+            // The error was already reported. Only the edits before it are needed.
             let _ = manifest::read(&*self.env.fs, self.dir, id, |_, edit| {
                 hints.take(&edit);
                 Ok(())
@@ -752,7 +746,7 @@ impl<'a> Repair<'a> {
         hints
     }
 
-    /// The tables in the directory by namespace, and the sound blob files.
+    /// Groups the directory's tables by namespace, and adds the intact blob files to `plan`.
     fn find_tables(
         &mut self,
         hints: &Hints,
@@ -787,7 +781,7 @@ impl<'a> Repair<'a> {
                 .get(&id)
                 .map(|&namespace| (namespace, String::new()));
             let Some((namespace, name)) = said.or(hinted) else {
-                let detail = "nothing says to which namespace it belongs; all of it is lost";
+                let detail = "cannot determine the table's namespace; all its entries are lost";
                 self.loss(Problem::new(&path, detail));
                 self.report.tables_lost += 1;
                 plan.damaged.insert(path);
@@ -834,7 +828,7 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Gives every namespace that occurs in tables or in the log a name.
+    /// Assigns a name to every namespace that occurs in a table or in the WAL.
     fn name_namespaces(
         &mut self,
         found: &FoundTables,
@@ -868,7 +862,7 @@ impl<'a> Repair<'a> {
                 }
                 _ => {
                     let detail =
-                        format!("the name of namespace {} is lost: now it is {name}", id.0);
+                        format!("the name of namespace {} is lost: renamed it to {name}", id.0);
                     self.loss(Problem::new(self.dir, detail));
                 }
             }
@@ -889,8 +883,8 @@ impl<'a> Repair<'a> {
 
     // ---- the log --------------------------------------------------------------------------------
 
-    /// Writes the operations before the first damage of the log, those above the floor of their
-    /// namespace, into tables of L0; has the log dropped. `all` reads the log from its beginning.
+    /// Writes the WAL operations that precede the first damage and exceed their namespace's floor to L0 tables, and
+    /// marks the WAL to be discarded. With `all`, reads the WAL from its beginning.
     fn convert_log(
         &mut self,
         plan: &mut Plan,
@@ -903,7 +897,7 @@ impl<'a> Repair<'a> {
         plan.log_whole_from = None;
         if !self.env.fs.exists(&dir)? {
             if !all {
-                let detail = "it is missing: operations that were not yet in SSTables are lost";
+                let detail = "the WAL is missing: operations that were not yet in SSTables are lost";
                 self.loss(Problem::new(dir, detail));
             }
             return Ok(());
@@ -921,8 +915,8 @@ impl<'a> Repair<'a> {
                 Error::corruption(segment_path(&dir, record.start), offset, detail)
             })?;
             if record.kind == RECORD_DROP {
-                // Whether the namespace is there is for the manifest and the SSTables to say: a drop
-                // that neither shows was not acknowledged.
+                // The manifest and the SSTables decide whether the namespace exists. A drop that neither reflects was
+                // never acknowledged.
                 next = next.max(after);
                 return Ok(());
             }
@@ -930,7 +924,7 @@ impl<'a> Repair<'a> {
             let batch = BatchReader::new(record.payload)
                 .map_err(|detail| Error::corruption(&dir, record.start.0, detail))?;
             let mut seqno = batch.base;
-            // The batch was decoded above: every operation is good, and all of them take effect.
+            // `decode_record` validated every operation, so `flatten` skips none.
             for operation in batch.operations().flatten() {
                 let floor = floors.get(&operation.namespace);
                 if floor.is_some_and(|&floor| seqno > floor) {
@@ -977,8 +971,8 @@ impl<'a> Repair<'a> {
             self.report.log_operations_lost += lost;
             let mut problem = Problem::of(error, &dir);
             problem.detail = format!(
-                "{}; what was logged here and behind is lost unless SSTables have it, {lost} \
-                 readable operations among it",
+                "{}; unflushed operations from here on are lost, including up to {lost} \
+                 readable operations",
                 problem.detail
             );
             self.loss(problem);
@@ -1009,9 +1003,9 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    // ---- the end --------------------------------------------------------------------------------
+    // ---- installation ---------------------------------------------------------------------------
 
-    /// Steps 6 and 7 of the module's page.
+    /// Writes the new manifest, switches CURRENT to it, and moves or removes the old files (steps 6 and 7).
     fn install(&mut self, mut plan: Plan) -> Result<()> {
         let fs = &*self.env.fs;
         let bug = |detail: String| Error::InvalidArgument(format!("repair: {detail}"));
@@ -1024,8 +1018,8 @@ impl<'a> Repair<'a> {
         if !plan.damaged.is_empty() || plan.drop_log {
             fs.create_dir_all(&lost)?;
             for path in &plan.damaged {
-                // A second name, so that a crash after the rename of CURRENT does not cost the
-                // evidence. Where there are no links it is moved then.
+                // Hard-link the file first, so that it survives a crash after the switch of CURRENT. Without hard links
+                // it is moved after the switch.
                 if fs.hard_link(path, &free_name(fs, &lost, path)?).is_ok() {
                     linked.insert(path);
                 }
@@ -1033,7 +1027,7 @@ impl<'a> Repair<'a> {
             fs.sync_dir(&lost)?;
         }
         ManifestWriter::create(fs, self.dir, id, edit)?;
-        // What is put into use must be usable.
+        // Check that the new manifest loads before switching to it.
         let _: VersionSet<(), ()> =
             VersionSet::recover_manifest(self.env.clone(), self.dir, id, no_purger())?;
         manifest::set_current(fs, self.dir, id)?;
@@ -1051,7 +1045,7 @@ impl<'a> Repair<'a> {
             fs.rename(&log, &free_name(fs, &lost, &log)?)?;
         }
         for path in &plan.replaced {
-            // Left behind it is removed by the next open.
+            // The next open removes any leftover.
             let _ = fs.remove_file(path);
         }
         if fs.exists(&lost)? {
@@ -1073,7 +1067,7 @@ fn free_name(fs: &dyn Fs, lost: &Path, path: &Path) -> Result<PathBuf> {
     Ok(target)
 }
 
-/// What damaged manifests tell of the time before their damage.
+/// Information salvaged from the readable prefix of damaged manifests.
 #[derive(Default)]
 struct Hints {
     names: BTreeMap<NamespaceId, String>,
@@ -1124,7 +1118,7 @@ struct FoundTable {
 }
 
 impl FoundTable {
-    /// Whether it refers to a blob file that cannot be used as it is.
+    /// Whether the table references a damaged blob file.
     fn needs_blobs(&self, findings: &Findings) -> bool {
         self.meta
             .blob_refs
@@ -1137,12 +1131,12 @@ impl FoundTable {
 struct FoundTables {
     tables: BTreeMap<NamespaceId, Vec<FoundTable>>,
     names: BTreeMap<NamespaceId, String>,
-    /// There are tables of which nobody knows where they belong.
+    /// Some tables could not be assigned to a namespace.
     unknown_lost: bool,
 }
 
-/// Writes an entry to the outputs, its value read from a blob file if that file does not stay. If
-/// its value is lost, nothing is written and what is lost is returned.
+/// Writes an entry to `outputs`, copying its value out of a blob file that is not kept. If the value is unreadable,
+/// writes nothing and returns a description of the loss.
 fn copy(
     outputs: &mut Outputs<'_>,
     key: &[u8],
@@ -1188,11 +1182,11 @@ fn copy(
     )))
 }
 
-/// The blob files that pointers lead to.
+/// Resolves blob pointers during a repair.
 struct Blobs<'a> {
     env: &'a Env,
     dir: &'a Path,
-    /// Those that stay.
+    /// The intact blob files, which are kept.
     sound: BTreeSet<FileId>,
     open: std::cell::RefCell<BTreeMap<FileId, Arc<BlobFile>>>,
 }
@@ -1231,7 +1225,7 @@ impl<'a> Blobs<'a> {
         Ok(blob)
     }
 
-    /// Whether the pointer can stay as it is.
+    /// Whether the pointer is valid and its blob file is kept.
     fn stays(&self, pointer: &BlobPointer, key: &[u8]) -> bool {
         self.sound.contains(&pointer.file)
             && self
@@ -1247,13 +1241,13 @@ impl<'a> Blobs<'a> {
 /// The smallest and the largest key of a table's entries.
 type KeySpan = (Vec<u8>, Vec<u8>);
 
-/// Sorts tables into as few runs as possible in which none overlaps the next.
+/// Partitions tables into the fewest possible sorted runs without overlap.
 fn runs(mut tables: Vec<(FileId, Option<KeySpan>)>) -> Vec<Vec<FileId>> {
     tables.sort_by(|a, b| a.1.cmp(&b.1));
     let mut runs: Vec<(Option<Vec<u8>>, Vec<FileId>)> = Vec::new();
     for (id, keys) in tables {
         let Some((smallest, largest)) = keys else {
-            // Its keys are not known, or it has none.
+            // The table is empty or its key range is unknown.
             runs.push((None, vec![id]));
             continue;
         };
@@ -1269,16 +1263,16 @@ fn runs(mut tables: Vec<(FileId, Option<KeySpan>)>) -> Vec<Vec<FileId>> {
     runs.into_iter().map(|(_, run)| run).collect()
 }
 
-/// Tables read one after another.
+/// The tables of one sorted run, read in order.
 struct RunOfTables {
     rest: std::vec::IntoIter<FileId>,
     walk: Option<Walk>,
 }
 
-/// Runs merged into one stream in internal order. An entry that is in two tables comes twice.
+/// Merges sorted runs in internal key order. An entry stored in two tables appears twice.
 struct Stream {
     runs: Vec<RunOfTables>,
-    /// Those that have an entry, in the order in which their entries come.
+    /// Indexes of the runs that are not exhausted, ordered by their current entry.
     order: Vec<usize>,
 }
 
@@ -1304,7 +1298,7 @@ impl Stream {
         Ok(stream)
     }
 
-    /// The walk that stands on the next entry.
+    /// The cursor positioned at the next entry.
     fn top(&self) -> Option<&Walk> {
         self.runs.get(*self.order.first()?)?.walk.as_ref()
     }
@@ -1354,7 +1348,7 @@ impl RunOfTables {
             };
             let path = names::sstable_path(repair.dir, id);
             let handle = repair.env.fs.open(&path, OpenMode::Read)?;
-            // What is wrong with it besides its data was reported when it was first looked at.
+            // Metadata damage was already reported by `open_parts`.
             self.walk = Some(Walk::new(Parts::read(handle, id)?));
         }
     }

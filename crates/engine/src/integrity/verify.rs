@@ -1,28 +1,22 @@
-//! Verification: reads every file of a database and checks every checksum and every invariant that
-//! can be checked, of an open database ([`verify_open`]) or of files that no process has open
-//! ([`verify_dir`]). It changes nothing.
+//! Read-only verification of all checksums and invariants, for an open database ([`verify_open`]) or a closed one
+//! ([`verify_dir`]).
 //!
-//! 1. CURRENT and the manifest it names: all edits, and the versions they lead to
-//!    ([`Version::check`]).
-//! 2. Each tree, all its levels merged into one stream, so that every SSTable is read once, front to
-//!    back. Of each table: every block's checksum, the order of entries, separators, filter, that
-//!    its properties and the manifest count and bound it right, and that its pointers lead to records
-//!    in blob files of the version. Of the stream: that what a level says of a key is newer than what
-//!    deeper levels say, range tombstones included.
-//! 3. Each blob file: every record's checksum, that values decompress, that the footer and the
-//!    manifest count right.
-//! 4. The log: every record's checksum, that batches decode and follow each other.
+//! 1. CURRENT and its manifest: all edits and the resulting versions ([`Version::check`]).
+//! 2. Each tree, with all levels merged into one stream, so that every SSTable is read once, sequentially. Per table:
+//!    block checksums, entry order, separators, the filter, the counts and bounds in its properties and in the
+//!    manifest, and that blob pointers resolve to records in the version's blob files. Across tables: for each key,
+//!    upper levels are newer than deeper levels, including range tombstones.
+//! 3. Each blob file: record checksums, decompression, and the counts in the footer and in the manifest.
+//! 4. The WAL: record checksums, and that batches decode and are in sequence order.
 //!
-//! Damage is collected and checking goes on behind it; a file that the disk refuses to read is a
-//! problem too. If the manifest cannot be used, tables and blob files are checked each by itself.
-//! Files that no manifest names are no problem: a crash leaves them and the next open removes them.
-//! [`VerifyReport::notes`] lists them.
+//! Verification records each problem and continues. Read errors count as problems. If the manifest is unusable, tables
+//! and blob files are checked individually. Files missing from the manifest are not problems: a crash leaves such
+//! orphans and the next open removes them. [`VerifyReport::notes`] lists them.
 //!
-//! Memory: a chunk and an index for each L0 file and each level, the range tombstones of a tree, and
-//! the list of files.
+//! Memory use: one read buffer and one index per L0 file and per level, one tree's range tombstones, and the file list.
 //!
-//! What a database in use does meanwhile does not disturb: the versions looked at are pinned, and of
-//! the log only what was appended before and is still needed after counts.
+//! Concurrent writes do not interfere. The verified versions are pinned, and a WAL record counts only if it was
+//! appended before the check and is still needed after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,14 +40,14 @@ use crate::tree::version::edit::Applied;
 use crate::tree::version::set::VersionSet;
 use crate::tree::version::{BlobMeta, FileMeta, Purger, Version, manifest};
 
-/// Something that is not as it must be.
+/// A problem found in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// The file.
     pub path: PathBuf,
-    /// Where in it, in bytes, if that is known.
+    /// The byte offset in the file, if known.
     pub offset: Option<u64>,
-    /// What is wrong there.
+    /// A description of the problem.
     pub detail: String,
 }
 
@@ -66,7 +60,7 @@ impl Problem {
         }
     }
 
-    /// What an error says; `path` is the file in question if the error does not name one.
+    /// Converts an error. `path` is used if the error names no file.
     pub(crate) fn of(error: Error, path: &Path) -> Self {
         match error {
             Error::Corruption {
@@ -101,45 +95,44 @@ impl fmt::Display for Problem {
     }
 }
 
-/// What a verification found.
+/// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     /// Files read.
     pub files: u64,
     /// Bytes read.
     pub bytes: u64,
-    /// Entries of SSTables, tombstones included, range tombstones not.
+    /// SSTable entries, including point tombstones but not range tombstones.
     pub entries: u64,
-    /// Operations in the log. Those that were flushed since are among the entries too.
+    /// Operations in the WAL. Those already flushed are also counted in `entries`.
     pub log_operations: u64,
-    /// Everything that is wrong; of one file at most the first hundred.
+    /// The problems found, at most 100 per file.
     pub problems: Vec<Problem>,
-    /// What is as it may be and yet worth a look: files that nothing refers to.
+    /// Harmless findings, such as orphan files.
     pub notes: Vec<Problem>,
 }
 
 impl VerifyReport {
-    /// Whether nothing is wrong.
+    /// Whether no problems were found.
     pub fn is_clean(&self) -> bool {
         self.problems.is_empty()
     }
 }
 
-/// How far a verification or repair is.
+/// The progress of a verification or repair.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VerifyProgress {
-    /// Files that are done.
+    /// Files checked so far.
     pub files_done: u64,
-    /// Files to do.
+    /// Total files to check.
     pub files_total: u64,
-    /// Bytes that are done.
+    /// Bytes checked so far.
     pub bytes_done: u64,
-    /// Bytes to do.
+    /// Total bytes to check.
     pub bytes_total: u64,
 }
 
-/// Verifies an open database while it is in use. Errors: none but those of a bug; problems are in
-/// the report.
+/// Verifies a database while it is in use. Corruption is listed in the report, not returned as an error.
 pub fn verify_open(core: &Arc<Core>) -> Result<VerifyReport> {
     let mut ignore = |_: &VerifyProgress| {};
     let mut checker = Checker::new(&core.env, &core.dir, &mut ignore);
@@ -177,7 +170,7 @@ pub fn verify_dir(
     Ok(check_dir(env, dir, None, progress)?.report)
 }
 
-/// Takes the lock of a database, without leaving a trace in a directory that has none.
+/// Locks the database if it has a lock file. Never creates one.
 fn lock_if_there(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::FileLock>>> {
     let path = dir.join(names::LOCK);
     if !env.fs.exists(&path)? {
@@ -185,7 +178,7 @@ fn lock_if_there(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::Fi
     }
     match lock(env, dir) {
         Ok(lock) => Ok(Some(lock)),
-        // A medium that cannot be written cannot be locked, and need not be.
+        // Read-only media cannot be locked and need no lock.
         Err(Error::Io(_)) => Ok(None),
         Err(error) => Err(error),
     }
@@ -202,27 +195,27 @@ pub(crate) fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLoc
     })
 }
 
-/// What a verification found, for repair.
+/// Verification results in the detail that repair needs.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) report: VerifyReport,
-    /// The state that the manifest leads to, if it can be used.
+    /// The state recovered from the manifest, if the manifest is usable.
     pub(crate) state: Option<State>,
-    /// SSTables of which something cannot be used as it is.
+    /// SSTables with any damage.
     pub(crate) bad_tables: BTreeSet<FileId>,
-    /// Those of them that are other tables than the manifest says: nothing in them belongs there.
+    /// The subset of `bad_tables` whose file holds a different table than the manifest describes.
     pub(crate) foreign_tables: BTreeSet<FileId>,
-    /// Blob files that cannot be used as they are.
+    /// Damaged blob files.
     pub(crate) bad_blobs: BTreeSet<FileId>,
     /// Trees in which older data is above newer data.
     pub(crate) disordered: BTreeSet<NamespaceId>,
     /// The log cannot be replayed.
     pub(crate) bad_log: bool,
-    /// Something is of a format that this build does not know: nothing may be repaired.
+    /// Set if a file has an unsupported format, in which case repair must not run.
     pub(crate) unsupported: Option<Error>,
 }
 
-/// What a manifest leads to.
+/// The database state recovered from a manifest.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) manifest_id: FileId,
@@ -288,12 +281,12 @@ impl State {
     }
 }
 
-/// Nothing is ever removed by who only looks.
+/// A purger that removes no files, for read-only use.
 pub(crate) fn no_purger() -> Purger {
     Arc::new(|_, _| {})
 }
 
-/// An error if nothing in a directory is ours.
+/// Fails if no entry of the directory has a database file name.
 pub(crate) fn check_is_database(listing: &[firn_io::fs::DirEntry], dir: &Path) -> Result<()> {
     let is_ours = |name: &str| {
         name == names::CURRENT || name == names::WAL_DIR || names::parse(name).is_some()
@@ -307,7 +300,7 @@ pub(crate) fn check_is_database(listing: &[firn_io::fs::DirEntry], dir: &Path) -
     )))
 }
 
-/// Verifies a directory, by the manifest that CURRENT names or by the given one.
+/// Verifies a directory against the given manifest, or by default the one named in CURRENT.
 pub(crate) fn check_dir(
     env: &Env,
     dir: &Path,
@@ -325,7 +318,7 @@ pub(crate) fn check_dir(
     match checker.findings.state.take() {
         Some(state) => {
             checker.check_state(&state, &listing);
-            // A replica has its writes in another log.
+            // A replica's writes are in the Raft log, not in the WAL.
             if state.applied.is_none() {
                 checker.check_log(state.log_start);
             }
@@ -336,20 +329,20 @@ pub(crate) fn check_dir(
             checker.check_log(None);
         }
     }
-    // Of log segments only what is used is read.
+    // Only the used part of each WAL segment is read, so the counters can fall short of the totals.
     checker.done.bytes_done = checker.done.bytes_total;
     checker.done.files_done = checker.done.files_total;
     checker.tell();
     Ok(checker.findings)
 }
 
-/// Of one file no more problems than this are kept.
+/// Maximum number of problems reported per file.
 const MAX_PROBLEMS: usize = 100;
 /// Blob files held open while pointers are checked.
 const MAX_OPEN_BLOBS: usize = 64;
-/// The progress is told after so many bytes.
+/// Bytes read between two progress callbacks.
 const PROGRESS_BYTES: u64 = 256 << 10;
-/// So often a file that changes while it is read is read again.
+/// Maximum attempts to read a file that changes concurrently.
 const TRIES: usize = 5;
 
 struct Checker<'a> {
@@ -360,9 +353,9 @@ struct Checker<'a> {
     told_bytes: u64,
     findings: Findings,
     counts: BTreeMap<PathBuf, usize>,
-    /// The blob files of the present tree; a file that cannot be opened is `None`.
+    /// Open blob files of the current tree. `None` if opening failed.
     blobs: BTreeMap<FileId, Option<BlobFile>>,
-    /// The blob files that pointers of the present tree may lead to.
+    /// The blob files that the current tree may reference.
     known_blobs: BTreeSet<FileId>,
 }
 
@@ -436,7 +429,7 @@ impl<'a> Checker<'a> {
         (self.progress)(&self.done);
     }
 
-    /// What there is to do.
+    /// Computes the totals for progress reporting.
     fn count_work(&mut self, listing: &[firn_io::fs::DirEntry]) {
         let live = self.findings.state.as_ref().map(live_files);
         for entry in listing {
@@ -464,7 +457,7 @@ impl<'a> Checker<'a> {
 
     // ---- CURRENT and manifest -------------------------------------------------------------------
 
-    /// Reads the state of a directory that nobody changes.
+    /// Loads the state of a closed database through CURRENT.
     fn read_state(&mut self, listing: &[firn_io::fs::DirEntry]) {
         let current = self.dir.join(names::CURRENT);
         match self.env.fs.exists(&current) {
@@ -498,7 +491,7 @@ impl<'a> Checker<'a> {
         self.read_manifest(id, listing);
     }
 
-    /// Reads the state that a manifest leads to.
+    /// Loads the state from manifest `id`.
     fn read_manifest(&mut self, id: FileId, listing: &[firn_io::fs::DirEntry]) {
         let name = names::manifest_name(id);
         match VersionSet::recover_manifest(self.env.clone(), self.dir, id, no_purger()) {
@@ -522,7 +515,7 @@ impl<'a> Checker<'a> {
             let versions: Result<VersionSet<(), ()>> =
                 VersionSet::recover_read_only(self.env.clone(), self.dir, no_purger());
             tries += 1;
-            // An edit that is half written, or a manifest that was replaced: look again.
+            // Retry: an edit may be half written, or the manifest may just have been replaced.
             if versions.is_ok() || tries == TRIES {
                 break (versions.map(drop), id);
             }
@@ -551,7 +544,7 @@ impl<'a> Checker<'a> {
             for meta in tree.tables() {
                 if meta.max_seqno > state.last_seqno {
                     let detail = format!(
-                        "SSTable {} has operation {}, and the last one is said to be {}",
+                        "SSTable {} has sequence number {}, but the manifest's last is {}",
                         meta.id, meta.max_seqno, state.last_seqno
                     );
                     self.problem(Problem::new(&manifest, detail));
@@ -571,12 +564,12 @@ impl<'a> Checker<'a> {
             };
             if orphan {
                 let path = self.dir.join(&entry.name);
-                self.note(path, "nothing refers to it; the next open removes it");
+                self.note(path, "orphan file; the next open removes it");
             }
         }
     }
 
-    /// Checks each file by itself: nobody knows which of them belong to the database.
+    /// Checks each file individually, for when no manifest says which files are live.
     fn check_files(&mut self, listing: &[firn_io::fs::DirEntry]) {
         let ids = |class: fn(FileKind) -> Option<FileId>| -> Vec<(FileId, u64)> {
             let numbered = listing
@@ -660,11 +653,11 @@ impl<'a> Checker<'a> {
         self.blobs.clear();
     }
 
-    /// A deeper level is newer than a shallower one.
+    /// Reports that a deeper level holds newer data for `key` than an upper level.
     fn disorder(&mut self, tree: NamespaceId, newer: &Source, older: &Source, key: &[u8]) {
         self.findings.disordered.insert(tree);
         let detail = format!(
-            "L{} has something of key {} that is newer than what is in L{} ({})",
+            "L{} has an entry for key {} that is newer than the one in L{} ({})",
             older.level,
             show_key(key),
             newer.level,
@@ -679,7 +672,7 @@ impl<'a> Checker<'a> {
         });
     }
 
-    /// Checks that a pointer leads to a record. Returns the pointer.
+    /// Checks that a blob pointer resolves to a record. The error describes the pointer's target.
     fn check_pointer(
         &mut self,
         key: &[u8],
@@ -701,7 +694,7 @@ impl<'a> Checker<'a> {
         match self.blobs.get(&id) {
             Some(Some(blob)) => blob.check_pointer(pointer, key).map_err(|error| {
                 format!(
-                    "offset {} of blob file {id}, and there: {error}",
+                    "offset {} of blob file {id}: {error}",
                     pointer.offset
                 )
             }),
@@ -749,7 +742,7 @@ impl<'a> Checker<'a> {
 
     // ---- the log --------------------------------------------------------------------------------
 
-    /// Reads the log of a directory that nobody changes.
+    /// Checks the WAL of a closed database.
     fn check_log(&mut self, from: Option<Lsn>) {
         let dir = self.dir.join(names::WAL_DIR);
         if from.is_none() && matches!(self.env.fs.exists(&dir), Ok(false)) {
@@ -779,7 +772,7 @@ impl<'a> Checker<'a> {
         self.read_bytes(log.report.bytes);
     }
 
-    /// Reads the log while it is written.
+    /// Checks the WAL during concurrent appends.
     fn check_log_in_use(&mut self, core: &Arc<Core>) -> Result<()> {
         if core.external.is_some() {
             return Ok(());
@@ -798,7 +791,7 @@ impl<'a> Checker<'a> {
             let needed = core.log_needed_from(None)?;
             let mut found = match found {
                 Ok(found) => found,
-                // Segments that are no longer needed are removed while they are read.
+                // Obsolete segments can be removed during the read, so only the last attempt reports its error.
                 Err(error) if tries == TRIES => {
                     self.error(error, &dir);
                     return Ok(());
@@ -841,7 +834,7 @@ pub(crate) fn live_files(state: &State) -> BTreeSet<FileId> {
 
 // ---- one table, one level -----------------------------------------------------------------------
 
-/// An SSTable, and what the manifest says of it if there is one.
+/// An SSTable and its manifest metadata, if any.
 struct TableFile {
     id: FileId,
     meta: Option<FileMeta>,
@@ -852,7 +845,7 @@ struct OpenTable {
     id: FileId,
     meta: Option<FileMeta>,
     walk: Walk,
-    /// By blob file: pointers and bytes.
+    /// Pointer count and record bytes per blob file.
     blob_refs: BTreeMap<FileId, (u64, u64)>,
     counted_bytes: u64,
     problems_before: usize,
@@ -864,7 +857,7 @@ struct Source {
     dir: PathBuf,
     files: std::vec::IntoIter<TableFile>,
     table: Option<OpenTable>,
-    /// The file that is or was open last.
+    /// The path of the most recently opened file.
     path: PathBuf,
     tombstones: RangeTombstones,
     has_tombstones: bool,
@@ -891,7 +884,7 @@ impl Source {
             .map_or_else(String::new, |name| name.to_string_lossy().into_owned())
     }
 
-    /// The entry it stands on.
+    /// The current entry.
     fn entry(&self) -> (&[u8], Trailer) {
         match &self.table {
             Some(table) => (table.walk.key(), table.walk.trailer()),
@@ -899,7 +892,7 @@ impl Source {
         }
     }
 
-    /// Which of two sources comes first.
+    /// Orders two sources by their current entries, then by rank.
     fn compare(sources: &[Self], a: usize, b: usize) -> std::cmp::Ordering {
         let ((key_a, trailer_a), (key_b, trailer_b)) = (sources[a].entry(), sources[b].entry());
         key_a
@@ -908,7 +901,7 @@ impl Source {
             .then_with(|| a.cmp(&b))
     }
 
-    /// Reads the range tombstones of all its files, which cover keys between their entries.
+    /// Loads the range tombstones of all files up front, because they also cover keys between the files' entries.
     fn load_tombstones(&mut self, checker: &Checker<'_>) {
         if !self.has_tombstones {
             return;
@@ -941,7 +934,7 @@ impl Source {
             RangeTombstones::merge(&sets.iter().map(|set| &**set).collect::<Vec<_>>());
     }
 
-    /// To the next entry; `false` at the end. Problems go to the checker.
+    /// Advances to the next entry, and reports problems to `checker`. Returns `false` at the end.
     fn advance(&mut self, checker: &mut Checker<'_>) -> bool {
         loop {
             let Some(table) = &mut self.table else {
@@ -1024,12 +1017,12 @@ impl OpenTable {
         if let Some(meta) = &self.meta {
             if !meta.covers(key) {
                 let key = show_key(key);
-                return Err(format!("key {key} is outside of what the manifest says"));
+                return Err(format!("key {key} is outside the manifest's key range"));
             }
             let seqno = trailer.seqno();
             if seqno < meta.min_seqno || seqno > meta.max_seqno {
                 return Err(format!(
-                    "operation {seqno} is outside of what the manifest says"
+                    "sequence number {seqno} is outside the manifest's range"
                 ));
             }
         }
@@ -1064,20 +1057,19 @@ impl OpenTable {
             .as_ref()
             .map(|properties| &properties.blob_refs);
         if said.is_some_and(|said| *said != refs) {
-            let detail = "the blob references of the properties do not fit the entries".to_string();
+            let detail = "the blob references of the properties do not match the entries".to_string();
             checker.table_problem(self.id, None, detail);
         }
     }
 }
 
-/// What an entry's value points to, if its kind says that it does; an error if the value is not of
-/// its kind's form.
+/// Decodes the blob pointer of a blob entry. Fails if the value is malformed for its kind.
 pub(crate) fn pointer_of(
     kind: Option<Kind>,
     value: &[u8],
 ) -> std::result::Result<Option<BlobPointer>, &'static str> {
     let Some(kind) = kind else {
-        return Err("an entry of no known kind");
+        return Err("unknown entry kind");
     };
     let skip = if kind.is_expiring() { 8 } else { 0 };
     let Some(rest) = value.get(skip..) else {
@@ -1095,7 +1087,7 @@ pub(crate) fn pointer_of(
     }
 }
 
-/// Compares what the manifest says of a table with what the table says.
+/// Compares a table's manifest metadata with its own properties.
 fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &Parts) {
     let mut differ = |what: &str, manifest: String, table: String| {
         let detail = format!("{what}: the manifest says {manifest}, the file {table}");
@@ -1121,8 +1113,8 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &Parts) {
             said.range_tombstone_count,
         ),
         ("uncompressed bytes", meta.raw_bytes, said.raw_bytes),
-        ("least operation", meta.min_seqno.0, said.min_seqno.0),
-        ("greatest operation", meta.max_seqno.0, said.max_seqno.0),
+        ("lowest sequence number", meta.min_seqno.0, said.min_seqno.0),
+        ("highest sequence number", meta.max_seqno.0, said.max_seqno.0),
     ];
     for (what, manifest, table) in numbers {
         if manifest != table {
@@ -1152,10 +1144,9 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &Parts) {
     }
 }
 
-/// Whether a file holds another table than the manifest says, sound as it may be: something was written to the wrong
-/// place.
+/// Whether a file holds a different table than the manifest describes, even an intact one: a misdirected write.
 pub(crate) fn is_foreign(meta: &FileMeta, parts: &Parts) -> bool {
-    // Without its footer the other parts are guessed; whole they agree in all.
+    // Without the footer, the other parts are only guessed and cannot be compared.
     let (Some(_), Some(properties), Some(tombstones)) =
         (&parts.footer, &parts.properties, &parts.range_tombstones)
     else {
@@ -1171,14 +1162,14 @@ pub(crate) fn is_foreign(meta: &FileMeta, parts: &Parts) -> bool {
 
 // ---- all levels ---------------------------------------------------------------------------------
 
-/// The sources in the order in which their entries come.
+/// Source indexes, ordered by their current entry.
 #[derive(Default)]
 struct Merge {
     order: Vec<usize>,
 }
 
 impl Merge {
-    /// Puts the first source to its place after it moved.
+    /// Restores the order after the first source advanced. Removes that source unless `more` is set.
     fn moved(&mut self, sources: &[Source], more: bool) {
         if !more {
             self.order.remove(0);
@@ -1194,11 +1185,11 @@ impl Merge {
     }
 }
 
-/// Everything that is said of one key, newest first.
+/// All entries of one key, newest first.
 #[derive(Default)]
 struct Group {
     key: Vec<u8>,
-    /// Rank of the source, its newest and its oldest entry.
+    /// Per source: its rank, its newest entry and its oldest entry.
     ranks: Vec<(usize, Trailer, Trailer)>,
 }
 
@@ -1231,8 +1222,7 @@ impl Group {
         }
     }
 
-    /// A range tombstone is newer than entries of deeper sources and older than those of shallower
-    /// ones.
+    /// Checks that each range tombstone is newer than the entries of deeper sources and older than those of upper ones.
     fn check_tombstones(&self, checker: &mut Checker<'_>, tree: NamespaceId, sources: &[Source]) {
         if self.ranks.is_empty() {
             return;
@@ -1258,17 +1248,17 @@ impl Group {
 
 // ---- the log ------------------------------------------------------------------------------------
 
-/// What was found in a log.
+/// The result of checking a WAL.
 pub(crate) struct LogCheck {
     pub(crate) report: wal::ScanReport,
     pub(crate) operations: u64,
-    /// The newest operation.
+    /// The highest sequence number found.
     pub(crate) last_seqno: SeqNo,
     pub(crate) problems: Vec<Problem>,
 }
 
 impl LogCheck {
-    /// Reads a log and checks that every record is a batch or a drop that follows the one before.
+    /// Reads a WAL and checks that every record is a batch or a namespace drop, in sequence order.
     pub(crate) fn read(env: &Env, dir: &Path, from: Option<Lsn>) -> Result<Self> {
         let mut operations = 0;
         let mut problems = Vec::new();
@@ -1307,7 +1297,7 @@ impl LogCheck {
     }
 }
 
-/// Decodes a log record; returns how many operations it has and the number after the last of them.
+/// Validates a WAL record. Returns its operation count and the next sequence number.
 pub(crate) fn decode_record(
     record: &wal::Record<'_>,
     next: SeqNo,
@@ -1315,7 +1305,7 @@ pub(crate) fn decode_record(
     let check = |base: SeqNo| {
         if base < next {
             return Err(format!(
-                "a batch from operation {base} on, which comes after {next}"
+                "a batch starts at sequence number {base}, expected at least {next}"
             ));
         }
         Ok(())
@@ -1339,12 +1329,12 @@ pub(crate) fn decode_record(
     Ok((count, SeqNo(base.0 + count)))
 }
 
-/// The segment that a position lies in.
+/// The path of the segment that contains `at`.
 pub(crate) fn segment_path(dir: &Path, at: Lsn) -> PathBuf {
     dir.join(format!("{:016x}.wal", at.segment()))
 }
 
-/// The position in the log that a problem is at.
+/// The WAL position of a problem, if it is in a segment.
 fn lsn_of(problem: &Problem) -> Option<Lsn> {
     let name = problem.path.file_name()?.to_str()?.strip_suffix(".wal")?;
     let segment = u32::try_from(u64::from_str_radix(name, 16).ok()?).ok()?;

@@ -1,4 +1,4 @@
-//! The engine as embedders meet it: through its public API, on disks that fail.
+//! Integration tests of the engine's public API, with injected disk faults.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 mod crash;

@@ -1,15 +1,15 @@
-//! A second name for a file, or a second file where there is none to be had.
+//! Copies files, by hard link where possible.
 
 use std::path::Path;
 
 use crate::error::Result;
 use crate::fs::{Fs, OpenMode};
 
-/// Gives a file a second name; where that cannot be (file systems without hard links, a file with too many names
-/// already) it is copied. The bytes of a copy are durable on return; as of a link, the name is not.
+/// Hard-links a file, or copies it if linking fails (no hard link support, too many links). A copy's data is durable on
+/// return. In both cases the caller must sync the directory.
 ///
 /// # Errors
-/// Neither can be done; nothing is left of the copy.
+/// Both linking and copying failed. A partial copy is removed.
 pub fn link_or_copy(fs: &dyn Fs, from: &Path, to: &Path) -> Result<()> {
     match fs.hard_link(from, to) {
         Ok(()) => Ok(()),
@@ -17,12 +17,10 @@ pub fn link_or_copy(fs: &dyn Fs, from: &Path, to: &Path) -> Result<()> {
     }
 }
 
-/// Copies a file, which may go to another file system, into one that does not exist yet. Its bytes are durable on
-/// return, its name is not.
+/// Copies a file to a new path, possibly on another file system. The data is durable on return, but the name is not.
 ///
 /// # Errors
-/// Those of the disks, and that there is such a file: it could be the same one by another name. Nothing is left of
-/// the copy.
+/// I/O, or the target exists: it could be a link to the source. A partial copy is removed.
 pub fn copy(from: (&dyn Fs, &Path), to: (&dyn Fs, &Path)) -> Result<()> {
     let source = from.0.open(from.1, OpenMode::Read)?;
     let target = to.0.open(to.1, OpenMode::CreateNew)?;
@@ -40,7 +38,7 @@ pub fn copy(from: (&dyn Fs, &Path), to: (&dyn Fs, &Path)) -> Result<()> {
     };
     let filled = fill();
     if filled.is_err() {
-        // The first error is the one to tell.
+        // Report the copy's error, not that of the cleanup.
         let _ = to.0.remove_file(to.1);
     }
     filled

@@ -1,19 +1,17 @@
-//! A file system that fails as it is told.
+//! A file system wrapper that injects faults.
 //!
-//! [`FaultFs`] stands before any other file system and counts every operation from 0. Before an
-//! operation is passed on, these are asked in turn; the first that objects decides:
+//! [`FaultFs`] numbers operations from 0. Before forwarding one, it checks the following in order, and injects the
+//! first fault found:
 //!
-//! 1. [`FaultFs::fail_from`]: from this number on everything fails, as if the disk were pulled or
-//!    the process dead. Stores to mappings, which cannot fail, do nothing.
-//! 2. The hook ([`FaultFs::set_hook`]): a closure that sees the number and the operation. It may
-//!    also just look, for instance to take a crash image of a [`MemFs`](crate::fs::mem::MemFs)
-//!    below before every operation that changes something.
+//! 1. [`FaultFs::fail_from`]: every operation from this number on fails, as if the disk were removed or the process
+//!    killed. Stores to mappings are silently dropped.
+//! 2. The hook ([`FaultFs::set_hook`]): a closure that receives the number and the operation. It can also just observe,
+//!    for example to take a crash image of an underlying [`MemFs`](crate::fs::mem::MemFs) before every mutation.
 //! 3. The rules ([`FaultFs::add_rule`]), in the order in which they were added.
 //!
-//! A failed operation does not reach the disk, except as its [`Fault`] says. What is counted: all
-//! calls of [`Fs`] and [`File`] except for advice, write-back and path, and stores to mappings.
-//! Besides, only so many files can be open if [`FaultFs::limit_open_files`] was called.
-//! Without rules and hooks an operation costs one atomic addition and one load.
+//! A failed operation does not reach the disk, unless its [`Fault`] says otherwise. Stores to mappings and all calls of
+//! [`Fs`] and [`File`] are counted, except for advice, writeback and path queries. [`FaultFs::limit_open_files`] also
+//! limits the number of open files. Without rules and hooks, an operation costs only a few atomic accesses.
 
 use std::fmt::{self, Debug};
 use std::io::{self, ErrorKind};
@@ -27,12 +25,12 @@ use crate::error::{Error, Result};
 use crate::fs::{Advice, DirEntry, File, FileLock, Fs, MappedFile, OpenMode, Space};
 use crate::rng::Rng;
 
-/// What kind of operation it is.
+/// The type of a file system operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OpKind {
     /// [`Fs::open`] of a file that must exist.
     Open,
-    /// [`Fs::open`] that makes or empties a file.
+    /// [`Fs::open`] that creates or truncates a file.
     Create,
     /// [`File::read_at`].
     Read,
@@ -46,7 +44,7 @@ pub enum OpKind {
     Sync,
     /// [`File::map`].
     Map,
-    /// [`MappedFile::write`]: can be seen. [`MappedFile::try_write`]: can be refused, by a rule that names this kind.
+    /// [`MappedFile::write`] and [`MappedFile::try_write`]. Only a rule that names this kind can make the store fail.
     MapWrite,
     /// [`Fs::create_dir_all`].
     CreateDir,
@@ -69,7 +67,7 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// Whether it changes what is visible or what is durable.
+    /// Whether the operation changes visible or durable state.
     pub fn is_mutation(self) -> bool {
         !matches!(
             self,
@@ -78,10 +76,10 @@ impl OpKind {
     }
 }
 
-/// One operation, before or after it is done.
+/// A description of one operation, as passed to hooks.
 #[derive(Clone, Copy, Debug)]
 pub struct OpInfo<'a> {
-    /// Its kind.
+    /// The type of operation.
     pub kind: OpKind,
     /// The file or directory; for renames and links, the existing one.
     pub path: &'a Path,
@@ -89,7 +87,7 @@ pub struct OpInfo<'a> {
     pub to: Option<&'a Path>,
     /// The first byte, for reads and writes; 0 otherwise.
     pub offset: u64,
-    /// The bytes read, written, allocated, mapped or cut to; 0 otherwise.
+    /// The bytes read, written, allocated or mapped, or the new length; 0 otherwise.
     pub len: u64,
 }
 
@@ -104,28 +102,25 @@ pub enum Fault {
     NoFiles,
     /// An error of another kind.
     Error(ErrorKind),
-    /// A read gets only the first half of the bytes, as if the file ended there. Another operation
-    /// fails with `Io`.
+    /// A read returns only the first half of the bytes, as if the file ended there. Other operations fail with `Io`.
     ShortRead,
-    /// A read gets its bytes with one bit flipped, chosen by the seed. Another operation fails with
-    /// `Io`.
+    /// A read returns its bytes with one random bit flipped. Other operations fail with `Io`.
     FlippedRead,
-    /// The first half of a write is done, then it fails with `Io`. Another operation fails with
-    /// `Io` at once.
+    /// A write stores the first half of its bytes, then fails with `Io`. Other operations just fail with `Io`.
     TornWrite,
-    /// The same for want of space (`ENOSPC`). Another operation finds none, either.
+    /// A write stores the first half of its bytes, then fails with `ENOSPC`. Other operations just fail with `ENOSPC`.
     TornNoSpace,
-    /// The bytes that a sync should have made durable are dropped (by
-    /// [`FaultFs::set_lose_unsynced`]), then it fails with `Io`. Another operation fails with `Io`.
+    /// A sync discards the unsynced bytes (see [`FaultFs::set_lose_unsynced`]), then fails with `Io`. Other operations
+    /// just fail with `Io`.
     LostSync,
 }
 
-/// What the hook says of an operation.
+/// The hook's decision on an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It may go on (to the rules, then to the disk).
+    /// Continue to the rules, then to the disk.
     Proceed,
-    /// It fails.
+    /// Fail with this fault.
     Fail(Fault),
 }
 
@@ -142,7 +137,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// Every operation fails in this way.
+    /// Creates a rule that fails every operation with `fault`.
     pub fn new(fault: Fault) -> Self {
         Self {
             fault,
@@ -155,21 +150,21 @@ impl Rule {
         }
     }
 
-    /// Only operations of this kind, or of one of these if called again.
+    /// Restricts the rule to this kind of operation. Repeated calls add further kinds.
     #[must_use]
     pub fn on(mut self, kind: OpKind) -> Self {
         self.kinds.push(kind);
         self
     }
 
-    /// Only where the path, or the new name, contains this.
+    /// Restricts the rule to operations whose source or target path contains `part`.
     #[must_use]
     pub fn path_contains(mut self, part: impl Into<String>) -> Self {
         self.path_contains = Some(part.into());
         self
     }
 
-    /// Only where the path, or the new name, ends with this.
+    /// Restricts the rule to operations whose source or target path ends with `end`.
     #[must_use]
     pub fn path_ends(mut self, end: impl Into<String>) -> Self {
         self.path_ends = Some(end.into());
@@ -183,14 +178,14 @@ impl Rule {
         self
     }
 
-    /// Only `count` operations fail, then the rule is spent.
+    /// Limits the rule to `count` failures.
     #[must_use]
     pub fn times(mut self, count: u64) -> Self {
         self.times = count;
         self
     }
 
-    /// Each fails with this probability, by the seed.
+    /// Fails each matching operation with this probability, using the seeded generator.
     #[must_use]
     pub fn probability(mut self, probability: f64) -> Self {
         self.probability = probability;
@@ -198,7 +193,7 @@ impl Rule {
     }
 
     fn matches(&self, op: &OpInfo<'_>) -> bool {
-        // A store to a mapping is no call: few file systems refuse one.
+        // Stores to mappings rarely fail on real file systems, so a rule must name them explicitly.
         let is_meant = op.kind != OpKind::MapWrite && self.kinds.is_empty();
         (is_meant || self.kinds.contains(&op.kind))
             && [Some(op.path), op.to].into_iter().flatten().any(|path| {
@@ -214,10 +209,10 @@ impl Rule {
     }
 }
 
-/// Sees an operation before it is done, with its number, and decides.
+/// Called before each operation with its number. Decides whether it fails.
 pub type Hook = Box<dyn Fn(u64, &OpInfo<'_>) -> Verdict + Send + Sync>;
 
-/// Sees an operation after it was done (not if it was failed), with its number.
+/// Called with its number after each operation that reached the underlying file system and was not failed.
 pub type AfterHook = Box<dyn Fn(u64, &OpInfo<'_>) + Send + Sync>;
 
 /// Drops the unsynced bytes of a file.
@@ -238,20 +233,20 @@ struct Shared {
     fail_from: AtomicU64,
     open: AtomicU64,
     most_open: AtomicU64,
-    /// Whether there is a hook or a rule to ask.
+    /// Whether a hook or a rule was ever set.
     armed: AtomicBool,
     plan: RwLock<Plan>,
     rules: Mutex<(Vec<Rule>, Rng)>,
 }
 
-/// A file system that fails as it is told. A clone is another handle to the same one.
+/// A file system wrapper that injects faults. Clones share their rules and counters.
 #[derive(Clone)]
 pub struct FaultFs {
     shared: Arc<Shared>,
 }
 
 impl FaultFs {
-    /// Stands before `inner`; `seed` decides what is left to chance.
+    /// Wraps `inner`. `seed` determines all random choices.
     pub fn new(inner: Arc<dyn Fs>, seed: u64) -> Self {
         let shared = Shared {
             inner,
@@ -279,24 +274,23 @@ impl FaultFs {
         self.shared.faults.load(Ordering::SeqCst)
     }
 
-    /// Fails every operation with this number or a greater one with an I/O error. `u64::MAX` ends
-    /// it.
+    /// Fails every operation from this number on with an I/O error. Pass `u64::MAX` to stop failing.
     pub fn fail_from(&self, number: u64) {
         self.shared.fail_from.store(number, Ordering::SeqCst);
     }
 
-    /// From now on nothing can be opened, nor a directory listed or synced, while `most` files are open
-    /// (`EMFILE`). [`Fs::most_open_files`] says that number.
+    /// Makes opening a file and listing or syncing a directory fail with `EMFILE` while `most` files are open.
+    /// [`Fs::most_open_files`] reports the limit.
     pub fn limit_open_files(&self, most: u64) {
         self.shared.most_open.store(most, Ordering::SeqCst);
     }
 
-    /// Files that are open.
+    /// The number of open files.
     pub fn open_files(&self) -> u64 {
         self.shared.open.load(Ordering::SeqCst)
     }
 
-    /// Adds a rule behind those that are there.
+    /// Appends a rule.
     pub fn add_rule(&self, rule: Rule) {
         self.shared.rules.lock().0.push(rule);
         self.shared.armed.store(true, Ordering::SeqCst);
@@ -307,14 +301,14 @@ impl FaultFs {
         self.shared.rules.lock().0.clear();
     }
 
-    /// Sets what is asked before each operation, instead of any earlier hook. The hook may use the
-    /// file system below, not this one. Its verdict on a [`OpKind::MapWrite`] counts as `Proceed`.
+    /// Sets or replaces the hook that runs before each operation. The hook may use the underlying file system, but not
+    /// this one. Its verdict is ignored for [`OpKind::MapWrite`].
     pub fn set_hook(&self, hook: Hook) {
         self.shared.plan.write().hook = Some(hook);
         self.shared.armed.store(true, Ordering::SeqCst);
     }
 
-    /// Sets what is told after each operation, instead of any earlier one.
+    /// Sets or replaces the hook that runs after each operation.
     pub fn set_after_hook(&self, hook: AfterHook) {
         self.shared.plan.write().after = Some(hook);
         self.shared.armed.store(true, Ordering::SeqCst);
@@ -373,7 +367,7 @@ fn source_of(fault: Fault) -> io::Error {
 }
 
 impl Shared {
-    /// Counts the operation and answers its number and how it must fail, if so.
+    /// Counts an operation. Returns its number and the fault to inject, if any.
     fn begin(&self, op: &OpInfo<'_>) -> (u64, Option<Fault>) {
         let number = self.next.fetch_add(1, Ordering::SeqCst);
         let fault = self.decide(number, op);
@@ -427,7 +421,7 @@ impl Shared {
         }
     }
 
-    /// An operation that either is done or fails.
+    /// Runs an operation that has no partial failure mode.
     fn run<T>(
         &self,
         op: &OpInfo<'_>,
@@ -707,7 +701,7 @@ impl MappedFile for FaultMap {
                 self.shared.after(number, &op);
                 true
             }
-            // From `fail_from`: the process is dead and stores nothing.
+            // `fail_from` simulates a dead process, so the store is dropped silently.
             Some(Fault::Io) => true,
             Some(_) => {
                 self.is_refused.store(true, Ordering::SeqCst);
@@ -741,7 +735,7 @@ mod tests {
         (mem, fault)
     }
 
-    /// Some of everything; stops at the first error.
+    /// Runs a mix of operations, stopping at the first error.
     fn script(fs: &dyn Fs) -> Result<()> {
         let file = fs.open(p("/d/tmp"), OpenMode::CreateNew)?;
         file.allocate(4096)?;
@@ -767,7 +761,7 @@ mod tests {
             fault.fail_from(n);
             let result = script(&fault);
             if n == 4 {
-                // The store to the mapping: it cannot tell, the sync after it does.
+                // Operation 4 is the mapped store. It reports no error, but the following sync does.
                 assert_eq!(result.unwrap_err().op, "sync");
                 assert_eq!(
                     mem.read_file("/d/tmp").unwrap()[..11],
@@ -900,7 +894,7 @@ mod tests {
         );
         fault.add_rule(Rule::new(Fault::LostSync).on(OpKind::Sync).times(1));
         file.sync_data().unwrap_err();
-        // The next sync succeeds and proves nothing.
+        // The retried sync succeeds although the data is lost.
         file.sync_data().unwrap();
         assert_eq!(mem.read_file("/d/old").unwrap(), [1; 100]);
     }

@@ -1,29 +1,26 @@
-//! A disk in memory that can lose power.
+//! An in-memory file system that simulates power loss.
 //!
-//! [`MemFs`] keeps two pictures of everything: what the process sees (*visible*) and what a sync
-//! has promised to keep (*durable*).
+//! [`MemFs`] keeps two states of every file and directory: *visible*, which the process sees, and *durable*, which
+//! syncs have guaranteed.
 //!
-//! * A file's durable picture is a copy of its visible bytes and length, taken by
-//!   [`File::sync_data`]. Copies share their pages (see `content`), so taking one is cheap.
-//! * A directory's durable picture changes only by [`Fs::sync_dir`]. Until then creations, links,
-//!   renames and removals stand in one list in the order in which they were done. A sync of a
-//!   directory applies those that touch it, and with a rename between two directories everything
-//!   before it in the other one.
-//! * Bytes belong to files, not to names: synced bytes whose name was not synced are lost, and a
-//!   synced name of a file whose bytes were not synced leads to an old or empty file.
+//! * [`File::sync_data`] copies a file's visible bytes and length to its durable state. Copies share their pages (see
+//!   `content`), so this is cheap.
+//! * Only [`Fs::sync_dir`] changes a directory's durable state. Until then, creations, links, renames and removals wait
+//!   in one ordered list. A directory sync applies the operations that affect that directory. A rename between two
+//!   directories also applies all earlier operations in the other one.
+//! * Data and names are synced independently. Synced data without a synced name is lost, and a synced name without
+//!   synced data refers to an old or empty file.
 //!
-//! [`MemFs::crash`] is the disk after power loss, [`MemFs::fork`] after the death of the process.
-//! Both are new disks; the old one goes on as if nothing had happened, so a test can look at the
-//! crash after every single operation. All is decided by the seed. Paths start at the root whether
-//! they say so or not; the root is there from the start and durable.
+//! [`MemFs::crash`] returns the disk after a power loss, and [`MemFs::fork`] after a process crash. Both create a new
+//! disk and leave the original usable, so a test can examine a crash after every operation. The seed determines the
+//! outcome. All paths are resolved from the root, which always exists and is durable.
 //!
-//! It is stricter than real disks in four ways, all of which POSIX permits: syncing a new file does
-//! not make its name durable, a new directory must be synced in its parent, a length can be lost or
-//! kept independently of the bytes, and a range that is to be mapped must be allocated (elsewhere a
-//! store there may end the process). It does not model a sync that lies, nor a disk that refuses
-//! directory operations for want of space. Of a sector that was written several times since the
-//! last sync it knows the synced and the newest bytes (and the newest up to some byte, which covers
-//! every earlier state of a sector that was only appended to), not the versions between.
+//! The model is stricter than real disks in four ways, all permitted by POSIX: syncing a new file does not make its
+//! name durable; a new directory must be synced in its parent; a length can be lost or kept independently of the data;
+//! and a mapped range must be allocated (on a real disk a store could otherwise kill the process). It does not model
+//! syncs that falsely report success, or directory operations that fail for lack of space. For a sector written several
+//! times since the last sync, it models the synced bytes, the newest bytes and any prefix of the newest. That covers
+//! all states of an append-only sector, but not intermediate overwrites.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
@@ -40,20 +37,19 @@ use crate::rng::Rng;
 
 mod content;
 
-/// What a power loss leaves of everything that was not synced.
+/// Which unsynced changes survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashMode {
-    /// Nothing: the disk is at its last syncs.
+    /// None: only synced changes survive.
     DropUnsynced,
-    /// All: it had reached the disk by chance.
+    /// All of them.
     KeepAll,
-    /// A part, by the seed. Of each directory's operations some number of the first ones; of each
-    /// file's 512-byte sectors any, each whole or up to some byte; of a changed length the old one,
-    /// the new one or one between. A rename happened or did not.
+    /// A subset chosen by the seed: a prefix of each directory's operations; any of a file's 512-byte sectors, each
+    /// whole or as a prefix; and the old length, the new one or any between. Renames are atomic.
     Torn,
 }
 
-/// A number of a file or directory, as an inode number.
+/// Identifies a file or directory, like an inode number.
 type NodeId = u64;
 
 const ROOT: NodeId = 0;
@@ -65,9 +61,9 @@ type Names = BTreeMap<Arc<str>, NodeId>;
 struct FileNode {
     visible: Arc<Content>,
     durable: Arc<Content>,
-    /// Visible names.
+    /// The number of visible names.
     links: u32,
-    /// Handles and mappings.
+    /// The number of open handles and mappings.
     opens: u32,
 }
 
@@ -83,7 +79,7 @@ enum Node {
     Dir(DirNode),
 }
 
-/// In directory `dir`, `name` now leads to `node`, or to nothing.
+/// Points `name` in directory `dir` at `node`, or removes the name if `node` is `None`.
 #[derive(Clone, Debug)]
 struct NameChange {
     dir: NodeId,
@@ -91,11 +87,11 @@ struct NameChange {
     node: Option<NodeId>,
 }
 
-/// A directory operation that is visible and not durable. It becomes durable as a whole.
+/// A visible directory operation that is not durable yet. It becomes durable atomically.
 #[derive(Clone, Debug)]
 struct PendingOp {
     changes: Vec<NameChange>,
-    /// The directory that a rename moved: it is touched too, as its parent changed.
+    /// The directory moved by a rename. It is affected too, because its parent changed.
     moved_dir: Option<NodeId>,
 }
 
@@ -117,11 +113,11 @@ struct State {
     used_pages: u64,
     capacity_pages: u64,
     locked: BTreeSet<NodeId>,
-    /// The number of nodes at which the next sweep for unreachable ones is worth its while.
+    /// The node count that triggers the next garbage collection of unreachable nodes.
     sweep_at: usize,
 }
 
-/// A disk in memory. A clone is another handle to the same disk.
+/// An in-memory file system. Clones share one disk.
 #[derive(Clone)]
 pub struct MemFs {
     state: Arc<Mutex<State>>,
@@ -139,7 +135,7 @@ fn full(_: Full) -> io::Error {
     io::Error::from(ErrorKind::StorageFull)
 }
 
-/// The longest file, in bytes: a wrong offset should be an error, not a table that fills the memory.
+/// Maximum file size in bytes, so that a wrong offset fails instead of exhausting memory.
 const MAX_FILE_BYTES: u64 = 1 << 40;
 
 fn check_len(len: Option<u64>) -> io::Result<()> {
@@ -251,7 +247,7 @@ impl State {
         Ok((dir, name))
     }
 
-    /// Applies the changes to the visible names and notes them for the next sync.
+    /// Applies the changes to the visible names and queues them for the next sync.
     fn change_names(&mut self, changes: Vec<NameChange>, moved_dir: Option<NodeId>) {
         for change in &changes {
             let Some(Node::Dir(dir)) = self.nodes.get_mut(&change.dir) else {
@@ -262,8 +258,8 @@ impl State {
                 Some(node) => names.insert(Arc::clone(&change.name), node),
                 None => names.remove(&change.name),
             };
-            // A rename adds the new name before it takes the old one away, so a moved file always
-            // has one, and its pages stay counted.
+            // A rename adds the new name before removing the old one, so the link count never reaches zero and the
+            // file's pages stay counted.
             if let Some(id) = change.node {
                 self.count_link(id, 1);
             }
@@ -310,7 +306,7 @@ impl State {
         Ok(result)
     }
 
-    /// Forgets nodes that neither a name, a handle nor a crash can lead to.
+    /// Frees nodes that are unreachable by name, by handle and after any crash.
     fn sweep(&mut self) {
         if self.nodes.len() < self.sweep_at {
             return;
@@ -338,8 +334,8 @@ impl State {
         self.sweep_at = self.nodes.len() * 2 + 64;
     }
 
-    /// The pending operations that a sync of `dir` must apply: those that touch it, and those that
-    /// come before one of these in another directory that it touches.
+    /// Makes durable the pending operations that affect `dir`, and the earlier ones in any other directory that those
+    /// affect.
     fn sync_dir(&mut self, dir: NodeId) {
         let mut touched = BTreeSet::from([dir]);
         let mut applied = vec![false; self.pending.len()];
@@ -373,9 +369,8 @@ impl State {
                 names.insert(id, Arc::clone(&dir.durable));
             }
         }
-        // Of each directory's operations the first few happened. One that touches a second
-        // directory happened only if it is among the first few there as well; where it is not,
-        // nothing after it happened either.
+        // A prefix of each directory's operations survives. An operation on two directories survives only if it is in
+        // both prefixes. If it does not, no later operation in either directory survives.
         let mut counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         for id in self.pending.iter().flat_map(PendingOp::touched) {
             *counts.entry(id).or_default() += 1;
@@ -470,7 +465,7 @@ impl State {
         }
     }
 
-    /// The disk after the death of the process.
+    /// The disk after a process crash.
     fn forked(&self) -> Self {
         let mut state = self.clone();
         state.locked.clear();
@@ -599,7 +594,7 @@ impl State {
             .ok_or_else(|| io::Error::from(ErrorKind::NotFound))?;
         let replaced = self.child(to_dir, to_name)?;
         if replaced == Some(moved) {
-            return Ok(()); // Two names of one file: POSIX says that both stay.
+            return Ok(()); // Both are links to one file: POSIX keeps both names.
         }
         let moved_dir = self.is_dir(moved).then_some(moved);
         if moved_dir.is_some() && components(to)?.starts_with(&components(from)?) {
@@ -666,7 +661,7 @@ impl Default for MemFs {
 }
 
 impl MemFs {
-    /// An empty disk without limit.
+    /// Creates an empty disk with unlimited capacity.
     pub fn new() -> Self {
         Self::from_state(State::new())
     }
@@ -677,21 +672,21 @@ impl MemFs {
         }
     }
 
-    /// The disk after losing power now. Handles and locks of this disk mean nothing there.
+    /// Returns the disk as it would be after a power loss now. Open handles and locks do not carry over.
     #[must_use]
     pub fn crash(&self, seed: u64, mode: CrashMode) -> Self {
         Self::from_state(self.state.lock().crashed(seed, mode))
     }
 
-    /// The disk after the death of the process now: all that is visible is there, what is not
-    /// synced is still at risk, handles and locks are gone.
+    /// Returns the disk as it would be after a process crash now. Visible data remains, unsynced data stays unsynced,
+    /// and handles and locks are gone.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self::from_state(self.state.lock().forked())
     }
 
-    /// Limits the space to `bytes`, in whole pages of 4096. What is in use stays, even if it is
-    /// more. A failed write has written the pages that fitted.
+    /// Limits the capacity to `bytes`, rounded down to 4096-byte pages. Existing data is kept even if it exceeds the
+    /// limit. A write that runs out of space still writes the pages that fit.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity_pages = bytes / PAGE_BYTES as u64;
     }
@@ -720,8 +715,8 @@ impl MemFs {
         })
     }
 
-    /// Puts a file with these bytes onto the disk, durably, with its name and its directories.
-    /// (Other unsynced names in these directories become durable as well.)
+    /// Durably creates a file with these bytes, including its parent directories. Other pending operations in these
+    /// directories become durable too.
     pub fn write_file(&self, path: impl AsRef<Path>, bytes: &[u8]) -> Result<()> {
         let path = path.as_ref();
         self.run("write", path, |state| {
@@ -740,8 +735,7 @@ impl MemFs {
         })
     }
 
-    /// Flips bit `bit` (0 to 7) of the byte at `offset`, in what is visible and in what is durable:
-    /// the disk has gone bad there.
+    /// Simulates bit rot: flips bit `bit` (0 to 7) of the byte at `offset`, in both the visible and the durable state.
     pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) -> Result<()> {
         let path = path.as_ref();
         self.run("flip a bit", path, |state| {
@@ -754,15 +748,15 @@ impl MemFs {
             if is_synced {
                 file.durable = Arc::clone(&file.visible);
             } else {
-                // A byte that is not durable yet cannot go bad.
+                // The byte may not exist in the durable state yet.
                 let _ = Arc::make_mut(&mut file.durable).flip_bit(offset, bit);
             }
             Ok(())
         })
     }
 
-    /// Puts `len` bytes from `from` over those at `to`, in what is visible and in what is durable: a
-    /// write went to the wrong place, and reached the disk there.
+    /// Simulates a misdirected write: copies `len` bytes from `from` to `to`, in both the visible and the durable
+    /// state.
     pub fn misdirect(&self, path: impl AsRef<Path>, from: u64, to: u64, len: usize) -> Result<()> {
         let path = path.as_ref();
         self.run("misdirect", path, |state| {
@@ -775,7 +769,7 @@ impl MemFs {
             let read = state.file(id)?.visible.read(&mut bytes, from);
             bytes.truncate(read);
             if to.saturating_add(read as u64) > state.file(id)?.visible.len() {
-                return Err(invalid("it would go beyond the file's end"));
+                return Err(invalid("the range exceeds the file's end"));
             }
             state
                 .modify(id, |content, budget| content.write(to, &bytes, budget))?
@@ -795,8 +789,7 @@ impl MemFs {
         })
     }
 
-    /// Forgets the bytes of a file that were not synced, and keeps its length: what a kernel may do
-    /// when a sync fails.
+    /// Discards a file's unsynced bytes but keeps its length, as a kernel may after a failed sync.
     pub fn lose_unsynced(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         self.run("lose", path, |state| {
@@ -976,7 +969,7 @@ impl MemFile {
             .run(op, &self.path, |state| action(state, self.handle.id))
     }
 
-    /// As `run`, if the file was opened for writing.
+    /// Like `run`, but fails unless the file is open for writing.
     fn change<T>(
         &self,
         op: &'static str,
@@ -1071,8 +1064,7 @@ impl File for MemFile {
                 return Err(invalid("mapping beyond the file's end"));
             }
             if !file.visible.is_allocated(len) {
-                // A real disk would give the page when it is stored to, or, when it is full, end
-                // the process.
+                // A real disk would allocate the page on the first store, and kill the process if it is full.
                 return Err(invalid("mapping a range that is not allocated"));
             }
             file.opens += u32::from(len > 0);
@@ -1114,7 +1106,7 @@ impl MappedFile for MemMap {
         let stored = stored.unwrap_or(false);
         assert!(
             stored,
-            "a store at {offset} to a mapping whose file was cut (a real one: SIGBUS)"
+            "a store at {offset} to a mapping whose file was truncated (SIGBUS on a real disk)"
         );
     }
 

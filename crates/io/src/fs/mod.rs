@@ -1,18 +1,17 @@
-//! What a database asks of a disk.
+//! The file system abstraction.
 //!
-//! # Durability words
+//! # Visibility and durability
 //!
-//! * Bytes written to a [`File`] are *visible* at once to every reader of that file, also through
-//!   other handles, and survive the death of the process. They are *durable* (survive power loss)
-//!   only after [`File::sync_data`] on it returned `Ok`.
-//! * A created, renamed, linked or removed name is visible at once and durable only after
-//!   [`Fs::sync_dir`] on its directory. A file whose directory entry is not durable may vanish with
-//!   power even if its bytes were synced.
-//! * A failed sync says nothing about which bytes reached the disk, and the kernel may have thrown
-//!   the unwritten ones away: repeating it proves nothing. Callers treat it as final.
+//! * Bytes written to a [`File`] are immediately *visible* through all handles of that file, and survive a process
+//!   crash. They are *durable* (survive power loss) only after [`File::sync_data`] returned `Ok`.
+//! * Creating, renaming, linking or removing a name is immediately visible, and durable only after [`Fs::sync_dir`] on
+//!   its directory. A file whose directory entry is not durable may vanish in a power loss even if its bytes were
+//!   synced.
+//! * After a failed sync it is unknown which bytes reached the disk, and the kernel may have discarded the rest. A
+//!   successful retry proves nothing, so callers treat the failure as fatal.
 //!
-//! Implementations: `os` (the real one), `mem` (in memory, can lose power), and the wrappers
-//! `fault` (fails by rule) and `trace` (records every call for golden files).
+//! Implementations: `os` (the real file system), `mem` (in memory, simulates power loss), and the wrappers `fault`
+//! (injects faults) and `trace` (records calls for golden files).
 
 use std::fmt::Debug;
 use std::io::ErrorKind;
@@ -40,20 +39,20 @@ pub enum OpenMode {
     ReadWrite,
     /// A new file, for reading and writing; an error of kind `AlreadyExists` if there is one.
     CreateNew,
-    /// A file for reading and writing, emptied if it exists, made if not.
+    /// A file for reading and writing, truncated if it exists and created otherwise.
     Create,
 }
 
 /// How a range of a file will be used, so that the kernel may read ahead or drop it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// It is about to be read.
+    /// The range will be read soon.
     WillNeed,
-    /// It is read front to back.
+    /// The range will be read sequentially.
     Sequential,
-    /// It is read in no order.
+    /// The range will be read in random order.
     Random,
-    /// It will not be read again soon: its pages may be dropped from the page cache.
+    /// The range will not be read again soon, and may be evicted from the page cache.
     DontNeed,
 }
 
@@ -68,7 +67,7 @@ pub struct DirEntry {
     pub len: u64,
 }
 
-/// The directory that has the name `path`: `.` for a bare name, `None` for a root.
+/// The parent directory of `path`: `.` for a bare name, `None` for a root.
 pub fn parent_of(path: &Path) -> Option<&Path> {
     let parent = path.parent()?;
     Some(if parent.as_os_str().is_empty() {
@@ -91,10 +90,10 @@ pub struct Space {
 pub trait Fs: Send + Sync + Debug {
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>>;
-    /// Makes a directory and its missing parents; no error if it is there.
+    /// Creates a directory and its missing parents. Succeeds if it already exists.
     fn create_dir_all(&self, path: &Path) -> Result<()>;
-    /// Makes a directory and its missing parents, durable on return: every directory on the way that
-    /// was missing, and `path` itself even if it was there, has its name synced in its parent.
+    /// Durably creates a directory and its missing parents. Syncs the parent of every new directory, and that of `path`
+    /// even if `path` already existed.
     fn create_dir_durable(&self, path: &Path) -> Result<()> {
         let mut unsynced = vec![path];
         let mut above = path;
@@ -133,7 +132,7 @@ pub trait Fs: Send + Sync + Debug {
             self.create_dir_durable(parent)?;
         }
         match self.create_private_dir(path) {
-            // Fails if the name is not that of a directory.
+            // Fails if the existing entry is not a directory.
             Err(error) if error.source.kind() == ErrorKind::AlreadyExists => {
                 self.create_dir_all(path)?;
             }
@@ -141,8 +140,8 @@ pub trait Fs: Send + Sync + Debug {
         }
         self.sync_dir(parent)
     }
-    /// Writes a small file in place of the one that may be there, durable on return; whoever reads it, also after a
-    /// crash, finds the old one or the new one. Its name with `.tmp` behind it is used on the way.
+    /// Atomically and durably creates or replaces a small file. Readers see the old or the new contents, also after a
+    /// crash. Uses `path` with `.tmp` appended as a temporary file.
     fn write_whole(&self, path: &Path, bytes: &[u8]) -> Result<()> {
         let mut tmp = path.as_os_str().to_owned();
         tmp.push(".tmp");
@@ -174,13 +173,13 @@ pub trait Fs: Send + Sync + Debug {
         }
         self.remove_dir(path)
     }
-    /// Gives a file or directory another name, atomically replacing a file that has it.
+    /// Renames a file or directory, atomically replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
-    /// Gives a file a second name.
+    /// Creates a hard link to a file.
     fn hard_link(&self, existing: &Path, new: &Path) -> Result<()>;
     /// The names in a directory, sorted.
     fn list(&self, dir: &Path) -> Result<Vec<DirEntry>>;
-    /// Whether a file or directory has this name.
+    /// Whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> Result<bool>;
     /// When a file was last written to, in nanoseconds since the Unix epoch; `None` if that is not known.
     fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
@@ -189,13 +188,12 @@ pub trait Fs: Send + Sync + Debug {
     }
     /// Makes creations, renames, links and removals in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// Takes the advisory lock on `path` (made if missing) for this process until the guard drops.
-    /// An error of kind `WouldBlock` if another holder has it.
+    /// Takes an advisory lock on `path`, creating the file if necessary, until the guard is dropped. Fails with
+    /// `WouldBlock` if the lock is already held.
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>>;
-    /// How much room the file system of `path` has.
+    /// The free and total space of the file system that holds `path`.
     fn space(&self, path: &Path) -> Result<Space>;
-    /// How many files may be open at once, by everybody in the process; `None` if that is not limited, or not
-    /// known.
+    /// The process's limit on open files, or `None` if it is unlimited or unknown.
     fn most_open_files(&self) -> Option<u64> {
         None
     }
@@ -210,8 +208,8 @@ pub trait File: Send + Sync + Debug {
     fn path(&self) -> &Path;
     /// Reads up to `buf.len()` bytes at `offset`; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
-    /// Fills `buf` from `offset` if all of it is in the kernel's memory; `false` if that cannot be
-    /// known, or something went wrong: then [`File::read_at`] will tell.
+    /// Fills `buf` from `offset` without blocking, if the whole range is in the page cache. Returns `false` otherwise,
+    /// and on any error. The caller then uses [`File::read_at`], which reports errors.
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
         let _ = (buf, offset);
         Ok(false)
@@ -219,12 +217,12 @@ pub trait File: Send + Sync + Debug {
     /// Writes all of `buf` at `offset`, growing the file as needed. After an error any part of
     /// the range may have been written.
     fn write_at(&self, buf: &[u8], offset: u64) -> Result<()>;
-    /// The same, but hands the bytes to the disk in small steps and waits for each, so that a sync of another file
-    /// finds a short queue. They are no more durable for it.
+    /// Like [`File::write_at`], but writes back in small steps and waits for each, so that syncs of other files find a
+    /// short disk queue. This does not make the bytes durable.
     fn write_gently(&self, buf: &[u8], offset: u64) -> Result<()> {
         self.write_at(buf, offset)
     }
-    /// [`write_at`](File::write_at) with `len` zeros, and in a way that suits a later [`map`](File::map).
+    /// Writes `len` zeros at `offset`, in a pattern that keeps later stores through [`map`](File::map) cheap.
     fn write_zeros(&self, offset: u64, len: u64) -> Result<()> {
         const ZEROS: &[u8] = &[0; 256 << 10];
         let end = offset.saturating_add(len);
@@ -238,27 +236,26 @@ pub trait File: Send + Sync + Debug {
     }
     /// The length in bytes.
     fn len(&self) -> Result<u64>;
-    /// Whether it holds no byte.
+    /// Whether the file is empty.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts the file or grows it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> Result<()>;
     /// Reserves disk blocks for the first `len` bytes and grows the file to at least `len`, so that
     /// later writes there cannot run out of space.
     fn allocate(&self, len: u64) -> Result<()>;
     /// Makes all bytes written so far (also through a [`MappedFile`]) and the length durable.
     fn sync_data(&self) -> Result<()>;
-    /// Tells the kernel how a range will be used (`len` 0: to the end). Never an error: it is
-    /// advice.
+    /// Advises the kernel how a range will be used. A `len` of 0 means to the end of the file. Errors are ignored.
     fn advise(&self, offset: u64, len: u64, advice: Advice);
-    /// Starts writing a range back to the disk without waiting, so that a later sync is short and
-    /// dirty pages do not pile up. Promises nothing.
+    /// Starts asynchronous writeback of a range, so that dirty pages do not pile up and a later sync is short. Gives no
+    /// durability guarantee.
     fn start_writeback(&self, offset: u64, len: u64);
-    /// Maps the first `len` bytes, which must be allocated, for writing. `None` where the file
-    /// system cannot, or where it may need space to overwrite them; the caller then uses [`File::write_at`].
+    /// Maps the first `len` bytes, which must be allocated, for writing. Returns `None` if the file system cannot map
+    /// them or may need space to overwrite them. The caller then uses [`File::write_at`].
     fn map(&self, len: u64) -> Result<Option<Box<dyn MappedFile>>>;
-    /// Maps the whole file, which must not change any more, for reading. `None` where that cannot be; the caller
+    /// Maps the whole file, which must be immutable, for reading. Returns `None` if it cannot be mapped. The caller
     /// then uses [`File::read_at`].
     fn map_to_read(&self) -> Option<Box<dyn MappedReads>> {
         None
@@ -276,35 +273,32 @@ pub trait File: Send + Sync + Debug {
     }
 }
 
-/// A file that is mapped for reading: what the kernel has in memory is read without a system call. Pages that were
-/// read count as memory of the process until the kernel needs them or the mapping is dropped.
+/// A read-only file mapping, which reads the page cache without system calls. Pages that were read count toward the
+/// process's memory until the kernel reclaims them or the mapping is dropped.
 pub trait MappedReads: Send + Sync + Debug {
-    /// Fills `buf` from `offset`, if need be after waiting for the disk. `false` if the range is outside of the mapping
-    /// or something went wrong, now or before: then [`File::read_at`] will tell.
+    /// Fills `buf` from `offset`, blocking on the disk if necessary. Returns `false` if the range is outside the
+    /// mapping, or if this or an earlier read failed. The caller then uses [`File::read_at`], which reports errors.
     fn read(&self, buf: &mut [u8], offset: u64) -> bool;
-    /// Asks whether what goes wrong would still be told. If not, because the program has taken over the signal that
-    /// tells it, nothing is read any more.
+    /// Checks that read failures can still be detected. If the program has replaced the `SIGBUS` handler, all later
+    /// reads return `false`.
     fn check(&self);
 }
 
-/// The first bytes of a file, mapped for writing: a store here costs no system call, is visible to
-/// readers of the file at once, survives the death of the process, and becomes durable with the
-/// next [`File::sync_data`].
+/// A writable mapping of the start of a file. A store needs no system call, is immediately visible to readers, survives
+/// a process crash, and becomes durable with the next [`File::sync_data`].
 pub trait MappedFile: Send + Sync + Debug {
-    /// Copies `bytes` to `offset`. Panics if the range is outside of the mapping (a programmer's
-    /// error), or if the file system refuses it. At most one thread writes a byte at a time: callers hold a
-    /// lock around it.
+    /// Copies `bytes` to `offset`. Panics if the range is outside the mapping (a bug in the caller) or the file system
+    /// rejects the store. Callers must use a lock to keep two threads from writing the same byte.
     fn write(&self, offset: u64, bytes: &[u8]);
-    /// The same, but `false` if the file system refuses it: any part of the range may have been written, and this
-    /// mapping takes nothing any more. [`File::write_at`] says why.
+    /// Like [`MappedFile::write`], but returns `false` if the file system rejects the store. Any part of the range may
+    /// then have been written, and all later stores fail. [`File::write_at`] reports the cause.
     fn try_write(&self, offset: u64, bytes: &[u8]) -> bool {
         self.write(offset, bytes);
         true
     }
-    /// Has the first `bytes` (all, if there are fewer) ready to be stored to, so that the first store
-    /// to each of their pages does not wait for the file system. The kernel takes these pages for
-    /// changed from now on and writes them with the next sync, though their content is what it was.
-    /// A hint: where it is not understood nothing happens.
+    /// Prefaults up to the first `bytes` of the mapping, so that the first store to each page does not block. The pages
+    /// become dirty and the next sync writes them, although their contents are unchanged. Does nothing where
+    /// unsupported.
     fn prepare(&self, bytes: u64);
     /// The number of mapped bytes.
     fn len(&self) -> u64;

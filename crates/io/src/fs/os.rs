@@ -1,24 +1,22 @@
 #![allow(
     clippy::disallowed_methods,
-    reason = "this file is the door to the disk"
+    reason = "this file implements the file system abstraction"
 )]
 #![allow(
     unsafe_code,
     reason = "system calls that the standard library does not offer; mappings"
 )]
-//! The real disk, through the operating system.
+//! The operating system's file system.
 //!
-//! Files are opened with `O_CLOEXEC` and read and written at explicit offsets (`pread`, `pwrite`),
-//! whole buffers at a time: short transfers and `EINTR` are repeated here. Durability is
-//! `fdatasync` for a file and `fsync` for a directory. Neither is ever repeated after a failure.
+//! Files are opened with `O_CLOEXEC` and accessed at explicit offsets (`pread`, `pwrite`). Short transfers and `EINTR`
+//! are retried here. Files are synced with `fdatasync` and directories with `fsync`. A failed sync is never retried.
 //!
-//! On Linux, space is reserved by `fallocate`, write-back is started by `sync_file_range`, and
-//! [`File::map`] maps shared memory over the page cache: `fdatasync` also writes what was stored
-//! there. Elsewhere reservation writes zeros, advice and write-back do nothing, and nothing is
-//! mapped.
+//! On Linux, `fallocate` reserves space, `sync_file_range` starts writeback, and [`File::map`] creates a shared mapping
+//! whose stores `fdatasync` also persists. On other systems, reserving writes zeros, advice and writeback do nothing,
+//! and files are not mapped.
 //!
-//! Files are mapped where the file system overwrites in place; a store that it refuses is told, not a
-//! signal (`mapping`). A few descriptors are kept for what must be written ([`descriptors`]).
+//! Writable mappings are used only on file systems that overwrite in place, and a failed store is reported instead of
+//! killing the process (see `mapping`). A few file descriptors are reserved for essential writes ([`descriptors`]).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -37,7 +35,7 @@ pub mod descriptors;
 #[cfg(target_os = "linux")]
 mod mapping;
 
-/// Zeros are written in turns of so many bytes, between which others may have the processor.
+/// Bytes of zeros written between two yields of the CPU.
 const TURN_BYTES: u64 = 256 << 10;
 
 /// The operating system's file system.
@@ -45,13 +43,13 @@ const TURN_BYTES: u64 = 256 << 10;
 pub struct OsFs;
 
 impl OsFs {
-    /// The file system.
+    /// Returns a handle to the file system.
     pub fn new() -> Self {
         Self
     }
 }
 
-/// Names `op` and `path` in an error of the operating system.
+/// Adds `op` and `path` to an operating system error.
 fn on<T>(op: &'static str, path: &Path, result: io::Result<T>) -> Result<T> {
     result.map_err(|source| Error::new(op, path, source))
 }
@@ -123,13 +121,13 @@ impl Fs for OsFs {
             let entry = on("list", dir, entry)?;
             let metadata = match entry.metadata() {
                 Ok(metadata) => metadata,
-                // Removed since: as if listed a moment later.
+                // The entry was removed during the listing.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(Error::new("list", &entry.path(), error)),
             };
             let is_dir = metadata.is_dir();
             entries.push(DirEntry {
-                // Our own names are ASCII; a foreign one need only be recognizable.
+                // FirnDB's names are ASCII, and a foreign name only needs to be recognizable.
                 name: entry.file_name().to_string_lossy().into_owned(),
                 is_dir,
                 len: if is_dir { 0 } else { metadata.len() },
@@ -200,7 +198,7 @@ impl File for OsFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> Result<()> {
-        // Repeats short writes and interrupted ones.
+        // Retries short and interrupted writes.
         self.file
             .write_all_at(buf, offset)
             .map_err(|error| Error::at("write", &self.path, offset, error))
@@ -217,10 +215,9 @@ impl File for OsFile {
         Ok(())
     }
 
-    /// Page by page: the page cache holds what came by one call in one piece where it can, and a store
-    /// through a mapping makes all of that piece dirty, which the next sync then writes. In a file
-    /// filled by one call of 8 MiB each record of 1,000 bytes made a sync write 2 MiB and take 660 us,
-    /// instead of 5 KiB and 95 us (Linux 6.18, ext4).
+    /// Writes one page per call. The page cache may store a larger write in one large folio, and a mapped store then
+    /// dirties the whole folio. In a file filled by one 8 MiB call, each 1,000-byte record made a sync write 2 MiB and
+    /// take 660 us, instead of 5 KiB and 95 us (Linux 6.18, ext4).
     fn write_zeros(&self, mut offset: u64, len: u64) -> Result<()> {
         const ZEROS: &[u8] = &[0; 4096];
         let end = offset.saturating_add(len);
@@ -281,16 +278,16 @@ impl File for OsFile {
     }
 }
 
-/// The files locked by this process, as device and inode number.
+/// The files locked by this process, by device and inode number.
 ///
-/// `flock` alone conflicts between two handles of one process on a local disk, but not on network
-/// file systems, where it is emulated by locks that belong to the process and that closing any
-/// handle of the file releases. So a second attempt is refused before the file is opened.
+/// On a local disk, `flock` also conflicts between two handles of one process. Network file systems emulate it with
+/// per-process locks, which closing any handle of the file releases. A second attempt is therefore rejected before the
+/// file is opened.
 static LOCKED: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
 #[derive(Debug)]
 struct OsLock {
-    /// Closing it releases the lock.
+    /// Closing the file releases the lock.
     file: Option<fs::File>,
     id: (u64, u64),
 }
@@ -345,8 +342,8 @@ mod sys {
 
     use crate::fs::{Advice, Space};
 
-    /// Opens a file whose reads need not be noted in it: that looks at the clock each time, a thirtieth of a
-    /// read from the page cache. Only its owner may ask for this.
+    /// Opens a file with `O_NOATIME`, because access time checks cost about 3% of a cached read. Only the file's owner
+    /// may set the flag, so this falls back to a plain open.
     pub(super) fn open_to_read(options: &fs::OpenOptions, path: &Path) -> io::Result<fs::File> {
         let mut quiet = options.clone();
         match quiet.custom_flags(libc::O_NOATIME).open(path) {
@@ -439,7 +436,7 @@ mod sys {
         }
     }
 
-    /// Writes a range back and waits for it. The kernel reports a failure once: the next sync does not repeat it.
+    /// Writes a range back and waits for it. The kernel reports a failure only once, so the next sync will not see it.
     pub(super) fn write_back(file: &fs::File, start: u64, len: u64) -> io::Result<()> {
         let (start, len) = (offset(start)?, offset(len)?);
         let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
@@ -470,7 +467,7 @@ mod sys {
         options.open(path)
     }
 
-    /// Unknown here, so never a reason to refuse a write.
+    /// The free space is unknown on this platform, so it is reported as unlimited.
     pub(super) fn space(path: &Path) -> io::Result<Space> {
         fs::metadata(path)?;
         Ok(Space {
@@ -560,14 +557,14 @@ mod tests {
         assert!(bytes.starts_with(b"abc\0") && bytes[3..].iter().all(|&byte| byte == 0));
     }
 
-    /// Those of others, too, who may not be asked to leave the time of the last read alone.
+    /// Reads do not update the access time. Files of other users, which reject `O_NOATIME`, still open.
     #[cfg(target_os = "linux")]
     #[test]
     fn reads_leave_no_trace_where_that_may_be() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         fs::write(&path, b"x").unwrap();
-        // Older than the last write: the next read would be noted even where that is done once a day.
+        // An access time older than the last write would be updated even under `relatime`.
         let long_ago = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000);
         let times = fs::FileTimes::new().set_accessed(long_ago);
         let file = fs::File::options().write(true).open(&path).unwrap();
@@ -606,7 +603,7 @@ mod tests {
         file.allocate(10_000).unwrap();
         assert!(file.map(0).unwrap().is_none());
         let map = file.map(10_000).unwrap().unwrap();
-        // What is made ready keeps its content.
+        // Prefaulting preserves the contents.
         map.write(5000, b"before");
         map.prepare(u64::MAX);
         map.prepare(0);
@@ -638,14 +635,14 @@ mod tests {
         for at in (0..LEN).step_by(1000) {
             map.write(at as u64, &vec![byte(at); 1000.min(LEN - at)]);
         }
-        // Below what was given back, too.
+        // A store into a range that was already released still works.
         map.write(5000, b"again");
         let mut bytes = vec![0; LEN];
         file.read_exact_at(&mut bytes, 0).unwrap();
         assert_eq!(&bytes[5000..5005], b"again");
         bytes[5000..5005].fill(byte(5000));
         assert!(bytes.iter().enumerate().all(|(at, &b)| b == byte(at)));
-        // What the process holds of this file, in KiB.
+        // The resident size of the mapping, in KiB.
         let maps = fs::read_to_string("/proc/self/smaps").unwrap();
         let path = file.path().to_string_lossy().into_owned();
         let ours = maps.lines().skip_while(|line| !line.ends_with(&path));
@@ -673,11 +670,11 @@ mod tests {
         let lock = OsFs.lock(&path).unwrap();
         let refused = OsFs.lock(&path).unwrap_err();
         assert_eq!(refused.source.kind(), ErrorKind::WouldBlock);
-        // The same file by another name is the same lock.
+        // A hard link shares the lock.
         let link = dir.path().join("LINK");
         fs::hard_link(&path, &link).unwrap();
         assert!(OsFs.lock(&link).is_err());
-        // Another file is not.
+        // Another file has its own lock.
         drop(OsFs.lock(&dir.path().join("OTHER")).unwrap());
         // Another open of the file finds the kernel's lock, as another process would.
         let file = fs::File::open(&path).unwrap();

@@ -1,4 +1,4 @@
-//! Tells FirnDB's files from other files by their first bytes. A name alone proves nothing.
+//! Distinguishes FirnDB's files from foreign ones by their first bytes. A name alone proves nothing.
 
 use std::path::Path;
 

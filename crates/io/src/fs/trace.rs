@@ -1,8 +1,8 @@
-//! A file system that writes down what is done to it.
+//! A file system wrapper that records operations.
 //!
-//! [`TraceFs`] passes everything on and records one line for each call that changes what is visible
-//! or what is durable, with paths relative to a root. A test compares the lines with a golden file,
-//! so that the order of writes, syncs and renames cannot change unnoticed:
+//! [`TraceFs`] forwards every call, and records one line for each call that changes visible or durable state, with
+//! paths relative to a root. Tests compare the lines with a golden file, so that the order of writes, syncs and renames
+//! cannot change unnoticed:
 //!
 //! ```text
 //! create-dir db
@@ -14,10 +14,9 @@
 //! sync-dir db
 //! ```
 //!
-//! Writes that continue one another become one line, if the calls do: with [`Detail::Full`] only
-//! stores to a mapping (how many of them make a record is not worth a line), with
-//! [`Detail::Folded`] all writes to one file, and offsets and lengths are left out, so that the
-//! lines do not depend on sizes. A call that failed has ` failed` behind it.
+//! Consecutive writes can be merged into one line. [`Detail::Full`] merges only contiguous stores to a mapping, since
+//! the number of stores per record is irrelevant. [`Detail::Folded`] merges all consecutive writes to a file and omits
+//! offsets and lengths, so that the trace does not depend on sizes. The line of a failed call ends in ` failed`.
 
 use std::fmt::{self, Debug};
 use std::path::{Path, PathBuf};
@@ -28,7 +27,7 @@ use parking_lot::Mutex;
 use crate::error::Result;
 use crate::fs::{Advice, DirEntry, File, FileLock, Fs, MappedFile, OpenMode, Space};
 
-/// How much a trace tells.
+/// The level of detail of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
     /// Every write with its offset and length.
@@ -37,7 +36,7 @@ pub enum Detail {
     Folded,
 }
 
-/// A run of writes that the next one may continue.
+/// A run of writes that the next write may extend.
 struct Writes {
     verb: &'static str,
     path: String,
@@ -58,14 +57,14 @@ struct Shared {
     lines: Mutex<Lines>,
 }
 
-/// A file system that writes down what is done to it. A clone is another handle to the same one.
+/// A file system wrapper that records operations. Clones share one trace.
 #[derive(Clone)]
 pub struct TraceFs {
     shared: Arc<Shared>,
 }
 
 impl TraceFs {
-    /// Stands before `inner` and shows paths relative to `root`.
+    /// Wraps `inner`. Paths are recorded relative to `root`.
     pub fn new(inner: Arc<dyn Fs>, root: impl Into<PathBuf>, detail: Detail) -> Self {
         let shared = Shared {
             inner,
@@ -78,7 +77,7 @@ impl TraceFs {
         }
     }
 
-    /// Adds a line of the caller's own, to tell the phases of a test apart.
+    /// Adds a custom line, for example to separate the phases of a test.
     pub fn note(&self, line: impl Into<String>) {
         self.shared.push(line.into());
     }
@@ -143,7 +142,7 @@ impl Shared {
         lines.done.push(line);
     }
 
-    /// Records a call after it was made, and passes its result on.
+    /// Records a completed call and returns its result.
     fn called<T>(&self, result: Result<T>, line: impl FnOnce() -> String) -> Result<T> {
         let failed = if result.is_err() { " failed" } else { "" };
         self.push(line() + failed);

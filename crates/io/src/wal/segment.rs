@@ -1,37 +1,35 @@
-//! The files of the log: their names, their headers, how they are made, recycled and removed.
+//! Segment files: names, headers, creation, recycling and removal.
 //!
 //! ```text
 //! 0000000000000007.wal     segment 7
-//! 0000000000000003.spare   a file that is allocated and waits for a number of its own
-//! 0000000000000008.tmp     a file in the making; removed at the next opening
+//! 0000000000000003.spare   an allocated file, kept for reuse under a new number
+//! 0000000000000008.tmp     a file being created; removed at the next open
 //! ```
 //!
-//! A segment's header, in its first 64 bytes:
+//! The first 64 bytes of a segment are its header:
 //!
 //! ```text
 //! +0   magic     8 bytes  "FIRNWAL\n"
 //! +8   version   u32      1
 //! +12  flags     u32      0
 //! +16  number    u64      as in the name
-//! +24  previous  u64      the number of the segment before it, 0 for the first
-//! +32  capacity  u64      bytes of the file, all allocated
-//! +40  salt      u64      by chance; part of every frame's checksum
+//! +24  previous  u64      the number of the preceding segment, 0 for the first
+//! +32  capacity  u64      file size in bytes, fully allocated
+//! +40  salt      u64      random; part of every frame's checksum
 //! +48  zeros
-//! +60  crc       u32      masked CRC-32C of the 60 bytes before
+//! +60  crc       u32      masked CRC-32C of the preceding 60 bytes
 //! ```
 //!
-//! A file becomes a segment in this order: allocate, fill with zeros (a fresh file, if syncs are
-//! frequent: the first sync of blocks that are merely reserved has metadata to write), write the
-//! header, sync the file, rename it to its number, sync the directory. Only then is a frame written
-//! to it. So under the name of a segment there is always a file of full length with a valid header,
-//! and after power loss at any step there is either no such name or a segment without frames.
-//! Anything else is damage.
+//! A segment is created in this order: allocate the file, zero-fill it, write the header, sync the file, rename it to
+//! its number, sync the directory. Zero-filling applies to new files when syncs are frequent, because the first sync of
+//! a block that is only allocated must also write metadata. Frames are written only after the last step. A file with a
+//! segment's name therefore always has its full length and a valid header, and a power loss at any step leaves either
+//! no such file or an empty segment. Anything else is corruption.
 //!
-//! A segment is given up by renaming it to a spare, or removing it, and syncing the directory
-//! before the file is touched again. No number is used twice: a new one is greater than every
-//! number in a name.
+//! A segment is retired by renaming it to a spare or removing it, then syncing the directory before the file is
+//! modified again. Numbers are never reused: a new number exceeds the numbers in all file names.
 //!
-//! The last spare is the reserve: it is taken only by those who ask for it, when the disk is full.
+//! The last spare is the reserve. It is used only when the disk is full, and only by appends that request it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,29 +42,27 @@ use crate::fs::{Advice, File, Fs, MappedFile, OpenMode};
 use crate::rng::Entropy;
 use crate::wal::record::FrameKey;
 
-/// Bytes of a segment before its first frame.
+/// Size of the segment header in bytes.
 pub(crate) const SEGMENT_HEADER_BYTES: u64 = 64;
-/// Bytes that are kept free at the end of a segment for its end frame (24), and for the 8 bytes by
-/// which a filler may be longer than the range it was meant for.
+/// Bytes reserved at the end of a segment: 24 for the end frame, and 8 by which a filler may overshoot its range.
 pub(crate) const END_RESERVE_BYTES: u64 = 32;
-/// The size of the first segment and of a fresh reserve; later segments grow by
-/// [`GROWTH`] up to the configured size, so that a small database stays small and opens fast.
+/// The size of the first segment and of a new reserve. Later segments grow by [`GROWTH`] up to the configured size, so
+/// that a small database stays small and opens fast.
 pub(crate) const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
-/// How much larger than its predecessor a segment may be.
+/// Maximum size ratio between a segment and its predecessor.
 pub(crate) const GROWTH: u64 = 4;
 
 const MAGIC: &[u8; 8] = b"FIRNWAL\n";
 const VERSION: u32 = 1;
-/// So many zeros are written and synced before the next ones are.
+/// Bytes of zeros written between two syncs while zero-filling a file.
 const ZEROS_BYTES: u64 = 128 << 10;
-/// The small segments up to this size that a log begins with are filled with zeros whether syncs are
-/// frequent or not, which is not known then.
+/// A log's initial small segments, up to this size, are always zero-filled, because the sync rate is not known yet.
 const ZEROED_BYTES: u64 = 1 << 20;
 
-/// A segment that was filled but for this much counts as written: a few syncs do not matter.
+/// A segment with at most this many unused bytes counts as fully written. A few slower syncs do not matter.
 const UNFILLED_BYTES: u64 = 64 << 10;
 
-/// What a segment says of itself.
+/// The decoded header of a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) number: u32,
@@ -143,11 +139,11 @@ impl SegmentHeader {
         file.read_exact_at(&mut bytes, 0)?;
         let header = Self::decode(path, &bytes)?;
         if header.number != number {
-            let detail = format!("segment {number} says that it is {}", header.number);
+            let detail = format!("the header of segment {number} has number {}", header.number);
             return Err(Error::corruption(path, 16, detail));
         }
         if len < header.capacity {
-            // Its full length was durable before its first frame: this is no torn tail.
+            // The full length was durable before the first frame was written, so this is not a torn tail.
             let detail = format!(
                 "the segment ends here and should have {} bytes",
                 header.capacity
@@ -167,7 +163,7 @@ pub(crate) enum FileName {
 }
 
 impl FileName {
-    /// What `name` is; `None` for files that are not the log's.
+    /// Parses a file name. Returns `None` for files that do not belong to the log.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let (number, extension) = name.split_once('.')?;
         let is_number = number.len() == 16
@@ -208,10 +204,10 @@ pub fn has_magic(fs: &dyn Fs, path: &Path) -> Result<bool> {
     Ok(crate::fs::owner::read_prefix(fs, path, MAGIC.len())? == MAGIC)
 }
 
-/// What is in a log's directory.
+/// The files in a log's directory.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
-    /// Number and file length, ascending.
+    /// Segment number and file length, in ascending order of number.
     pub(crate) segments: Vec<(u32, u64)>,
     pub(crate) spares: Vec<(u32, u64)>,
     pub(crate) temps: Vec<u32>,
@@ -238,36 +234,35 @@ impl Listing {
             .is_ok()
     }
 
-    /// The greatest number in any name; 0 if there is none.
+    /// The highest number in any file name, or 0 if there are no files.
     pub(crate) fn last_number(&self) -> u32 {
         let numbers = self.segments.iter().chain(&self.spares).map(|file| file.0);
         numbers.chain(self.temps.iter().copied()).max().unwrap_or(0)
     }
 }
 
-/// Writes from this size on go by a system call even where the segment is mapped: a fault for each of
-/// their pages costs more.
+/// Writes of at least this size use a system call even in a mapped segment, because a page fault per page costs more.
 pub(crate) const CALL_BYTES: usize = 8 << 10;
 
-/// So much of a new mapped segment is made ready for stores. When a log goes on in it the one before is
-/// synced, and while the file system's journal is being written the first store to a page waits for it,
-/// 2 to 4 ms: by the end of that a fast writer has filled some of these bytes. Not where the log is synced
-/// often: there all of them would be written by the next sync. Nor where appends go by calls, which need
-/// no page made ready: with values of 64 KiB this took a quarter of a writer's time.
+/// Bytes prefaulted at the start of a new mapped segment. A segment switch triggers a sync of the previous segment, and
+/// during that journal commit the first store to a page blocks for 2 to 4 ms. Prefaulting lets a fast writer continue
+/// meanwhile. It is skipped if the log is synced often, because the next sync would write all these pages. It is also
+/// skipped if appends use system calls, which do not benefit: with 64 KiB values it took a quarter of the writer's
+/// time.
 const READY_BYTES: u64 = 2 << 20;
 
-/// A file that is a segment before the current one, or a spare.
+/// An older segment or a spare file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Kept {
     pub(crate) number: u32,
     pub(crate) bytes: u64,
-    /// As [`Segment::is_written`].
+    /// All blocks of the file have been written before, as in [`Segment::is_written`].
     pub(crate) is_written: bool,
 }
 
 impl Kept {
-    /// A file that an opening log has found. Most were filled, or made of zeros: if this one was not, the
-    /// syncs in it take longer.
+    /// Describes a file found when opening the log. Assumes that all its blocks were written, which is usually true. A
+    /// wrong guess only makes syncs slower.
     pub(crate) fn found(&(number, bytes): &(u32, u64)) -> Self {
         Self {
             number,
@@ -277,17 +272,16 @@ impl Kept {
     }
 }
 
-/// A segment that is or will be written.
+/// An open segment: the current one, a prepared one, or a filled one that awaits a sync.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) header: SegmentHeader,
     pub(crate) key: FrameKey,
     pub(crate) file: Arc<dyn File>,
     map: Option<Box<dyn MappedFile>>,
-    /// Made of the reserve: only those who may use it may write here.
+    /// Created from the reserve. Only appends with `use_reserve` may write to it.
     pub(crate) is_reserve: bool,
-    /// All of its blocks are known to have been written before, if only with zeros: a sync has no
-    /// metadata to write.
+    /// All blocks are known to have been written before, at least with zeros, so a sync writes no metadata.
     pub(crate) is_written: bool,
 }
 
@@ -313,7 +307,7 @@ impl Segment {
         })
     }
 
-    /// What it is when the log has gone on in another one, having filled it up to `end`.
+    /// Describes this segment after the log has left it, filled up to `end`.
     pub(crate) fn kept(&self, end: u64) -> Kept {
         let is_filled = end > SEGMENT_HEADER_BYTES && end + UNFILLED_BYTES >= self.header.capacity;
         Kept {
@@ -327,7 +321,7 @@ impl Segment {
         self.map.is_some()
     }
 
-    /// Has its beginning ready for stores, if it is mapped.
+    /// Prefaults the first `bytes` of the mapping, if there is one.
     fn prepare(&self, bytes: u64) {
         if let Some(map) = &self.map {
             map.prepare(bytes);
@@ -342,15 +336,15 @@ impl Segment {
     }
 }
 
-/// Why there is no new segment.
+/// A failure to create a segment.
 #[derive(Debug)]
 pub(crate) struct PrepareError {
     pub(crate) error: Error,
-    /// A sync failed: it is not known what the disk holds, and trying again proves nothing.
+    /// A sync failed. The state on disk is unknown, and a successful retry would prove nothing.
     pub(crate) is_final: bool,
 }
 
-/// The error of a step that may be tried again, with other files.
+/// Treats the error as retryable with other files.
 impl From<Error> for PrepareError {
     fn from(error: Error) -> Self {
         Self {
@@ -361,23 +355,23 @@ impl From<Error> for PrepareError {
 }
 
 fn sync_failed(error: Error) -> PrepareError {
-    // Nothing was synced for want of a descriptor: the directory could not be opened.
+    // Lack of space is retryable. So is lack of descriptors: the directory was never opened, so no sync was attempted.
     let is_final = !error.is_out_of_space() && !error.is_out_of_files();
     PrepareError { error, is_final }
 }
 
-/// What there is besides the segments of the log, for those who must not wait for a file that is being made.
+/// Statistics of the spare files, readable without the pool lock, which is held during file creation.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
-    /// Bytes of all of them.
+    /// Total size of the spares in bytes.
     pub(crate) bytes: AtomicU64,
-    /// Bytes of the largest.
+    /// Size of the largest spare in bytes.
     pub(crate) largest: AtomicU64,
-    /// How often there was no room for another segment when one was needed.
+    /// How often an append that may use the reserve found the disk too full for a new segment.
     pub(crate) shortages: AtomicU64,
 }
 
-/// Makes segments and takes them back. Its owner locks it for as long as the directory changes.
+/// Creates and retires segments. The owner holds its lock during every directory change.
 #[derive(Debug)]
 pub(crate) struct Pool {
     fs: Arc<dyn Fs>,
@@ -387,28 +381,28 @@ pub(crate) struct Pool {
     mapped: bool,
     limits: SpareLimits,
     usage: Usage,
-    /// The disk is full: one spare is enough.
+    /// The disk is full, so only one spare is kept.
     is_scarce: bool,
     next_number: u32,
     spares: Vec<Kept>,
     spares_told: Arc<Spares>,
 }
 
-/// How a log is used, by which its next segments are made.
+/// The log's current workload, which determines how new segments are prepared.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
-    /// It is synced often: then written blocks are worth keeping and making.
+    /// The log is synced often, so zero-filling and recycling files pay off.
     pub(crate) synced_often: bool,
-    /// Short records are stored through a mapping. Not if each sync finds a few of them: it has to take the
-    /// permission to write from their pages, for which it interrupts the other processors, and the next
-    /// store to each has to ask for it again. A call for each record is less work.
+    /// Small records are written through a mapping. Off if each sync covers only a few records: a sync write-protects
+    /// the dirty pages, which needs a TLB shootdown, and the next store to each page faults again. One system call per
+    /// record is cheaper.
     pub(crate) maps: bool,
-    /// Its records are so long that they go by system calls.
+    /// Records are large enough to be written with system calls.
     pub(crate) appends_long: bool,
 }
 
 impl Usage {
-    /// Of a log that has no records yet. Its first segment is small: it may as well have everything.
+    /// The workload assumed for an empty log. Its first segment is small, so it is both zero-filled and mapped.
     pub(crate) const UNKNOWN: Self = Self {
         synced_often: true,
         maps: true,
@@ -424,12 +418,12 @@ impl Usage {
     }
 }
 
-/// How many spares are kept, at least 1.
+/// Maximum numbers of spares to keep. At least one is always allowed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SpareLimits {
-    /// If the log is seldom synced.
+    /// The limit while the log is rarely synced.
     pub(crate) seldom: usize,
-    /// If it is synced often.
+    /// The limit while the log is synced often.
     pub(crate) often: usize,
 }
 
@@ -473,7 +467,7 @@ impl Pool {
         Ok(pool)
     }
 
-    /// With `is_scarce` all spares but the largest are given back to the disk, and no more are kept.
+    /// While `is_scarce` is set, keeps at most one spare. Setting it deletes all spares but the largest.
     pub(crate) fn set_scarce(&mut self, is_scarce: bool) -> Result<()> {
         self.is_scarce = is_scarce;
         if !is_scarce || self.spares.len() < 2 {
@@ -504,12 +498,12 @@ impl Pool {
         .max(1)
     }
 
-    /// Says how the log is used now.
+    /// Updates the workload used to prepare segments.
     pub(crate) fn set_usage(&mut self, usage: Usage) {
         self.usage = usage;
     }
 
-    /// Where it is told what spares there are.
+    /// Returns the shared statistics of the spares.
     pub(crate) fn spares(&self) -> Arc<Spares> {
         Arc::clone(&self.spares_told)
     }
@@ -531,8 +525,8 @@ impl Pool {
         Ok(number)
     }
 
-    /// A durable segment without frames that follows `previous`, of at least `required` bytes and
-    /// if possible `wanted`. The reserve is taken if it is allowed and nothing else is left.
+    /// Creates a durable, empty segment that follows `previous`, with at least `required` bytes and preferably
+    /// `wanted`. Falls back to the reserve if `use_reserve` is set and the disk is full.
     pub(crate) fn prepare(
         &mut self,
         previous: u32,
@@ -548,7 +542,7 @@ impl Pool {
                 .max_by_key(|(_, spare)| spare.bytes)
                 .map(|(index, _)| index)
         };
-        // To write zeros into one that was left early is no less work than to make a new one.
+        // Zero-filling a partly written spare costs as much as creating a new file.
         let serves: &dyn Fn(&Kept) -> bool = if self.usage.synced_often {
             &|spare| spare.is_written && spare.bytes >= wanted
         } else {
@@ -580,13 +574,13 @@ impl Pool {
         let spare = self.spares[index];
         let path = FileName::Spare(spare.number).path(&self.dir);
         let file = self.fs.open(&path, OpenMode::ReadWrite)?;
-        // Its old pages are about to be overwritten bit by bit: better to have them in memory.
+        // The old pages will be overwritten piecemeal, so read them ahead into the page cache.
         file.advise(0, spare.bytes, Advice::WillNeed);
         let segment = self.finish(file, &path, previous, spare.bytes, is_reserve);
         let is_kept = segment.as_ref().is_err_and(|failed| !failed.is_final)
             && self.fs.exists(&path).unwrap_or(false);
         if !is_kept {
-            // It is no spare any more; a left-over is found when opening.
+            // The file is no longer a spare. The next open cleans up anything left over.
             self.spares.remove(index);
             self.note_spares();
         }
@@ -608,19 +602,18 @@ impl Pool {
             Ok(segment)
         });
         if made.is_err() {
-            // Best effort: gives the space back. The next opening tries again.
+            // Best effort, to free the space. The next open tries again.
             let _ = self.fs.remove_file(&path);
         }
         made
     }
 
-    /// An allocated file full of zeros, and whether they were written rather than their blocks merely
-    /// reserved, so that a sync of the log later has no metadata to write: if the log is synced often, or the
-    /// file is small.
+    /// Allocates a file and returns it with whether it was zero-filled. Zero-filling saves later syncs from writing
+    /// metadata. It is done if the log is synced often or the file is small.
     fn make_file(&self, path: &Path, capacity: u64) -> Result<(Arc<dyn File>, bool)> {
         let file = self.fs.open(path, OpenMode::Create)?;
         file.allocate(capacity)?;
-        // A segment made to fit one huge record is written once: zeros would double the work.
+        // An oversized segment holds one huge record and is written once, so zero-filling would double the work.
         let is_small = capacity <= ZEROED_BYTES && capacity < self.segment_bytes;
         let write = (self.usage.synced_often || is_small) && capacity <= self.segment_bytes;
         let mut offset = 0;
@@ -629,8 +622,8 @@ impl Pool {
             file.write_zeros(offset, len)?;
             offset += len;
             if offset < capacity {
-                // So that a sync of the log waits for a piece of this at most, not for all of it.
-                // If it fails the file is given up, and nothing was promised of it.
+                // Sync in chunks, so that a concurrent WAL fsync waits for at most one chunk. A failure only discards
+                // this file, which holds no records.
                 file.sync_data()?;
             }
         }
@@ -657,7 +650,7 @@ impl Pool {
         let named = FileName::Segment(header.number).path(&self.dir);
         self.fs.rename(path, &named)?;
         let synced = self.fs.sync_dir(&self.dir).map_err(sync_failed);
-        // Opened again for its errors to name it as it is now called.
+        // Reopen the file, so that errors report its new name.
         let opened = synced.and_then(|()| {
             let file = self.fs.open(&named, OpenMode::ReadWrite)?;
             let mapped = self.mapped && self.usage.maps;
@@ -666,12 +659,12 @@ impl Pool {
         let segment = match opened {
             Ok(segment) => segment,
             Err(failed) => {
-                // It has no frames: what it was before, it is again. Left over it goes at the next opening.
+                // The file has no frames, so restore its old name. If that fails, the next open retires it.
                 let _ = self.fs.rename(&named, path);
                 return Err(failed);
             }
         };
-        // A new log may wait for its second segment, which is small, sooner than all of that is ready.
+        // Skip prefaulting for a new log's small segments: the writer may need them before prefaulting would finish.
         let has_time = capacity >= self.segment_bytes;
         if has_time && !self.usage.synced_often && !self.usage.appends_long {
             segment.prepare(READY_BYTES);
@@ -679,10 +672,9 @@ impl Pool {
         Ok(segment)
     }
 
-    /// Gives up segment `number`: from the return on it is not found under its number any more,
-    /// whatever happens. The file is kept as a spare if one is wanted. One that is not synced is wanted as
-    /// the reserve, or in place of a smaller one, alone: to use it again would first write all of it to the
-    /// disk, for nothing, and to drop it writes nothing.
+    /// Retires a segment. On success it no longer exists under its segment name, even after a crash. The file is kept
+    /// as a spare if one is needed. In a rarely synced log, an unsynced file is kept only as the reserve or to replace
+    /// a smaller spare: reusing it would first flush all its obsolete pages to disk, while deleting it writes nothing.
     pub(crate) fn retire(&mut self, segment: Kept, is_synced: bool) -> Result<()> {
         let Kept { number, bytes, .. } = segment;
         let path = FileName::Segment(number).path(&self.dir);
@@ -714,7 +706,7 @@ impl Pool {
         self.fs.sync_dir(&self.dir)
     }
 
-    /// Makes the reserve if there is no spare. No error if there is no room for it.
+    /// Creates the reserve if there is no spare. A full disk is not an error.
     pub(crate) fn ensure_reserve(&mut self) -> Result<()> {
         if !self.spares.is_empty() {
             return Ok(());
@@ -742,7 +734,7 @@ impl Pool {
                 Ok(())
             }
             Err(error) => {
-                // Best effort, as in `prepare_fresh`.
+                // Best effort, to free the space. The next open tries again.
                 let _ = self.fs.remove_file(&temp);
                 if error.is_out_of_space() {
                     Ok(())

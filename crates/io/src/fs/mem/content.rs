@@ -1,15 +1,14 @@
-//! The bytes of one file in memory: shared pages under a shared table.
+//! The contents of an in-memory file, as copy-on-write pages.
 //!
 //! ```text
 //! Content --chunks--> Arc<[slot; up to 256]> --slot--> None (a hole: reads as zeros)
 //!                                                 \--> Some(Arc<4 KiB page>)
 //! ```
 //!
-//! A copy of a `Content` shares all chunks; a write copies the one chunk and the one page that it
-//! touches, if they are shared. So the state of a file at its last sync, or at a crash, costs a few
-//! pointers, and two states are compared by pointers.
+//! A clone of a `Content` shares all chunks. A write copies only the shared chunk and page that it touches. Saving a
+//! file's state at a sync or a crash therefore costs a few pointers, and states are compared by pointer.
 //!
-//! Invariant: bytes at and beyond `len` are zero, in every page that is there.
+//! Invariant: in every allocated page, the bytes at and beyond `len` are zero.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,14 +16,14 @@ use crate::rng::Rng;
 
 /// The unit of allocation and of sharing.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// What a disk writes as a whole, unless power fails in the middle of it.
+/// The disk's write unit. A power loss can still tear a sector.
 const SECTOR_BYTES: usize = 512;
 const CHUNK_PAGES: usize = 256;
 
 type Page = [u8; PAGE_BYTES];
 type Slot = Option<Arc<Page>>;
 
-/// What an allocated page that was never written points at.
+/// Shared by all pages that are allocated but never written.
 static ZERO_PAGE: LazyLock<Arc<Page>> = LazyLock::new(|| Arc::new([0; PAGE_BYTES]));
 
 /// There are no free pages left.
@@ -63,7 +62,7 @@ impl Content {
             .as_ref()
     }
 
-    /// How many slots the table has room for; all beyond are holes.
+    /// The table's capacity in slots. All later pages are holes.
     fn slots(&self) -> usize {
         self.chunks.len() * CHUNK_PAGES
     }
@@ -80,7 +79,7 @@ impl Content {
         &mut chunk[slot]
     }
 
-    /// The page for writing; takes one from `budget` if there was a hole.
+    /// Returns a writable page. Filling a hole takes one page from `budget`.
     fn page_mut(&mut self, index: usize, budget: &mut u64) -> Result<&mut Page, Full> {
         if self.page(index).is_none() {
             *budget = budget.checked_sub(1).ok_or(Full)?;
@@ -110,7 +109,7 @@ impl Content {
         done
     }
 
-    /// Writes page by page; on `Full` the pages before are written.
+    /// Writes page by page. On `Full`, the earlier pages stay written.
     pub(super) fn write(
         &mut self,
         offset: u64,
@@ -172,7 +171,7 @@ impl Content {
         (0..page_count(len)).all(|index| self.page(index).is_some())
     }
 
-    /// Flips one bit; the byte must exist. Answers whether it does.
+    /// Flips one bit. Returns `false` if the byte does not exist.
     pub(super) fn flip_bit(&mut self, offset: u64, bit: u8) -> bool {
         if offset >= self.len {
             return false;
@@ -192,12 +191,11 @@ impl Content {
         bytes
     }
 
-    /// What a power loss may leave of a file that was `self` at its last sync and `newer` when the
-    /// power went: each sector that differs is old, new, or new up to some byte; the length is the
-    /// old one, the new one, or between.
+    /// Returns a possible result of a power loss, given the synced contents `self` and the visible contents `newer`.
+    /// Each changed sector is old, new, or new up to some byte. The length is the old one, the new one or any between.
     pub(super) fn torn(&self, newer: &Self, rng: &mut Rng) -> Self {
         let mut result = self.clone();
-        // Sometimes nearly all, sometimes nearly nothing reached the disk.
+        // Vary the share of sectors that reached the disk, from almost none to almost all.
         let keep = [0.05, 0.5, 0.95][rng.index(3)];
         let slots = self.slots().max(newer.slots());
         let mut index = 0;
@@ -259,7 +257,7 @@ impl Content {
     }
 }
 
-/// The page of a byte and the byte's place in it.
+/// Splits a file offset into a page index and an offset in that page.
 fn split(offset: u64) -> (usize, usize) {
     let page_bytes = PAGE_BYTES as u64;
     (
@@ -285,7 +283,7 @@ mod tests {
         assert_eq!(copy.to_vec(), vec![1; 10_000]);
         assert_eq!(content.to_vec()[4_000..4_200], [2; 200]);
         assert_eq!(budget, 10);
-        // Page 2 was not touched and is still one page.
+        // Page 2 was not written and is still shared.
         assert!(Arc::ptr_eq(copy.page(2).unwrap(), content.page(2).unwrap()));
     }
 
@@ -304,7 +302,7 @@ mod tests {
             (4, 1, 3 * 4096 + 1)
         );
         assert_eq!(content.write(4 * 4096, &[7; 8192], &mut budget), Err(Full));
-        // What fitted was written.
+        // The page that fit was written.
         assert_eq!((content.pages(), budget, content.len()), (5, 0, 5 * 4096));
         assert_eq!(content.allocate(1 << 20, &mut 3), Err(Full));
         content.set_len(4097);

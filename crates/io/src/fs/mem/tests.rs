@@ -33,7 +33,7 @@ fn what_was_synced_with_its_name_is_there_after_any_crash() {
     let file = create(&fs, "/d/a", &[7; 10_000]);
     file.sync_data().unwrap();
     fs.sync_dir(p("/d")).unwrap();
-    // Later unsynced bytes elsewhere in the file take nothing of it away.
+    // Later unsynced writes elsewhere in the file do not affect the synced bytes.
     file.write_at(&[8; 5_000], 12_288).unwrap();
     for mode in MODES {
         for seed in 0..50 {
@@ -58,13 +58,13 @@ fn unsynced_bytes_may_be_lost_kept_or_torn() {
     assert!(torn.iter().any(Vec::is_empty));
     assert!(torn.iter().any(|bytes| bytes.len() == 9_000));
     assert!(torn.iter().any(|bytes| (1..9_000).contains(&bytes.len())));
-    // The length without all of the bytes.
+    // The length can survive without all of the bytes.
     assert!(
         torn.iter()
             .any(|bytes| bytes.len() == 9_000 && bytes.contains(&0))
     );
     assert!(torn.iter().flatten().all(|&byte| byte <= 1));
-    // A seed is a fate.
+    // The same seed gives the same outcome.
     assert_eq!(after(CrashMode::Torn, 42), torn[42]);
 }
 
@@ -91,7 +91,7 @@ fn a_name_is_durable_only_after_the_directory_was_synced() {
         b""
     );
 
-    // A removal, too, is only then for good; the bytes come back as they were last synced.
+    // A removal also needs a directory sync. Until then a crash restores the file's synced bytes.
     fs.remove_file(p("/d/a")).unwrap();
     assert_eq!(
         fs.crash(0, CrashMode::DropUnsynced)
@@ -138,7 +138,7 @@ fn rename_over_a_file_leaves_the_old_or_the_new_one() {
             crashed.files().len(),
         ));
     }
-    // Nothing happened; the creation alone; both.
+    // Possible outcomes: creation and rename, neither, or only the creation.
     let expected = [
         (b"new".to_vec(), 1),
         (b"old".to_vec(), 1),
@@ -205,7 +205,7 @@ fn a_rename_between_directories_is_never_half_done() {
         assert!(has("/e/first") || !has("/e/a"), "the order in /e");
         assert!(has("/e/a") || !has("/d/after"), "the order in /d");
     }
-    // A sync of one side takes what it depends on in the other with it, and no more.
+    // Syncing one directory also persists the operations that it depends on in the other.
     fs.sync_dir(p("/d")).unwrap();
     let crashed = fs.crash(0, CrashMode::DropUnsynced);
     assert_eq!(crashed.files(), [p("/d/after"), p("/e/a"), p("/e/first")]);
@@ -294,7 +294,7 @@ fn a_killed_process_leaves_unsynced_bytes_at_risk() {
         forked.crash(0, CrashMode::DropUnsynced).files(),
         Vec::<PathBuf>::new()
     );
-    // Two disks, not one.
+    // The fork is independent of the original.
     forked.write_file("/d/b", b"").unwrap();
     assert!(!fs.exists(p("/d/b")).unwrap());
 }
@@ -334,14 +334,14 @@ fn a_full_disk_refuses_and_recovers() {
     assert!(file.allocate(11 * 4096).unwrap_err().is_out_of_space());
     assert_eq!(file.len().unwrap(), 4096);
     file.allocate(10 * 4096).unwrap();
-    // Reserved: cannot fail now.
+    // Writes to allocated space cannot fail.
     file.write_at(&[2; 9 * 4096], 4096).unwrap();
     let error = file.write_at(&[3; 2], 10 * 4096 - 1).unwrap_err();
     assert!(error.is_out_of_space(), "{error}");
     assert_eq!(error.offset, Some(10 * 4096 - 1));
     let other = create(&fs, "/d/b", b"");
     assert!(other.write_at(b"x", 0).unwrap_err().is_out_of_space());
-    // The space comes back with the last name and the last handle.
+    // The space is freed only when the last name and the last handle are gone.
     fs.remove_file(p("/d/a")).unwrap();
     assert!(other.write_at(b"x", 0).unwrap_err().is_out_of_space());
     drop(file);
@@ -383,7 +383,7 @@ fn a_mapping_is_visible_at_once_and_durable_after_a_sync() {
         crashed.read_file("/d/a").unwrap()[4_090..4_100],
         *b"0123456789"
     );
-    // A mapping holds the file as a handle does.
+    // A mapping keeps the file alive, like a handle.
     drop(file);
     fs.remove_file(p("/d/a")).unwrap();
     assert_eq!(fs.used_bytes(), 8_192);
@@ -392,7 +392,7 @@ fn a_mapping_is_visible_at_once_and_durable_after_a_sync() {
 }
 
 #[test]
-#[should_panic(expected = "file was cut")]
+#[should_panic(expected = "file was truncated")]
 fn a_store_beyond_a_cut_file_is_caught() {
     let fs = disk();
     let file = create(&fs, "/d/a", &[0; 8_192]);
@@ -585,7 +585,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Does one step and describes what a caller can see of it.
+/// Runs one step and describes its observable result.
 fn run(fs: &dyn Fs, root: &Path, files: &mut [Option<Arc<dyn File>>; 4], step: &Step) -> String {
     fn show<T: Debug>(result: Result<T>) -> String {
         match result {
@@ -637,7 +637,7 @@ fn run(fs: &dyn Fs, root: &Path, files: &mut [Option<Arc<dyn File>>; 4], step: &
         Step::Sync(handle) => {
             file(files, handle).map_or_else(String::new, |file| show(file.sync_data()))
         }
-        // Where two paths are wrong, which error comes first is nobody's promise.
+        // If both paths are invalid, it is unspecified which error is returned.
         Step::Rename(from, to) => format!("{}", fs.rename(&at(from), &at(to)).is_ok()),
         Step::Link(from, to) => format!("{}", fs.hard_link(&at(from), &at(to)).is_ok()),
         Step::Remove(name) => show(fs.remove_file(&at(name))),
@@ -647,7 +647,7 @@ fn run(fs: &dyn Fs, root: &Path, files: &mut [Option<Arc<dyn File>>; 4], step: &
     }
 }
 
-/// All that is visible under a directory: names, lengths, bytes.
+/// Collects the visible names, lengths and contents under a directory.
 fn tree(fs: &dyn Fs, dir: &Path, out: &mut Vec<(DirEntry, Vec<u8>)>) {
     for entry in fs.list(dir).unwrap() {
         let path = dir.join(&entry.name);
@@ -694,8 +694,8 @@ proptest! {
         prop_assert_eq!(&os_tree, &mem_tree);
         prop_assert_eq!(recount(&mem), mem.state.lock().used_pages);
 
-        // The death of the process and a lucky power loss show the same; after an unlucky one the
-        // counts still hold and the disk works.
+        // A process crash and a `KeepAll` power loss preserve the visible tree. After a torn one, the page counts are
+        // still right and the disk is usable.
         for image in [mem.fork(), mem.crash(0, CrashMode::KeepAll)] {
             let mut image_tree = Vec::new();
             tree(&image, dir.path(), &mut image_tree);
@@ -710,8 +710,7 @@ proptest! {
         }
     }
 
-    /// Whatever is done to a file, what a sync has promised comes back where nothing was written
-    /// since.
+    /// Synced bytes survive any crash unless they were overwritten after the sync.
     #[test]
     fn synced_bytes_survive(
         writes in proptest::collection::vec((0..20_000_u64, 1..5_000_usize, any::<u8>()), 1..10),

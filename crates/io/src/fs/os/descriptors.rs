@@ -1,12 +1,12 @@
 #![allow(
     unsafe_code,
-    reason = "the limit of open files is asked for and set by system calls"
+    reason = "system calls that get and set the limit on open files"
 )]
-//! How many files a process may have open, and a few descriptors that are kept for the store.
+//! The process's limit on open files, and a small reserve of file descriptors for the store.
 //!
-//! A process that has run out of descriptors can open no log segment and sync no directory, whoever took
-//! them: connections of clients, or the program that the store is a part of. So some are held in reserve and
-//! given back, one by one, to what must be written.
+//! Client connections or the embedding program can use up all descriptors. The store could then neither open a WAL
+//! segment nor sync a directory. It therefore holds a few descriptors in reserve, and closes them one by one when an
+//! essential open fails.
 
 use std::fs;
 use std::io;
@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 
 use crate::error::is_out_of_files;
 
-/// So many are kept: a segment, a manifest, a table and its blob file, their directories.
+/// Size of the reserve: enough for a WAL segment, a manifest, a table, its blob file and their directories.
 const KEPT: usize = 8;
 
-/// Handles of the root, which is always there and holds nothing back.
+/// The reserve: handles of `/`, which always exists and pins no resources.
 static SPARE: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
 
 /// How many files this process may have open at once; `None` if there is no limit, or it is not known.
@@ -27,13 +27,13 @@ pub fn limit() -> Option<u64> {
     (limits.rlim_cur != libc::RLIM_INFINITY).then_some(limits.rlim_cur)
 }
 
-/// Raises that number as far as the system lets this process, and returns what it is now. For a program that
-/// is the process, at its start: a library leaves the limits of its host alone.
+/// Raises the soft limit on open files as far as allowed, and returns the new limit. Meant for a program's startup: a
+/// library should not change its host's limits.
 ///
 /// # Errors
-/// The system's; the limit is as before.
+/// The system call failed, and the limit is unchanged.
 pub fn raise_limit() -> io::Result<Option<u64>> {
-    /// Enough for everybody, and no system refuses it that allows more.
+    /// An ample limit that is also accepted where the hard limit is infinite.
     const MOST: libc::rlim_t = 1 << 20;
     let mut limits = limits()?;
     let wanted = limits.rlim_max.min(MOST);
@@ -59,8 +59,7 @@ fn limits() -> io::Result<libc::rlimit> {
     }
 }
 
-/// Opens something that must be there for the store to go on: with a descriptor of the reserve if there is no
-/// other.
+/// Runs an essential open, releasing reserved descriptors if the process has run out.
 pub(super) fn open<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let mut opened = attempt();
     while opened.as_ref().is_err_and(is_out_of_files) {
@@ -68,7 +67,7 @@ pub(super) fn open<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
             return opened;
         };
         drop(spare);
-        // Another thread may have been faster.
+        // Another thread may take the freed descriptor first, hence the loop.
         opened = attempt();
     }
     if opened.is_ok() {

@@ -1,33 +1,29 @@
 #![allow(
     unsafe_code,
-    reason = "mappings, and the signal that a refused store raises"
+    reason = "memory mappings and the SIGBUS handler"
 )]
-//! Files that are mapped, as shared memory over the page cache: for writing, where `fdatasync` writes what was
-//! stored, or for reading.
+//! Shared file mappings, for reading or for writing. `fdatasync` persists the stores.
 //!
-//! A mapping outlives its file handle. What was stored leaves the process's page tables after a while
-//! and stays in the page cache, so that a mapped file does not count as memory.
+//! A mapping outlives its file handle. Written pages are periodically removed from the page tables but stay in the page
+//! cache, so that a mapped file does not count toward the process's memory.
 //!
-//! # Stores that are refused
+//! # Failed stores
 //!
-//! A store to a page for which the file system needs space and has none (the blocks are shared with a copy
-//! by reflink, say), or that the disk cannot give, raises `SIGBUS`, which would end the process. Two things are
-//! done about it:
+//! A store raises `SIGBUS`, which normally kills the process, if the disk cannot read the page, or if the file system
+//! needs space for it and has none (for example when a reflink copy shares the blocks). There are two defenses:
 //!
-//! * Files are mapped only on file systems that overwrite in place. Elsewhere callers write by calls.
-//! * While a thread stores, a handler of the signal puts a page of plain memory in the place of the one
-//!   that was refused, and notes it. The store ends there, [`MappedFile::try_write`] answers `false`, and nothing goes
-//!   through this mapping any more. Signals that are not about such a store go to who handled them before.
+//! * Files are mapped only on file systems that overwrite in place. Elsewhere callers use system calls.
+//! * If a store faults, the signal handler replaces the page with anonymous memory and sets a flag. The store completes
+//!   there, [`MappedFile::try_write`] returns `false`, and the mapping rejects all later stores. Unrelated signals are
+//!   forwarded to the previous handler.
 //!
-//! The handler is installed with the first mapping. If the program has one of its own in its place since,
-//! nothing is mapped any more.
+//! The handler is installed with the first mapping. If the program later replaces it, no more files are mapped.
 //!
-//! # Reads that fail
+//! # Failed reads
 //!
-//! A page that the disk does not deliver, or that a file has lost its end with, raises the same signal, and the same
-//! handler takes it. Other threads may read that page at the same time: they find the plain memory without a
-//! signal of their own. So the mapping is marked before the page is replaced, and everybody looks at the mark after
-//! reading.
+//! Reading an unreadable page, or one past the end of a truncated file, raises the same signal and uses the same
+//! handler. Other threads may then read the anonymous page without a signal of their own. The handler therefore sets
+//! the mapping's flag before it replaces the page, and every reader checks the flag after copying.
 
 use std::fs;
 use std::mem;
@@ -42,7 +38,7 @@ use parking_lot::Mutex;
 use crate::exec::give_way;
 use crate::fs::{MappedFile, MappedReads};
 
-/// Maps the first `len` bytes. `None` if that cannot be, or a store could need space there.
+/// Maps the first `len` bytes for writing. Returns `None` if mapping fails or a store could need disk space.
 pub(in crate::fs) fn map(file: &fs::File, len: u64) -> Option<Box<dyn MappedFile>> {
     let size = usize::try_from(len).ok().filter(|&size| size > 0)?;
     if !overwrites_in_place(file) || !catches_refusals() {
@@ -54,12 +50,11 @@ pub(in crate::fs) fn map(file: &fs::File, len: u64) -> Option<Box<dyn MappedFile
     // the descriptor is open.
     let start = unsafe { libc::mmap(ptr::null_mut(), size, access, libc::MAP_SHARED, fd, 0) };
     if start == libc::MAP_FAILED {
-        // Whatever the reason is, calls need no mapping.
+        // The caller falls back to system calls, whatever the cause.
         return None;
     }
-    // SAFETY: the whole mapping, just made; no byte changes. Nothing is read from it, and reading ahead, which the
-    // first store would begin, takes as long as reading: 3 ms for the 8 MiB of some disks, in one call. The
-    // result is ignored: it is advice.
+    // SAFETY: the range is the whole new mapping, and no byte changes. The advice disables readahead: nothing is read
+    // from the mapping, and the first store would block 3 ms on disks that read ahead 8 MiB. Failure is harmless.
     let _ = unsafe { libc::madvise(start, size, libc::MADV_RANDOM) };
     Some(Box::new(OsMap {
         region: Mutex::new(Region {
@@ -72,9 +67,9 @@ pub(in crate::fs) fn map(file: &fs::File, len: u64) -> Option<Box<dyn MappedFile
     }))
 }
 
-/// Whether the file is on a file system that is known to write allocated blocks where they are.
+/// Whether the file system is known to overwrite allocated blocks in place.
 fn overwrites_in_place(file: &fs::File) -> bool {
-    /// ext2 to ext4, XFS, tmpfs; and overlayfs, the ground of containers, below which is mostly one of them.
+    /// ext2 to ext4, XFS, tmpfs, and overlayfs, which containers use and which usually sits on one of the others.
     const KNOWN: [u64; 4] = [0xef53, 0x5846_5342, 0x0102_1994, 0x794c_7630];
     let mut stat = mem::MaybeUninit::<libc::statfs>::zeroed();
     // SAFETY: the descriptor is open, and `stat` is valid for writes of its type.
@@ -86,11 +81,11 @@ fn overwrites_in_place(file: &fs::File) -> bool {
     u64::try_from(kind).is_ok_and(|kind| KNOWN.contains(&kind))
 }
 
-/// Stores this far behind the last one are taken out of the process.
+/// Written pages are removed from the page tables in steps of this size.
 const RELEASE_BYTES: usize = 256 << 10;
 
-/// So much is made ready by one call, which holds a lock of the process that every new mapping takes,
-/// such as the memory of a memtable: with 2 MiB a call a writer waited 4 to 8 ms for it.
+/// Bytes prefaulted per call. The call holds the process's mmap lock, which every new mapping needs, including memtable
+/// memory. With 2 MiB per call, a writer waited 4 to 8 ms for it.
 const PREPARE_BYTES: usize = 64 << 10;
 
 /// `size` bytes of shared memory at `start`, owned by this value, unmapped on drop.
@@ -98,16 +93,15 @@ const PREPARE_BYTES: usize = 64 << 10;
 struct Region {
     start: NonNull<u8>,
     size: usize,
-    /// Up to here the process holds no pages, unless somebody stored there again.
+    /// Pages before this offset are not resident, unless they were written again.
     released: usize,
-    /// Some of its pages are not the file's any more.
+    /// A store failed, and some pages were replaced with anonymous memory.
     is_refused: bool,
 }
 
 impl Region {
-    /// Takes what lies before `end` out of the process's page tables, now and then: a file that
-    /// is written front to back would otherwise count as the process's memory, all of it. The
-    /// bytes stay in the page cache, as if they had come by `pwrite`.
+    /// Removes the pages before `end` from the page tables, in steps of [`RELEASE_BYTES`]. Otherwise a sequentially
+    /// written file would count in full toward the process's memory. The data stays in the page cache.
     fn release(&mut self, end: usize) {
         if end < self.released + RELEASE_BYTES {
             return;
@@ -138,8 +132,8 @@ impl Drop for Region {
 
 #[derive(Debug)]
 struct OsMap {
-    /// Callers write a byte from one thread at a time, but a promise in words does not make a
-    /// safe function sound. The lock is theirs alone and costs a few nanoseconds.
+    /// Callers serialize their writes, but the soundness of a safe function cannot rely on that. The lock is
+    /// uncontended and costs a few nanoseconds.
     region: Mutex<Region>,
     len: u64,
 }
@@ -187,9 +181,8 @@ impl MappedFile for OsMap {
             .size
             .min(usize::try_from(bytes).unwrap_or(usize::MAX));
         for at in (0..size).step_by(PREPARE_BYTES) {
-            // SAFETY: a part of the mapping, which is the region's own. Pages are mapped, no byte
-            // changes. Kernels before 5.14 do not know the advice, and a page that cannot be made
-            // ready now is met again by the store.
+            // SAFETY: the range is inside the region's mapping, and no byte changes. Failure is harmless: kernels
+            // before 5.14 lack this advice, and a page that cannot be prefaulted faults again on the store.
             let failed = unsafe {
                 let start = region.start.as_ptr().add(at).cast();
                 libc::madvise(
@@ -210,11 +203,11 @@ impl MappedFile for OsMap {
     }
 }
 
-/// So many files are mapped for reading at a time: a process may have 65,530 mappings, its allocator's included.
+/// Maximum number of read mappings. Linux allows a process 65,530 mappings, including the allocator's.
 const MOST_READ: usize = 8 << 10;
 static READ: AtomicUsize = AtomicUsize::new(0);
 
-/// Maps a whole file for reading. `None` if that cannot be.
+/// Maps a whole file for reading. Returns `None` if it cannot be mapped.
 pub(in crate::fs) fn map_to_read(file: &fs::File) -> Option<Box<dyn MappedReads>> {
     let len = usize::try_from(file.metadata().ok()?.len()).ok()?;
     if len == 0 || !catches_refusals() {
@@ -235,8 +228,8 @@ pub(in crate::fs) fn map_to_read(file: &fs::File) -> Option<Box<dyn MappedReads>
         READ.fetch_sub(1, Ordering::Relaxed);
         return None;
     }
-    // SAFETY: the whole mapping, just made; no byte changes. It is for blocks all over the file. The result is
-    // ignored: it is advice.
+    // SAFETY: the range is the whole new mapping, and no byte changes. Blocks are read in random order. Failure is
+    // harmless.
     let _ = unsafe { libc::madvise(start, len, libc::MADV_RANDOM) };
     Some(Box::new(ReadMap {
         start: NonNull::new(start.cast::<u8>())?,
@@ -250,14 +243,14 @@ pub(in crate::fs) fn map_to_read(file: &fs::File) -> Option<Box<dyn MappedReads>
 struct ReadMap {
     start: NonNull<u8>,
     len: usize,
-    /// Some of its pages may not be the file's any more.
+    /// Set if pages may have been replaced with anonymous memory, or the signal handler is gone.
     has_failed: AtomicBool,
 }
 
 // SAFETY: the mapping belongs to the process, not to a thread, and nothing else holds the pointer.
 unsafe impl Send for ReadMap {}
-// SAFETY: all that a shared one does is to copy bytes out of memory that nobody writes to; the handler of the signal
-// replaces pages as a whole.
+// SAFETY: shared access only copies bytes out of memory that is never written, and the signal handler replaces whole
+// pages atomically.
 unsafe impl Sync for ReadMap {}
 
 impl MappedReads for ReadMap {
@@ -277,7 +270,7 @@ impl MappedReads for ReadMap {
             // reference to these bytes is ever made, and `buf` is other memory.
             unsafe { ptr::copy_nonoverlapping(start.add(from), buf.as_mut_ptr(), buf.len()) };
         });
-        // Whoever has read a page of plain memory sees the mark, which was set before.
+        // A reader of an anonymous page must see the flag, which the handler set before replacing the page.
         fence(Ordering::Acquire);
         !self.has_failed.load(Ordering::Relaxed)
     }
@@ -297,12 +290,12 @@ impl Drop for ReadMap {
     }
 }
 
-/// What a thread is doing with a mapping, for the handler of the signal, which runs on the same thread.
+/// The current thread's access to a mapping, for the signal handler, which runs on the same thread.
 struct Access {
-    /// The addresses of the mapping; nothing if `end` is 0.
+    /// The mapping's address range. `end` is 0 outside an access.
     start: AtomicUsize,
     end: AtomicUsize,
-    /// Set if a page of them was refused. Valid while `end` is not 0.
+    /// The flag to set on a fault in the range. Valid while `end` is not 0.
     is_refused: AtomicPtr<AtomicBool>,
 }
 
@@ -317,7 +310,7 @@ thread_local! {
 }
 
 impl Access {
-    /// Runs `access`, which reads or writes these addresses; `is_refused` is set if a page of them was refused.
+    /// Runs `access`, which reads or writes `addresses`. Sets `is_refused` if a page in the range raises `SIGBUS`.
     #[inline]
     fn within(addresses: std::ops::Range<usize>, is_refused: &AtomicBool, access: impl FnOnce()) {
         ACCESS.with(|now| {
@@ -325,7 +318,7 @@ impl Access {
             now.is_refused.store(mark, Ordering::Relaxed);
             now.start.store(addresses.start, Ordering::Relaxed);
             now.end.store(addresses.end, Ordering::Relaxed);
-            // One thread reads and writes all this: only the compiler could change the order.
+            // The handler runs on this thread, so only compiler reordering must be prevented.
             compiler_fence(Ordering::SeqCst);
             access();
             compiler_fence(Ordering::SeqCst);
@@ -333,7 +326,7 @@ impl Access {
         });
     }
 
-    /// Puts plain memory in the place of the page at `address`, if it is one that is being read or written.
+    /// Replaces the page at `address` with anonymous memory if it belongs to this thread's current access.
     fn give_page(address: usize) -> bool {
         let mark = ACCESS.try_with(|now| {
             let start = now.start.load(Ordering::Relaxed);
@@ -343,27 +336,27 @@ impl Access {
         let Ok(Some(mark)) = mark else {
             return false;
         };
-        // SAFETY: `within`, in the middle of which this thread is, was given a reference to it.
+        // SAFETY: this thread is inside `within`, which borrows the flag.
         unsafe { (*mark).store(true, Ordering::SeqCst) };
         let page_bytes = PAGE_BYTES.load(Ordering::Relaxed);
         let page = ptr::without_provenance_mut::<c_void>(address - address % page_bytes);
         let access = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
-        // SAFETY: the page belongs to the mapping that this very thread accesses, and goes with it. One that is
-        // written to is locked by this thread. What others read there they do not use: it is marked.
+        // SAFETY: the page belongs to the mapping that this thread is accessing, and is unmapped with it. This thread
+        // holds the lock of a writable mapping. Concurrent readers see the flag and discard what they read.
         let made = unsafe { libc::mmap(page, page_bytes, access, flags, -1, 0) };
         made != libc::MAP_FAILED
     }
 }
 
 static PAGE_BYTES: AtomicUsize = AtomicUsize::new(4096);
-/// Who handled the signal before.
+/// The previous `SIGBUS` action.
 static BEFORE: OnceLock<Option<libc::sigaction>> = OnceLock::new();
 
-/// Installs the handler, the first time; whether it is in place.
+/// Installs the `SIGBUS` handler on the first call. Returns whether it is still installed.
 fn catches_refusals() -> bool {
     let is_there = BEFORE.get_or_init(|| {
-        // SAFETY: asks for a number.
+        // SAFETY: `sysconf` takes no pointers.
         let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         PAGE_BYTES.store(usize::try_from(page_bytes).ok()?, Ordering::Relaxed);
         present()
@@ -376,8 +369,8 @@ fn catches_refusals() -> bool {
         let mut ours = *before;
         ours.sa_sigaction = handler();
         ours.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
-        // SAFETY: `ours` is valid for the duration of the call, and its handler is one for three arguments that does
-        // nothing a handler may not do.
+        // SAFETY: `ours` is valid for the duration of the call. Its handler takes three arguments, as `SA_SIGINFO`
+        // requires, and is safe to run in a signal context.
         unsafe {
             libc::sigemptyset(&mut ours.sa_mask);
             libc::sigaction(libc::SIGBUS, &ours, ptr::null_mut()) == 0
@@ -391,7 +384,7 @@ fn handler() -> libc::sighandler_t {
     handler as libc::sighandler_t
 }
 
-/// How the signal is handled now.
+/// The current `SIGBUS` action.
 fn present() -> Option<libc::sigaction> {
     let mut now = mem::MaybeUninit::<libc::sigaction>::zeroed();
     // SAFETY: nothing is changed; `now` is valid for writes of its type.
@@ -400,16 +393,16 @@ fn present() -> Option<libc::sigaction> {
     (!failed).then(|| unsafe { now.assume_init() })
 }
 
-/// Runs on the thread whose access failed, in the middle of it. Takes no lock and no memory.
+/// The `SIGBUS` handler. Runs on the faulting thread, and must not lock or allocate.
 extern "C" fn on_refusal(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel gives a valid `info`, and for this signal it has an address.
     let address = unsafe { (*info).si_addr() }.addr();
-    // SAFETY: the thread's own.
+    // SAFETY: returns the address of this thread's `errno`.
     let errno = unsafe { libc::__errno_location() };
-    // SAFETY: as above.
+    // SAFETY: `errno` points to this thread's `errno`.
     let kept = unsafe { *errno };
     let is_given = Access::give_page(address);
-    // SAFETY: as above.
+    // SAFETY: `errno` points to this thread's `errno`.
     unsafe { *errno = kept };
     if is_given {
         return;
@@ -417,20 +410,20 @@ extern "C" fn on_refusal(signal: c_int, info: *mut siginfo_t, context: *mut c_vo
     let before = BEFORE.get().copied().flatten();
     match before.map(|before| (before.sa_sigaction, before.sa_flags & libc::SA_SIGINFO)) {
         None | Some((libc::SIG_DFL | libc::SIG_IGN, _)) => {
-            // SAFETY: from here on as if this handler had never been there: the access is repeated and ends the
-            // process, or the signal that somebody sent does.
+            // SAFETY: restores the default action and raises the signal again, which ends the process as it would
+            // without this handler.
             unsafe {
                 libc::signal(signal, libc::SIG_DFL);
                 libc::raise(signal);
             }
         }
         Some((handler, 0)) => {
-            // SAFETY: a handler without that flag takes the number of the signal.
+            // SAFETY: a handler without `SA_SIGINFO` takes only the signal number.
             let handler: extern "C" fn(c_int) = unsafe { mem::transmute(handler) };
             handler(signal);
         }
         Some((handler, _)) => {
-            // SAFETY: one with it takes these three.
+            // SAFETY: a handler with `SA_SIGINFO` takes these three arguments.
             let handler: extern "C" fn(c_int, *mut siginfo_t, *mut c_void) =
                 unsafe { mem::transmute(handler) };
             handler(signal, info, context);
@@ -444,7 +437,7 @@ mod tests {
 
     use super::*;
 
-    /// A file that is cut behind the mapping's back refuses stores just as one without space does.
+    /// Truncating a mapped file makes stores fail in the same way as a full disk.
     #[test]
     fn a_store_that_is_refused_is_told() {
         let mut file = tempfile::tempfile().unwrap();
@@ -455,17 +448,17 @@ mod tests {
         assert!(map.try_write(100, b"taken"));
         file.set_len(8 << 10).unwrap();
         assert!(map.try_write(8000, b"taken"));
-        // The first page of it is there, the second is not.
+        // The store's first page exists, but its second does not.
         assert!(!map.try_write((8 << 10) - 2, &[2; 10_000]));
         assert!(
             !map.try_write(100, b"gone"),
-            "nothing goes through it again"
+            "later stores fail too"
         );
         drop(map);
         assert_eq!(file.metadata().unwrap().len(), 8 << 10);
     }
 
-    /// So does a read of what the file has lost.
+    /// A read past the end of a truncated file fails on all threads.
     #[test]
     fn a_read_that_fails_is_told_to_all() {
         let mut file = tempfile::tempfile().unwrap();
@@ -490,6 +483,6 @@ mod tests {
                 scope.spawn(|| assert!(!map.read(&mut [0; 5000], 4000)));
             }
         });
-        assert!(!map.read(&mut buf, 0), "nothing is read through it again");
+        assert!(!map.read(&mut buf, 0), "later reads fail too");
     }
 }
