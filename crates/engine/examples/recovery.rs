@@ -1,17 +1,25 @@
 //! Benchmarks WAL replay: fills the WAL without flushing, aborts the process, then reopens the database.
 //!
 //! `cargo run --release --example recovery -- DIR MIB VALUE_BYTES`
+//!
+//! DIR must not exist. The benchmark creates it and removes it at the end.
 #![allow(
     clippy::disallowed_methods,
-    clippy::unwrap_used,
     clippy::print_stdout,
+    clippy::print_stderr,
     reason = "a measurement, not the database"
 )]
 
-use std::process::Command;
+use std::error::Error;
+use std::path::Path;
+use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-use firn_engine::{Db, Options, Result, WriteBatch, WriteOptions};
+use firn_engine::{Db, Options, WriteBatch, WriteOptions};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+const USAGE: &str = "usage: recovery DIR MIB VALUE_BYTES (DIR must not exist)";
 
 fn options(log_bytes: u64) -> Options {
     Options {
@@ -24,7 +32,7 @@ fn options(log_bytes: u64) -> Options {
     }
 }
 
-fn fill(dir: &str, log_bytes: u64, value_bytes: usize) -> Result<()> {
+fn fill(dir: &Path, log_bytes: u64, value_bytes: usize) -> Result<()> {
     let db = Db::open(dir, options(log_bytes))?;
     let ns = db.default_namespace();
     let mut state = 1_u64;
@@ -48,22 +56,34 @@ fn fill(dir: &str, log_bytes: u64, value_bytes: usize) -> Result<()> {
     std::process::abort();
 }
 
-fn main() -> Result<()> {
-    let args: Vec<String> = std::env::args().collect();
-    let [_, dir, mib, value_bytes] = &args[..4] else {
-        return Ok(());
+fn run() -> Result<()> {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let (dir, mib, value_bytes, is_child) = match &args[..] {
+        [dir, mib, value_bytes] => (dir, mib, value_bytes, false),
+        [dir, mib, value_bytes, mode] if mode == "fill" => (dir, mib, value_bytes, true),
+        _ => return Err(USAGE.into()),
     };
-    let log_bytes = mib.parse::<u64>().unwrap() << 20;
-    let value_bytes = value_bytes.parse().unwrap();
-    if args.len() > 4 {
-        return fill(dir, log_bytes, value_bytes);
+    let log_bytes = u64::from(mib.parse::<u32>().map_err(|_| USAGE)?) << 20;
+    let value_size: usize = value_bytes.parse().map_err(|_| USAGE)?;
+
+    // Exclusive creation ensures that the benchmark writes to and removes only its own directory.
+    std::fs::create_dir(dir)
+        .map_err(|error| format!("cannot create {dir}: {error}. Pass a new directory"))?;
+    if is_child {
+        return fill(Path::new(dir), log_bytes, value_size);
     }
+    let db_dir = Path::new(dir).join("db");
     for _ in 0..3 {
-        let _ = std::fs::remove_dir_all(dir);
-        let filler = Command::new(&args[0]).args(&args[1..]).arg("fill").output();
-        filler.unwrap();
+        let filler = Command::new(std::env::current_exe()?)
+            .arg(&db_dir)
+            .args([mib.as_str(), value_bytes.as_str(), "fill"])
+            .status()?;
+        // A successful fill ends with an abort, which has no exit code.
+        if filler.code().is_some() {
+            return Err(format!("failed to fill {}", db_dir.display()).into());
+        }
         let started = Instant::now();
-        let db = Db::open(dir, options(log_bytes))?;
+        let db = Db::open(&db_dir, options(log_bytes))?;
         let seconds = started.elapsed().as_secs_f64();
         let bytes = log_bytes as f64 / 1e6;
         println!(
@@ -71,7 +91,17 @@ fn main() -> Result<()> {
             bytes / seconds
         );
         drop(db);
+        std::fs::remove_dir_all(&db_dir)?;
     }
-    std::fs::remove_dir_all(dir).unwrap();
-    Ok(())
+    Ok(std::fs::remove_dir(dir)?)
+}
+
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
 }
