@@ -101,15 +101,15 @@ pub fn grpc(data: &[u8]) {
     }
     frames.extend_from_slice(bytes);
     let (db, env) = database();
-    let door = GrpcLoopback::new(&Loopback::new(db.clone(), &env));
-    let call = door.call(usize::from(first & 0x7f), frames.into());
-    let most = Duration::from_secs(10);
+    let frontend = GrpcLoopback::new(&Loopback::new(db.clone(), &env));
+    let call = frontend.call(usize::from(first & 0x7f), frames.into());
+    let timeout = Duration::from_secs(10);
     let code = runtime()
-        .block_on(async { tokio::time::timeout(most, call).await })
+        .block_on(async { tokio::time::timeout(timeout, call).await })
         .expect("a status within ten seconds");
     let framed = first & 0x80 == 0;
     assert!(!framed || code != INTERNAL, "an internal error");
-    drop(door);
+    drop(frontend);
     db.close().expect("closed");
 }
 
@@ -124,12 +124,12 @@ fn runtime() -> &'static tokio::runtime::Runtime {
 
 fn exchange(dialect: Option<Dialect>, data: &[u8]) -> Vec<u8> {
     let (db, env) = database();
-    let mut door = Loopback::new(db.clone(), &env);
+    let mut frontend = Loopback::new(db.clone(), &env);
     if let Some(dialect) = dialect {
-        door = door.speaking(dialect);
+        frontend = frontend.speaking(dialect);
     }
-    let most = Duration::from_secs(10);
-    let exchange = async { tokio::time::timeout(most, door.exchange(data)).await };
+    let timeout = Duration::from_secs(10);
+    let exchange = async { tokio::time::timeout(timeout, frontend.exchange(data)).await };
     let reply = runtime()
         .block_on(exchange)
         .expect("an answer within ten seconds");

@@ -14,7 +14,7 @@ use crate::{Input, checksum, disk_with, world};
 
 const DIR: &str = "/wal";
 /// Inputs omit a segment's trailing zeros. They are padded up to at most this size.
-const MOST_ZEROS: usize = 16 << 10;
+const MAX_PADDED_BYTES: usize = 16 << 10;
 const SEGMENT_BYTES: usize = 4096;
 const SALT: u64 = 7;
 
@@ -31,7 +31,7 @@ pub fn log_segment(data: &[u8]) {
     let capacity = data.get(32..40).and_then(|b| b.try_into().ok());
     let capacity = capacity.map_or(0, u64::from_le_bytes);
     if let Ok(capacity) = usize::try_from(capacity)
-        && (bytes.len()..=MOST_ZEROS).contains(&capacity)
+        && (bytes.len()..=MAX_PADDED_BYTES).contains(&capacity)
     {
         bytes.resize(capacity, 0);
     }
@@ -162,10 +162,7 @@ fn read_and_recover(disk: MemFs) {
         if let Err(error) = &found
             && error.is_corruption()
         {
-            assert!(
-                opened.is_err(),
-                "recovery accepts a damaged log: {error}"
-            );
+            assert!(opened.is_err(), "recovery accepts a damaged log: {error}");
         }
         return;
     };

@@ -5,14 +5,14 @@ use firn_io::rng::Rng;
 /// Boundary values that often break decoders.
 const EDGES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xff, 0xffff, 0xffff_ffff, u64::MAX];
 /// Inputs do not grow beyond this.
-const MOST_BYTES: usize = 16 << 10;
+const MAX_BYTES: usize = 16 << 10;
 
 /// Changes `bytes` in one to eight places; `other` is another input of the same target.
 pub fn mutate(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {
     for _ in 0..1 + rng.below(8).min(rng.below(8)) {
         once(rng, bytes, other);
     }
-    bytes.truncate(MOST_BYTES);
+    bytes.truncate(MAX_BYTES);
 }
 
 fn range(rng: &mut Rng, len: usize) -> std::ops::Range<usize> {

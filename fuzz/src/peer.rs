@@ -7,7 +7,7 @@ use firn_peer::frame::{Decoded, Frame, HEADER_BYTES, decode};
 use firn_peer::hello::{Hello, Refusal, Welcome};
 
 /// Maximum body size. It is small so that inputs reach the limit.
-const MOST: usize = 4096;
+const MAX_BODY_BYTES: usize = 4096;
 
 /// Decodes a connection's bytes, both unchanged and with corrected frame checksums.
 pub fn peer(data: &[u8]) {
@@ -20,7 +20,7 @@ fn frames(data: &[u8]) {
     // Decoding all at once and a few bytes at a time must give the same frames.
     let (mut whole, mut found) = (BytesMut::from(data), Vec::new());
     let end = loop {
-        match decode(&mut whole, MOST) {
+        match decode(&mut whole, MAX_BODY_BYTES) {
             Ok(Decoded::Frame(frame)) => found.push(frame),
             Ok(Decoded::More(more)) => {
                 assert!(more > 0, "nothing is missing");
@@ -39,7 +39,7 @@ fn frames(data: &[u8]) {
     for piece in data.chunks(7) {
         again.extend_from_slice(piece);
         loop {
-            match decode(&mut again, MOST) {
+            match decode(&mut again, MAX_BODY_BYTES) {
                 Ok(Decoded::Frame(frame)) => assert_eq!(Some(&frame), frames.next()),
                 Ok(Decoded::More(_)) => break,
                 Err(error) => {

@@ -12,7 +12,11 @@ pub fn replica_entry(data: &[u8]) {
         return;
     };
     let again = Entry::decode(&entry.to_bytes().into());
-    assert_eq!(again.as_ref(), Ok(&entry), "an entry changed in a round trip");
+    assert_eq!(
+        again.as_ref(),
+        Ok(&entry),
+        "an entry changed in a round trip"
+    );
     if let firn_replica::types::Payload::Command(body) = &entry.payload {
         replica_command(body);
     }

@@ -44,7 +44,7 @@ const FIRST: LogId = LogId { term: 0, index: 0 };
 /// Bytes read from the log per batch.
 const READ_BYTES: usize = 16 << 20;
 
-fn alone(node: NodeId, member: Member) -> Membership {
+fn single_node(node: NodeId, member: Member) -> Membership {
     Membership {
         voters: vec![[node].into()],
         nodes: [(node, member)].into(),
@@ -118,7 +118,7 @@ pub fn adopt(
         None => {
             let owner = Owner {
                 membership_id: Some(FIRST),
-                membership: alone(node, member),
+                membership: single_node(node, member),
             };
             applier.apply(first, env.clock.unix_ms(), Some(owner.encode()), &[])?;
             db.flush()?;
@@ -210,7 +210,7 @@ pub fn recover(
             term,
             index: last.map_or(0, |last| last.index + 1),
         },
-        payload: Payload::Membership(alone(node, member)),
+        payload: Payload::Membership(single_node(node, member)),
     };
     // The sync below reports any failure of these writes.
     log.save_vote(vote, Box::new(|_| {}))?;
@@ -285,7 +285,10 @@ mod tests {
         let home = Home::open(Arc::clone(&env.fs), Path::new(ROOT), 1, &*env.entropy).unwrap();
         let machine = Machine::open(env.clone(), home, options(), Arc::default(), None).unwrap();
         assert_eq!(machine.applied(), Some(FIRST));
-        assert_eq!(machine.membership(), (Some(FIRST), alone(1, member())));
+        assert_eq!(
+            machine.membership(),
+            (Some(FIRST), single_node(1, member()))
+        );
         check(&machine.db());
         let log_options = LogStoreOptions {
             mapped: false,
@@ -375,7 +378,7 @@ mod tests {
         let again = recover(&env, &env, root, 1, &options()).unwrap();
         let last = LogId { term: 1, index: 1 };
         assert_eq!(again.last, Some(last));
-        assert_eq!(again.before, alone(1, member()));
+        assert_eq!(again.before, single_node(1, member()));
         let other = recover(&env, &env, root, 2, &options()).unwrap_err();
         assert!(other.to_string().contains("belongs to node 1"), "{other}");
     }

@@ -146,7 +146,7 @@ impl Home {
             home.incarnation = entropy.next_u64().max(1);
             home.write()?;
         }
-        home.tidy()?;
+        home.remove_obsolete()?;
         Ok(home)
     }
 
@@ -299,7 +299,7 @@ impl Home {
     }
 
     /// Removes obsolete states and outgoing snapshots.
-    fn tidy(&self) -> Result<()> {
+    fn remove_obsolete(&self) -> Result<()> {
         for entry in self.fs.list(&self.root)? {
             // The next number belongs to an unfinished installation.
             let number = state_number(&entry.name).filter(|&number| number <= self.state + 1);

@@ -60,9 +60,9 @@ use crate::types::{Entry, LogId, Membership, NodeId, Payload};
 const OWNER_VERSION: u8 = 1;
 
 /// At most the disk size divided by this is kept free.
-const SMALL_PART: u64 = 4;
+const MAX_RESERVE_DIVISOR: u64 = 4;
 /// Interval between retries while the disk is full.
-const ROOM_AGAIN: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Entries larger than this are applied on a background thread.
 const INLINE_BYTES: usize = 256 << 10;
@@ -236,9 +236,9 @@ impl AppliedWatch {
         let later = watched.waiting.split_off(&(index + 1, 0));
         let ready = std::mem::replace(&mut watched.waiting, later);
         drop(watched);
-        for (_, tell) in ready {
+        for (_, sender) in ready {
             // The waiter may have been cancelled.
-            let _ = tell.send(());
+            let _ = sender.send(());
         }
     }
 
@@ -253,11 +253,11 @@ impl AppliedWatch {
         if watched.applied >= Some(index) {
             return None;
         }
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let id = watched.next;
         watched.next += 1;
-        watched.waiting.insert((index, id), tell);
-        Some(told)
+        watched.waiting.insert((index, id), sender);
+        Some(receiver)
     }
 }
 
@@ -290,14 +290,14 @@ struct Shared {
     may_expire: AtomicBool,
     level: AtomicU16,
     /// Whether to retry on a full disk. Off during startup, when the node exits with an error instead.
-    waits_for_room: AtomicBool,
+    retry_on_full_disk: AtomicBool,
     /// Serializes snapshot creation.
     snapshots: tokio::sync::Mutex<()>,
     listener: Option<ApplyListener>,
 }
 
 impl Shared {
-    fn note_time(&self, applier: &Applier) {
+    fn publish_time(&self, applier: &Applier) {
         self.time_ms.store(applier.time_ms(), Ordering::Release);
         let may_expire = applier.may_expire();
         self.may_expire.store(may_expire, Ordering::Release);
@@ -396,7 +396,7 @@ impl Machine {
             time_ms,
             may_expire,
             level,
-            waits_for_room: AtomicBool::new(false),
+            retry_on_full_disk: AtomicBool::new(false),
             snapshots: tokio::sync::Mutex::default(),
             listener,
         };
@@ -510,7 +510,7 @@ impl Machine {
             opened.owner = owner;
         }
         opened.applied = Some(entry.id);
-        shared.note_time(&opened.applier);
+        shared.publish_time(&opened.applier);
         shared.level.store(opened.home.level(), Ordering::Release);
         let last_cut = opened.applier.nearly_full();
         let due = last_cut.map_or(0, |last| {
@@ -532,7 +532,7 @@ impl Machine {
         let opened = &mut *self.shared.opened.lock();
         let raised = opened.home.raise(level);
         let raised = raised.and_then(|()| Ok(opened.applier.raise_format_level(level)?));
-        let waits = self.shared.waits_for_room.load(Ordering::Relaxed);
+        let waits = self.shared.retry_on_full_disk.load(Ordering::Relaxed);
         raised.map_err(|error| match waits && error.is_out_of_space() {
             true => Error::DiskFull,
             false => error,
@@ -552,7 +552,7 @@ impl Machine {
         loop {
             match self.apply(&entry) {
                 // The format version must be durable before any later entry is applied.
-                Err(Error::DiskFull) => sleep(ROOM_AGAIN).await,
+                Err(Error::DiskFull) => sleep(DISK_FULL_RETRY_INTERVAL).await,
                 applied => return applied,
             }
         }
@@ -618,7 +618,7 @@ impl Machine {
             return Ok((applier.is_disk_full(), u64::MAX));
         }
         // Cap the reserve, or a small disk would always count as full.
-        let most = space.total / SMALL_PART;
+        let most = space.total / MAX_RESERVE_DIVISOR;
         let needed = applier.flush_bytes().saturating_add(log_segment).min(most);
         applier.keep_free(log_segment.saturating_mul(2).min(most));
         if !applier.is_disk_full() && (space.available < needed || log_is_short) {
@@ -636,7 +636,9 @@ impl Machine {
 
     /// Called once the node has started. From then on a full disk causes a retry instead of an error.
     pub(crate) fn wait_for_room(&self) {
-        self.shared.waits_for_room.store(true, Ordering::Relaxed);
+        self.shared
+            .retry_on_full_disk
+            .store(true, Ordering::Relaxed);
     }
 
     /// The purge point: the log is not needed up to this entry.
@@ -763,7 +765,7 @@ impl Machine {
             let mut opened = shared.opened.lock();
             shared.level.store(home.level(), Ordering::Release);
             opened.home = home;
-            shared.note_time(&state.applier);
+            shared.publish_time(&state.applier);
             opened.applier = Arc::new(state.applier);
             opened.owner = state.owner;
             opened.applied = state.applied;
@@ -783,14 +785,14 @@ impl Machine {
         priority: Priority,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let machine = self.clone();
         let job = move || {
             // The caller may be gone if the node is shutting down.
-            let _ = tell.send(work(&machine));
+            let _ = sender.send(work(&machine));
         };
         self.shared.env.exec.submit(priority, Box::new(job));
-        told.await.unwrap_or(Err(Error::Closed))
+        receiver.await.unwrap_or(Err(Error::Closed))
     }
 
     /// Verifies a received snapshot in full before it is used, so that corruption does not spread between nodes.

@@ -66,7 +66,7 @@ const HASH_BYTES: usize = 1 << 20;
 /// Maximum offers per transfer attempt. Raft starts the next attempt.
 const MAX_OFFERS: usize = 16;
 /// Delay between a failed step and the next offer.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The subdirectory of `incoming` in which the snapshot is assembled.
 const READY: &str = "ready";
 
@@ -99,14 +99,14 @@ async fn in_background<T: Send + 'static>(
     env: &Env,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let job = move || {
         // The caller may have been cancelled.
-        let _ = tell.send(work());
+        let _ = sender.send(work());
     };
     // The peer is waiting, so do not queue behind compactions.
     env.exec.submit(Priority::High, Box::new(job));
-    told.await.unwrap_or(Err(Error::Closed))
+    receiver.await.unwrap_or(Err(Error::Closed))
 }
 
 /// Hashes the first `bytes` of a file, in several jobs. Returns `None` if the file is shorter.
@@ -215,7 +215,7 @@ impl Sender {
         let mut problem = TransportError::Timeout;
         for round in 0..MAX_OFFERS {
             if round > 0 {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             let have = match self.ask(&to, offer.clone()).await {
                 Ok(Answer::SnapshotHave(have)) => have,
@@ -275,7 +275,7 @@ impl Sender {
     ) -> std::result::Result<Sent, TransportError> {
         let failed = |error: Error| TransportError::Unreachable(format!("the snapshot: {error}"));
         let (fs, dir) = snapshot.location();
-        let mut under_way: VecDeque<BoxFuture<'static, _>> = VecDeque::new();
+        let mut in_flight: VecDeque<BoxFuture<'static, _>> = VecDeque::new();
         let mut due = Instant::now();
         for (number, (file, &have)) in files.iter().zip(have).enumerate() {
             if have == file.bytes {
@@ -303,18 +303,18 @@ impl Sender {
                 });
                 let request = chunk.encode().into();
                 let timeout = self.options.timeout;
-                under_way.push_back(self.transport.call(to, Class::Bulk, request, timeout));
+                in_flight.push_back(self.transport.call(to, Class::Bulk, request, timeout));
                 offset = next;
-                if under_way.len() >= self.options.in_flight.max(1)
-                    && let Some(oldest) = under_way.pop_front()
-                    && !is_taken(to, oldest.await)?
+                if in_flight.len() >= self.options.in_flight.max(1)
+                    && let Some(oldest) = in_flight.pop_front()
+                    && !is_accepted(to, oldest.await)?
                 {
                     return Ok(Sent::OfferAgain);
                 }
             }
         }
-        for call in under_way {
-            if !is_taken(to, call.await)? {
+        for call in in_flight {
+            if !is_accepted(to, call.await)? {
                 return Ok(Sent::OfferAgain);
             }
         }
@@ -349,7 +349,7 @@ fn refused(to: &Peer, answer: Answer) -> TransportError {
 }
 
 /// Whether the receiver accepted a chunk. `Ok(false)` means that a new offer may help.
-fn is_taken(
+fn is_accepted(
     to: &Peer,
     answer: std::result::Result<Bytes, TransportError>,
 ) -> std::result::Result<bool, TransportError> {
@@ -385,19 +385,19 @@ struct OwnFile {
     checksum: Option<Option<u64>>,
 }
 
-struct Arriving {
+struct IncomingSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     files: Vec<Incoming>,
     /// Whether several files have identical contents.
-    has_twins: bool,
+    has_duplicates: bool,
     open: Option<Open>,
 }
 
-impl Arriving {
+impl IncomingSnapshot {
     /// Marks all duplicates of a completed file as complete, since they share one file on disk.
     fn complete(&mut self, whole: &SnapshotFile) {
-        if self.has_twins {
+        if self.has_duplicates {
             for twin in self
                 .files
                 .iter_mut()
@@ -411,12 +411,12 @@ impl Arriving {
 
 #[derive(Default)]
 struct InboxState {
-    arriving: Option<Arriving>,
+    arriving: Option<IncomingSnapshot>,
     /// The sender's vote, last entry and response of the last installation, kept in case the response was lost.
     done: Option<(Vote, Option<LogId>, Vote)>,
     /// The time of the last transfer message, or of the node's start.
     touched: Option<Instant>,
-    is_swept: bool,
+    is_cleared: bool,
 }
 
 /// The receiving side. It handles one snapshot at a time, and a new offer replaces the previous one.
@@ -517,15 +517,15 @@ impl Inbox {
         if !is_same {
             check_offer(&files)?;
             state.arriving = None;
-            state.is_swept = false;
+            state.is_cleared = false;
             let found = self.prepare(&files, own).await;
             let files = found.map_err(|error| cannot("preparing for a snapshot", &error))?;
             self.check_space(&files)?;
             let slots: BTreeSet<String> = files.iter().map(|i| slot(&i.file)).collect();
-            state.arriving = Some(Arriving {
+            state.arriving = Some(IncomingSnapshot {
                 vote,
                 meta,
-                has_twins: slots.len() < files.len(),
+                has_duplicates: slots.len() < files.len(),
                 files,
                 open: None,
             });
@@ -806,7 +806,7 @@ impl Inbox {
             (from, ready.join(&incoming.file.name))
         });
         let links: Vec<_> = links.collect();
-        let has_twins = arriving.has_twins;
+        let has_duplicates = arriving.has_duplicates;
         let (fs, to) = (Arc::clone(&self.env.fs), ready.clone());
         let linked = in_background(&self.env, move || {
             if fs.exists(&to)? {
@@ -814,7 +814,7 @@ impl Inbox {
             }
             fs.create_dir_durable(&to)?;
             for (from, to) in links {
-                match has_twins {
+                match has_duplicates {
                     true => link_or_copy(&*fs, &from, &to)?,
                     false => fs.rename(&from, &to)?,
                 }
@@ -824,14 +824,14 @@ impl Inbox {
         if let Err(error) = linked.await {
             // Some files may already have been moved, so the transfer must start over.
             state.arriving = None;
-            self.sweep(state).await;
+            self.clear(state).await;
             return Err(cannot("assembling a snapshot", &error));
         }
         let snapshot = Snapshot::received(self.env.clone(), ready, meta);
         let installed = install(snapshot).await;
         // The received files are no longer needed, whether or not the installation succeeded.
         state.arriving = None;
-        self.sweep(state).await;
+        self.clear(state).await;
         let follows = installed.map_err(|error| cannot("installing a snapshot", &error))?;
         state.done = Some((vote, last, follows));
         Ok(Answer::Installed(follows))
@@ -845,13 +845,13 @@ impl Inbox {
         };
         let now = Instant::now();
         let touched = *state.touched.get_or_insert(now);
-        if !state.is_swept && now.duration_since(touched) >= KEEP_INCOMING {
+        if !state.is_cleared && now.duration_since(touched) >= KEEP_INCOMING {
             state.arriving = None;
-            self.sweep(&mut state).await;
+            self.clear(&mut state).await;
         }
     }
 
-    async fn sweep(&self, state: &mut InboxState) {
+    async fn clear(&self, state: &mut InboxState) {
         let (fs, dir) = (Arc::clone(&self.env.fs), self.dir.clone());
         let removed = in_background(&self.env, move || {
             if !fs.exists(&dir)? {
@@ -868,7 +868,7 @@ impl Inbox {
             Ok(())
         });
         // Leftovers are harmless, and the next cleanup removes them.
-        state.is_swept = removed.await.is_ok();
+        state.is_cleared = removed.await.is_ok();
     }
 }
 

@@ -20,19 +20,23 @@ use firn_io::codec;
 
 /// Bytes reserved for the longest header. The short header is aligned to the end of this space.
 const HEADER_BYTES: usize = 12;
-/// Size of the extended count, which batches with fewer than [`MANY`] operations omit.
-const SPARED_BYTES: usize = 4;
+/// Size of the extended count, which batches with fewer than [`MIN_EXTENDED_COUNT`] operations omit.
+const EXTENDED_COUNT_BYTES: usize = 4;
 /// Batches with at least this many operations store their count in a separate `u32`.
-const MANY: u32 = 255;
+const MIN_EXTENDED_COUNT: u32 = 255;
 
 /// The first word of a header: the base sequence number, and the count if it fits.
 fn header_word(base: SeqNo, count: u32) -> u64 {
-    base.0 | u64::from(count.min(MANY)) << 56
+    base.0 | u64::from(count.min(MIN_EXTENDED_COUNT)) << 56
 }
 
 /// The number of reserved header bytes that a batch of `count` operations leaves unused.
-fn spared_bytes(count: u32) -> usize {
-    if count < MANY { SPARED_BYTES } else { 0 }
+fn unused_header_bytes(count: u32) -> usize {
+    if count < MIN_EXTENDED_COUNT {
+        EXTENDED_COUNT_BYTES
+    } else {
+        0
+    }
 }
 
 /// The sequence numbers of a written batch: operation `i` has version `first + i`.
@@ -261,9 +265,9 @@ impl WriteBatch {
     /// [`WriteBatch::seal`] returns.
     #[doc(hidden)]
     pub fn lifetimes(&self) -> impl Iterator<Item = Lifetime> {
-        let spared = self.spared();
+        let header_offset = self.header_offset();
         self.lifetimes.iter().map(move |lifetime| Lifetime {
-            position: lifetime.position - spared,
+            position: lifetime.position - header_offset,
             ms: lifetime.ms,
         })
     }
@@ -358,12 +362,12 @@ impl WriteBatch {
 
     /// Bytes of the log record.
     pub fn encoded_len(&self) -> usize {
-        self.encoded.len() - self.spared()
+        self.encoded.len() - self.header_offset()
     }
 
     /// The number of reserved header bytes that are unused.
-    fn spared(&self) -> usize {
-        spared_bytes(self.count)
+    fn header_offset(&self) -> usize {
+        unused_header_bytes(self.count)
     }
 
     /// Empties the batch, keeping its memory.
@@ -422,10 +426,10 @@ impl WriteBatch {
     /// Gives the first operation its sequence number and returns the log record.
     #[doc(hidden)]
     pub fn seal(&mut self, base: SeqNo) -> &[u8] {
-        let start = self.spared();
+        let start = self.header_offset();
         let word = header_word(base, self.count);
         self.encoded[start..start + 8].copy_from_slice(&word.to_le_bytes());
-        if self.count >= MANY {
+        if self.count >= MIN_EXTENDED_COUNT {
             self.encoded[8..12].copy_from_slice(&self.count.to_le_bytes());
         }
         &self.encoded[start..]
@@ -482,10 +486,10 @@ impl<'a> BatchReader<'a> {
         let word = reader.u64().ok_or(SHORT)?;
         let base = word & SeqNo::MAX.0;
         let count = match (word >> 56) as u32 {
-            MANY => reader.u32().ok_or(SHORT)?,
+            MIN_EXTENDED_COUNT => reader.u32().ok_or(SHORT)?,
             few => few,
         };
-        if count < MANY && word >> 56 == u64::from(MANY) {
+        if count < MIN_EXTENDED_COUNT && word >> 56 == u64::from(MIN_EXTENDED_COUNT) {
             return Err("the batch uses the extended count for too few operations");
         }
         let last = base
@@ -508,10 +512,10 @@ impl<'a> BatchReader<'a> {
     /// Re-encodes the batch with `base` as its first sequence number.
     pub fn encode_at(&self, base: SeqNo) -> Vec<u8> {
         let operations = self.operations.rest.rest();
-        let header = HEADER_BYTES - spared_bytes(self.count);
+        let header = HEADER_BYTES - unused_header_bytes(self.count);
         let mut out = Vec::with_capacity(header + operations.len());
         codec::put_u64(&mut out, header_word(base, self.count));
-        if self.count >= MANY {
+        if self.count >= MIN_EXTENDED_COUNT {
             codec::put_u32(&mut out, self.count);
         }
         out.extend_from_slice(operations);
@@ -604,7 +608,7 @@ mod tests {
         let (mut expected, savepoint) = (batch.clone(), batch.savepoint());
         batch.require(NS, b"read", Condition::Absent).unwrap();
         // Enough operations for the longer header.
-        for _ in 0..MANY {
+        for _ in 0..MIN_EXTENDED_COUNT {
             batch
                 .put_living(NamespaceId(4), b"k", b"v", (1, 2))
                 .unwrap();

@@ -32,7 +32,7 @@ const HOME: &str = "HOME";
 const HOME_MAGIC: &[u8; 8] = b"FIRNHOME";
 /// A node's subdirectories: states, snapshots and the Raft log.
 const STATE_PREFIX: &str = "state-";
-const PARTS: [&str; 3] = ["snapshots", "incoming", "raft"];
+const NODE_SUBDIRS: [&str; 3] = ["snapshots", "incoming", "raft"];
 
 fn is_home(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let path = dir.join(HOME);
@@ -61,11 +61,11 @@ fn is_part_of_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let (Some(own), Some(parent)) = (name(dir), dir.parent()) else {
         return Ok(false);
     };
-    if own.starts_with(STATE_PREFIX) || PARTS.contains(&&*own) {
+    if own.starts_with(STATE_PREFIX) || NODE_SUBDIRS.contains(&&*own) {
         return is_home(fs, parent);
     }
     match (name(parent), parent.parent()) {
-        (Some(above), Some(root)) if PARTS.contains(&&*above) => is_home(fs, root),
+        (Some(above), Some(root)) if NODE_SUBDIRS.contains(&&*above) => is_home(fs, root),
         _ => Ok(false),
     }
 }
@@ -96,7 +96,8 @@ pub fn check(fs: &dyn Fs, dir: &Path) -> Result<()> {
         && fs.exists(&parent.join(names::CURRENT))?
     {
         let (dir, parent) = (dir.display(), parent.display());
-        let detail = format!("{dir} is a part of the database in {parent}: use that directory instead");
+        let detail =
+            format!("{dir} is a part of the database in {parent}: use that directory instead");
         return Err(Error::InvalidArgument(detail));
     }
     Ok(())

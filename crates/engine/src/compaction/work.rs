@@ -28,9 +28,9 @@ use crate::external::state::External;
 use crate::tree::Tree;
 
 /// Initial backoff before a failed job is retried.
-const RETRY_FIRST: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum backoff.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Interval between polls of a full disk, and the retry delay of a job that ran out of space or file descriptors.
 const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
 
@@ -195,7 +195,7 @@ fn finish(
             core.work_done.notify_all();
             drop(work);
             if core.disk_full.load(Ordering::Acquire) {
-                look_for_room(core);
+                poll_free_space(core);
             }
             schedule(core);
         }
@@ -205,14 +205,14 @@ fn finish(
         Err(error) => {
             core.observer.counters.background_failures.add(1);
             let full = error.is_out_of_space();
-            let passes = full || error.is_out_of_files();
+            let is_transient = full || error.is_out_of_files();
             core.note_jobs(&work);
             let attempts = task.attempts(&mut work);
-            let delay = if passes {
+            let delay = if is_transient {
                 DISK_FULL_RETRY
             } else {
-                let doubled = RETRY_FIRST * 2u32.saturating_pow(attempts.failures.min(16));
-                doubled.min(RETRY_MAX)
+                let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(attempts.failures.min(16));
+                doubled.min(MAX_BACKOFF)
             };
             attempts.failures = attempts.failures.saturating_add(1);
             attempts.last_error = Some(error.duplicate());
@@ -258,7 +258,7 @@ fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
 }
 
 /// Starts the timer that polls for free space, unless it is already running.
-fn look_for_room_later(core: &Arc<Core>) {
+fn schedule_space_poll(core: &Arc<Core>) {
     if std::mem::replace(&mut core.work.lock().room_armed, true) {
         return;
     }
@@ -273,13 +273,13 @@ fn look_for_room_later(core: &Arc<Core>) {
                 return;
             }
             if !complete_drops(&core) {
-                look_for_room_later(&core);
+                schedule_space_poll(&core);
             }
             if core.disk_full.load(Ordering::Acquire) {
-                look_for_room(&core);
+                poll_free_space(&core);
             }
             if core.disk_full.load(Ordering::Acquire) {
-                retire_for_room(&core);
+                rotate_to_free_space(&core);
             }
             schedule(&core);
         }),
@@ -320,7 +320,7 @@ fn complete_drops(core: &Arc<Core>) -> bool {
 
 /// Rotates the memtables while the disk is full. They hold mostly deletes, which free space only after a flush and a
 /// compaction, and without puts they would never fill up.
-fn retire_for_room(core: &Core) {
+fn rotate_to_free_space(core: &Core) {
     let work = core.work.lock();
     if work.flush.last_error.is_some() || work.flushes > 0 {
         return;
@@ -328,7 +328,7 @@ fn retire_for_room(core: &Core) {
     drop(work);
     let commit = core.lock_commit();
     for tree in core.trees.load().iter() {
-        // Rotation fails only without a usable WAL, when nothing can be written. The next poll retries.
+        // Rotation fails only without a WAL, when nothing was written. The next poll retries.
         let _ = core.rotate(&commit, tree);
     }
 }
@@ -352,12 +352,12 @@ pub fn disk_full(core: &Arc<Core>, detail: &str) {
     // flush.
     let _ = core.trim_log();
     core.work_done.notify_all();
-    look_for_room_later(core);
+    schedule_space_poll(core);
 }
 
 /// Leaves the disk-full state if there is room for the ballast and a memtable's flush.
-fn look_for_room(core: &Arc<Core>) {
-    match make_room(core) {
+fn poll_free_space(core: &Arc<Core>) {
+    match try_restore_ballast(core) {
         Ok(true) => {
             core.disk_full.store(false, Ordering::Release);
             let mut work = core.work.lock();
@@ -366,12 +366,12 @@ fn look_for_room(core: &Arc<Core>) {
             drop(work);
             core.observer.emit(Event::DiskRecovered);
         }
-        Ok(false) | Err(_) => look_for_room_later(core),
+        Ok(false) | Err(_) => schedule_space_poll(core),
     }
 }
 
 /// Checks whether there is enough free space for writes, and restores the ballast if so.
-fn make_room(core: &Core) -> Result<bool> {
+fn try_restore_ballast(core: &Core) -> Result<bool> {
     let space = core.env.fs.space(&core.dir)?;
     let ballast = ballast_bytes(core, space.total);
     let owner = core.external.as_ref();

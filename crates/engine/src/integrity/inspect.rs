@@ -479,7 +479,7 @@ fn walk_manifest(
     let read = manifest::read(&*env.fs, parent(path), id, |offset, edit| {
         flow = each(Item::Edit { offset, edit });
         if flow.is_break() {
-            Err(broken_off())
+            Err(walk_stopped())
         } else {
             Ok(())
         }
@@ -491,7 +491,7 @@ fn walk_manifest(
 }
 
 /// The error used to stop a reader that has no other way to stop early.
-fn broken_off() -> Error {
+fn walk_stopped() -> Error {
     Error::Closed("the caller stopped the walk")
 }
 

@@ -107,7 +107,7 @@ fn open_as(
     };
     match open(&mut lock, false) {
         Err(error) if error.is_out_of_space() && !read_only => {
-            give_up_ballast(&env, dir);
+            release_ballast(&env, dir);
             let core = open(&mut lock, true)?;
             work::disk_full(&core, &error.to_string());
             Ok(core)
@@ -117,7 +117,7 @@ fn open_as(
 }
 
 /// Removes the ballast, if there is one, to free disk space.
-fn give_up_ballast(env: &Env, dir: &Path) {
+fn release_ballast(env: &Env, dir: &Path) {
     let removed = env.fs.remove_file(&dir.join(names::BALLAST));
     if removed.is_ok() {
         // Some file systems free the space only after a directory sync.
@@ -148,11 +148,11 @@ fn open_locked(
         VersionSet::open(env.clone(), dir, purger)?
     };
     versions.check_files_exist()?;
-    let is_replicas = versions.applied().is_some();
-    if external.is_none() && is_replicas && directory::is_node(&*env.fs, dir)? {
+    let is_replica_state = versions.applied().is_some();
+    if external.is_none() && is_replica_state && directory::is_node(&*env.fs, dir)? {
         return Err(directory::refusal(dir));
     }
-    if external.is_none() && !read_only && is_replicas {
+    if external.is_none() && !read_only && is_replica_state {
         let detail = "this is a copy of a replica's state, which can only be opened read-only: \
                       use `firn export` and `firn import` to create a standalone database from it";
         return Err(Error::InvalidArgument(format!(
@@ -190,7 +190,7 @@ fn open_locked(
         remove_orphans(&env, dir, &versions)?;
         (None, own)
     } else if read_only
-        && (is_replicas || log_options.from.is_none())
+        && (is_replica_state || log_options.from.is_none())
         && !env.fs.exists(&wal_dir)?
     {
         // A checkpoint that was never written to has all its data in SSTables.
@@ -385,7 +385,7 @@ fn retire_replayed(core: &Core) -> Result<()> {
 }
 
 /// Tables opened per background job, so that other jobs can run in between.
-const OPENED_AT_ONCE: usize = 4;
+const TABLES_PER_JOB: usize = 4;
 
 /// Opens tables in the background, upper levels first, so that the first reads need not open them.
 fn open_tables(core: &Arc<Core>) {
@@ -397,19 +397,19 @@ fn open_tables(core: &Arc<Core>) {
             .flat_map(move |state| state.levels.files(level))
     };
     let files = (0..LEVELS).flat_map(level).take(MOST_OPEN_AHEAD);
-    open_some(core, files.map(Arc::downgrade).collect());
+    open_table_batch(core, files.map(Arc::downgrade).collect());
 }
 
 /// Submits a job that opens the next few tables and resubmits itself. The references are weak, so compaction can remove
 /// tables meanwhile.
-fn open_some(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
+fn open_table_batch(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
     if files.is_empty() {
         return know_ranges(core);
     }
     let weak = Arc::downgrade(core);
     let open = move || {
         let Some(core) = weak.upgrade() else { return };
-        let now: Vec<_> = files.drain(..files.len().min(OPENED_AT_ONCE)).collect();
+        let now: Vec<_> = files.drain(..files.len().min(TABLES_PER_JOB)).collect();
         for file in now.iter().filter_map(Weak::upgrade) {
             match core.open_ahead([&file]) {
                 Ok(true) => {}
@@ -428,7 +428,7 @@ fn open_some(core: &Arc<Core>, mut files: VecDeque<Weak<TableFile>>) {
             }
         }
         if core.check_open().is_ok() {
-            open_some(&core, files);
+            open_table_batch(&core, files);
         }
     };
     core.env.exec.submit(Priority::Low, Box::new(open));
@@ -443,23 +443,23 @@ fn know_ranges(core: &Arc<Core>) {
         let files = levels.all_files().map(|(_, file)| file).filter(has_ranges);
         unknown.extend(files.map(|file| (tree.id, Arc::downgrade(file))));
     }
-    know_some(core, unknown);
+    load_range_batch(core, unknown);
 }
 
 /// Submits a job that loads the range tombstones of the next few files and resubmits itself.
-fn know_some(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<TableFile>)>) {
+fn load_range_batch(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<TableFile>)>) {
     if files.is_empty() {
         return work::schedule(core);
     }
     let weak = Arc::downgrade(core);
     let know = move || {
         let Some(core) = weak.upgrade() else { return };
-        for (id, file) in files.drain(..files.len().min(OPENED_AT_ONCE)) {
+        for (id, file) in files.drain(..files.len().min(TABLES_PER_JOB)) {
             reclaim::know_ranges(&core, file.upgrade().iter());
             core.overview.look_at(id);
         }
         if core.check_open().is_ok() {
-            know_some(&core, files);
+            load_range_batch(&core, files);
         }
     };
     core.env.exec.submit(Priority::Low, Box::new(know));

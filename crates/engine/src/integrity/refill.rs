@@ -133,7 +133,7 @@ pub enum Refill {
 }
 
 /// Maximum keys and tombstones, visible or not, that one view examines. Bounds the work in a mostly deleted range.
-const VIEW_STEPS: u64 = if cfg!(test) { 8 } else { 64 << 10 };
+const MAX_VIEW_STEPS: u64 = if cfg!(test) { 8 } else { 64 << 10 };
 
 /// Returns the visible entries in `range`, up to about `most` bytes of keys and values. The view always advances by at
 /// least one key, but may have no entries.
@@ -153,7 +153,7 @@ pub fn view(core: &Arc<Core>, tree: &Arc<Tree>, range: KeyRange, most: usize) ->
         next: None,
     };
     let mut bytes = 0;
-    scan.allow(VIEW_STEPS)?;
+    scan.allow(MAX_VIEW_STEPS)?;
     loop {
         let moved = scan.next_allowed()?;
         if moved == Moved::Ended {
@@ -276,11 +276,11 @@ impl Salvage {
             _ => errors += 1,
         };
         let meta = &self.meta;
-        let mut strange = false;
+        let mut out_of_bounds = false;
         while walk.next(&mut note) {
             let seqno = walk.trailer().seqno();
             if seqno < meta.min_seqno || seqno > meta.max_seqno || !meta.covers(walk.key()) {
-                strange = true;
+                out_of_bounds = true;
                 continue;
             }
             each(walk.key(), walk.trailer(), walk.value())?;
@@ -288,9 +288,9 @@ impl Salvage {
         if let Some(error) = unsupported {
             return Err(error);
         }
-        self.is_damaged |= errors > 0 || strange;
+        self.is_damaged |= errors > 0 || out_of_bounds;
         // Any damage other than an unreadable block may affect the whole table.
-        self.lacks_all |= errors > walk.unread().len() || strange;
+        self.lacks_all |= errors > walk.unread().len() || out_of_bounds;
         Ok(())
     }
 
@@ -400,9 +400,7 @@ pub fn refill(
 ) -> Result<Refill> {
     core.check_open()?;
     if core.external.is_none() {
-        return Err(invalid(
-            "repair from a peer requires a replicated database",
-        ));
+        return Err(invalid("repair from a peer requires a replicated database"));
     }
     if views.iter().any(|view| view.seqno < damage.newest) {
         return Err(invalid("a view is older than the table"));
@@ -506,8 +504,8 @@ fn rewrite(
     let count = patch.entries.len() as u64;
 
     options.min_blob_bytes = core.settings.given.min_blob_bytes;
-    let lacked = RangeTombstones::from_unfragmented(patch.tombstones);
-    let tombstones = RangeTombstones::merge(&[&tombstones, &lacked]);
+    let missing = RangeTombstones::from_unfragmented(patch.tombstones);
+    let tombstones = RangeTombstones::merge(&[&tombstones, &missing]);
     let mut outputs = Outputs::new(Place::of(core), options, tombstones);
     let mut patch = patch.entries.into_iter().peekable();
     for meta in &scratch.written.tables {
@@ -622,7 +620,8 @@ fn compare(
         let path = names::sstable_path(&core.dir, meta.id);
         let shown = |version: Option<SeqNo>| version.map_or("none".into(), |v| v.0.to_string());
         let (key, here, there) = (show_key(key), shown(here), shown(there));
-        let detail = format!("cannot repair: {key} has version {here} here and {there} on the peer");
+        let detail =
+            format!("cannot repair: {key} has version {here} here and {there} on the peer");
         let error = Error::corruption(path, 0, detail);
         core.note_error(&error);
         Err(error)

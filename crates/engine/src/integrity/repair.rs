@@ -363,7 +363,7 @@ impl<'a> Repair<'a> {
             plan.blobs
                 .extend(tree.blobs.iter().map(|meta| (meta.id, meta.clone())));
             if !merge.contains(&tree.id) {
-                self.mend_tree(tree, findings, &mut plan)?;
+                self.repair_tree(tree, findings, &mut plan)?;
                 if let Err(detail) = plan.version(tree.id) {
                     let path = self.dir.join(names::manifest_name(state.manifest_id));
                     let detail = format!("the tree is merged into one level: {detail}");
@@ -388,7 +388,12 @@ impl<'a> Repair<'a> {
     }
 
     /// Keeps a tree's intact tables and rewrites the damaged ones, each in its level.
-    fn mend_tree(&mut self, tree: &TreeFiles, findings: &Findings, plan: &mut Plan) -> Result<()> {
+    fn repair_tree(
+        &mut self,
+        tree: &TreeFiles,
+        findings: &Findings,
+        plan: &mut Plan,
+    ) -> Result<()> {
         let blobs = Blobs::new(self.env, self.dir, plan, &findings.bad_blobs);
         let mut kept = Vec::new();
         for (level, files) in tree.levels.iter().enumerate() {
@@ -444,7 +449,7 @@ impl<'a> Repair<'a> {
             (*tombstones).clone(),
         );
         let mut walk = Walk::new(parts);
-        while self.walk_on(&mut walk)? {
+        while self.advance_walk(&mut walk)? {
             let (key, trailer, value) = (walk.key(), walk.trailer(), walk.value());
             if let Some(lost) = copy(&mut outputs, key, trailer, value, blobs)? {
                 outputs.add(key, Trailer::new(trailer.seqno(), Kind::Delete), &[])?;
@@ -476,7 +481,9 @@ impl<'a> Repair<'a> {
     fn open_parts(&mut self, id: FileId, what: &str, findings: &Findings) -> Result<Option<Parts>> {
         let path = names::sstable_path(self.dir, id);
         if findings.foreign_tables.contains(&id) {
-            let detail = format!("the file holds a different table than the manifest describes: {what} are lost");
+            let detail = format!(
+                "the file holds a different table than the manifest describes: {what} are lost"
+            );
             self.loss(Problem::new(path, detail));
             return Ok(None);
         }
@@ -537,7 +544,7 @@ impl<'a> Repair<'a> {
     }
 
     /// Advances to the next readable entry, and reports skipped blocks as losses.
-    fn walk_on(&mut self, walk: &mut Walk) -> Result<bool> {
+    fn advance_walk(&mut self, walk: &mut Walk) -> Result<bool> {
         let path = walk.parts().file.path().to_path_buf();
         let mut unsupported = None;
         let losses = &mut self.report.losses;
@@ -582,7 +589,11 @@ impl<'a> Repair<'a> {
                 .properties
                 .as_ref()
                 .map_or(0, |properties| properties.range_tombstone_count);
-            tombstones.push(self.take_tombstones(&mut parts, count, "any key of the table may be affected"));
+            tombstones.push(self.take_tombstones(
+                &mut parts,
+                count,
+                "any key of the table may be affected",
+            ));
             let keys = parts.properties.and_then(|properties| properties.keys);
             tables.push((id, keys));
         }
@@ -609,7 +620,7 @@ impl<'a> Repair<'a> {
                 .is_some_and(|(k, s, _)| k == key && *s == trailer.seqno());
             if again || decision == Decision::Keep {
                 if !again {
-                    self.give_up(&mut outputs, lost.take())?;
+                    self.write_lost_tombstone(&mut outputs, lost.take())?;
                 }
                 let problem = copy(&mut outputs, key, trailer, value, &blobs)?;
                 lost = problem.map(|detail| {
@@ -624,7 +635,7 @@ impl<'a> Repair<'a> {
             }
             stream.advance(self)?;
         }
-        self.give_up(&mut outputs, lost)?;
+        self.write_lost_tombstone(&mut outputs, lost)?;
         let written = outputs.finish()?;
         self.report.entries_kept += written.tables.iter().map(|t| t.entry_count).sum::<u64>();
         plan.add(namespace, LEVELS - 1, written);
@@ -632,7 +643,7 @@ impl<'a> Repair<'a> {
     }
 
     /// Writes a tombstone for an entry whose value is lost, and reports the loss.
-    fn give_up(
+    fn write_lost_tombstone(
         &mut self,
         outputs: &mut Outputs<'_>,
         lost: Option<(Vec<u8>, SeqNo, Problem)>,
@@ -678,7 +689,7 @@ impl<'a> Repair<'a> {
                 .tables
                 .get(&namespace)
                 .map_or(&[][..], |tables| tables);
-            let is_whole = !unknown_lost && tables.iter().all(|table| table.is_sound);
+            let is_whole = !unknown_lost && tables.iter().all(|table| table.is_intact);
             let newest = tables.iter().map(|table| table.meta.max_seqno).max();
             let floor = if is_whole {
                 newest.unwrap_or_default()
@@ -690,17 +701,17 @@ impl<'a> Repair<'a> {
             plan.flushed.insert(namespace, newest.unwrap_or_default());
             plan.last_seqno = plan.last_seqno.max(newest.unwrap_or_default());
         }
-        let complete = !unknown_lost && found.tables.values().flatten().all(|t| t.is_sound);
+        let complete = !unknown_lost && found.tables.values().flatten().all(|t| t.is_intact);
         if findings.bad_log || !complete {
             self.convert_log(&mut plan, &floors, true)?;
         }
         for (namespace, tables) in &found.tables {
             let from_log = plan.tables.get(namespace).cloned().unwrap_or_default();
-            let all_sound = tables
+            let all_intact = tables
                 .iter()
-                .all(|table| table.is_sound && !table.needs_blobs(findings));
+                .all(|table| table.is_intact && !table.needs_blobs(findings));
             let count = tables.len() + from_log.len();
-            if all_sound && count <= MAX_L0_FILES {
+            if all_intact && count <= MAX_L0_FILES {
                 let level_0 = tables.iter().map(|table| (0, table.meta.clone()));
                 plan.tables.entry(*namespace).or_default().extend(level_0);
                 if plan.version(*namespace).is_ok() {
@@ -752,8 +763,8 @@ impl<'a> Repair<'a> {
         hints: &Hints,
         findings: &Findings,
         plan: &mut Plan,
-    ) -> Result<FoundTables> {
-        let mut found = FoundTables::default();
+    ) -> Result<DiscoveredTables> {
+        let mut found = DiscoveredTables::default();
         for entry in self.listing.clone() {
             let id = match names::parse(&entry.name) {
                 Some(FileKind::Sstable(id)) => id,
@@ -775,12 +786,12 @@ impl<'a> Repair<'a> {
                     continue;
                 }
             };
-            let said = parts.properties.as_ref().and_then(|p| p.namespace.clone());
+            let declared = parts.properties.as_ref().and_then(|p| p.namespace.clone());
             let hinted = hints
                 .tables
                 .get(&id)
                 .map(|&namespace| (namespace, String::new()));
-            let Some((namespace, name)) = said.or(hinted) else {
+            let Some((namespace, name)) = declared.or(hinted) else {
                 let detail = "cannot determine the table's namespace; all its entries are lost";
                 self.loss(Problem::new(&path, detail));
                 self.report.tables_lost += 1;
@@ -794,11 +805,11 @@ impl<'a> Repair<'a> {
             }
             let properties = parts.properties.clone().unwrap_or_default();
             let tombstones = parts.range_tombstones.clone().unwrap_or_default();
-            let table = FoundTable {
+            let table = DiscoveredTable {
                 meta: FileMeta::of_table(id, parts.file_bytes, &properties, &tombstones),
-                is_sound: !findings.bad_tables.contains(&id),
+                is_intact: !findings.bad_tables.contains(&id),
             };
-            if table.is_sound && table.meta.entry_count == 0 && tombstones.is_empty() {
+            if table.is_intact && table.meta.entry_count == 0 && tombstones.is_empty() {
                 plan.replaced.insert(path);
                 continue;
             }
@@ -831,7 +842,7 @@ impl<'a> Repair<'a> {
     /// Assigns a name to every namespace that occurs in a table or in the WAL.
     fn name_namespaces(
         &mut self,
-        found: &FoundTables,
+        found: &DiscoveredTables,
         hints: &Hints,
         bad_log: bool,
         plan: &mut Plan,
@@ -857,12 +868,14 @@ impl<'a> Repair<'a> {
             }
             let mut name = format!("ns-{}", id.0);
             match found.names.get(&id) {
-                Some(said) if !plan.names.values().any(|other| other == said) => {
-                    name.clone_from(said);
+                Some(declared) if !plan.names.values().any(|other| other == declared) => {
+                    name.clone_from(declared);
                 }
                 _ => {
-                    let detail =
-                        format!("the name of namespace {} is lost: renamed it to {name}", id.0);
+                    let detail = format!(
+                        "the name of namespace {} is lost: renamed it to {name}",
+                        id.0
+                    );
                     self.loss(Problem::new(self.dir, detail));
                 }
             }
@@ -897,7 +910,8 @@ impl<'a> Repair<'a> {
         plan.log_whole_from = None;
         if !self.env.fs.exists(&dir)? {
             if !all {
-                let detail = "the WAL is missing: operations that were not yet in SSTables are lost";
+                let detail =
+                    "the WAL is missing: operations that were not yet in SSTables are lost";
                 self.loss(Problem::new(dir, detail));
             }
             return Ok(());
@@ -1112,12 +1126,12 @@ impl Hints {
 }
 
 /// A table that was found in the directory.
-struct FoundTable {
+struct DiscoveredTable {
     meta: FileMeta,
-    is_sound: bool,
+    is_intact: bool,
 }
 
-impl FoundTable {
+impl DiscoveredTable {
     /// Whether the table references a damaged blob file.
     fn needs_blobs(&self, findings: &Findings) -> bool {
         self.meta
@@ -1128,8 +1142,8 @@ impl FoundTable {
 }
 
 #[derive(Default)]
-struct FoundTables {
-    tables: BTreeMap<NamespaceId, Vec<FoundTable>>,
+struct DiscoveredTables {
+    tables: BTreeMap<NamespaceId, Vec<DiscoveredTable>>,
     names: BTreeMap<NamespaceId, String>,
     /// Some tables could not be assigned to a namespace.
     unknown_lost: bool,
@@ -1156,7 +1170,7 @@ fn copy(
                 0
             };
             let expiry = value.get(..skip).unwrap_or_default();
-            if blobs.stays(&pointer, key) {
+            if blobs.can_keep(&pointer, key) {
                 outputs.add_pointer(key, trailer, expiry, &pointer)?;
                 return Ok(None);
             }
@@ -1187,13 +1201,13 @@ struct Blobs<'a> {
     env: &'a Env,
     dir: &'a Path,
     /// The intact blob files, which are kept.
-    sound: BTreeSet<FileId>,
+    intact: BTreeSet<FileId>,
     open: std::cell::RefCell<BTreeMap<FileId, Arc<BlobFile>>>,
 }
 
 impl<'a> Blobs<'a> {
     fn new(env: &'a Env, dir: &'a Path, plan: &Plan, bad: &BTreeSet<FileId>) -> Self {
-        let sound = plan
+        let intact = plan
             .blobs
             .keys()
             .filter(|id| !bad.contains(id))
@@ -1202,7 +1216,7 @@ impl<'a> Blobs<'a> {
         Self {
             env,
             dir,
-            sound,
+            intact,
             open: std::cell::RefCell::default(),
         }
     }
@@ -1226,8 +1240,8 @@ impl<'a> Blobs<'a> {
     }
 
     /// Whether the pointer is valid and its blob file is kept.
-    fn stays(&self, pointer: &BlobPointer, key: &[u8]) -> bool {
-        self.sound.contains(&pointer.file)
+    fn can_keep(&self, pointer: &BlobPointer, key: &[u8]) -> bool {
+        self.intact.contains(&pointer.file)
             && self
                 .file(pointer.file)
                 .is_ok_and(|blob| blob.check_pointer(pointer, key).is_ok())
@@ -1264,21 +1278,21 @@ fn runs(mut tables: Vec<(FileId, Option<KeySpan>)>) -> Vec<Vec<FileId>> {
 }
 
 /// The tables of one sorted run, read in order.
-struct RunOfTables {
+struct SortedRun {
     rest: std::vec::IntoIter<FileId>,
     walk: Option<Walk>,
 }
 
 /// Merges sorted runs in internal key order. An entry stored in two tables appears twice.
 struct Stream {
-    runs: Vec<RunOfTables>,
+    runs: Vec<SortedRun>,
     /// Indexes of the runs that are not exhausted, ordered by their current entry.
     order: Vec<usize>,
 }
 
 impl Stream {
     fn new(runs: Vec<Vec<FileId>>, repair: &mut Repair<'_>) -> Result<Self> {
-        let make = |ids: Vec<FileId>| RunOfTables {
+        let make = |ids: Vec<FileId>| SortedRun {
             rest: ids.into_iter(),
             walk: None,
         };
@@ -1294,7 +1308,7 @@ impl Stream {
         let runs = &stream.runs;
         stream
             .order
-            .sort_by(|&a, &b| RunOfTables::compare(&runs[a], &runs[b]));
+            .sort_by(|&a, &b| SortedRun::compare(&runs[a], &runs[b]));
         Ok(stream)
     }
 
@@ -1314,7 +1328,7 @@ impl Stream {
         let mut at = 0;
         while at + 1 < self.order.len() {
             let (a, b) = (&self.runs[self.order[at]], &self.runs[self.order[at + 1]]);
-            if RunOfTables::compare(a, b).is_le() {
+            if SortedRun::compare(a, b).is_le() {
                 break;
             }
             self.order.swap(at, at + 1);
@@ -1324,7 +1338,7 @@ impl Stream {
     }
 }
 
-impl RunOfTables {
+impl SortedRun {
     fn compare(a: &Self, b: &Self) -> std::cmp::Ordering {
         match (&a.walk, &b.walk) {
             (Some(a), Some(b)) => a
@@ -1338,7 +1352,7 @@ impl RunOfTables {
     fn advance(&mut self, repair: &mut Repair<'_>) -> Result<bool> {
         loop {
             if let Some(walk) = &mut self.walk
-                && repair.walk_on(walk)?
+                && repair.advance_walk(walk)?
             {
                 return Ok(true);
             }

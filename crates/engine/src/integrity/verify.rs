@@ -332,7 +332,7 @@ pub(crate) fn check_dir(
     // Only the used part of each WAL segment is read, so the counters can fall short of the totals.
     checker.done.bytes_done = checker.done.bytes_total;
     checker.done.files_done = checker.done.files_total;
-    checker.tell();
+    checker.report_progress();
     Ok(checker.findings)
 }
 
@@ -343,14 +343,14 @@ const MAX_OPEN_BLOBS: usize = 64;
 /// Bytes read between two progress callbacks.
 const PROGRESS_BYTES: u64 = 256 << 10;
 /// Maximum attempts to read a file that changes concurrently.
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 struct Checker<'a> {
     env: &'a Env,
     dir: &'a Path,
     progress: &'a mut dyn FnMut(&VerifyProgress),
     done: VerifyProgress,
-    told_bytes: u64,
+    reported_bytes: u64,
     findings: Findings,
     counts: BTreeMap<PathBuf, usize>,
     /// Open blob files of the current tree. `None` if opening failed.
@@ -366,7 +366,7 @@ impl<'a> Checker<'a> {
             dir,
             progress,
             done: VerifyProgress::default(),
-            told_bytes: 0,
+            reported_bytes: 0,
             findings: Findings::default(),
             counts: BTreeMap::new(),
             blobs: BTreeMap::new(),
@@ -413,8 +413,8 @@ impl<'a> Checker<'a> {
         self.findings.report.bytes += bytes;
         self.done.bytes_done += bytes;
         self.done.bytes_total = self.done.bytes_total.max(self.done.bytes_done);
-        if self.done.bytes_done - self.told_bytes >= PROGRESS_BYTES {
-            self.tell();
+        if self.done.bytes_done - self.reported_bytes >= PROGRESS_BYTES {
+            self.report_progress();
         }
     }
 
@@ -424,8 +424,8 @@ impl<'a> Checker<'a> {
         self.done.files_total = self.done.files_total.max(self.done.files_done);
     }
 
-    fn tell(&mut self) {
-        self.told_bytes = self.done.bytes_done;
+    fn report_progress(&mut self) {
+        self.reported_bytes = self.done.bytes_done;
         (self.progress)(&self.done);
     }
 
@@ -516,7 +516,7 @@ impl<'a> Checker<'a> {
                 VersionSet::recover_read_only(self.env.clone(), self.dir, no_purger());
             tries += 1;
             // Retry: an edit may be half written, or the manifest may just have been replaced.
-            if versions.is_ok() || tries == TRIES {
+            if versions.is_ok() || tries == MAX_ATTEMPTS {
                 break (versions.map(drop), id);
             }
         };
@@ -692,12 +692,9 @@ impl<'a> Checker<'a> {
             self.blobs.insert(id, blob.ok());
         }
         match self.blobs.get(&id) {
-            Some(Some(blob)) => blob.check_pointer(pointer, key).map_err(|error| {
-                format!(
-                    "offset {} of blob file {id}: {error}",
-                    pointer.offset
-                )
-            }),
+            Some(Some(blob)) => blob
+                .check_pointer(pointer, key)
+                .map_err(|error| format!("offset {} of blob file {id}: {error}", pointer.offset)),
             _ => Err(format!("blob file {id}, which cannot be read")),
         }
     }
@@ -792,7 +789,7 @@ impl<'a> Checker<'a> {
             let mut found = match found {
                 Ok(found) => found,
                 // Obsolete segments can be removed during the read, so only the last attempt reports its error.
-                Err(error) if tries == TRIES => {
+                Err(error) if tries == MAX_ATTEMPTS => {
                     self.error(error, &dir);
                     return Ok(());
                 }
@@ -1057,7 +1054,8 @@ impl OpenTable {
             .as_ref()
             .map(|properties| &properties.blob_refs);
         if said.is_some_and(|said| *said != refs) {
-            let detail = "the blob references of the properties do not match the entries".to_string();
+            let detail =
+                "the blob references of the properties do not match the entries".to_string();
             checker.table_problem(self.id, None, detail);
         }
     }
@@ -1114,7 +1112,11 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &Parts) {
         ),
         ("uncompressed bytes", meta.raw_bytes, said.raw_bytes),
         ("lowest sequence number", meta.min_seqno.0, said.min_seqno.0),
-        ("highest sequence number", meta.max_seqno.0, said.max_seqno.0),
+        (
+            "highest sequence number",
+            meta.max_seqno.0,
+            said.max_seqno.0,
+        ),
     ];
     for (what, manifest, table) in numbers {
         if manifest != table {

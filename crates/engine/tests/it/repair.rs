@@ -290,7 +290,7 @@ fn a_table_that_is_another_one_is_lost_and_its_entries_come_to_nobody() {
     let report = repair(&disk);
     assert_eq!((report.tables_lost, report.tables_kept), (1, 1));
     assert!(
-        report.losses[0].detail.contains("another table"),
+        report.losses[0].detail.contains("different table"),
         "{report:?}"
     );
     let found = contents(&disk, "repaired");

@@ -232,7 +232,7 @@ struct Shared {
     faults: AtomicU64,
     fail_from: AtomicU64,
     open: AtomicU64,
-    most_open: AtomicU64,
+    max_open: AtomicU64,
     /// Whether a hook or a rule was ever set.
     armed: AtomicBool,
     plan: RwLock<Plan>,
@@ -254,7 +254,7 @@ impl FaultFs {
             faults: AtomicU64::new(0),
             fail_from: AtomicU64::new(u64::MAX),
             open: AtomicU64::new(0),
-            most_open: AtomicU64::new(u64::MAX),
+            max_open: AtomicU64::new(u64::MAX),
             armed: AtomicBool::new(false),
             plan: RwLock::default(),
             rules: Mutex::new((Vec::new(), Rng::new(seed))),
@@ -282,7 +282,7 @@ impl FaultFs {
     /// Makes opening a file and listing or syncing a directory fail with `EMFILE` while `most` files are open.
     /// [`Fs::most_open_files`] reports the limit.
     pub fn limit_open_files(&self, most: u64) {
-        self.shared.most_open.store(most, Ordering::SeqCst);
+        self.shared.max_open.store(most, Ordering::SeqCst);
     }
 
     /// The number of open files.
@@ -385,8 +385,8 @@ impl Shared {
             op.kind,
             OpKind::Open | OpKind::Create | OpKind::List | OpKind::SyncDir
         );
-        let most_open = self.most_open.load(Ordering::SeqCst);
-        if opens && self.open.load(Ordering::SeqCst) >= most_open {
+        let max_open = self.max_open.load(Ordering::SeqCst);
+        if opens && self.open.load(Ordering::SeqCst) >= max_open {
             return Some(Fault::NoFiles);
         }
         if !self.armed.load(Ordering::SeqCst) {
@@ -546,7 +546,7 @@ impl Fs for FaultFs {
     }
 
     fn most_open_files(&self) -> Option<u64> {
-        let most = self.shared.most_open.load(Ordering::SeqCst);
+        let most = self.shared.max_open.load(Ordering::SeqCst);
         (most < u64::MAX).then_some(most)
     }
 }

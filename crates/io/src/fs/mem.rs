@@ -114,7 +114,7 @@ struct State {
     capacity_pages: u64,
     locked: BTreeSet<NodeId>,
     /// The node count that triggers the next garbage collection of unreachable nodes.
-    sweep_at: usize,
+    gc_threshold: usize,
 }
 
 /// An in-memory file system. Clones share one disk.
@@ -174,7 +174,7 @@ impl State {
             used_pages: 0,
             capacity_pages: u64::MAX,
             locked: BTreeSet::new(),
-            sweep_at: 64,
+            gc_threshold: 64,
         };
         state.add(Node::Dir(DirNode {
             visible: Arc::default(),
@@ -268,7 +268,7 @@ impl State {
             }
         }
         self.pending.push(PendingOp { changes, moved_dir });
-        self.sweep();
+        self.collect_garbage();
     }
 
     fn count_link(&mut self, id: NodeId, change: i32) {
@@ -307,8 +307,8 @@ impl State {
     }
 
     /// Frees nodes that are unreachable by name, by handle and after any crash.
-    fn sweep(&mut self) {
-        if self.nodes.len() < self.sweep_at {
+    fn collect_garbage(&mut self) {
+        if self.nodes.len() < self.gc_threshold {
             return;
         }
         let mut reached = BTreeSet::new();
@@ -331,7 +331,7 @@ impl State {
             }
         }
         self.nodes.retain(|id, _| reached.contains(id));
-        self.sweep_at = self.nodes.len() * 2 + 64;
+        self.gc_threshold = self.nodes.len() * 2 + 64;
     }
 
     /// Makes durable the pending operations that affect `dir`, and the earlier ones in any other directory that those
@@ -455,7 +455,7 @@ impl State {
             used_pages += file.visible.pages();
         }
         Self {
-            sweep_at: nodes.len() * 2 + 64,
+            gc_threshold: nodes.len() * 2 + 64,
             nodes,
             next_id: self.next_id,
             pending: Vec::new(),

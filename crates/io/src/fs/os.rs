@@ -36,7 +36,7 @@ pub mod descriptors;
 mod mapping;
 
 /// Bytes of zeros written between two yields of the CPU.
-const TURN_BYTES: u64 = 256 << 10;
+const YIELD_BYTES: u64 = 256 << 10;
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -225,7 +225,7 @@ impl File for OsFile {
             let len = (4096 - offset % 4096).min(end - offset);
             self.write_at(&ZEROS[..len as usize], offset)?;
             offset += len;
-            if offset.is_multiple_of(TURN_BYTES) {
+            if offset.is_multiple_of(YIELD_BYTES) {
                 give_way();
             }
         }

@@ -55,9 +55,9 @@ pub(crate) const GROWTH: u64 = 4;
 const MAGIC: &[u8; 8] = b"FIRNWAL\n";
 const VERSION: u32 = 1;
 /// Bytes of zeros written between two syncs while zero-filling a file.
-const ZEROS_BYTES: u64 = 128 << 10;
+const ZERO_FILL_CHUNK_BYTES: u64 = 128 << 10;
 /// A log's initial small segments, up to this size, are always zero-filled, because the sync rate is not known yet.
-const ZEROED_BYTES: u64 = 1 << 20;
+const ALWAYS_ZERO_FILL_BYTES: u64 = 1 << 20;
 
 /// A segment with at most this many unused bytes counts as fully written. A few slower syncs do not matter.
 const UNFILLED_BYTES: u64 = 64 << 10;
@@ -139,7 +139,10 @@ impl SegmentHeader {
         file.read_exact_at(&mut bytes, 0)?;
         let header = Self::decode(path, &bytes)?;
         if header.number != number {
-            let detail = format!("the header of segment {number} has number {}", header.number);
+            let detail = format!(
+                "the header of segment {number} has number {}",
+                header.number
+            );
             return Err(Error::corruption(path, 16, detail));
         }
         if len < header.capacity {
@@ -249,7 +252,7 @@ pub(crate) const CALL_BYTES: usize = 8 << 10;
 /// meanwhile. It is skipped if the log is synced often, because the next sync would write all these pages. It is also
 /// skipped if appends use system calls, which do not benefit: with 64 KiB values it took a quarter of the writer's
 /// time.
-const READY_BYTES: u64 = 2 << 20;
+const PREFAULT_BYTES: u64 = 2 << 20;
 
 /// An older segment or a spare file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -385,7 +388,7 @@ pub(crate) struct Pool {
     is_scarce: bool,
     next_number: u32,
     spares: Vec<Kept>,
-    spares_told: Arc<Spares>,
+    spare_stats: Arc<Spares>,
 }
 
 /// The log's current workload, which determines how new segments are prepared.
@@ -448,7 +451,7 @@ impl Pool {
             is_scarce: false,
             next_number: listing.last_number() + 1,
             spares: Vec::new(),
-            spares_told: Arc::default(),
+            spare_stats: Arc::default(),
         };
         for &number in &listing.temps {
             pool.fs.remove_file(&FileName::Temp(number).path(dir))?;
@@ -463,7 +466,7 @@ impl Pool {
                     .remove_file(&FileName::Spare(spare.number).path(dir))?;
             }
         }
-        pool.note_spares();
+        pool.publish_spare_stats();
         Ok(pool)
     }
 
@@ -478,7 +481,7 @@ impl Pool {
         while self.spares.len() > 1
             && let Some(spare) = self.spares.pop()
         {
-            self.note_spares();
+            self.publish_spare_stats();
             let path = FileName::Spare(spare.number).path(&self.dir);
             self.fs.remove_file(&path)?;
         }
@@ -505,12 +508,12 @@ impl Pool {
 
     /// Returns the shared statistics of the spares.
     pub(crate) fn spares(&self) -> Arc<Spares> {
-        Arc::clone(&self.spares_told)
+        Arc::clone(&self.spare_stats)
     }
 
-    fn note_spares(&self) {
+    fn publish_spare_stats(&self) {
         let sizes = self.spares.iter().map(|spare| spare.bytes);
-        let told = &self.spares_told;
+        let told = &self.spare_stats;
         told.bytes.store(sizes.clone().sum(), Ordering::Relaxed);
         let largest = sizes.max().unwrap_or(0);
         told.largest.store(largest, Ordering::Relaxed);
@@ -555,7 +558,7 @@ impl Pool {
         }
         match self.prepare_fresh(previous, required.max(wanted)) {
             Err(failed) if use_reserve && failed.error.is_out_of_space() => {
-                self.spares_told.shortages.fetch_add(1, Ordering::Relaxed);
+                self.spare_stats.shortages.fetch_add(1, Ordering::Relaxed);
                 match largest(&self.spares, &|_| true) {
                     Some(index) => self.prepare_spare(index, previous, true),
                     None => Err(failed),
@@ -582,7 +585,7 @@ impl Pool {
         if !is_kept {
             // The file is no longer a spare. The next open cleans up anything left over.
             self.spares.remove(index);
-            self.note_spares();
+            self.publish_spare_stats();
         }
         let mut segment = segment?;
         segment.is_written = spare.is_written;
@@ -614,11 +617,11 @@ impl Pool {
         let file = self.fs.open(path, OpenMode::Create)?;
         file.allocate(capacity)?;
         // An oversized segment holds one huge record and is written once, so zero-filling would double the work.
-        let is_small = capacity <= ZEROED_BYTES && capacity < self.segment_bytes;
+        let is_small = capacity <= ALWAYS_ZERO_FILL_BYTES && capacity < self.segment_bytes;
         let write = (self.usage.synced_often || is_small) && capacity <= self.segment_bytes;
         let mut offset = 0;
         while write && offset < capacity {
-            let len = (capacity - offset).min(ZEROS_BYTES);
+            let len = (capacity - offset).min(ZERO_FILL_CHUNK_BYTES);
             file.write_zeros(offset, len)?;
             offset += len;
             if offset < capacity {
@@ -667,7 +670,7 @@ impl Pool {
         // Skip prefaulting for a new log's small segments: the writer may need them before prefaulting would finish.
         let has_time = capacity >= self.segment_bytes;
         if has_time && !self.usage.synced_often && !self.usage.appends_long {
-            segment.prepare(READY_BYTES);
+            segment.prepare(PREFAULT_BYTES);
         }
         Ok(segment)
     }
@@ -699,7 +702,7 @@ impl Pool {
             } else {
                 self.spares.push(segment);
             }
-            self.note_spares();
+            self.publish_spare_stats();
             return Ok(());
         }
         self.fs.remove_file(&path)?;
@@ -730,7 +733,7 @@ impl Pool {
                     bytes: capacity,
                     is_written,
                 });
-                self.note_spares();
+                self.publish_spare_stats();
                 Ok(())
             }
             Err(error) => {

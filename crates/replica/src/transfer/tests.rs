@@ -372,7 +372,7 @@ async fn what_cannot_be_is_refused() {
     let Err(Refusal::Failed(text)) = offer(vec![file("a", 1 << 40)]).await else {
         panic!("no disk has this");
     };
-    assert!(text.contains("shall stay free"), "{text}");
+    assert!(text.contains("must stay free"), "{text}");
     let chunk = |file, offset, bytes: &'static [u8]| SnapshotChunk {
         last: None,
         file,

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::error::is_out_of_files;
 
 /// Size of the reserve: enough for a WAL segment, a manifest, a table, its blob file and their directories.
-const KEPT: usize = 8;
+const RESERVED_DESCRIPTORS: usize = 8;
 
 /// The reserve: handles of `/`, which always exists and pins no resources.
 static SPARE: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
@@ -34,9 +34,9 @@ pub fn limit() -> Option<u64> {
 /// The system call failed, and the limit is unchanged.
 pub fn raise_limit() -> io::Result<Option<u64>> {
     /// An ample limit that is also accepted where the hard limit is infinite.
-    const MOST: libc::rlim_t = 1 << 20;
+    const MAX_LIMIT: libc::rlim_t = 1 << 20;
     let mut limits = limits()?;
-    let wanted = limits.rlim_max.min(MOST);
+    let wanted = limits.rlim_max.min(MAX_LIMIT);
     if limits.rlim_cur < wanted {
         limits.rlim_cur = wanted;
         // SAFETY: `limits` is a valid `rlimit` for the duration of the call.
@@ -78,7 +78,7 @@ pub(super) fn open<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
 
 fn fill() {
     let mut spare = SPARE.lock();
-    while spare.len() < KEPT
+    while spare.len() < RESERVED_DESCRIPTORS
         && let Ok(file) = fs::File::open("/")
     {
         spare.push(file);

@@ -1,7 +1,4 @@
-#![allow(
-    unsafe_code,
-    reason = "memory mappings and the SIGBUS handler"
-)]
+#![allow(unsafe_code, reason = "memory mappings and the SIGBUS handler")]
 //! Shared file mappings, for reading or for writing. `fdatasync` persists the stores.
 //!
 //! A mapping outlives its file handle. Written pages are periodically removed from the page tables but stay in the page
@@ -41,7 +38,7 @@ use crate::fs::{MappedFile, MappedReads};
 /// Maps the first `len` bytes for writing. Returns `None` if mapping fails or a store could need disk space.
 pub(in crate::fs) fn map(file: &fs::File, len: u64) -> Option<Box<dyn MappedFile>> {
     let size = usize::try_from(len).ok().filter(|&size| size > 0)?;
-    if !overwrites_in_place(file) || !catches_refusals() {
+    if !overwrites_in_place(file) || !ensure_sigbus_handler() {
         return None;
     }
     let access = libc::PROT_READ | libc::PROT_WRITE;
@@ -204,17 +201,17 @@ impl MappedFile for OsMap {
 }
 
 /// Maximum number of read mappings. Linux allows a process 65,530 mappings, including the allocator's.
-const MOST_READ: usize = 8 << 10;
-static READ: AtomicUsize = AtomicUsize::new(0);
+const MAX_READ_MAPPINGS: usize = 8 << 10;
+static READ_MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
 /// Maps a whole file for reading. Returns `None` if it cannot be mapped.
 pub(in crate::fs) fn map_to_read(file: &fs::File) -> Option<Box<dyn MappedReads>> {
     let len = usize::try_from(file.metadata().ok()?.len()).ok()?;
-    if len == 0 || !catches_refusals() {
+    if len == 0 || !ensure_sigbus_handler() {
         return None;
     }
-    if READ.fetch_add(1, Ordering::Relaxed) >= MOST_READ {
-        READ.fetch_sub(1, Ordering::Relaxed);
+    if READ_MAPPINGS.fetch_add(1, Ordering::Relaxed) >= MAX_READ_MAPPINGS {
+        READ_MAPPINGS.fetch_sub(1, Ordering::Relaxed);
         return None;
     }
     let fd = file.as_raw_fd();
@@ -225,7 +222,7 @@ pub(in crate::fs) fn map_to_read(file: &fs::File) -> Option<Box<dyn MappedReads>
         libc::mmap(ptr::null_mut(), len, access, flags, fd, 0)
     };
     if start == libc::MAP_FAILED {
-        READ.fetch_sub(1, Ordering::Relaxed);
+        READ_MAPPINGS.fetch_sub(1, Ordering::Relaxed);
         return None;
     }
     // SAFETY: the range is the whole new mapping, and no byte changes. Blocks are read in random order. Failure is
@@ -276,7 +273,7 @@ impl MappedReads for ReadMap {
     }
 
     fn check(&self) {
-        if !catches_refusals() {
+        if !ensure_sigbus_handler() {
             self.has_failed.store(true, Ordering::Relaxed);
         }
     }
@@ -286,7 +283,7 @@ impl Drop for ReadMap {
     fn drop(&mut self) {
         // SAFETY: exactly the range that `mmap` returned, owned by `self`, unmapped once.
         let _ = unsafe { libc::munmap(self.start.as_ptr().cast(), self.len) };
-        READ.fetch_sub(1, Ordering::Relaxed);
+        READ_MAPPINGS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -327,7 +324,7 @@ impl Access {
     }
 
     /// Replaces the page at `address` with anonymous memory if it belongs to this thread's current access.
-    fn give_page(address: usize) -> bool {
+    fn replace_page(address: usize) -> bool {
         let mark = ACCESS.try_with(|now| {
             let start = now.start.load(Ordering::Relaxed);
             let is_ours = (start..now.end.load(Ordering::Relaxed)).contains(&address);
@@ -351,15 +348,15 @@ impl Access {
 
 static PAGE_BYTES: AtomicUsize = AtomicUsize::new(4096);
 /// The previous `SIGBUS` action.
-static BEFORE: OnceLock<Option<libc::sigaction>> = OnceLock::new();
+static PREVIOUS_ACTION: OnceLock<Option<libc::sigaction>> = OnceLock::new();
 
 /// Installs the `SIGBUS` handler on the first call. Returns whether it is still installed.
-fn catches_refusals() -> bool {
-    let is_there = BEFORE.get_or_init(|| {
+fn ensure_sigbus_handler() -> bool {
+    let is_there = PREVIOUS_ACTION.get_or_init(|| {
         // SAFETY: `sysconf` takes no pointers.
         let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         PAGE_BYTES.store(usize::try_from(page_bytes).ok()?, Ordering::Relaxed);
-        present()
+        current_action()
     });
     let Some(before) = is_there else {
         return false;
@@ -376,16 +373,16 @@ fn catches_refusals() -> bool {
             libc::sigaction(libc::SIGBUS, &ours, ptr::null_mut()) == 0
         }
     });
-    is_installed && present().is_some_and(|now| now.sa_sigaction == handler())
+    is_installed && current_action().is_some_and(|now| now.sa_sigaction == handler())
 }
 
 fn handler() -> libc::sighandler_t {
-    let handler: extern "C" fn(c_int, *mut siginfo_t, *mut c_void) = on_refusal;
+    let handler: extern "C" fn(c_int, *mut siginfo_t, *mut c_void) = on_sigbus;
     handler as libc::sighandler_t
 }
 
 /// The current `SIGBUS` action.
-fn present() -> Option<libc::sigaction> {
+fn current_action() -> Option<libc::sigaction> {
     let mut now = mem::MaybeUninit::<libc::sigaction>::zeroed();
     // SAFETY: nothing is changed; `now` is valid for writes of its type.
     let failed = unsafe { libc::sigaction(libc::SIGBUS, ptr::null(), now.as_mut_ptr()) } != 0;
@@ -394,20 +391,20 @@ fn present() -> Option<libc::sigaction> {
 }
 
 /// The `SIGBUS` handler. Runs on the faulting thread, and must not lock or allocate.
-extern "C" fn on_refusal(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
+extern "C" fn on_sigbus(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel gives a valid `info`, and for this signal it has an address.
     let address = unsafe { (*info).si_addr() }.addr();
     // SAFETY: returns the address of this thread's `errno`.
     let errno = unsafe { libc::__errno_location() };
     // SAFETY: `errno` points to this thread's `errno`.
     let kept = unsafe { *errno };
-    let is_given = Access::give_page(address);
+    let is_replaced = Access::replace_page(address);
     // SAFETY: `errno` points to this thread's `errno`.
     unsafe { *errno = kept };
-    if is_given {
+    if is_replaced {
         return;
     }
-    let before = BEFORE.get().copied().flatten();
+    let before = PREVIOUS_ACTION.get().copied().flatten();
     match before.map(|before| (before.sa_sigaction, before.sa_flags & libc::SA_SIGINFO)) {
         None | Some((libc::SIG_DFL | libc::SIG_IGN, _)) => {
             // SAFETY: restores the default action and raises the signal again, which ends the process as it would
@@ -450,10 +447,7 @@ mod tests {
         assert!(map.try_write(8000, b"taken"));
         // The store's first page exists, but its second does not.
         assert!(!map.try_write((8 << 10) - 2, &[2; 10_000]));
-        assert!(
-            !map.try_write(100, b"gone"),
-            "later stores fail too"
-        );
+        assert!(!map.try_write(100, b"gone"), "later stores fail too");
         drop(map);
         assert_eq!(file.metadata().unwrap().len(), 8 << 10);
     }
