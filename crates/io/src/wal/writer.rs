@@ -143,7 +143,7 @@ struct Inner {
     /// The previous segment filled up quickly, so two segments are prepared ahead.
     fills_fast: bool,
     /// The slowest segment preparation so far, in seconds per byte. 0 before the first one.
-    slowest_making: f64,
+    max_prepare_secs_per_byte: f64,
     /// Monotonic time at which the current segment became current.
     segment_began_at: Duration,
     /// Filled segments that are not synced yet, oldest first. They keep their mappings.
@@ -386,7 +386,7 @@ impl Log {
                 next: Next::None,
                 second: Second::None,
                 fills_fast: false,
-                slowest_making: 0.0,
+                max_prepare_secs_per_byte: 0.0,
                 segment_began_at: began_at,
                 unsynced: VecDeque::new(),
                 older,
