@@ -1,11 +1,11 @@
-//! Runs what may wait for a disk on the blocking threads of the runtime.
+//! Executor that runs disk work on Tokio's blocking pool.
 
 use std::time::Duration;
 
 use firn_io::exec::{Executor, Job, Priority};
 use tokio::runtime::Handle;
 
-/// The threads of whichever runtime the job comes from.
+/// Submits each job to the blocking pool of the caller's runtime.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blocking;
 
@@ -27,7 +27,7 @@ impl Executor for Blocking {
     }
 
     fn threads(&self) -> usize {
-        // The default of the runtime.
+        // Tokio's default size of the blocking pool.
         512
     }
 }

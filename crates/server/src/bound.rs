@@ -1,19 +1,19 @@
-//! A socket that has its address before it listens.
+//! A socket that is bound to its address before it starts listening.
 
 use std::io;
 use std::net::SocketAddr;
 
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Connections that wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG: u32 = 4_096;
 
-/// See the module's page.
+/// A bound socket, which may or may not be listening yet.
 #[derive(Debug)]
 pub(crate) enum Bound {
-    /// Connections are refused.
+    /// Bound only: connections are refused.
     Silent(TcpSocket),
-    /// They wait to be accepted.
+    /// Listening: connections queue until they are accepted.
     Listens(TcpListener),
 }
 
@@ -25,7 +25,7 @@ impl Bound {
         }
     }
 
-    /// Connections are taken from now on.
+    /// Starts listening, if the socket is not listening yet.
     pub(crate) fn listen(self) -> io::Result<TcpListener> {
         match self {
             Self::Silent(socket) => socket.listen(BACKLOG),

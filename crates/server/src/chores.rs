@@ -1,4 +1,4 @@
-//! What a running server does now and then, until it stops.
+//! Periodic background tasks of a running server. They end when the server starts draining.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use crate::drain::{Phase, reached};
 use crate::http::Door;
 use crate::pulse;
 
-/// Begins all of it.
+/// Spawns all periodic tasks.
 pub(crate) fn begin(door: &Arc<Door>, phase: &watch::Receiver<Phase>) {
     tokio::spawn(sweep(door.core.clone(), phase.clone()));
     tokio::spawn(fade(door.core.clone(), phase.clone()));
     tokio::spawn(remember(Arc::clone(door), phase.clone()));
 }
 
-/// Samples what the console shows, and notes who leads.
+/// Samples metrics for the console, and records changes of leader or membership as events.
 async fn remember(door: Arc<Door>, mut phase: watch::Receiver<Phase>) {
     let (pulse, mut known) = (&door.metrics.pulse, None);
     loop {
@@ -39,13 +39,15 @@ async fn remember(door: Arc<Door>, mut phase: watch::Receiver<Phase>) {
                 .iter()
                 .find(|member| Some(member.node) == leader);
             let leads = match (leader, member) {
-                (Some(node), Some(member)) => format!("node {node} at {} leads", member.peer),
-                (Some(node), None) => format!("node {node} leads"),
-                (None, _) => "nobody leads".to_owned(),
+                (Some(node), Some(member)) => {
+                    format!("the leader is node {node} at {}", member.peer)
+                }
+                (Some(node), None) => format!("the leader is node {node}"),
+                (None, _) => "no leader".to_owned(),
             };
             let severity = if leader.is_some() { "info" } else { "warning" };
             let text = format!(
-                "{leads}, term {}; {members} members, {voters} with a vote",
+                "{leads}, term {}; {members} members, {voters} voters",
                 now.term
             );
             pulse.note_event(severity, text);
@@ -54,12 +56,12 @@ async fn remember(door: Arc<Door>, mut phase: watch::Receiver<Phase>) {
     }
 }
 
-/// Deletes fields of hashes that have expired.
+/// Deletes expired hash fields.
 async fn fade(core: Core, mut phase: watch::Receiver<Phase>) {
-    const REST: Duration = Duration::from_secs(1);
+    const INTERVAL: Duration = Duration::from_secs(1);
     let mut has_more = false;
     loop {
-        let rest = if has_more { Duration::ZERO } else { REST };
+        let rest = if has_more { Duration::ZERO } else { INTERVAL };
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
             () = tokio::time::sleep(rest) => {}
@@ -67,29 +69,29 @@ async fn fade(core: Core, mut phase: watch::Receiver<Phase>) {
         has_more = match core.fade().await {
             Ok(has_more) => has_more,
             Err(error) => {
-                tracing::debug!(%error, "expired fields were not deleted");
+                tracing::debug!(%error, "cannot delete expired hash fields");
                 false
             }
         };
     }
 }
 
-/// Now and then gives back the space of collections that nobody can reach any more.
+/// Garbage-collects unreachable collections and removes stale checkpoint copies.
 async fn sweep(core: Core, mut phase: watch::Receiver<Phase>) {
-    const REST: Duration = Duration::from_secs(10);
+    const INTERVAL: Duration = Duration::from_secs(10);
     loop {
         tokio::select! {
             () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(REST) => {}
+            () = tokio::time::sleep(INTERVAL) => {}
         }
         let sweeper = core.clone();
         if let Err(error) = core.blocking(move || sweeper.sweep()).await {
-            tracing::debug!(%error, "collections were not swept");
+            tracing::debug!(%error, "garbage collection of collections failed");
         }
         let keeper = core.clone();
         let forget = move || keeper.forget_copies(false);
         if let Err(error) = core.blocking(forget).await {
-            tracing::debug!(%error, "a copy was not removed");
+            tracing::debug!(%error, "cannot remove a stale checkpoint copy");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! The configuration: file, then environment, then flags; the later wins.
+//! Server configuration. Flags override environment variables, which override the file.
 //!
-//! [`SETTINGS`] is the one table. A row is a key of the TOML file (`limits.value_bytes`), a variable
-//! (`FIRN_LIMITS_VALUE_BYTES`), a flag (`--limits-value-bytes`), a default and a sentence; the
-//! command line's help and the documentation are printed from it. A key that is not in the table is
-//! an error that names it and the nearest one that is: a typing mistake never means "the default".
+//! [`SETTINGS`] defines every setting: its TOML key (`limits.value_bytes`), variable (`FIRN_LIMITS_VALUE_BYTES`), flag
+//! (`--limits-value-bytes`), default and help text. The command-line help and the documentation are generated from it.
+//! An unknown key is an error that suggests the closest known key, so a typo never silently selects the default.
 //!
 //! Sizes are written `512MiB`, durations `30s`.
 
@@ -28,44 +27,44 @@ mod typed;
 
 pub use typed::{ClusterId, at_home, variable};
 
-/// How log lines look.
+/// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// How long a connection may wait for its client.
+/// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Between requests.
+    /// Maximum idle time between requests.
     pub idle: Duration,
-    /// For a request's head.
+    /// Maximum time to receive a request's headers.
     pub header: Duration,
-    /// For the next bytes of a reply to be taken.
+    /// Maximum time that writing a reply may make no progress.
     pub write: Duration,
 }
 
-/// What a server is told when it starts. See [`SETTINGS`] for each value's meaning.
+/// The server's configuration. [`SETTINGS`] describes each value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// What whoever wrote the settings may not expect.
+    /// Warnings about settings whose effect may surprise the operator.
     pub notes: Vec<String>,
     /// `data_dir`
     pub data_dir: PathBuf,
-    /// `checkpoint_dir`; `None`: beside the data directory.
+    /// `checkpoint_dir`; `None` means next to the data directory.
     pub checkpoint_dir: Option<PathBuf>,
     /// `http`: host and port.
     pub http: String,
     /// `http_dialect`
     pub http_dialect: Speech,
-    /// `dialect`: more HTTP listeners.
+    /// `dialect`: additional HTTP listeners.
     pub dialect: Vec<Listen>,
     /// `dialects.*`
     pub dialects: Numbers,
-    /// `resp`: host and port; `None`: it does not listen.
+    /// `resp`: host and port; `None` disables RESP.
     pub resp: Option<String>,
     /// `insecure`
     pub insecure: bool,
@@ -95,13 +94,13 @@ pub struct Config {
     pub tls_ca: Option<PathBuf>,
     /// `no_tls`
     pub no_tls: bool,
-    /// `peer_addr`: host and port; `None`: the server is no node of a cluster.
+    /// `peer_addr`: host and port; `None` for a standalone server.
     pub peer_addr: Option<String>,
     /// `init_cluster`
     pub init_cluster: bool,
-    /// `join`: where members answer HTTP.
+    /// `join`: HTTP addresses of members.
     pub join: Vec<String>,
-    /// `node_id`: zero: the cluster gives one.
+    /// `node_id`; 0 lets the cluster assign one.
     pub node_id: u64,
     /// `cluster_id`
     pub cluster_id: Option<ClusterId>,
@@ -145,7 +144,7 @@ pub struct Config {
     pub log_level: tracing::Level,
     /// `log.slow_request`
     pub slow_request: Duration,
-    /// `limits.*`, of requests.
+    /// The `limits.*` settings that apply to requests.
     pub limits: Limits,
     /// `limits.write_delay`
     pub write_delay: Duration,
@@ -159,7 +158,7 @@ pub struct Config {
     pub header_timeout: Duration,
     /// `limits.idle_timeout`
     pub idle_timeout: Duration,
-    /// `limits.resp_idle_timeout`; zero: for ever.
+    /// `limits.resp_idle_timeout`; zero means no limit.
     pub resp_idle_timeout: Duration,
     /// `limits.body_timeout`
     pub body_timeout: Duration,
@@ -167,7 +166,7 @@ pub struct Config {
     pub write_timeout: Duration,
 }
 
-/// A row of the table.
+/// The definition of one setting.
 pub struct Setting {
     /// The key in the file; a dot separates table and key.
     pub key: &'static str,
@@ -175,11 +174,11 @@ pub struct Setting {
     pub env: &'static str,
     /// The flag.
     pub flag: &'static str,
-    /// What stands for the value in help texts.
+    /// Placeholder for the value in help texts.
     pub metavar: &'static str,
-    /// The default, as one would write it; empty: none.
+    /// The default as a user would write it; empty if there is none.
     pub default: &'static str,
-    /// What it is, in a sentence or two.
+    /// The help text.
     pub help: &'static str,
     set: fn(&mut Config, &str) -> Result<(), String>,
     get: fn(&Config) -> String,
@@ -207,262 +206,267 @@ macro_rules! settings {
 
 settings! {
     "data_dir" "FIRN_DATA_DIR" "--data-dir" "DIR" "firn-data"
-        "Where the data is. It is made if it is not there."
+        "Data directory. It is created if it does not exist."
         data_dir path;
     "http" "FIRN_HTTP" "--http" "ADDR" "127.0.0.1:8080"
-        "Where HTTP listens. Port 0 picks a free one."
+        "HTTP listen address. Port 0 picks a free port."
         http address;
     "http_dialect" "FIRN_HTTP_DIALECT" "--http-dialect" "NAME" "native"
-        "What HTTP speaks there: native, kv-json, put-read, v1-raw, query, kv-verbs or auto; after a \
-         slash a namespace."
+        "API served at the http address: native, kv-json, put-read, v1-raw, query, kv-verbs or auto. Append \
+         /NAMESPACE to select a dialect's namespace."
         http_dialect speech;
     "dialect" "FIRN_DIALECT" "--dialect" "NAME=ADDR" ""
-        "One more HTTP listener, and what it speaks, as kv-json=127.0.0.1:8081 or \
-         kv-json/shop=127.0.0.1:8081. Several are separated by commas; the flag may be repeated."
+        "Additional HTTP listener and its dialect, such as kv-json=127.0.0.1:8081 or \
+         kv-json/shop=127.0.0.1:8081. Separate several with commas, or repeat the flag."
         dialect listeners;
     "resp" "FIRN_RESP" "--resp" "ADDR" "127.0.0.1:6379"
-        "Where RESP (the protocol of Redis) listens; off: nowhere. Port 0 picks a free one."
+        "RESP (Redis protocol) listen address, or off. Port 0 picks a free port."
         resp address_or_off;
     "insecure" "FIRN_INSECURE" "--insecure" "BOOL" "false"
-        "Allow listening beyond this machine without authentication."
+        "Permission to listen on non-loopback addresses without authentication."
         insecure boolean;
     "access_control" "FIRN_ACCESS_CONTROL" "--access-control" "BOOL" "false"
-        "Ask every client for credentials, also before there are users. The password of the user admin is in the file \
-         admin-secret of the data directory. Once there are users, clients are always asked."
+        "Mandatory authentication, even before any user exists. The password of the user admin is in the file \
+         admin-secret in the data directory. Once users exist, authentication is always required."
         access_control boolean;
     "no_access_control" "FIRN_NO_ACCESS_CONTROL" "--no-access-control" "BOOL" "false"
-        "Allow listening beyond this machine although nobody is asked for credentials. Users that exist are asked all \
-         the same."
+        "Permission to listen on non-loopback addresses without access control. If users exist, authentication \
+         is still required."
         no_access_control boolean;
     "users_file" "FIRN_USERS_FILE" "--users-file" "FILE" ""
-        "Users and roles (TOML), for deployments that are generated. Those that are stored do not count then. At SIGHUP \
-         it is read anew."
+        "TOML file of users and roles, for generated deployments. Stored users and roles are then ignored. \
+         Reloaded on SIGHUP."
         users_file optional_path;
     "cors_origins" "FIRN_CORS_ORIGINS" "--cors-origins" "ORIGINS" ""
-        "Web pages of these origins may use the HTTP API, as https://app.example.com; separated by commas. *: those of \
-         any. Whom the server asks for credentials it asks there, too."
+        "Comma-separated origins whose web pages may use the HTTP API (CORS), such as https://app.example.com, \
+         or * for any. Authentication still applies."
         cors_origins origins;
     "metrics_open" "FIRN_METRICS_OPEN" "--metrics-open" "BOOL" "false"
-        "Answer /metrics without credentials, too."
+        "Access to /metrics without credentials."
         metrics_open boolean;
     "no_scripts" "FIRN_NO_SCRIPTS" "--no-scripts" "BOOL" "false"
-        "Refuse Lua scripts and functions. In a cluster, set it on every node."
+        "Switch that disables Lua scripts and functions. In a cluster, set it on every node."
         no_scripts boolean;
     "dialect_user" "FIRN_DIALECT_USER" "--dialect-user" "NAME" ""
-        "The user that requests without credentials come from on the listeners of dialects."
+        "User for requests without credentials on dialect listeners."
         dialect_user optional_text;
     "join_token_file" "FIRN_JOIN_TOKEN_FILE" "--join-token-file" "FILE" ""
-        "A secret that all nodes have in common: with it a new one may join where clients are asked for credentials."
+        "File with a secret shared by all nodes. It lets a new node join a cluster that requires authentication."
         join_token_file optional_path;
     "tls_cert" "FIRN_TLS_CERT" "--tls-cert" "FILE" ""
-        "Speak TLS with clients, on every address: the certificate (PEM) to show them. At SIGHUP it is read \
-         anew, with tls_key, tls_client_ca and tls_ca."
+        "Server certificate (PEM). Enables TLS on all client addresses. Reloaded on SIGHUP, with tls_key, \
+         tls_client_ca and tls_ca."
         tls_cert optional_path;
     "tls_key" "FIRN_TLS_KEY" "--tls-key" "FILE" ""
-        "The private key of tls_cert."
+        "Private key of tls_cert."
         tls_key optional_path;
     "tls_client_ca" "FIRN_TLS_CLIENT_CA" "--tls-client-ca" "FILE" ""
-        "Know clients by certificates that these authorities (PEM) signed. A client need not show one."
+        "CA bundle (PEM) for authenticating clients by certificate. Client certificates are optional."
         tls_client_ca optional_path;
     "tls_ca" "FIRN_TLS_CA" "--tls-ca" "FILE" ""
-        "Trust the tls_cert of other nodes if these authorities (PEM) signed it, beside those in peer_ca. Without \
-         both: the authorities that the system trusts."
+        "CA bundle (PEM) for verifying the tls_cert of other nodes, in addition to peer_ca. If neither is set, \
+         the system's CAs are used."
         tls_ca optional_path;
     "no_tls" "FIRN_NO_TLS" "--no-tls" "BOOL" "false"
-        "Allow clients on other machines without TLS. Other nodes need peer_cert all the same."
+        "Permission to serve remote clients without TLS. Connections between nodes still require peer_cert."
         no_tls boolean;
     "peer_addr" "FIRN_PEER_ADDR" "--peer-addr" "ADDR" ""
-        "Where other nodes of the cluster reach this one. Without it the server is by itself."
+        "Listen address for the other nodes of the cluster. Without it the server is standalone."
         peer_addr optional_address;
     "init_cluster" "FIRN_INIT_CLUSTER" "--init-cluster" "BOOL" "false"
-        "A directory that is no node yet becomes the first one of a new cluster, with what is in it. \
-         Together with join: only when all of these have answered that they are members of none, and \
-         only one of those that wait for each other."
+        "Cluster bootstrap: a data directory that is not a node yet becomes the first node of a new cluster \
+         and keeps its data. With join, this happens only after all listed nodes report that they belong to no \
+         cluster, and on only one of the nodes that wait for each other."
         init_cluster boolean;
     "join" "FIRN_JOIN" "--join" "ADDRS" ""
-        "Where other nodes answer HTTP, separated by commas. A directory that is no node yet joins their cluster; \
-         a node finds them there if they have moved."
+        "Comma-separated HTTP addresses of other nodes. A new node joins their cluster. An existing node uses \
+         them to find peers whose addresses have changed."
         join addresses;
     "node_id" "FIRN_NODE_ID" "--node-id" "COUNT" "0"
-        "The number that a new node asks for, which no node ever had; 0: the cluster gives it one."
+        "Node ID that a new node requests. It must never have been used. 0 lets the cluster assign one."
         node_id count;
     "cluster_id" "FIRN_CLUSTER_ID" "--cluster-id" "ID" ""
-        "16 hexadecimal digits: names a new cluster; a directory of another cluster is refused."
+        "Cluster ID (16 hexadecimal digits) for a new cluster. A data directory of another cluster is rejected."
         cluster_id cluster_name;
     "advertise_peer" "FIRN_ADVERTISE_PEER" "--advertise-peer" "ADDR" ""
-        "What the node tells the others as its peer_addr, if that is not it."
+        "Peer address to advertise. Default: peer_addr."
         advertise_peer optional_address;
     "advertise_http" "FIRN_ADVERTISE_HTTP" "--advertise-http" "ADDR" ""
-        "What the node tells the others as where clients reach its HTTP, if http is not it."
+        "HTTP address to advertise for clients and other nodes. Default: http."
         advertise_http optional_address;
     "advertise_resp" "FIRN_ADVERTISE_RESP" "--advertise-resp" "ADDR" ""
-        "What the node tells the others as where clients reach its RESP, if resp is not it."
+        "RESP address to advertise for clients. Default: resp."
         advertise_resp optional_address;
     "peer_cert" "FIRN_PEER_CERT" "--peer-cert" "FILE" ""
-        "The certificate (PEM) by which this node shows the others who it is. Without certificates nodes \
-         talk within one machine only, unless insecure. At SIGHUP it is read anew, with peer_key and peer_ca."
+        "Certificate (PEM) that identifies this node to its peers. Without it, peer connections are limited to \
+         loopback unless insecure is set. Reloaded on SIGHUP, with peer_key and peer_ca."
         peer_cert optional_path;
     "peer_key" "FIRN_PEER_KEY" "--peer-key" "FILE" ""
-        "The private key of peer_cert."
+        "Private key of peer_cert."
         peer_key optional_path;
     "peer_ca" "FIRN_PEER_CA" "--peer-ca" "FILE" ""
-        "The certificates of who signed those of all nodes, this one's too."
+        "CA bundle for verifying peer certificates, including this node's."
         peer_ca optional_path;
     "peer_name" "FIRN_PEER_NAME" "--peer-name" "NAME" ""
-        "The name that the certificates of the others have, if it is not the host of their address."
+        "Name expected in peer certificates. Default: the host of the peer's address."
         peer_name optional_text;
     "memory" "FIRN_MEMORY" "--memory" "SIZE" "512MiB"
-        "Memory for memtables, caches, indexes and filters together."
+        "Total memory for memtables, caches, indexes and filters."
         memory_bytes bytes;
     "durability" "FIRN_DURABILITY" "--durability" "LEVEL" "sync"
-        "When a write that does not say otherwise is acknowledged: sync (it survives power loss) or \
-         buffered (it survives the death of the process)."
+        "Default durability of an acknowledged write: sync (survives power loss) or buffered (survives a \
+         process crash)."
         durability durability_level;
     "checkpoint_dir" "FIRN_CHECKPOINT_DIR" "--checkpoint-dir" "DIR" ""
-        "Where checkpoints are made; by default the data directory's name with .checkpoints. On the \
-         same file system they are hard links."
+        "Directory for checkpoints. Default: data_dir with the suffix .checkpoints. On the same file system, \
+         checkpoints use hard links."
         checkpoint_dir optional_path;
     "drain_timeout" "FIRN_DRAIN_TIMEOUT" "--drain-timeout" "DURATION" "20s"
-        "How long requests in flight may go on after SIGTERM."
+        "Time that in-flight requests have to finish after SIGTERM."
         drain_timeout time;
     "drain_delay" "FIRN_DRAIN_DELAY" "--drain-delay" "DURATION" "0s"
-        "How long after SIGTERM new connections are still taken, while /readyz says that the server stops: as long as \
-         load balancers need to look elsewhere."
+        "Time after SIGTERM during which new connections are still accepted while /readyz fails. Set it to the \
+         time that your load balancer needs to stop sending traffic."
         drain_delay time;
     "cluster.election_timeout" "FIRN_CLUSTER_ELECTION_TIMEOUT" "--cluster-election-timeout" "DURATION" "500ms"
-        "A leader that is not heard of for half of this to all of it is replaced. The same on all nodes; at least ten times what a message takes."
+        "Time without contact after which followers consider the leader failed. An election starts after a \
+         further 50 % to 100 % of this time. Use the same value on all nodes, at least ten times the network \
+         latency."
         election_timeout time;
     "cluster.request_timeout" "FIRN_CLUSTER_REQUEST_TIMEOUT" "--cluster-request-timeout" "DURATION" "10s"
-        "How long a request waits for the cluster before it is refused."
+        "Maximum time that a request waits for the cluster before it fails."
         request_timeout time;
     "cluster.log_bytes" "FIRN_CLUSTER_LOG_BYTES" "--cluster-log-bytes" "SIZE" "256MiB"
-        "Bytes of log beyond which a snapshot is made, and what it has leaves the log."
+        "Size limit of the Raft log. Beyond it the node takes a snapshot and truncates the log."
         cluster_log_bytes bytes;
     "dialects.rate_requests" "FIRN_DIALECTS_RATE_REQUESTS" "--dialects-rate-requests" "COUNT" "10"
-        "Dialect kv-json: requests of a connection in a window; 0 is no limit."
+        "Requests allowed per connection and window in the kv-json dialect. 0 means no limit."
         dialects.rate_requests count;
     "dialects.rate_window" "FIRN_DIALECTS_RATE_WINDOW" "--dialects-rate-window" "DURATION" "5s"
-        "Dialect kv-json: the window."
+        "Rate limit window of the kv-json dialect."
         dialects.rate_window time;
     "dialects.key_bytes" "FIRN_DIALECTS_KEY_BYTES" "--dialects-key-bytes" "SIZE" "1KiB"
-        "Dialect v1-raw: longest key."
+        "Maximum key size in the v1-raw dialect."
         dialects.key_bytes bytes;
     "dialects.value_bytes" "FIRN_DIALECTS_VALUE_BYTES" "--dialects-value-bytes" "SIZE" "1KiB"
-        "Dialect v1-raw: largest value."
+        "Maximum value size in the v1-raw dialect."
         dialects.value_bytes bytes;
     "changefeed.bytes" "FIRN_CHANGEFEED_BYTES" "--changefeed-bytes" "SIZE" "64MiB"
-        "Log kept for watches beyond what recovery needs, so that they can resume; 0 keeps none. In a cluster: memory for changes, up to a sixteenth of all."
+        "Size of the log retained so that watches can resume, beyond what recovery needs. 0 retains none. In a \
+         cluster, changes are retained in memory, up to 1/16 of the memory setting."
         changefeed_bytes bytes;
     "changefeed.age" "FIRN_CHANGEFEED_AGE" "--changefeed-age" "DURATION" "10m"
-        "How long that log is kept, if the bytes allow it."
+        "Maximum age of the log retained for watches, within changefeed.bytes."
         changefeed_age time;
     "backup.to" "FIRN_BACKUP_TO" "--backup-to" "PLACE" ""
-        "Back up all the time to this directory, or to s3://bucket/path, gs://bucket/path or az://container/path. Each \
-         store needs a place of its own; all nodes of a cluster name the same one."
+        "Destination for continuous backups: a directory, s3://bucket/path, gs://bucket/path or \
+         az://container/path. Each store needs its own destination. All nodes of a cluster use the same one."
         backup.to optional_text;
     "backup.key_file" "FIRN_BACKUP_KEY_FILE" "--backup-key-file" "FILE" ""
-        "A secret of at least 16 characters with which backups are encrypted. Without it nobody can restore them."
+        "File with a secret of at least 16 characters that encrypts backups. They cannot be restored without it."
         backup.key_file optional_path;
     "backup.lag" "FIRN_BACKUP_LAG" "--backup-lag" "DURATION" "10s"
-        "How much may be lost if the store is lost with everything around it."
+        "Maximum backup lag (recovery point objective)."
         backup.lag time;
     "backup.every" "FIRN_BACKUP_EVERY" "--backup-every" "DURATION" "1d"
-        "How often files are sent that are new since the last time. A restore begins with them and repeats what was \
-         written after."
+        "Interval between incremental uploads of data files. A restore starts from these files and replays \
+         later writes."
         backup.every time;
     "backup.keep" "FIRN_BACKUP_KEEP" "--backup-keep" "DURATION" "30d"
-        "How far back any moment can be restored; 0s: for ever."
+        "Retention period for point-in-time restore. 0s means forever."
         backup.keep time;
     "backup.keep_count" "FIRN_BACKUP_KEEP_COUNT" "--backup-keep-count" "COUNT" "2"
-        "How many of the newest backups stay whatever their age."
+        "Number of newest backups to retain regardless of age."
         backup.keep_count count;
     "backup.rate" "FIRN_BACKUP_RATE" "--backup-rate" "SIZE" "0B"
-        "Most bytes of files a second that are sent; 0: no limit. New writes do not wait for it."
+        "Upload rate limit for data files, in bytes per second. 0 means no limit. It does not delay the backup \
+         of new writes."
         backup.rate bytes;
     "backup.log_bytes" "FIRN_BACKUP_LOG_BYTES" "--backup-log-bytes" "SIZE" "1GiB"
-        "Log kept while the place cannot be reached. Beyond it all files are compared anew, and the moments between \
-         are missing. In a cluster: changefeed.bytes."
+        "Size of the log retained while the backup destination is unreachable. Beyond it, all files are \
+         compared again and point-in-time restore has a gap. A cluster uses changefeed.bytes instead."
         backup.log_bytes bytes;
     "backup.rehearse" "FIRN_BACKUP_REHEARSE" "--backup-rehearse" "DURATION" "0s"
-        "How often the newest backup is restored beside the data, checked and removed again; 0s: never."
+        "Interval between test restores, which restore the newest backup next to the data directory, verify it \
+         and delete it. 0s disables them."
         backup.rehearse time;
     "log.format" "FIRN_LOG_FORMAT" "--log-format" "FORMAT" "text"
-        "How log lines look: text or json."
+        "Log format: text or json."
         log_format format;
     "log.level" "FIRN_LOG_LEVEL" "--log-level" "LEVEL" "info"
-        "What is logged: error, warn, info, debug or trace."
+        "Log level: error, warn, info, debug or trace."
         log_level level;
     "log.slow_request" "FIRN_LOG_SLOW_REQUEST" "--log-slow-request" "DURATION" "1s"
-        "Requests that take longer are logged as warnings."
+        "Duration above which a request is logged as a warning."
         slow_request time;
     "limits.key_bytes" "FIRN_LIMITS_KEY_BYTES" "--limits-key-bytes" "SIZE" "64KiB"
-        "Longest key; at most 64KiB."
+        "Maximum key size, up to 64KiB."
         limits.key_bytes bytes;
     "limits.value_bytes" "FIRN_LIMITS_VALUE_BYTES" "--limits-value-bytes" "SIZE" "64MiB"
-        "Largest value; at most 256MiB."
+        "Maximum value size, up to 256MiB."
         limits.value_bytes bytes;
     "limits.body_bytes" "FIRN_LIMITS_BODY_BYTES" "--limits-body-bytes" "SIZE" "64MiB"
-        "Largest body of a batch or a multi-get, and reply to the latter."
+        "Maximum size of a batch or multi-get request body, and of a multi-get reply."
         limits.body_bytes bytes;
     "limits.batch_ops" "FIRN_LIMITS_BATCH_OPS" "--limits-batch-ops" "COUNT" "100000"
-        "Most operations in a batch."
+        "Maximum number of operations in a batch."
         limits.batch_ops count;
     "limits.mget_keys" "FIRN_LIMITS_MGET_KEYS" "--limits-mget-keys" "COUNT" "10000"
-        "Most keys in a multi-get."
+        "Maximum number of keys in a multi-get."
         limits.mget_keys count;
     "limits.page_entries" "FIRN_LIMITS_PAGE_ENTRIES" "--limits-page-entries" "COUNT" "10000"
-        "Most entries in a page of a range."
+        "Maximum number of entries in a page of a range scan."
         limits.page_entries count;
     "limits.page_bytes" "FIRN_LIMITS_PAGE_BYTES" "--limits-page-bytes" "SIZE" "16MiB"
-        "Most bytes of keys and values in a page of a range."
+        "Maximum size of the keys and values in a page of a range scan."
         limits.page_bytes bytes;
     "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "256MiB"
-        "Bytes of request bodies, and of replies from 64KiB on, in memory at the same time; beyond it \
-         requests are refused as overloaded."
+        "Memory limit for all in-flight request bodies and replies of 64KiB or more. Beyond it, requests are \
+         rejected as overloaded."
         limits.inflight_bytes bytes;
     "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "1000"
-        "Open watches; further ones are refused as overloaded."
+        "Maximum number of open watches. Further ones are rejected as overloaded."
         limits.watches count;
     "limits.write_delay" "FIRN_LIMITS_WRITE_DELAY" "--limits-write-delay" "DURATION" "5s"
-        "How long a write may wait while the disk catches up before it is refused as overloaded."
+        "Maximum time that a write stall may delay a write before it is rejected as overloaded."
         write_delay time;
     "limits.connections" "FIRN_LIMITS_CONNECTIONS" "--limits-connections" "COUNT" "20000"
-        "Open connections; further ones are answered 503 and closed."
+        "Maximum number of open connections. Further ones get status 503 and are closed."
         connections count;
     "limits.streams" "FIRN_LIMITS_STREAMS" "--limits-streams" "COUNT" "128"
-        "Requests at the same time on one HTTP/2 connection; further ones wait at the client."
+        "Maximum number of concurrent requests on one HTTP/2 connection. Further ones wait at the client."
         streams count;
     "limits.rate" "FIRN_LIMITS_RATE" "--limits-rate" "COUNT" "0"
-        "Requests a second that one client (an address; of IPv6 a /64) may send; 0: no limit. Beyond \
-         it the answer is 429. Health and metrics do not count."
+        "Rate limit per client (an IP address, or an IPv6 /64), in requests per second. 0 means no limit. \
+         Excess requests get status 429. Health checks and metrics are exempt."
         limits.rate count;
     "limits.rate_burst" "FIRN_LIMITS_RATE_BURST" "--limits-rate-burst" "COUNT" "0"
-        "Requests that a client may send at once after a rest; 0: as many as in a second."
+        "Burst size of the rate limit, in requests. 0 means the same as limits.rate."
         limits.rate_burst count;
     "limits.rate_clients" "FIRN_LIMITS_RATE_CLIENTS" "--limits-rate-clients" "COUNT" "65536"
-        "Clients whose rate is remembered at the same time; those not seen for longest are forgotten first."
+        "Maximum number of clients that the rate limiter tracks. The least recently seen are evicted first."
         limits.rate_clients count;
     "limits.header_bytes" "FIRN_LIMITS_HEADER_BYTES" "--limits-header-bytes" "SIZE" "256KiB"
-        "Most bytes of a request's head; beyond it the answer is 431."
+        "Maximum size of a request line and its headers. Larger requests get status 431."
         header_bytes bytes;
     "limits.header_timeout" "FIRN_LIMITS_HEADER_TIMEOUT" "--limits-header-timeout" "DURATION" "10s"
-        "How long a request's head may take from its first byte; 0s: no limit."
+        "Timeout for receiving a request's headers, from the first byte. 0s means no limit."
         header_timeout time;
     "limits.idle_timeout" "FIRN_LIMITS_IDLE_TIMEOUT" "--limits-idle-timeout" "DURATION" "5m"
-        "How long a connection may be idle between requests; 0s: for ever."
+        "Maximum idle time of a connection between requests. 0s means no limit."
         idle_timeout time;
     "limits.resp_idle_timeout" "FIRN_LIMITS_RESP_IDLE_TIMEOUT" "--limits-resp-idle-timeout" "DURATION" "0s"
-        "How long a RESP connection may be idle between commands; 0s: for ever, as in Redis."
+        "Maximum idle time of a RESP connection between commands. 0s means no limit, as in Redis."
         resp_idle_timeout time;
     "limits.body_timeout" "FIRN_LIMITS_BODY_TIMEOUT" "--limits-body-timeout" "DURATION" "30s"
-        "How long a request's body may go without progress; 0s: no limit."
+        "Maximum time that receiving a request body may make no progress. 0s means no limit."
         body_timeout time;
     "limits.write_timeout" "FIRN_LIMITS_WRITE_TIMEOUT" "--limits-write-timeout" "DURATION" "1m"
-        "How long a client may take to accept the next bytes of a reply; 0s: no limit."
+        "Maximum time that sending a reply may make no progress. 0s means no limit."
         write_timeout time;
 }
 
-/// The kinds of values: how each is read and shown.
+/// Defines a module per value type, with functions to parse and print it.
 macro_rules! kinds {
     ($($name:ident $type:ty, $read:expr, $show:expr;)*) => {
         $(mod $name {
@@ -484,7 +488,7 @@ macro_rules! kinds {
 
 kinds! {
     path PathBuf,
-        |text| if text.is_empty() { Err("a directory is needed".into()) } else { Ok(text.into()) },
+        |text| if text.is_empty() { Err("a directory is required".into()) } else { Ok(text.into()) },
         |path| path.display().to_string();
     optional_path Option<PathBuf>,
         |text| Ok((!text.is_empty()).then(|| text.into())),
@@ -576,7 +580,7 @@ kinds! {
         bool::to_string;
     bytes u64, size::parse, |bytes| size::print(*bytes);
     count u64,
-        |text| text.parse().map_err(|_| format!("{text:?} is not a whole number")),
+        |text| text.parse().map_err(|_| format!("{text:?} is not a non-negative integer")),
         u64::to_string;
     time Duration, duration::parse, |time| duration::print(*time);
     durability_level Durability,
@@ -662,12 +666,12 @@ impl Default for Config {
     }
 }
 
-/// What is wrong with the configuration, and where it was said.
+/// An invalid setting and its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The file, the variable or the flag.
+    /// The file, variable or flag that contains the error.
     pub origin: String,
-    /// What is wrong.
+    /// Description of the error.
     pub detail: String,
 }
 
@@ -686,13 +690,14 @@ fn refuse<T>(origin: impl Into<String>, detail: impl Into<String>) -> Result<T, 
     })
 }
 
-/// Puts the configuration together. `env` may hold any variables; only those that start with
-/// `FIRN_` are looked at, and of those not the command's (`FIRN_CONFIG`, the file's path, and `FIRN_CA`) and not
-/// the ones that Kubernetes sets for services called `firn` or `firn-...`; and `HOME`, which is where paths that
-/// begin with `~/` are. `flags` are pairs of [`Setting::key`] and the value as it was typed.
+/// Builds the configuration from a file, environment variables and flags.
+///
+/// `env` may hold any variables. Those that start with `FIRN_` are settings, except the command's own (such as
+/// `FIRN_CONFIG` and `FIRN_CA`) and those that Kubernetes sets for services named `firn` or `firn-...`. `HOME` is used
+/// to expand `~/` in paths. `flags` are pairs of [`Setting::key`] and the unparsed value.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first invalid setting.
 pub fn load(
     file: Option<&Path>,
     env: impl IntoIterator<Item = (String, String)>,
@@ -711,7 +716,7 @@ pub fn load(
         let text = firn_api::text::decode_saved(&bytes).or_else(|e| refuse(&origin, e))?;
         of_file = config.apply_toml(&origin, &text)?;
     }
-    // Sorted, so that of several mistakes the same one is reported each time.
+    // Sorted, so that the error reported first is deterministic.
     let mut env: BTreeMap<_, _> = env.into_iter().collect();
     let home = env.remove("HOME");
     env.retain(|name, value| is_ours(name, value));
@@ -725,7 +730,7 @@ pub fn load(
         (setting.set)(&mut config, value).or_else(|e| refuse(setting.env, e))?;
         let (key, after) = (setting.key, (setting.get)(&config));
         if before != after && of_file.iter().any(|of_file| of_file == key) {
-            let note = format!("{name} is set and counts: {key} in the file does not");
+            let note = format!("{name} overrides {key} in the configuration file");
             config.notes.push(note);
         }
     }
@@ -761,8 +766,8 @@ pub fn load(
     Ok(config)
 }
 
-/// Variables of the command that are no settings of the server.
-const OF_THE_COMMAND: &[&str] = &[
+/// Variables that the `firn` command reads and that are not server settings.
+const COMMAND_VARIABLES: &[&str] = &[
     "FIRN_CONFIG",
     "FIRN_SERVER",
     "FIRN_CA",
@@ -771,12 +776,12 @@ const OF_THE_COMMAND: &[&str] = &[
 ];
 
 fn is_ours(name: &str, value: &str) -> bool {
-    let is_of_another = OF_THE_COMMAND.contains(&name) || typed::is_of_kubernetes(name, value);
+    let is_of_another = COMMAND_VARIABLES.contains(&name) || typed::is_of_kubernetes(name, value);
     name.starts_with("FIRN_") && !is_of_another
 }
 
 impl Config {
-    /// Takes the settings of a file, and returns their names.
+    /// Applies the settings in a TOML file and returns their keys.
     fn apply_toml(&mut self, origin: &str, text: &str) -> Result<Vec<String>, ConfigError> {
         let table: toml::Table = text
             .parse()
@@ -799,10 +804,10 @@ impl Config {
         Ok(known)
     }
 
-    /// Checks what a single value cannot show.
+    /// Validates ranges and combinations of settings.
     ///
     /// # Errors
-    /// The first value that contradicts a bound or another value.
+    /// The first value that is out of range or conflicts with another.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let limits = &self.limits;
         for (key, value, max) in [
@@ -860,32 +865,32 @@ impl Config {
             ("tls_ca", self.tls_ca.is_some()),
         ] {
             if is_given && self.peer_addr.is_none() {
-                return refuse(key, "a node of a cluster needs peer_addr too");
+                return refuse(key, "this cluster setting requires peer_addr");
             }
         }
         let files = [&self.peer_cert, &self.peer_key, &self.peer_ca];
         if files.iter().any(|file| file.is_some()) && files.iter().any(|file| file.is_none()) {
-            let detail = "peer_cert, peer_key and peer_ca go together";
+            let detail = "peer_cert, peer_key and peer_ca must be set together";
             return refuse("peer_cert", detail);
         }
         if self.tls_cert.is_some() != self.tls_key.is_some() {
-            return refuse("tls_cert", "tls_cert and tls_key go together");
+            return refuse("tls_cert", "tls_cert and tls_key must be set together");
         }
         for (key, file) in [
             ("tls_client_ca", &self.tls_client_ca),
             ("tls_ca", &self.tls_ca),
         ] {
             if file.is_some() && self.tls_cert.is_none() {
-                return refuse(key, "it is of use only with tls_cert and tls_key");
+                return refuse(key, "this setting works only with tls_cert and tls_key");
             }
         }
         let (election, least) = (self.election_timeout, Duration::from_millis(100));
         if !(least..=Duration::from_secs(60)).contains(&election) {
-            let detail = format!("{} is not from 100ms to 1m", duration::print(election));
+            let detail = format!("{} is not between 100ms and 1m", duration::print(election));
             return refuse("cluster.election_timeout", detail);
         }
         if self.request_timeout < election {
-            let detail = "it is less than cluster.election_timeout";
+            let detail = "must be at least cluster.election_timeout";
             return refuse("cluster.request_timeout", detail);
         }
         for (key, value, max) in [
@@ -906,7 +911,7 @@ impl Config {
         Ok(())
     }
 
-    /// What a connection of HTTP may take.
+    /// Returns the timeouts of an HTTP connection.
     pub(crate) fn pace(&self) -> Pace {
         Pace {
             idle: lasting(self.idle_timeout),
@@ -915,12 +920,12 @@ impl Config {
         }
     }
 
-    /// How long a body may go without progress.
+    /// Returns the maximum time that a request body may make no progress.
     pub(crate) fn body_pace(&self) -> Duration {
         lasting(self.body_timeout)
     }
 
-    /// Where checkpoints are made.
+    /// Returns the directory for checkpoints.
     pub fn checkpoint_dir(&self) -> PathBuf {
         self.checkpoint_dir.clone().unwrap_or_else(|| {
             let mut name = self.data_dir.clone().into_os_string();
@@ -929,8 +934,7 @@ impl Config {
         })
     }
 
-    /// What the other nodes are told of this one, if it is one: where it listens, by the addresses
-    /// that were bound.
+    /// Returns the addresses that this node advertises: the `advertise_*` settings, or else the given listen addresses.
     pub fn member(&self, peer: &str, http: &str, resp: Option<&str>) -> Member {
         let told = |given: &Option<String>, bound: &str| given.clone().unwrap_or(bound.into());
         Member {
@@ -940,7 +944,7 @@ impl Config {
         }
     }
 
-    /// By which the nodes know each other, if there are certificates.
+    /// Returns the certificate files for peer connections, if configured.
     pub fn peer_tls(&self) -> Option<TlsFiles> {
         Some(TlsFiles {
             cert: self.peer_cert.clone()?,
@@ -950,7 +954,7 @@ impl Config {
         })
     }
 
-    /// By which clients know this server, if there are certificates.
+    /// Returns the certificate files for client connections, if configured.
     pub fn door_tls(&self) -> Option<DoorFiles> {
         let authorities = [&self.tls_ca, &self.peer_ca].into_iter().flatten();
         let is_node = self.peer_addr.is_some();
@@ -962,7 +966,7 @@ impl Config {
         })
     }
 
-    /// How long a node waits before it does something about silence.
+    /// Returns the Raft heartbeat interval and election timeouts.
     pub fn timing(&self) -> Timing {
         Timing {
             heartbeat: self.election_timeout / 8,
@@ -971,7 +975,7 @@ impl Config {
         }
     }
 
-    /// The effective configuration as a file that would give it again.
+    /// Formats the effective configuration as TOML that loads back to the same values.
     pub fn to_toml(&self) -> String {
         let mut page = String::new();
         let mut table = "";
@@ -1028,7 +1032,9 @@ fn flatten(
                 texts.join(",")
             }
             toml::Value::Datetime(_) | toml::Value::Array(_) => {
-                return Err(format!("{key}: a text, a number, true or false is needed"));
+                return Err(format!(
+                    "{key}: a string, a number or a boolean is required"
+                ));
             }
         };
         out.push((key, text));
@@ -1036,7 +1042,8 @@ fn flatten(
     Ok(())
 }
 
-/// `; did you mean "memory"?`, or nothing if nothing is near: a slip of the finger in three letters.
+/// Returns a suggestion such as `; did you mean "memory"?`, or an empty string if no name is close: about one edit per
+/// three characters, and at most four.
 fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
     let best = known.map(|name| (distance(typed, name), name)).min();
     match best {
@@ -1047,7 +1054,7 @@ fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// Insertions, removals and replacements from one to the other (Levenshtein).
+/// Returns the Levenshtein distance between `a` and `b`.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -1147,7 +1154,7 @@ mod tests {
                 "did you mean \"limits.value_bytes\"?",
             ),
             ("memory = \"lots\"", "memory: \"lots\" is not a size"),
-            ("memory = [1]", "memory: a text, a number"),
+            ("memory = [1]", "memory: a string, a number"),
             ("http = \"8080\"", "is not an address"),
             ("memory = ", "line 1"),
             ("limits.key_bytes = \"1MiB\"", "1MiB is more than 64KiB"),
@@ -1155,11 +1162,14 @@ mod tests {
             ("drain_timeout = \"soon\"", "is not a duration"),
             (
                 "dialect = \"kv=1:2\"",
-                "\"kv\" is no dialect; there are: native, kv-json",
+                "unknown dialect \"kv\"; expected one of: native, kv-json",
             ),
             ("dialect = \"kv-json\"", "is not a listener"),
             ("dialect = [\"000=1\"]", "is not an address"),
-            ("tls_cert = \"a\"", "tls_cert and tls_key go together"),
+            (
+                "tls_cert = \"a\"",
+                "tls_cert and tls_key must be set together",
+            ),
             ("tls_client_ca = \"a\"", "only with tls_cert"),
             (
                 "http_dialect = \"native/x\"",

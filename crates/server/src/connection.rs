@@ -1,26 +1,25 @@
-//! A connection that watches its client's pace.
+//! Timeouts for slow HTTP clients.
 //!
-//! hyper can limit the time for a request's head, but not tell a connection that rests between
-//! requests from one that drips a head byte by byte, nor notice a client that stops reading a reply.
-//! [`Guarded`] sits between hyper and the socket and knows which of three phases the connection is
-//! in:
+//! hyper can limit the time for a request's head, but it cannot tell an idle connection from one that sends a head byte
+//! by byte, or detect a client that stops reading a reply. [`Guarded`] sits between hyper and the socket and tracks the
+//! connection's phase:
 //!
 //! | Phase | From | Limit |
 //! |---|---|---|
 //! | idle | accept, or the end of a reply | `limits.idle_timeout` |
 //! | head | the first byte of a request | `limits.header_timeout`; then 408 |
-//! | busy | the head is complete | none here: the body has its own clock |
+//! | busy | the head is complete | none here: the body has its own timeout |
 //!
-//! A head may begin behind another request, whose reply is not there yet. If the bytes that came with
-//! that request do not end as a head does, the phase after the reply is the head's. (Behind a body
-//! with a length that cannot be told; there it is idle until the next byte.)
+//! A pipelined head may start before the previous reply is sent. If the bytes received with the previous request do not
+//! end in a blank line, the phase after the reply is "head". After a body with a `Content-Length` this cannot be
+//! detected, so the connection is idle until the next byte.
 //!
-//! In every phase a write that makes no progress for `limits.write_timeout` ends the connection. What a
-//! client of HTTP/1 sends meanwhile is read ahead (`read_ahead`).
+//! In every phase, a write that makes no progress for `limits.write_timeout` closes the connection. Meanwhile, input
+//! from an HTTP/1 client is buffered (`read_ahead`).
 //!
-//! The first bytes tell HTTP/2 from HTTP/1 ([`Guarded::protocol`]). On HTTP/2 requests overlap and
-//! frames come at any time, so that there are no such phases: from there on the connection watches
-//! writes only, and [`crate::multiplex`] the rest.
+//! The first bytes distinguish HTTP/2 from HTTP/1 ([`Guarded::protocol`]). HTTP/2 has no such phases, because requests
+//! overlap and frames arrive at any time. For HTTP/2, [`Guarded`] times only writes, and [`crate::multiplex`] handles
+//! the other timeouts.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -44,22 +43,22 @@ const HEAD: u64 = 1;
 const BUSY: u64 = 2;
 const PHASE: u64 = 3;
 
-/// Writes of HTTP/2 that are no shorter carry more than the answer to a ping.
+/// Minimum size of an HTTP/2 write that counts as progress. Ping acknowledgements are smaller.
 const PROGRESS_BYTES: usize = 64;
 
-/// What a connection and the requests on it know of each other.
+/// State shared between a connection and its requests.
 #[derive(Debug)]
 pub struct Activity {
-    /// The low two bits are the phase; the rest counts requests, so that the same phase of another
-    /// request is not taken for this one's.
+    /// The low two bits are the phase. The other bits count requests, to distinguish the same phase of different
+    /// requests.
     phase: AtomicU64,
-    /// Requests that are being served.
+    /// Number of requests in progress.
     open: AtomicU64,
-    /// Grows with every request and every write of some size.
+    /// Incremented when a request starts or ends, and by each write of at least `PROGRESS_BYTES`.
     progress: AtomicU64,
-    /// The last bytes that arrived were neither the end of a head nor that of a chunked body.
+    /// The last bytes received were not the end of a head or of a chunked body.
     cut: AtomicBool,
-    /// The request has a body whose end cannot be told from its bytes.
+    /// The request body has a `Content-Length`, so its end has no marker.
     sized: AtomicBool,
     /// A request on this connection was authenticated.
     is_authenticated: AtomicBool,
@@ -74,7 +73,8 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// A connection with this host, whose certificate has this name ([`Stream::certified`]).
+    /// Creates the state for a connection from `peer`. `certified` is the name in the client certificate
+    /// ([`Stream::certified`]).
     pub fn of(peer: IpAddr, certified: Option<Arc<str>>) -> Self {
         let (phase, open, progress) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
         Self {
@@ -89,17 +89,17 @@ impl Activity {
         }
     }
 
-    /// Who the client is by the certificate that it showed.
+    /// Returns the name in the client certificate, if the client sent one.
     pub fn certified(&self) -> Option<&Arc<str>> {
         self.certified.as_ref()
     }
 
-    /// Whose requests they are.
+    /// Returns the client's identity for rate limiting.
     pub(crate) fn client(&self) -> Client {
         Client::at(self.peer)
     }
 
-    /// Whether a body of so many bytes follows the head.
+    /// Records whether the current request has a body with a `Content-Length`.
     pub(crate) fn sized(&self, sized: bool) {
         self.sized.store(sized, Ordering::Relaxed);
     }
@@ -109,18 +109,18 @@ impl Activity {
         self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
-    /// A request's head is complete.
+    /// Records that a request's head is complete.
     pub(crate) fn busy(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
         self.progress.fetch_add(1, Ordering::Relaxed);
         self.phase.fetch_or(BUSY | HEAD, Ordering::Relaxed);
     }
 
-    /// Its reply was sent.
+    /// Records that a reply was sent.
     pub(crate) fn idle(&self) {
         let mut counted = (self.phase.load(Ordering::Relaxed) | PHASE) + 1;
         if self.cut.load(Ordering::Relaxed) && !self.sized.load(Ordering::Relaxed) {
-            // The beginning of the next head came with this request.
+            // The next head started in the same read as this request.
             counted |= HEAD;
         }
         self.phase.store(counted, Ordering::Relaxed);
@@ -128,8 +128,8 @@ impl Activity {
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// `None` while requests are served; otherwise a number that stays the same while nothing
-    /// happens.
+    /// Returns `None` while requests are in progress, and otherwise a counter that is constant while the connection is
+    /// idle.
     pub(crate) fn rest(&self) -> Option<u64> {
         let open = self.open.load(Ordering::Relaxed);
         (open == 0).then(|| self.progress.load(Ordering::Relaxed))
@@ -154,7 +154,7 @@ impl Activity {
     }
 }
 
-/// A socket that fails with a time-out when its client is too slow.
+/// A socket that fails with a timeout if its client is too slow.
 #[derive(Debug)]
 pub struct Guarded {
     stream: Stream,
@@ -163,24 +163,24 @@ pub struct Guarded {
     pace: Pace,
     reading: Option<ReadTimer>,
     writing: Option<Pin<Box<Sleep>>>,
-    /// A reply has been waiting for so long that the client may be waiting too.
+    /// A write has been blocked long enough that the client may be blocked on its own write.
     is_stuck: bool,
-    /// What it sent since.
+    /// Input buffered while the write is blocked.
     ahead: ReadAhead,
-    /// Runs out for a client that does not close after we have.
+    /// Deadline for the client to close after the server has shut down its side.
     closing: Option<Pin<Box<Sleep>>>,
-    /// Bytes that were read to learn the protocol, and are to be read again.
+    /// Bytes consumed by protocol detection, to be returned by the next read.
     first: Vec<u8>,
     /// The last bytes that were read.
     last: [u8; 4],
     multiplexed: bool,
 }
 
-/// The clock of reading. Its timer is moved when it fires, not whenever the time that is allowed begins
-/// anew, which is with every request; and it goes on while requests are served.
+/// The read timeout. The deadline changes with every request, so for speed the timer is normally reset only when it
+/// fires. It keeps running while requests are served.
 #[derive(Debug)]
 struct ReadTimer {
-    /// The activity that `deadline` is of.
+    /// The phase value that `deadline` belongs to.
     of: u64,
     deadline: Instant,
     /// Fires no later than at `deadline`.
@@ -198,7 +198,7 @@ impl ReadTimer {
         }
     }
 
-    /// Ready when `of` has lasted for longer than is allowed.
+    /// Ready when the phase `of` has lasted longer than `allowed`.
     fn poll(&mut self, of: u64, allowed: Duration, cx: &mut Context<'_>) -> Poll<()> {
         if self.of != of {
             self.of = of;
@@ -217,16 +217,16 @@ impl ReadTimer {
     }
 }
 
-/// What a client speaks.
+/// The HTTP version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// HTTP/1.1 or 1.0, or something that is answered as if it were.
+    /// HTTP/1.1, HTTP/1.0, or unrecognized input, which is treated as HTTP/1.
     Http1,
     /// HTTP/2 with prior knowledge.
     Http2,
 }
 
-/// What every client of HTTP/2 sends first; no method of HTTP/1 begins like it (RFC 9113, 3.4).
+/// The HTTP/2 connection preface. No HTTP/1 request starts like it (RFC 9113, 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const TOO_SLOW: &[u8] = b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\n\
@@ -234,11 +234,11 @@ content-type: application/problem+json\r\ncontent-length: 157\r\n\r\n\
 {\"type\":\"urn:firn:error:request_timeout\",\"title\":\"The request arrived too slowly\",\
 \"status\":408,\"detail\":\"see limits.header_timeout\",\"code\":\"request_timeout\"}";
 
-/// How long a client may take to read the last reply and close, once we have nothing more to say.
+/// Time for a client to read the last reply and close after the server has shut down its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Guarded {
-    /// Guards a socket.
+    /// Wraps a socket with the timeouts in `pace`.
     pub fn new(stream: Stream, activity: Arc<Activity>, pace: Pace, service: Core) -> Self {
         Self {
             stream,
@@ -256,11 +256,10 @@ impl Guarded {
         }
     }
 
-    /// Waits for as many bytes as it takes to know what the client speaks. They are read again by
-    /// who reads next.
+    /// Reads just enough bytes to detect the protocol. The next read returns them again.
     ///
     /// # Errors
-    /// The socket's; too slow.
+    /// A socket error or a timeout.
     pub async fn protocol(&mut self) -> io::Result<Protocol> {
         let mut seen = Vec::with_capacity(PREFACE.len());
         let mut protocol = Protocol::Http1;
@@ -283,7 +282,7 @@ impl Guarded {
         Ok(protocol)
     }
 
-    fn poll_too_slow(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_read_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.multiplexed {
             return Poll::Pending;
         }
@@ -300,7 +299,7 @@ impl Guarded {
             return Poll::Pending;
         }
         if now & PHASE == HEAD {
-            // As far as it goes: the client may be gone.
+            // Best effort: the client may have disconnected.
             let _ = Pin::new(&mut self.stream).poll_write(cx, TOO_SLOW);
         }
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
@@ -325,7 +324,7 @@ impl Guarded {
                 && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
             {
                 read?;
-                // It may be busy with sending.
+                // The client is still sending, so restart the write timeout.
                 self.writing = None;
                 continue;
             }
@@ -379,7 +378,7 @@ impl AsyncRead for Guarded {
                 }
                 Poll::Ready(done)
             }
-            Poll::Pending => self.poll_too_slow(cx),
+            Poll::Pending => self.poll_read_timeout(cx),
         }
     }
 }
@@ -407,15 +406,15 @@ impl AsyncWrite for Guarded {
         self.stream.is_write_vectored()
     }
 
-    /// Under TLS there may be something left to send.
+    /// With TLS, a flush may have buffered data to write.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let done = Pin::new(&mut self.stream).poll_flush(cx);
         self.guard_write(cx, done.map_ok(|()| 0)).map_ok(drop)
     }
 
-    /// Ends our half and waits briefly for the client to end its own, leaving aside what it sends: a socket
-    /// that is closed while bytes of the client are unread, of HTTP/2's windows for example, resets the
-    /// connection under a reply that the client has not read yet.
+    /// Shuts down the write side, then briefly discards input until the client closes. Closing a socket with unread
+    /// input, such as HTTP/2 window updates, resets the connection and can destroy a reply that the client has not read
+    /// yet.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if this.closing.is_none() {
@@ -457,7 +456,7 @@ mod tests {
         assert_eq!(activity.now() & PHASE, HEAD);
         assert_ne!(activity.now(), first_head);
         activity.busy();
-        // With the rest of a request there came the beginning of the next one.
+        // The start of the next request arrives with the end of this one.
         activity.bytes_arrived(true);
         activity.idle();
         assert_eq!(activity.now() & PHASE, HEAD);
@@ -486,14 +485,14 @@ mod tests {
         };
         let soon = tokio::time::timeout(9 * second, wait(of, 10 * second)).await;
         assert!(soon.is_err());
-        // Later than what the timer is set for,
+        // A new deadline later than the timer's.
         of += 1;
         let later = tokio::time::timeout(9 * second, wait(of, 10 * second)).await;
         assert!(later.is_err());
         assert_eq!(begin.elapsed(), 18 * second);
         wait(of, 10 * second).await;
         assert_eq!(begin.elapsed(), 19 * second);
-        // and earlier.
+        // A new deadline earlier than the timer's.
         of += 1;
         let rest = tokio::time::timeout(second, wait(of, 10 * second)).await;
         assert!(rest.is_err());

@@ -1,9 +1,8 @@
 #![allow(
     clippy::disallowed_methods,
-    reason = "secrets are files of the operator's, with the permissions of such"
+    reason = "secrets are the operator's files and need Unix permissions"
 )]
-//! What the server is told about access when it starts: the administrator's secret, the token by which nodes join, and
-//! users that come from a file.
+//! Loads credentials at startup: the administrator's secret, the join token, the backup key and the users file.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -27,7 +26,7 @@ fn refuse(setting: &str, detail: impl std::fmt::Display) -> ConfigError {
     }
 }
 
-/// The secret in a file, without the end of its line.
+/// Reads a secret from a file and trims surrounding whitespace. Returns `None` if the file does not exist.
 fn read(path: &Path) -> Result<Option<String>, String> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -38,13 +37,13 @@ fn read(path: &Path) -> Result<Option<String>, String> {
     let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
     let secret = text.trim();
     if secret.len() < 16 {
-        let detail = "a secret of fewer than 16 characters could be guessed";
+        let detail = "the secret is too short: at least 16 characters are required";
         return Err(format!("{}: {detail}", path.display()));
     }
     Ok(Some(secret.to_owned()))
 }
 
-/// The administrator's secret, made if it is not there.
+/// Returns the digest of the administrator's secret, which is generated if it does not exist.
 pub(crate) fn administrator(dir: &Path) -> Result<Digest, String> {
     let path = dir.join(ADMIN_SECRET);
     if let Some(secret) = read(&path)? {
@@ -67,16 +66,16 @@ pub(crate) fn administrator(dir: &Path) -> Result<Digest, String> {
     };
     write().map_err(|error| format!("{}: {error}", path.display()))?;
     tracing::warn!(
-        "this server asks who its clients are: the password of the user {ADMIN} is in {}",
+        "authentication is required: the password of the user {ADMIN} is in {}",
         path.display()
     );
     Ok(Digest::of(secret.as_bytes()))
 }
 
-/// What a file of users has for a password.
+/// Hashes a password for use in a users file.
 ///
 /// # Errors
-/// In words.
+/// A message that describes why hashing failed.
 pub fn hash(password: &str) -> Result<String, String> {
     firn_service::access::secret::hash(password.as_bytes()).map_err(|error| error.detail)
 }
@@ -84,7 +83,7 @@ pub fn hash(password: &str) -> Result<String, String> {
 /// Reads users and roles from a file.
 ///
 /// # Errors
-/// Where it is wrong, and why.
+/// The file cannot be read or is invalid.
 pub fn book(path: &Path) -> Result<Book, ConfigError> {
     let origin = path.display().to_string();
     let bytes =
@@ -103,10 +102,10 @@ pub fn book(path: &Path) -> Result<Book, ConfigError> {
     Ok(book)
 }
 
-/// The token by which nodes join.
+/// Reads the join token, if one is configured.
 ///
 /// # Errors
-/// The file is wrong, and why.
+/// The file is missing or invalid.
 pub(crate) fn join_token(config: &Config) -> Result<Option<String>, ConfigError> {
     secret("join_token_file", config.join_token_file.as_deref())
 }
@@ -116,27 +115,22 @@ fn secret(setting: &str, path: Option<&Path>) -> Result<Option<String>, ConfigEr
         return Ok(None);
     };
     let secret = read(path).map_err(|what| refuse(setting, what))?;
-    let missing = || {
-        refuse(
-            setting,
-            format!("{}: there is no such file", path.display()),
-        )
-    };
+    let missing = || refuse(setting, format!("{}: no such file", path.display()));
     secret.ok_or_else(missing).map(Some)
 }
 
-/// The secret with which backups are encrypted.
+/// Reads the backup encryption secret, if one is configured.
 ///
 /// # Errors
-/// The file is wrong, and why.
+/// The file is missing or invalid.
 pub(crate) fn backup_key(config: &Config) -> Result<Option<String>, ConfigError> {
     secret("backup.key_file", config.backup.key_file.as_deref())
 }
 
-/// All of it. `is_required`: everybody has to say who they are.
+/// Loads the access control settings. With `is_required`, every client must authenticate.
 ///
 /// # Errors
-/// Which file is wrong, and why.
+/// A file is missing or invalid.
 pub(crate) fn settings(config: &Config, is_required: bool) -> Result<Settings, ConfigError> {
     let file = config.users_file.as_deref().map(book).transpose()?;
     let join = join_token(config)?.map(|token| Digest::of(token.as_bytes()));

@@ -1,8 +1,8 @@
-//! How far the server is with stopping, for all that must end with it.
+//! Shutdown phases, observed by every task that must end with the server.
 
 use tokio::sync::watch;
 
-/// How far the server is with stopping.
+/// The server's shutdown phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     Serving,
@@ -11,6 +11,6 @@ pub(crate) enum Phase {
 }
 
 pub(crate) async fn reached(now: &mut watch::Receiver<Phase>, phase: Phase) {
-    // A sender that is gone means that the server is.
+    // A dropped sender means that the server has stopped.
     let _ = now.wait_for(|now| *now >= phase).await;
 }

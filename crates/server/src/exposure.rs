@@ -1,14 +1,13 @@
-//! Who may reach a door: only this machine, unless clients are known and what they send is encrypted.
+//! Bind policy: non-loopback addresses require encryption and authentication, unless the operator opts out.
 
 use std::net::SocketAddr;
 
 use crate::config::{Config, ConfigError};
 
-/// Refuses to listen without encryption on an address that other machines reach. `setting` has the address, `wanted` is
-/// how it was written.
+/// Rejects an unencrypted listener on a non-loopback address. `setting` names the setting, and `wanted` is its value.
 ///
 /// # Errors
-/// What is missing, and which words allow it.
+/// A message that names the missing settings and the flags that waive them.
 pub(crate) fn check(
     (setting, wanted): (&str, &str),
     address: SocketAddr,
@@ -19,8 +18,8 @@ pub(crate) fn check(
         return Ok(());
     }
     let detail = format!(
-        "{wanted} can be reached from other machines, and nothing is encrypted: give the server tls_cert and tls_key, or \
-         allow it with --no-tls; or listen on 127.0.0.1. (--insecure allows it without asking for passwords, too.)"
+        "{wanted} is reachable from other machines but is not encrypted: set tls_cert and tls_key, pass \
+         --no-tls, or listen on 127.0.0.1 (--insecure also disables mandatory authentication)"
     );
     Err(ConfigError {
         origin: setting.into(),
@@ -28,15 +27,14 @@ pub(crate) fn check(
     })
 }
 
-/// Whether clients are asked who they are although there may be no users yet. `is_exposed`: other machines reach the
-/// server.
+/// Returns whether clients must authenticate even if no users exist yet. `is_exposed` means that other machines can
+/// reach the server.
 pub(crate) fn needs_credentials(config: &Config, is_exposed: bool) -> bool {
     config.access_control || is_exposed && !config.insecure && !config.no_access_control
 }
 
-/// Whether only this machine is meant to reach the server, so that requests must name it as one does there. A web
-/// page can lead a browser to a loopback address under a name of its own. It gets no further where the server shows a
-/// certificate, which is not for that name, or asks for a password.
+/// Returns whether the `Host` header must name this machine, as a defence against DNS rebinding. The check is
+/// unnecessary with TLS, because the certificate does not match the attacker's name, or when a password is required.
 pub(crate) fn is_local(config: &Config) -> bool {
     !config.insecure && config.tls_cert.is_none()
 }

@@ -1,9 +1,8 @@
-//! Alive and ready.
+//! Liveness and readiness checks.
 //!
-//! *Alive* means that the process answers: restarting it would not help anything. *Ready* means
-//! that it should be sent requests: it is not about to stop, it can write, and a node of a cluster
-//! follows a leader that a majority follows, and is not behind. Each check has a
-//! name, so that an operator may leave one out (`?exclude=disk`) and see all (`?verbose`).
+//! *Live* means that the process responds, so a restart would not help. *Ready* means that the server should receive
+//! requests: it is not shutting down and can write, and a cluster node has a leader with a quorum and is up to date.
+//! Checks are named, so that an operator can skip one (`?exclude=disk`) or list all (`?verbose`).
 
 use firn_service::Core;
 
@@ -12,16 +11,16 @@ use crate::cluster::Cluster;
 /// The outcome of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// Its name.
+    /// The check's name.
     pub name: &'static str,
-    /// What is wrong; `None`: nothing.
+    /// Why the check failed, or `None` if it passed.
     pub failure: Option<String>,
 }
 
 /// The names of all checks of [`ready`].
 pub const CHECKS: [&str; 6] = ["shutdown", "log", "disk", "background", "resp", "cluster"];
 
-/// Looks at everything that readiness depends on.
+/// Runs all readiness checks.
 pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
     let stats = core.figures();
     let failures = [
@@ -30,7 +29,7 @@ pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
         stats.poisoned,
         stats
             .disk_full
-            .then(|| "the disk is full: writes are refused, deletes are not".to_owned()),
+            .then(|| "the disk is full: writes are refused, but deletes still work".to_owned()),
         stats.background_error,
         core.is_stuck().then(|| {
             "a thread that serves RESP connections is stuck; restart the server if this lasts"
@@ -46,7 +45,7 @@ pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
         .collect()
 }
 
-/// The page, as etcd and Kubernetes have it: a line a check, then the verdict.
+/// Formats checks as etcd and Kubernetes do: one line per check, then the result.
 pub fn page(name: &str, checks: &[Check], verbose: bool) -> String {
     let failed = checks.iter().any(|c| c.failure.is_some());
     if !failed && !verbose {

@@ -1,31 +1,31 @@
 //! FirnDB as a server: sockets and protocols around `firn_service`.
 //!
-//! | Module | Owns |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`config`] | the one table of settings; file, environment, flags |
-//! | [`credentials`] | secrets and users that come from files |
-//! | [`cluster`] | the node of a cluster that the server is: who it is, who else there is
-//! | [`backup`] | sends the store to where its backups are |
-//! | `rehearsal` | restores the newest backup to see whether that works |
-//! | [`http`] | the HTTP door: routes, headers, bodies; translates and nothing else |
-//! | [`dialect`] | HTTP as the systems before spoke it |
-//! | [`grpc`] | the gRPC door, on the same port: methods, messages, statuses |
-//! | [`resp`] | the RESP door: the protocol of Redis; translates and nothing else |
-//! | [`pulse`] | what the last hour was like, for the console |
-//! | [`metrics`] | what is counted, and `/metrics` |
-//! | `process` | what the system knows of this process |
-//! | [`health`] | alive, ready |
-//! | [`logging`] | lines on the standard error, for which nobody waits |
-//! | `exposure` | which addresses may be listened on |
-//! | [`net`] | connections of clients: TLS, how many there may be |
-//! | [`connection`] | a socket that watches its client's pace |
-//! | `read_ahead` | clients that send many requests before they read a reply |
-//! | [`multiplex`] | what a connection of HTTP/2 needs: the pace of each reply, its rest |
-//! | `chores` | what a running server does now and then |
-//! | [`serve`] | listens, limits connections and slow clients, drains, stops |
+//! | [`config`] | the table of settings; file, environment, flags |
+//! | [`credentials`] | secrets and users loaded from files |
+//! | [`cluster`] | the server's Raft node: identity, bootstrap, membership, discovery |
+//! | [`backup`] | continuous backups |
+//! | `rehearsal` | test restores of the newest backup |
+//! | [`http`] | the HTTP front end: routes, headers, bodies |
+//! | [`dialect`] | the HTTP APIs of older stores |
+//! | [`grpc`] | the gRPC front end, on the HTTP port: methods, messages, statuses |
+//! | [`resp`] | the RESP (Redis protocol) front end |
+//! | [`pulse`] | the last hour of metrics and events, for the console |
+//! | [`metrics`] | Prometheus metrics and `/metrics` |
+//! | `process` | process statistics from the operating system |
+//! | [`health`] | liveness and readiness |
+//! | [`logging`] | non-blocking logging to standard error |
+//! | `exposure` | which addresses the server may listen on |
+//! | [`net`] | client connections: TLS and the connection limit |
+//! | [`connection`] | timeouts for slow HTTP clients |
+//! | `read_ahead` | input buffering for clients that pipeline requests without reading replies |
+//! | [`multiplex`] | HTTP/2: stream scheduling, reply and idle timeouts |
+//! | `chores` | periodic background tasks |
+//! | [`serve`] | startup, accept loop, draining and shutdown |
 //!
-//! A request goes `serve` -> `http` -> `firn_service` -> engine and back; nothing is kept between
-//! requests of a connection.
+//! A request passes through `serve` -> `http` -> `firn_service` -> engine and back. Requests on a connection are
+//! independent of each other.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `bound`, `drain`,
 //! `config`, `credentials`, `exposure`, `pulse`, `logging`, `net::stream`, `net::handshake`, `cluster`, `read_ahead`,

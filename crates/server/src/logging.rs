@@ -1,12 +1,11 @@
-//! The log of the server: lines on the standard error, for which nobody waits.
+//! Non-blocking logging to standard error.
 //!
-//! Whoever reads them may be slow, stopped or gone, and a file may be on a full disk. So lines are handed
-//! to a thread of their own, which may wait. Up to `MAX_WAITING_BYTES` of them wait with it; what comes
-//! then, and what could not be written, is dropped and counted, and as soon as a line can be written again
-//! one says how many are missing. The line `ready ...` on the standard output, panics, and the last words of
-//! a server that ends go the same way.
+//! The reader of the log may be slow, stopped or gone, or the log file may be on a full disk. Lines are therefore
+//! queued for a dedicated writer thread, up to `MAX_WAITING_BYTES`. Lines that do not fit or cannot be written are
+//! dropped and counted, and a notice reports their number once writing works again. The `ready ...` line on standard
+//! output, panics and the server's final error message do not block either.
 //!
-//! Which level a line has is decided by what an operator has to do: `docs/operations.md` has the rule.
+//! A line's level depends on what the operator has to do. `docs/operations.md` gives the rule.
 
 mod text;
 
@@ -30,33 +29,33 @@ use crate::config::{Config, LogFormat};
 use crate::logging::text::{AUDIT, Text};
 use crate::pulse::Pulse;
 
-/// Bytes of lines that wait for whoever reads them.
+/// Maximum bytes of queued lines.
 const MAX_WAITING_BYTES: usize = 1 << 20;
 /// Further bytes that only audit lines may use, so that a flood of other lines does not displace them.
 const AUDIT_RESERVE_BYTES: usize = 1 << 20;
-/// While lines are missing it is tried this often to say so.
-const TELL_EVERY: Duration = Duration::from_secs(5);
-/// How long a non-blocking output that takes nothing is left alone.
-const LEAVE_ALONE: Duration = Duration::from_millis(10);
-/// How long a server that ends waits for its last lines to be taken.
-const LAST_LINES: Duration = Duration::from_millis(500);
-/// The same for a thread that panics: the process may be about to abort.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+/// Interval between attempts to write the notice about dropped lines.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before retrying a non-blocking output that is full.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Maximum wait for queued lines to be written at exit.
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum wait for queued lines after a panic, when the process may be about to abort.
+const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The log of this process, once it has one.
+/// The process's log queue, once logging has started.
 static LOG: OnceLock<Arc<Lines>> = OnceLock::new();
 
-/// Log lines of this process that were dropped.
+/// Returns the counter of dropped log lines.
 pub(crate) fn lost() -> Counter {
     static LOST: OnceLock<Counter> = OnceLock::new();
     LOST.get_or_init(Counter::default).clone()
 }
 
-/// Lines on their way to the thread that writes them.
+/// The queue of lines for the writer thread.
 #[derive(Debug)]
 struct Lines {
     state: Mutex<State>,
-    /// There is something to write, or it is written.
+    /// Notified when lines are queued, dropped or written.
     changed: Condvar,
     lost: Counter,
 }
@@ -64,9 +63,9 @@ struct Lines {
 #[derive(Debug, Default)]
 struct State {
     waiting: Vec<Vec<u8>>,
-    /// Of what waits and of what is being written.
+    /// Bytes queued or being written.
     bytes: usize,
-    /// Lines that came after those that wait, and found no room.
+    /// Lines dropped since the writer last took the queue.
     dropped: u64,
 }
 
@@ -83,7 +82,7 @@ impl Lines {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands a line over. Waits for nobody.
+    /// Queues a line without blocking.
     fn push(&self, line: &[u8]) {
         self.push_line(line, false);
     }
@@ -93,7 +92,7 @@ impl Lines {
         let bytes = state.bytes + line.len();
         let fits = match is_audit {
             true => bytes <= MAX_WAITING_BYTES + AUDIT_RESERVE_BYTES,
-            // Once one is dropped, so are those after it, until it is known where they are missing.
+            // After one drop, keep dropping until the writer takes the queue, so that the notice marks the exact gap.
             false => state.dropped == 0 && bytes <= MAX_WAITING_BYTES,
         };
         if fits {
@@ -108,22 +107,24 @@ impl Lines {
         self.changed.notify_all();
     }
 
-    /// Waits until everything was written or given up, but not longer than `most`.
+    /// Waits until all lines are written or dropped, for at most `most`.
     fn flush(&self, most: Duration) {
         let busy = |state: &mut State| state.bytes > 0;
         drop(self.changed.wait_timeout_while(self.lock(), most, busy));
     }
 
-    /// What waits, and how many lines are missing after it. Waits for it, or for [`TELL_EVERY`] where
-    /// `untold` lines are missing.
-    fn take(&self, untold: u64) -> (Vec<Vec<u8>>, u64) {
+    /// Waits for lines and takes them, with the number dropped after them. If `unreported` drops are still unreported,
+    /// waits at most [`NOTICE_INTERVAL`].
+    fn take(&self, unreported: u64) -> (Vec<Vec<u8>>, u64) {
         let idle = |state: &mut State| state.waiting.is_empty() && state.dropped == 0;
         let state = self.lock();
-        let mut state = if untold == 0 {
+        let mut state = if unreported == 0 {
             let woken = self.changed.wait_while(state, idle);
             woken.unwrap_or_else(PoisonError::into_inner)
         } else {
-            let woken = self.changed.wait_timeout_while(state, TELL_EVERY, idle);
+            let woken = self
+                .changed
+                .wait_timeout_while(state, NOTICE_INTERVAL, idle);
             woken.unwrap_or_else(PoisonError::into_inner).0
         };
         (
@@ -132,44 +133,44 @@ impl Lines {
         )
     }
 
-    /// Writes one turn of lines to `out`, and `notice` of those that are missing. Returns how many still are
-    /// without a word about them.
+    /// Writes one batch of lines to `out`, with a `notice` for dropped ones. Returns the number of drops that are still
+    /// unreported.
     fn write_to<W: Write>(
         &self,
         out: &mut Output<W>,
-        mut untold: u64,
+        mut unreported: u64,
         notice: &impl Fn(u64) -> Vec<u8>,
     ) -> u64 {
-        let (lines, dropped) = self.take(untold);
+        let (lines, dropped) = self.take(unreported);
         for line in &lines {
-            if untold > 0 && out.write(&notice(untold)) {
-                untold = 0;
+            if unreported > 0 && out.write(&notice(unreported)) {
+                unreported = 0;
             }
-            if untold > 0 || !out.write(line) {
-                untold += 1;
+            if unreported > 0 || !out.write(line) {
+                unreported += 1;
                 self.lost.inc();
             }
         }
-        untold += dropped;
-        if untold > 0 && out.write(&notice(untold)) {
-            untold = 0;
+        unreported += dropped;
+        if unreported > 0 && out.write(&notice(unreported)) {
+            unreported = 0;
         }
         let bytes = lines.iter().map(Vec::len).sum::<usize>();
         self.lock().bytes -= bytes;
         self.changed.notify_all();
-        untold
+        unreported
     }
 }
 
-/// Where lines go.
+/// The destination of log lines.
 struct Output<W> {
     to: W,
-    /// The last line was begun and not ended.
+    /// The last line was only partly written.
     torn: bool,
 }
 
 impl<W: Write> Output<W> {
-    /// Writes a whole line; `false` if that cannot be. An output that is only slow is waited for.
+    /// Writes a whole line, blocking while the output is slow. Returns `false` on failure.
     fn write(&mut self, line: &[u8]) -> bool {
         if self.torn && !self.write_part(b"\n") {
             return false;
@@ -190,9 +191,9 @@ impl<W: Write> Output<W> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     #[allow(
                         clippy::disallowed_methods,
-                        reason = "the thread of the log, which has nothing to do with a store"
+                        reason = "the log writer thread is not part of a store"
                     )]
-                    std::thread::sleep(LEAVE_ALONE);
+                    std::thread::sleep(RETRY_DELAY);
                 }
                 Err(_) => return false,
             }
@@ -201,10 +202,10 @@ impl<W: Write> Output<W> {
     }
 }
 
-/// Gives the library a place for each line.
-struct Pen(Arc<Lines>);
+/// Creates the writer that `tracing` uses for each line.
+struct LineFactory(Arc<Lines>);
 
-/// Takes one line, which the library writes at once.
+/// Writer for one line, which `tracing` passes in a single call.
 struct Line<'a> {
     lines: &'a Lines,
     is_audit: bool,
@@ -240,7 +241,7 @@ impl Write for Line<'_> {
     }
 }
 
-impl<'a> MakeWriter<'a> for Pen {
+impl<'a> MakeWriter<'a> for LineFactory {
     type Writer = Line<'a>;
 
     fn make_writer(&'a self) -> Line<'a> {
@@ -258,7 +259,7 @@ impl<'a> MakeWriter<'a> for Pen {
     }
 }
 
-/// How lines look, and which there are.
+/// Format and level of the log.
 #[derive(Clone, Copy)]
 struct Style {
     format: LogFormat,
@@ -267,9 +268,9 @@ struct Style {
 }
 
 impl Style {
-    /// Hands lines to `lines`.
+    /// Builds a subscriber that queues its output in `lines`.
     fn subscriber(self, lines: &Arc<Lines>) -> Box<dyn tracing::Subscriber + Send + Sync> {
-        // The consensus library tells of every step, and of the same dead node again and again.
+        // openraft logs every step, and reports an unreachable node repeatedly.
         let consensus = match self.level {
             tracing::Level::DEBUG => LevelFilter::INFO,
             tracing::Level::TRACE => LevelFilter::TRACE,
@@ -281,7 +282,7 @@ impl Style {
         let format = tracing_subscriber::fmt()
             .with_ansi(false)
             .with_max_level(self.level)
-            .with_writer(Pen(Arc::clone(lines)));
+            .with_writer(LineFactory(Arc::clone(lines)));
         match self.format {
             LogFormat::Text => {
                 let format = format.event_format(Text {
@@ -296,24 +297,23 @@ impl Style {
         }
     }
 
-    /// The line that says how many are missing; empty if the level leaves it out.
+    /// Formats the notice about dropped lines. It is empty if the log level excludes warnings.
     fn notice(self, missing: u64) -> Vec<u8> {
         let lines = Lines::new(Counter::default());
         tracing::subscriber::with_default(self.subscriber(&lines), || {
             tracing::warn!(
                 lines = missing,
-                "log lines are missing here: they could not be written, or nobody took them"
+                "log lines are missing here: the log output failed or was too slow"
             );
         });
         lines.take(1).0.concat()
     }
 }
 
-/// Log lines go to the standard error from here on, those of panics too. A logger that is there already
-/// stays.
+/// Starts logging to standard error, including panics. An already installed logger is kept.
 ///
 /// # Errors
-/// The system gives no thread.
+/// The writer thread cannot be started.
 pub(crate) fn start(config: &Config) -> io::Result<()> {
     let style = Style {
         format: config.log_format,
@@ -324,13 +324,13 @@ pub(crate) fn start(config: &Config) -> io::Result<()> {
     if style.subscriber(&lines).try_init().is_err() {
         return Ok(());
     }
-    // A handle of its own: that of the process has a lock, which a writer that waits would hold.
+    // Use a duplicate descriptor, because a blocked write would otherwise hold the process-wide stderr lock.
     let to = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let writing = Arc::clone(&lines);
     let work = move || {
-        let (mut out, mut untold) = (Output { to, torn: false }, 0);
+        let (mut out, mut unreported) = (Output { to, torn: false }, 0);
         loop {
-            untold = writing.write_to(&mut out, untold, &|missing| style.notice(missing));
+            unreported = writing.write_to(&mut out, unreported, &|missing| style.notice(missing));
         }
     };
     std::thread::Builder::new()
@@ -342,13 +342,13 @@ pub(crate) fn start(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
-/// What the standard library does by default, without waiting for the standard error.
+/// Panic hook that reports what the default hook does, without blocking on standard error.
 fn log_panic(info: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
-    let thread = thread.name().unwrap_or("without a name");
+    let thread = thread.name().unwrap_or("unnamed");
     let place = info.location().map(ToString::to_string);
     let place = place.unwrap_or_default();
-    let why = info.payload_as_str().unwrap_or("no text");
+    let why = info.payload_as_str().unwrap_or("no message");
     let trace = Backtrace::capture();
     match trace.status() {
         BacktraceStatus::Captured => {
@@ -356,23 +356,22 @@ fn log_panic(info: &PanicHookInfo<'_>) {
         }
         _ => tracing::error!(thread, "panicked at {place}: {why}"),
     }
-    flush_within(LAST_WORDS);
+    flush_within(PANIC_FLUSH_TIMEOUT);
 }
 
-/// Prints a line on the standard error in the same way, and sees to it that it is written if that can be;
-/// `false` if this process has no log.
+/// Queues a line for standard error and waits briefly for it to be written. Returns `false` if logging has not started.
 pub fn say(line: &str) -> bool {
     let Some(log) = LOG.get() else {
         return false;
     };
     log.push(line.as_bytes());
-    log.flush(LAST_LINES);
+    log.flush(EXIT_FLUSH_TIMEOUT);
     true
 }
 
-/// Gives the lines that were logged a moment to be written: the process ends.
+/// Waits briefly for queued lines to be written before the process exits.
 pub(crate) fn flush() {
-    flush_within(LAST_LINES);
+    flush_within(EXIT_FLUSH_TIMEOUT);
 }
 
 fn flush_within(most: Duration) {
@@ -381,10 +380,10 @@ fn flush_within(most: Duration) {
     }
 }
 
-/// Prints a line on the standard output, for which nobody waits either.
+/// Prints a line on standard output from a separate thread, so that the caller does not block.
 ///
 /// # Errors
-/// The system gives no thread.
+/// The thread cannot be started.
 pub(crate) fn announce(line: String) -> io::Result<()> {
     let print = move || {
         let mut stdout = io::stdout().lock();
@@ -420,7 +419,7 @@ impl EventListener for LogEvents {
 mod tests {
     use super::*;
 
-    /// Takes what it is told to take, and then says why not.
+    /// Accepts `room` bytes, then fails as a full disk does.
     #[derive(Debug, Default)]
     struct Disk {
         written: Vec<u8>,
@@ -458,12 +457,12 @@ mod tests {
         for line in ["one\n", "two\n", "three\n"] {
             lines.push(line.as_bytes());
         }
-        let untold = lines.write_to(&mut out, 0, &notice);
-        assert_eq!((untold, lines.lost.get()), (2, 2));
+        let unreported = lines.write_to(&mut out, 0, &notice);
+        assert_eq!((unreported, lines.lost.get()), (2, 2));
         assert_eq!(out.to.written, b"one\ntw");
         out.to.room = usize::MAX;
         lines.push(b"four\n");
-        assert_eq!(lines.write_to(&mut out, untold, &notice), 0);
+        assert_eq!(lines.write_to(&mut out, unreported, &notice), 0);
         assert_eq!(out.to.written, b"one\ntw\n2 missing\nfour\n");
         assert_eq!(lines.lost.get(), 2);
         lines.flush(Duration::MAX);
@@ -476,7 +475,7 @@ mod tests {
         for _ in 0..7 {
             lines.push(&line);
         }
-        // It would fit, and would hide where lines are missing.
+        // This line would fit, but accepting it would hide the position of the gap.
         lines.push(b"short\n");
         assert_eq!(lines.lost.get(), 4);
         let mut out = Output {

@@ -1,8 +1,7 @@
-//! What is counted, and the page `/metrics`.
+//! Prometheus metrics and the `/metrics` page.
 //!
-//! Requests are counted where they end, whatever the door; the engine's own numbers are asked for
-//! when the page is. Names have one prefix and base units; labels have few values: never a key,
-//! never a namespace.
+//! Requests of every protocol are counted when they end. Engine metrics are collected on each scrape. Names share one
+//! prefix and use base units. Labels have low cardinality: never a key or a namespace.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -24,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::process;
 use crate::pulse::Pulse;
 
-/// What a request is counted under.
+/// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
     proto: &'static str,
@@ -42,11 +41,11 @@ struct OpLabels {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    /// Of the process, under the names that all exporters give them.
+    /// Process metrics, under the standard unprefixed names.
     process: Registry,
     requests: Family<RequestLabels, Counter>,
     durations: Family<OpLabels, Histogram, fn() -> Histogram>,
-    /// What of these was used, to be found without hashing.
+    /// Cache of the label sets used so far, searched without hashing.
     known: RwLock<Vec<(RequestLabels, Counter, Histogram)>>,
     /// Requests that are being served.
     pub in_flight: Gauge,
@@ -54,12 +53,12 @@ pub struct Metrics {
     pub connections: Gauge,
     /// Connections that were refused because there were too many.
     pub refused_connections: Counter,
-    /// Connections that the system did not hand over.
+    /// Connections for which `accept` failed.
     pub failed_accepts: Counter,
     failed_handshakes: Counter,
-    /// What the console shows.
+    /// Recent history for the console.
     pub pulse: Arc<Pulse>,
-    /// Backups, if the server is set up for them.
+    /// The backup task, if backups are configured.
     pub backups: Option<Arc<Backups>>,
 }
 
@@ -73,7 +72,7 @@ fn histogram() -> Histogram {
 }
 
 impl Metrics {
-    /// Counters at zero, and behind the page the engine, and the node if the server is one.
+    /// Creates the metrics, with collectors for the engine and, if given, the node and backups.
     pub fn new(
         core: Core,
         cluster: Option<Arc<Cluster>>,
@@ -85,7 +84,7 @@ impl Metrics {
         let (in_flight, connections) = (Gauge::default(), Gauge::default());
         let refused_connections = Counter::default();
         registry.register("requests", "Requests by outcome", requests.clone());
-        let help = "Time that the server worked on a request, without waiting for its client";
+        let help = "Request processing time, excluding time spent waiting for the client";
         registry.register_with_unit("request_duration", help, Unit::Seconds, durations.clone());
         registry.register(
             "requests_in_flight",
@@ -96,12 +95,13 @@ impl Metrics {
         let help = "Connections refused because there were too many";
         registry.register("connections_refused", help, refused_connections.clone());
         let failed_accepts = Counter::default();
-        let help = "Connections that could not be accepted, as when too many files are open";
+        let help =
+            "Connections that could not be accepted, for example because too many files are open";
         registry.register("connections_failed", help, failed_accepts.clone());
         let failed_handshakes = Counter::default();
-        let help = "Connections that ended in the handshake of TLS, or began without one where it is needed";
+        let help = "Connections that failed the TLS handshake, or sent plaintext to a TLS port";
         registry.register("handshakes_failed", help, failed_handshakes.clone());
-        let help = "Log lines dropped because they could not be written or nobody took them";
+        let help = "Log lines dropped because the log output failed or was too slow";
         registry.register("log_lines_lost", help, crate::logging::lost());
         let pulse = Arc::new(Pulse::new(core.shared_clock()));
         registry.register_collector(Box::new(EngineCollector { core, cluster }));
@@ -126,10 +126,10 @@ impl Metrics {
         })
     }
 
-    /// Counts a connection that ended before its client could send anything.
+    /// Counts a connection whose TLS handshake failed.
     pub fn handshake_failed(&self, error: &std::io::Error) {
         self.failed_handshakes.inc();
-        tracing::debug!(%error, "a connection ended in its handshake");
+        tracing::debug!(%error, "TLS handshake failed");
     }
 
     /// Counts a request that ended. `code` is `ok` or the name of an error code.
@@ -165,7 +165,7 @@ impl Metrics {
         }
     }
 
-    /// The counter of requests with this outcome, for a door that counts many at a time.
+    /// Returns the request counter for these labels, for a front end that counts requests in bulk.
     pub fn requests_of(
         &self,
         proto: &'static str,
@@ -176,16 +176,16 @@ impl Metrics {
             .get_or_create_owned(&RequestLabels { proto, op, code })
     }
 
-    /// The times, in seconds, of requests that are counted by [`Metrics::requests_of`].
+    /// Returns the histogram of durations, in seconds, that goes with [`Metrics::requests_of`].
     pub fn durations_of(&self, proto: &'static str, op: &'static str) -> Histogram {
         self.durations.get_or_create_owned(&OpLabels { proto, op })
     }
 
-    /// The page in the text format of Prometheus (0.0.4). There a counter is described by the whole
-    /// name of its samples, where OpenMetrics leaves `_total` out; units and the end have no line.
+    /// Returns the page in the Prometheus text format (0.0.4). Unlike OpenMetrics, it includes `_total` in a counter's
+    /// metadata and has no `# UNIT` or `# EOF` lines.
     ///
     /// # Errors
-    /// As [`Metrics::page`].
+    /// As for [`Metrics::page`].
     pub fn prometheus_page(&self) -> Result<String, fmt::Error> {
         Ok(to_prometheus(&self.page()?))
     }
@@ -193,7 +193,7 @@ impl Metrics {
     /// The page, in the OpenMetrics text format.
     ///
     /// # Errors
-    /// None that can happen: writing to a string does not fail.
+    /// Never fails in practice, because it writes to a string.
     pub fn page(&self) -> Result<String, fmt::Error> {
         let mut page = String::with_capacity(16 << 10);
         text::encode_registry(&mut page, &self.process)?;
@@ -202,13 +202,13 @@ impl Metrics {
     }
 }
 
-/// Rewrites a page of OpenMetrics in the text format of Prometheus.
+/// Converts an OpenMetrics page to the Prometheus text format.
 pub(crate) fn to_prometheus(page: &str) -> String {
     let mut out = String::with_capacity(page.len());
     let mut help = None;
     for line in page.lines() {
         if line.starts_with("# HELP ") {
-            // Waits for the type, which decides the name.
+            // Held back until the TYPE line, which determines the name's suffix.
             help = Some(line);
             continue;
         }
@@ -247,28 +247,31 @@ impl Collector for ProcessCollector {
             return Ok(());
         };
         let used = (figures.user + figures.system).as_secs_f64();
-        let (name, help) = ("process_cpu", "Processor time");
+        let (name, help) = ("process_cpu", "User and system CPU time");
         to.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Counter)?
             .encode_counter::<NoLabels, _, u64>(&used, None)?;
-        let (name, help) = ("process_start_time", "When the process began, in Unix time");
+        let (name, help) = (
+            "process_start_time",
+            "Start time of the process, in Unix time",
+        );
         to.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Gauge)?
             .encode_gauge(&figures.started)?;
         for (name, help, unit, value) in [
             (
                 "process_resident_memory",
-                "Memory that the process holds",
+                "Resident memory size",
                 Some(&Unit::Bytes),
                 figures.resident_bytes,
             ),
             (
                 "process_virtual_memory",
-                "Addresses that the process has",
+                "Virtual memory size",
                 Some(&Unit::Bytes),
                 figures.virtual_bytes,
             ),
             (
                 "process_open_fds",
-                "Files and connections that are open",
+                "Open file descriptors",
                 None,
                 figures.open_files,
             ),
@@ -280,7 +283,7 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// Asks the engine for its numbers when somebody asks for the page.
+/// Collects engine metrics on each scrape.
 #[derive(Debug)]
 struct EngineCollector {
     core: Core,
@@ -295,7 +298,7 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     ("write_bytes", "Bytes of keys and values written", |s| {
         s.counters.write_bytes
     }),
-    ("wal_bytes", "Bytes appended to the log", |s| {
+    ("wal_bytes", "Bytes appended to the WAL", |s| {
         s.counters.log_bytes
     }),
     ("reads", "Point reads", |s| s.counters.reads),
@@ -318,15 +321,19 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     ("cache_misses", "Blocks not found in the cache", |s| {
         s.counters.cache_misses
     }),
-    ("filter_checks", "Filters asked", |s| {
+    ("filter_checks", "Filter lookups", |s| {
         s.counters.filter_checks
     }),
-    ("filter_negatives", "Filters that saved a read", |s| {
-        s.counters.filter_negatives
-    }),
-    ("filter_false_positives", "Filters that did not", |s| {
-        s.counters.filter_false_positives
-    }),
+    (
+        "filter_negatives",
+        "Filter lookups that avoided a read",
+        |s| s.counters.filter_negatives,
+    ),
+    (
+        "filter_false_positives",
+        "Filter lookups that were false positives",
+        |s| s.counters.filter_false_positives,
+    ),
     ("flushes", "Memtables flushed", |s| s.counters.flushes),
     ("flush_bytes", "Bytes that flushes wrote", |s| {
         s.counters.flush_bytes
@@ -349,7 +356,7 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     ),
     (
         "background_failures",
-        "Flushes and compactions that failed and were repeated",
+        "Flushes and compactions that failed and were retried",
         |s| s.counters.background_failures,
     ),
     (
@@ -359,7 +366,7 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     ),
     (
         "files_dropped",
-        "SSTables dropped unread because nothing in them existed any more",
+        "SSTables dropped without being read because all their entries were obsolete",
         |s| s.counters.files_dropped,
     ),
     ("blob_write_bytes", "Bytes written to blob files", |s| {
@@ -373,10 +380,10 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     ("expired_dropped", "Expired entries dropped", |s| {
         s.counters.expired_dropped
     }),
-    ("watch_batches", "Batches that watches were given", |s| {
+    ("watch_batches", "Batches delivered to watches", |s| {
         s.counters.watch_batches
     }),
-    ("watch_events", "Changes that watches were given", |s| {
+    ("watch_events", "Changes delivered to watches", |s| {
         s.counters.watch_events
     }),
     ("watch_records", "Log records read for watches", |s| {
@@ -384,25 +391,25 @@ const COUNTERS: &[(&str, &str, Reading)] = &[
     }),
     (
         "watch_too_old",
-        "Watches that wanted log that is gone",
+        "Watches that requested a version that is no longer retained",
         |s| s.counters.watch_too_old,
     ),
-    ("corruptions", "Damage found in stored bytes", |s| {
+    ("corruptions", "Corruptions detected in stored data", |s| {
         s.counters.corruptions
     }),
     (
         "tables_refilled",
-        "Damaged tables made whole by other nodes",
+        "Corrupt SSTables repaired from other nodes",
         |s| s.counters.tables_refilled,
     ),
 ];
 
 const GAUGES: &[(&str, &str, Reading)] = &[
-    ("wal_segments", "Segments of the log", |s| s.log.segments),
-    ("wal_size_bytes", "Bytes of the log", |s| s.log.disk_bytes),
+    ("wal_segments", "Number of WAL segments", |s| s.log.segments),
+    ("wal_size_bytes", "Size of the WAL", |s| s.log.disk_bytes),
     (
         "wal_unsynced_bytes",
-        "Bytes of the log not yet synced",
+        "Bytes of the WAL not yet fsynced",
         |s| s.log.unsynced_bytes,
     ),
     ("disk_bytes", "Bytes of all files", |s| s.disk_bytes),
@@ -410,12 +417,12 @@ const GAUGES: &[(&str, &str, Reading)] = &[
     ("blob_bytes", "Bytes of blob files", |s| s.blob_bytes),
     (
         "blob_garbage_bytes",
-        "Bytes of blob files that nobody refers to",
+        "Unreferenced bytes in blob files",
         |s| s.blob_garbage_bytes,
     ),
     (
         "compaction_debt_bytes",
-        "Bytes that compaction has yet to move",
+        "Bytes of pending compaction work",
         |s| s.compaction_debt_bytes,
     ),
     (
@@ -426,7 +433,7 @@ const GAUGES: &[(&str, &str, Reading)] = &[
     ("watches", "Open watches", |s| s.watch.watches),
     (
         "watch_lag_versions",
-        "How many versions the slowest watch is behind",
+        "Versions by which the slowest watch lags",
         |s| s.watch.lag,
     ),
     (
@@ -445,12 +452,12 @@ const GAUGES: &[(&str, &str, Reading)] = &[
     ),
     (
         "log_poisoned",
-        "1 once writes are refused because the log failed",
+        "1 once writes are refused because the WAL failed",
         |s| u64::from(s.poisoned.is_some()),
     ),
     (
         "background_error",
-        "1 while background work cannot go on",
+        "1 while an error blocks background work",
         |s| u64::from(s.background_error.is_some()),
     ),
 ];
@@ -465,21 +472,21 @@ impl Collector for BackupCollector {
             to.encode_descriptor(name, help, None, MetricType::Gauge)?
                 .encode_gauge(&value)
         };
-        let help = "1 while this server sends the backups: in a cluster the leader does";
+        let help = "1 while this server uploads backups; in a cluster, the leader does";
         gauge("backup_sends", help, f64::from(u8::from(status.sends)))?;
-        let help = "1 while the backups lack something for much longer than the settings allow";
+        let help = "1 while backups are much further behind than the settings allow";
         gauge("backup_late", help, f64::from(u8::from(status.is_late)))?;
         if status.sends {
-            let help = "How old the oldest write is that is not in the backups";
+            let help = "Age of the oldest write that is not backed up";
             gauge("backup_lag_seconds", help, status.lag.as_secs_f64())?;
-            let help = "How old the newest backup of files is; -1: there is none";
+            let help = "Age of the newest file backup, or -1 if there is none";
             gauge(
                 "backup_age_seconds",
                 help,
                 status.age.map_or(-1.0, |age| age.as_secs_f64()),
             )?;
         }
-        let help = "1 while the last restore that was tried out did not succeed";
+        let help = "1 if the last test restore failed";
         gauge(
             "backup_rehearsal_failed",
             help,
@@ -491,68 +498,63 @@ impl Collector for BackupCollector {
         };
         counter(
             "backup_sent_bytes",
-            "Bytes sent to the backups",
+            "Bytes uploaded to the backup destination",
             status.sent_bytes,
         )?;
-        counter(
-            "backup_failures",
-            "Attempts to back up that failed",
-            status.failures,
-        )
+        counter("backup_failures", "Failed backup attempts", status.failures)
     }
 }
 
-/// What a node of a cluster adds.
+/// Encodes the Raft metrics of a cluster node.
 fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result {
     let (known, counts) = (cluster.describe(), cluster.node().counts());
     let mut gauge = |name: &str, help: &str, value: u64| {
         to.encode_descriptor(name, help, None, MetricType::Gauge)?
             .encode_gauge(&value)
     };
-    gauge("raft_node", "The number of this node", known.node)?;
-    gauge("raft_term", "The term", known.term)?;
+    gauge("raft_node", "ID of this node", known.node)?;
+    gauge("raft_term", "Current Raft term", known.term)?;
     let leader = known.leader.unwrap_or(0);
     gauge(
         "raft_leader",
-        "The number of the node that leads; 0: nobody is known to",
+        "ID of the leader, or 0 if none is known",
         leader,
     )?;
     let leads = u64::from(known.leader == Some(known.node));
-    gauge("raft_is_leader", "1 on the node that leads", leads)?;
-    let help =
-        "1 while the node can be read: it has a leader that a majority follows and is not behind";
+    gauge("raft_is_leader", "1 on the leader", leads)?;
+    let help = "1 while the node can serve reads: it has a leader with a quorum and is up to date";
     gauge("raft_ready", help, u64::from(known.trouble.is_none()))?;
     gauge(
         "raft_members",
-        "Nodes of the cluster",
+        "Number of cluster members",
         known.members.len() as u64,
     )?;
     let index = |index: Option<u64>| index.unwrap_or(0);
     gauge(
         "raft_last_index",
-        "The last entry of the log",
+        "Index of the last Raft log entry",
         index(known.last_index),
     )?;
-    let help = "The last entry that a majority is known to have";
+    let help = "Index of the last entry known to be committed";
     gauge("raft_committed_index", help, index(known.committed_index))?;
     gauge(
         "raft_applied_index",
-        "The last entry in the state",
+        "Index of the last entry applied to the state machine",
         index(known.applied_index),
     )?;
     gauge(
         "raft_proposals_waiting",
-        "Proposals that wait for their turn",
+        "Queued proposals",
         counts.queued_writes,
     )?;
     gauge(
         "raft_proposals_waiting_bytes",
-        "Their bytes",
+        "Bytes of queued proposals",
         counts.queued_bytes,
     )?;
     gauge(
         "raft_log_size_bytes",
-        "Bytes of the log",
+        "Size of the Raft log",
         counts.log.disk_bytes,
     )?;
     let mut counter = |name: &str, help: &str, value: u64| {
@@ -562,7 +564,7 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
     let changes = cluster.leader_changes();
     counter(
         "raft_leader_changes",
-        "Leaders that this node has seen begin",
+        "Leader changes observed by this node",
         changes,
     )?;
     counter(
@@ -570,17 +572,21 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
         "Entries with writes that this node proposed",
         counts.entries,
     )?;
-    counter("raft_proposed_writes", "Writes in them", counts.writes)?;
+    counter(
+        "raft_proposed_writes",
+        "Writes that this node proposed",
+        counts.writes,
+    )?;
     counter(
         "raft_forwarded_writes",
-        "Writes that were passed on to the leader",
+        "Writes forwarded to the leader",
         counts.forwarded,
     )?;
     for (name, help, value) in cluster.network().counters() {
         counter(name, help, value)?;
     }
     let seconds = counts.log.sync_micros as f64 / 1e6;
-    let (help, unit) = ("Time that syncs of the log took", Unit::Seconds);
+    let (help, unit) = ("Duration of Raft log fsyncs", Unit::Seconds);
     let mut metric = to.encode_descriptor(
         "raft_log_fsync_duration",
         help,
@@ -589,17 +595,17 @@ fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result
     )?;
     let syncs = counts.log.syncs;
     metric.encode_histogram::<NoLabels>(seconds, syncs, &[(f64::INFINITY, syncs)], None)?;
-    let help = "What this node is";
+    let help = "Raft role of this node";
     let mut metric = to.encode_descriptor("raft_role", help, None, MetricType::Gauge)?;
     for role in ["leader", "follower", "candidate", "learner", "stopped"] {
         let is = u64::from(known.role == role);
         metric.encode_family(&[("role", role)])?.encode_gauge(&is)?;
     }
     if leads == 1 {
-        let help = "Entries that another node lacks, as the leader knows it";
+        let help = "Log entries by which a node lags behind the leader";
         let mut metric = to.encode_descriptor("raft_lag_entries", help, None, MetricType::Gauge)?;
         for member in &known.members {
-            // Of who has not answered since this node leads, nobody knows it.
+            // The lag is unknown for a node that has not responded since this node became leader.
             let Some(lag) = member.lag.filter(|_| member.node != known.node) else {
                 continue;
             };
@@ -631,17 +637,17 @@ impl Collector for EngineCollector {
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&inflight)?;
 
-        let help = "Clients whose rate of requests is remembered";
+        let help = "Clients tracked by the rate limiter";
         to.encode_descriptor("rate_clients", help, None, MetricType::Gauge)?
             .encode_gauge(&self.core.rate_clients())?;
 
-        // The engine keeps sums and counts: histograms of one bucket.
+        // The engine keeps only sums and counts, so these histograms have a single bucket.
         let c = &stats.counters;
         let (stalls, stall_micros) = self.core.stalls();
         for (name, help, micros, count) in [
             (
                 "wal_fsync_duration",
-                "Time that syncs of the log took",
+                "Duration of WAL fsyncs",
                 c.log_sync_micros,
                 c.log_syncs,
             ),
@@ -659,7 +665,7 @@ impl Collector for EngineCollector {
             metric.encode_histogram::<NoLabels>(seconds, count, &[(f64::INFINITY, count)], None)?;
         }
         let unit = Unit::Seconds;
-        let help = "The longest sync of the log so far";
+        let help = "Longest WAL fsync so far";
         to.encode_descriptor(
             "wal_fsync_duration_max",
             help,

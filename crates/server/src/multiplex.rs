@@ -1,25 +1,21 @@
-//! What a connection of HTTP/2 needs beyond one of HTTP/1, where requests follow each other and the
-//! socket shows how fast the client is.
+//! HTTP/2 connection handling. Unlike in HTTP/1, requests overlap, so the socket alone does not show a slow client.
 //!
-//! * **Replies.** A client may keep the socket flowing and one reply waiting for ever, by not
-//!   opening its window. `Replies` knows every reply of a connection and whose turn it is: ours
-//!   while the next piece is made, the client's once it was handed over. One that stays the client's
-//!   for `limits.write_timeout` is dropped with all that it holds, and its stream is reset.
-//! * **Pieces.** A reply is handed over in pieces, each when there is room for it, so that a large
-//!   value counts as being sent until it is.
-//! * **Streams.** What answers the requests of a connection are futures of one task, that of the
-//!   connection, not tasks of their own: what a hundred of them have to send is then written together,
-//!   nothing is handed from thread to thread, and nobody waits for the lock that the library has
-//!   around a connection. A connection has one core; what would take long runs on other threads
-//!   anyway (see [`firn_service`]). The runtime gives a task so many steps before it lets others go
-//!   on: that is for all streams of a connection together.
-//! * **Rest.** A connection without requests, to which nothing flows, for `limits.idle_timeout` is
-//!   told to go away. Pings do not keep it.
+//! * **Stalled replies.** A client can stall one reply forever by not opening its flow-control window, while the socket
+//!   stays active. `Replies` tracks whose turn it is for each reply: the server's while it produces the next chunk, and
+//!   the client's once the chunk is handed over. A reply that waits for the client for `limits.write_timeout` is
+//!   dropped with its resources, and its stream is reset.
+//! * **Chunks.** A reply is handed over in chunks as the window allows, so a large value counts as in flight until it
+//!   has been sent.
+//! * **Streams.** All request futures of a connection run in the connection's task. Their output is written together,
+//!   no work moves between threads, and the library's connection lock is uncontended. A connection thus uses one core,
+//!   but slow work runs on other threads anyway (see [`firn_service`]). All streams of a connection share the task's
+//!   cooperative scheduling budget.
+//! * **Idle timeout.** A connection without requests or output for `limits.idle_timeout` gets a GOAWAY. Pings do not
+//!   keep it open.
 //!
-//! Heads and their number are limited by `limits.header_bytes` and `limits.streams`, streams that
-//! are opened and reset in a rush (CVE-2023-44487) by `builder`; the window of requests that
-//! nobody reads is [`CONNECTION_WINDOW`] a connection; a body that makes no progress has the clock
-//! of bodies; a peer that is gone is found by pings.
+//! `limits.header_bytes` and `limits.streams` limit header size and concurrent streams. `builder` limits rapid resets
+//! (CVE-2023-44487). Unread request data is limited to [`CONNECTION_WINDOW`] per connection. The body timeout ends a
+//! stalled upload, and pings detect a dead peer.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
@@ -44,27 +40,27 @@ use crate::config::Config;
 use crate::grpc::GrpcBody;
 use crate::http::body::ReplyBody;
 
-/// Bytes that all requests of a connection may send before somebody reads them.
+/// Flow-control window of a connection: bytes that all its requests may send before the server reads them.
 pub const CONNECTION_WINDOW: u32 = 1 << 20;
-/// The same for one request.
+/// Flow-control window of one request.
 pub const STREAM_WINDOW: u32 = 512 << 10;
-/// Bytes of a reply that are handed over at a time.
+/// Maximum size of a reply chunk handed to hyper.
 const PIECE_BYTES: usize = 64 << 10;
 /// Bytes of a reply that may wait to be written.
 const SEND_BUFFER_BYTES: usize = 128 << 10;
-/// A connection is asked whether it lives when nothing was read for this long.
+/// Time without input after which the server sends a ping.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long it may take to answer.
+/// Timeout for the ping acknowledgement.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Streams that a client may open and reset before we came to look at them: a program that gives up hundreds of calls
-/// at once must not lose its others.
+/// Maximum streams that a client may open and reset before the server accepts them. It is high enough that a client can
+/// cancel hundreds of calls at once without losing its connection.
 const RESETS_PENDING: usize = 1_000;
-/// Streams that we reset for a client's errors before the connection ends.
+/// Maximum streams reset for client errors before the connection is closed.
 const RESETS_OF_ERRORS: usize = 256;
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Where the library puts what answers a request.
+/// Executor that collects the request futures that hyper spawns.
 #[derive(Clone, Default)]
 pub(crate) struct Streams {
     begun: Arc<Mutex<Vec<Stream>>>,
@@ -78,13 +74,13 @@ impl std::fmt::Debug for Streams {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     fn execute(&self, stream: F) {
-        // One that panics ends its own stream, whose reply was dropped, and no other.
+        // A panic drops the reply and ends only this stream.
         let stream = AssertUnwindSafe(stream).catch_unwind();
         lock(&self.begun).push(Box::pin(stream.map(drop)));
     }
 }
 
-/// The streams of a connection that run.
+/// The running streams of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Running {
     begun: Streams,
@@ -92,20 +88,18 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Where to put new ones.
+    /// Returns the executor for new streams.
     pub(crate) fn begun(&self) -> Streams {
         self.begun.clone()
     }
 
-    /// Drives the connection and its streams until the connection has ended. May be dropped and called
-    /// again.
+    /// Drives the connection and its streams until the connection ends. Cancel-safe.
     pub(crate) async fn beside<T>(
         &mut self,
         mut connection: Pin<&mut impl Future<Output = T>>,
     ) -> T {
         poll_fn(|cx| {
-            // First what comes in, then what is done about it. The library wakes the task when a stream
-            // has something to send.
+            // Poll the connection for input first, then the streams. hyper wakes the task when a stream has output.
             let ended = connection.as_mut().poll(cx);
             if ended.is_pending() {
                 self.streams.extend(lock(&self.begun.begun).drain(..));
@@ -117,7 +111,7 @@ impl Running {
     }
 }
 
-/// What speaks HTTP/2, with all its limits.
+/// Returns an HTTP/2 connection builder with the configured limits.
 pub(crate) fn builder(config: &Config, streams: Streams) -> http2::Builder<Streams> {
     let count = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
     let mut builder = http2::Builder::new(streams);
@@ -135,7 +129,7 @@ pub(crate) fn builder(config: &Config, streams: Streams) -> http2::Builder<Strea
     builder
 }
 
-/// A reply of either door.
+/// An HTTP or gRPC reply body.
 #[derive(Debug)]
 pub(crate) enum AnyBody {
     Http(ReplyBody),
@@ -176,21 +170,21 @@ pub(crate) struct Replies {
 #[derive(Debug, Default)]
 struct Slots {
     next: u64,
-    /// With the turn at which the client was seen to have it; 0: it had not.
+    /// Each reply with its `turn` at the last stall check, or 0 if it was the server's turn then.
     by_id: BTreeMap<u64, (Arc<Slot>, u64)>,
 }
 
 #[derive(Debug)]
 struct Slot {
-    /// Odd: the client's.
+    /// Turn counter. Odd while the reply waits for the client.
     turn: AtomicU64,
-    /// Gone when the client took too long.
+    /// `None` once the reply has timed out.
     content: Mutex<Option<Content>>,
 }
 
 #[derive(Debug)]
 struct Content {
-    /// What is left of a frame that is larger than a piece.
+    /// The unsent rest of a frame larger than `PIECE_BYTES`.
     rest: Bytes,
     body: AnyBody,
 }
@@ -200,20 +194,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Replies {
-    /// A reply as HTTP/2 has it.
+    /// Adapts a reply to HTTP/2 and registers it for stall detection.
     pub(crate) fn adopt(
         self: &Arc<Self>,
         method: &Method,
         reply: Response<AnyBody>,
     ) -> Response<PacedBody> {
         let (mut parts, body) = reply.into_parts();
-        // There is no such header in HTTP/2.
+        // HTTP/2 forbids the `Connection` header.
         parts.headers.remove(CONNECTION);
         let mut body = Some(body);
         if *method == Method::HEAD
             && let Some(length) = body.take().and_then(|body| body.size_hint().exact())
         {
-            // hyper would send the body.
+            // The body of a HEAD reply is dropped here, because hyper would send it.
             parts
                 .headers
                 .entry(CONTENT_LENGTH)
@@ -241,7 +235,7 @@ impl Replies {
         Response::from_parts(parts, body)
     }
 
-    /// Drops replies that were the client's turn the last time already; how many. Called every
+    /// Drops replies that have waited for the client since the previous call, and returns their number. Called every
     /// `limits.write_timeout`.
     pub(crate) fn drop_stalled(&self) -> usize {
         let mut stalled = Vec::new();
@@ -255,12 +249,12 @@ impl Replies {
                 *seen = turn;
             }
         }
-        // Outside of the lock: what they hold may take a while to free.
+        // Dropped outside the lock, because freeing their resources may be slow.
         stalled.len()
     }
 }
 
-/// A reply that ends if its client does not take it.
+/// A reply body that fails if the client stops reading it.
 #[derive(Debug)]
 pub(crate) struct PacedBody {
     replies: Arc<Replies>,
@@ -288,7 +282,7 @@ impl Body for PacedBody {
         }
         let mut content = lock(&self.slot.content);
         let Some(Content { rest, body }) = &mut *content else {
-            let detail = "the client did not take the reply: see limits.write_timeout";
+            let detail = "the client did not read the reply in time: see limits.write_timeout";
             return Poll::Ready(Some(Err(detail.into())));
         };
         let turn = &self.slot.turn;
@@ -354,7 +348,7 @@ mod tests {
         assert_eq!(next(&mut body).await, Some(Ok(PIECE_BYTES)));
         assert!(!body.is_end_stream());
         assert_eq!(replies.drop_stalled(), 0);
-        // It went on in between.
+        // The reply made progress between the checks.
         assert_eq!(next(&mut body).await, Some(Ok(100_000 - PIECE_BYTES)));
         assert!(body.is_end_stream());
         drop(body);

@@ -1,4 +1,4 @@
-//! What the system knows of this process: processor time, memory, files. On systems without `/proc` nothing is known.
+//! Process statistics from `/proc`: CPU time, memory and open files. Unavailable on systems without `/proc`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,23 +6,23 @@ use std::time::Duration;
 use firn_io::fs::os::OsFs;
 use firn_io::fs::{Fs, OpenMode};
 
-/// The clock of `/proc`, in ticks a second, as programs see it on every Linux.
+/// Clock ticks per second in `/proc` (`USER_HZ`), the same on every Linux.
 const TICKS: u64 = 100;
 
-/// Numbers of this process.
+/// Statistics of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Figures {
-    /// Processor time of the program.
+    /// User CPU time.
     pub(crate) user: Duration,
-    /// Processor time of the system for it.
+    /// System CPU time.
     pub(crate) system: Duration,
-    /// When it began, in Unix seconds.
+    /// Start time, in Unix seconds.
     pub(crate) started: f64,
-    /// Memory that it holds.
+    /// Resident memory size.
     pub(crate) resident_bytes: u64,
-    /// Addresses that it has.
+    /// Virtual memory size.
     pub(crate) virtual_bytes: u64,
-    /// Files and connections that are open.
+    /// Open file descriptors.
     pub(crate) open_files: u64,
 }
 
@@ -33,7 +33,7 @@ fn read(path: &str) -> Option<String> {
     String::from_utf8(bytes.get(..len)?.to_vec()).ok()
 }
 
-/// The number behind a name at the beginning of a line.
+/// Parses the number that follows `name` at the start of a line.
 fn number(page: &str, name: &str) -> Option<u64> {
     let line = page.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
@@ -43,10 +43,10 @@ fn ticks(ticks: u64) -> Duration {
     Duration::from_millis(ticks * (1_000 / TICKS))
 }
 
-/// What is known now.
+/// Reads the current statistics.
 pub(crate) fn figures() -> Option<Figures> {
     let (stat, status) = (read("/proc/self/stat")?, read("/proc/self/status")?);
-    // The name may have spaces and parentheses.
+    // The process name may contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let field = |at: usize| fields.get(at)?.parse::<u64>().ok();

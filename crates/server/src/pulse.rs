@@ -1,7 +1,7 @@
-//! What the last hour was like, in memory: for the console, where no Prometheus looks on.
+//! In-memory history of the last hour, so that the console works without Prometheus.
 //!
-//! Every five seconds the counters are read and the difference is kept. Times are counted in buckets, four for each
-//! doubling, so a percentile is at most a fifth too high.
+//! The counters are sampled every five seconds and the differences are stored. Latencies go into four buckets per power
+//! of two, so a percentile is at most 25 % too high.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use firn_engine::{Event, Severity, Stats};
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
 
-/// How much time a sample is for.
+/// Interval between samples.
 pub const EVERY: Duration = Duration::from_secs(5);
-/// An hour.
+/// Number of samples retained: one hour.
 const SAMPLES: usize = 720;
-/// Slow requests, and events.
+/// Number of slow requests retained, and likewise of events.
 const LINES: usize = 200;
-/// Up to 2^32 µs.
+/// Number of latency buckets, which cover up to 2^32 µs.
 const BUCKETS: usize = 4 * 32;
 
-/// What was counted until some moment.
+/// Cumulative counters at one point in time.
 #[derive(Clone, Copy, Debug)]
 struct Counted {
     requests: u64,
@@ -41,7 +41,7 @@ struct Kept {
     merges: Vec<MergeBody>,
 }
 
-/// See the module's page.
+/// The last hour of samples, slow requests, events and running compactions.
 #[derive(Debug)]
 pub struct Pulse {
     clock: Arc<dyn Clock>,
@@ -54,18 +54,18 @@ pub struct Pulse {
 fn bucket_of(took: Duration) -> usize {
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
     let doublings = micros.ilog2() as usize;
-    // The two bits behind the first one.
+    // The two bits after the most significant one select the sub-bucket.
     let part = (micros << 2 >> doublings) as usize & 3;
     (4 * doublings + part).min(BUCKETS - 1)
 }
 
-/// The time that a bucket ends with, in microseconds.
+/// Returns the upper bound of a bucket, in microseconds.
 fn end_of(bucket: usize) -> u64 {
     let (doublings, part) = (bucket / 4, bucket as u64 % 4);
     ((5 + part) << doublings).div_ceil(4)
 }
 
-/// The time within which a share of the requests was answered.
+/// Returns the latency in microseconds at the quantile `share`.
 fn percentile(times: &[u64; BUCKETS], share: f64) -> u64 {
     let all: u64 = times.iter().sum();
     let wanted = (all as f64 * share).ceil() as u64;
@@ -83,7 +83,7 @@ fn keep<T>(lines: &mut VecDeque<T>, line: T) {
 }
 
 impl Pulse {
-    /// Nothing has happened.
+    /// Creates an empty history.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let last = Counted {
             requests: 0,
@@ -107,7 +107,7 @@ impl Pulse {
         }
     }
 
-    /// Counts requests that were answered together.
+    /// Counts a group of requests that each took `took`.
     #[inline]
     pub fn note(&self, ok: u64, failed: u64, took: Duration) {
         self.requests.fetch_add(ok + failed, Ordering::Relaxed);
@@ -117,7 +117,7 @@ impl Pulse {
         self.times[bucket_of(took)].fetch_add(ok + failed, Ordering::Relaxed);
     }
 
-    /// Notes a request that took long.
+    /// Records a slow request.
     pub fn note_slow(&self, proto: &str, op: &str, code: &str, path: &str, took: Duration) {
         let slow = SlowBody {
             at_ms: self.clock.unix_ms(),
@@ -130,7 +130,7 @@ impl Pulse {
         keep(&mut self.kept.lock().slow, slow);
     }
 
-    /// Notes something that happened.
+    /// Records an event.
     pub fn note_event(&self, severity: &str, text: String) {
         let event = EventBody {
             at_ms: self.clock.unix_ms(),
@@ -140,7 +140,7 @@ impl Pulse {
         keep(&mut self.kept.lock().events, event);
     }
 
-    /// Notes what the engine says.
+    /// Records an engine event and tracks running compactions.
     pub fn note_engine(&self, event: &Event) {
         match event {
             Event::CompactionBegin {
@@ -169,7 +169,7 @@ impl Pulse {
                     merges.remove(at);
                 }
             }
-            // One that failed is begun again.
+            // A failed compaction is retried and reports its start again.
             Event::BackgroundError { .. } => self.kept.lock().merges.clear(),
             _ => {}
         }
@@ -182,7 +182,7 @@ impl Pulse {
         self.note_event(severity, event.to_string());
     }
 
-    /// Keeps what was counted since the last time.
+    /// Stores a sample of the changes since the previous one.
     pub fn sample(&self, stats: &Stats) {
         let kept = &mut *self.kept.lock();
         let now = Counted {
@@ -194,7 +194,7 @@ impl Pulse {
         };
         let before = std::mem::replace(&mut kept.last, now);
         let times = std::array::from_fn(|at| now.times[at].saturating_sub(before.times[at]));
-        // A snapshot that a node takes over begins to count anew.
+        // The engine's counters restart when a node installs a snapshot.
         let syncs = now.syncs.saturating_sub(before.syncs);
         let sync_micros = now.sync_micros.saturating_sub(before.sync_micros);
         let memory = &stats.memory;
@@ -214,7 +214,7 @@ impl Pulse {
         }
     }
 
-    /// All that is kept; the trees are the engine's.
+    /// Returns the history. The caller fills in `trees` and `backup`.
     pub fn read(&self) -> HistoryReply {
         let kept = self.kept.lock();
         HistoryReply {

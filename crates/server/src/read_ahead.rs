@@ -1,10 +1,9 @@
-//! Clients that send many requests before they read a reply.
+//! Buffers input from clients that pipeline many requests before they read a reply.
 //!
-//! Replies that nobody takes fill the buffers of the system, and the server waits with the next one. If the
-//! client meanwhile waits until the server has taken its next request, both wait for ever. So a connection
-//! whose replies have been waiting for [`AHEAD_AFTER`] reads on: up to `limits.body_bytes`, which count against
-//! `limits.inflight_bytes`. What it reads is run once there is room for the replies. A client that sends more
-//! than that without reading has to wait, until `limits.write_timeout` ends the connection.
+//! Unread replies fill the socket buffers and block the server's write. If the client is itself blocked on sending,
+//! both deadlock. So once a write has been blocked for [`AHEAD_AFTER`], the connection keeps reading, up to
+//! `limits.body_bytes`, which count against `limits.inflight_bytes`. The buffered requests run when replies can be sent
+//! again. A client that sends more without reading blocks until `limits.write_timeout` closes the connection.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,32 +19,32 @@ use tokio::time::Sleep;
 
 use crate::net::stream::Stream;
 
-/// A client that reads does so within this time; for one that does, nothing is read ahead.
+/// Time that a write must be blocked before input is buffered. A client that reads its replies does so sooner.
 pub(crate) const AHEAD_AFTER: Duration = Duration::from_millis(10);
-/// What is read ahead is kept in pieces of this size.
+/// Size of each buffer chunk.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Size of the first piece, which is not counted: a blocked client can send a `PING` however full the memory is.
 const FIRST_PIECE_BYTES: usize = 4 << 10;
 
-/// Where others have taken all the room there is, it is looked this often whether some is back.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Interval between retries while no memory can be reserved.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Bytes of a client that are to be read later.
+/// Buffered client input.
 #[derive(Debug)]
 pub(crate) struct ReadAhead {
     service: Core,
     pieces: VecDeque<Piece>,
-    /// The client sends nothing more.
+    /// The client has closed its sending side.
     ended: bool,
-    /// Runs while there is no room.
+    /// Retry timer, set while no memory is available.
     waits: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Debug)]
 struct Piece {
     bytes: Vec<u8>,
-    /// So many of them were taken.
+    /// Number of bytes already consumed.
     taken: usize,
     room: Option<OwnedSemaphorePermit>,
 }
@@ -73,24 +72,23 @@ impl ReadAhead {
         }
     }
 
-    /// Reads some more. Pending also if there is as much as there may be: the caller waits for something
-    /// else too.
+    /// Reads more input. Also returns `Pending` when the buffer is full, so the caller must wait on another event too.
     pub(crate) fn poll_more(
         &mut self,
         stream: &mut Stream,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while !self.ended {
-            // Who sends nothing takes no memory.
+            // Allocate only once there is input.
             ready!(stream.poll_read_ready(cx))?;
             let Some(piece) = self.room() else {
-                let again = || Box::pin(tokio::time::sleep(LOOK_AGAIN));
+                let again = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
                 ready!(self.waits.get_or_insert_with(again).as_mut().poll(cx));
                 self.waits = None;
                 continue;
             };
             match stream.try_read_buf(&mut piece.bytes) {
-                // Whoever reads next is told again.
+                // The next reader of the socket sees the end of stream again.
                 Ok(0) => self.ended = true,
                 Ok(_) => return Poll::Ready(Ok(())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -101,7 +99,7 @@ impl ReadAhead {
         Poll::Pending
     }
 
-    /// A piece with room, if there may be one.
+    /// Returns a chunk with spare capacity, or `None` if a memory limit is reached.
     fn room(&mut self) -> Option<&mut Piece> {
         let has_room = |piece: &Piece| piece.bytes.len() < piece.bytes.capacity();
         if !self.pieces.back().is_some_and(has_room) {
@@ -128,7 +126,7 @@ impl ReadAhead {
         self.pieces.back_mut()
     }
 
-    /// Gives back at most `most` bytes of what was read, in order; nothing if there is none.
+    /// Passes up to `most` buffered bytes to `into`, in order. Does nothing if the buffer is empty.
     pub(crate) fn take(&mut self, most: usize, into: impl FnOnce(&[u8])) {
         let Some(piece) = self.pieces.front_mut() else {
             return;

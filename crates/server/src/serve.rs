@@ -1,12 +1,11 @@
-//! Listens, limits, drains, stops.
+//! Server startup, accept loop and shutdown.
 //!
-//! 1. [`Server::start`] checks that the address may be listened on, opens the database, binds.
-//! 2. [`Server::run`] accepts connections. Each is a task of its own that lives as long as the
-//!    connection; at most `limits.connections` exist, and a further client is told so.
-//! 3. When told to stop: `/readyz` fails, the listener closes, idle connections close, requests in
-//!    flight go on until `drain_timeout`, what is left is cut. Then the log is flushed and the
-//!    database closed. A second signal ends the process at once; acknowledged writes are safe
-//!    either way.
+//! 1. [`Server::start`] checks the listen addresses, opens the database and starts listening.
+//! 2. [`Server::run`] accepts connections and runs each in its own task. Beyond `limits.connections`, clients get an
+//!    error.
+//! 3. On shutdown, `/readyz` fails, the listener and idle connections close, and in-flight requests get `drain_timeout`
+//!    to finish before they are aborted. Then the WAL is flushed and the database closed. A second signal exits at
+//!    once. Acknowledged writes are safe either way.
 
 use std::fmt;
 use std::future::Future;
@@ -63,31 +62,31 @@ use crate::resp;
 /// Background threads of the engine: one flushes, one compacts.
 const BACKGROUND_THREADS: usize = 2;
 
-/// Time that connections get to close after they are cut.
+/// Time for connections to close after they are aborted.
 const CUT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Why a server did not start, or did not end well.
+/// Why a server failed to start, run or shut down cleanly.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ServeError {
-    /// The configuration.
+    /// The configuration is invalid.
     Config(ConfigError),
     /// The address cannot be listened on.
     Bind {
         /// The setting that names the address.
         setting: &'static str,
-        /// Which.
+        /// The configured address.
         address: String,
-        /// Why.
+        /// The operating system's error.
         cause: io::Error,
     },
-    /// The database.
+    /// The storage engine failed.
     Engine(firn_engine::Error),
-    /// The node of a cluster.
+    /// The cluster node failed to start or close.
     Replica(firn_replica::Error),
-    /// The node of a cluster has failed while it ran, for this reason.
+    /// The cluster node failed while running, for the given reason.
     NodeFailed(String),
-    /// The runtime or the standard output.
+    /// An I/O error in the runtime or on standard output.
     Io(io::Error),
 }
 
@@ -149,8 +148,9 @@ impl From<io::Error> for ServeError {
 }
 
 impl ServeError {
-    /// The exit code of the process: 2 usage, 3 could not serve, 4 the database refused to open
-    /// (another process holds it, the disk), 5 damage found, 6 the node of a cluster has failed while it ran.
+    /// Returns the process exit code: 2 for a usage error, 3 if the server cannot serve, 4 if the database cannot be
+    /// opened (locked by another process, or a disk error), 5 for corruption, 6 if the cluster node failed while
+    /// running.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_) => 2,
@@ -169,7 +169,7 @@ pub struct Server {
     core: Core,
     cluster: Option<Arc<Cluster>>,
     door: Arc<Door>,
-    /// The first one is `http`, the others are those of `dialect`.
+    /// The `http` listener, followed by the `dialect` listeners.
     sites: Vec<Site>,
     resp: Option<resp::Door>,
     tls: Option<Arc<Tls>>,
@@ -177,19 +177,19 @@ pub struct Server {
     home: Home,
 }
 
-/// Which threads serve the connections of HTTP.
+/// Which threads serve HTTP connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Home {
-    /// Those that suit the number of processors of this machine.
+    /// Chosen by the machine's number of CPUs.
     #[default]
     Suited,
-    /// Those of the runtime that the server runs in.
+    /// The threads of the server's runtime.
     Runtime,
-    /// That of the node of a cluster, if sockets can be served there.
+    /// The cluster node's thread, if its runtime can serve sockets.
     Node,
 }
 
-/// A listener, and what it speaks; `None`: the native API.
+/// An HTTP listener. A `speaker` of `None` means the native API.
 #[derive(Debug)]
 struct Site {
     listener: TcpListener,
@@ -199,16 +199,16 @@ struct Site {
 }
 
 impl Server {
-    /// Opens the database and binds. The database is recovered before the address is taken, so that
-    /// a client that can connect is answered at once.
+    /// Opens the database and starts listening. Recovery finishes first, so a client that can connect is served at
+    /// once.
     ///
     /// # Errors
-    /// What is wrong, in words for the operator.
+    /// The configuration is invalid, an address is unavailable, or the database or node cannot be opened.
     pub async fn start(config: Config) -> Result<Self, ServeError> {
         Self::start_in(Env::os(BACKGROUND_THREADS), config).await
     }
 
-    /// The same in an environment of the caller's: a test's clock, a test's disk.
+    /// Like [`Server::start`], in a custom environment such as a test's clock and disk.
     ///
     /// # Errors
     /// As [`Server::start`].
@@ -217,7 +217,7 @@ impl Server {
         Self::start_wired(env, config, &wiring).await
     }
 
-    /// The same with another network between the nodes of a cluster.
+    /// Like [`Server::start_in`], with a custom network between nodes.
     ///
     /// # Errors
     /// As [`Server::start`].
@@ -251,7 +251,7 @@ impl Server {
         let options = engine_options(&config);
         let mut env = env;
         if config.peer_addr.is_none() {
-            // The nodes of a cluster agree on a time of their own.
+            // Standalone only: cluster nodes agree on their own clock.
             env.clock = Arc::new(SettledClock::new(env.clock));
         }
         let parts = Parts {
@@ -261,7 +261,7 @@ impl Server {
             limits: config.limits.clone(),
             durability: config.durability,
             write_delay: config.write_delay,
-            // Whoever asked for a copy may be elsewhere.
+            // Absolute, because the client that gets the path may have another working directory.
             checkpoint_dir: std::path::absolute(config.checkpoint_dir())?,
             access: credentials::settings(&config, needs_credentials)
                 .map_err(ServeError::Config)?,
@@ -284,7 +284,7 @@ impl Server {
             (core, Some(cluster))
         } else {
             let (env_of_db, dir) = (env.clone(), config.data_dir.clone());
-            check_alone(&env, &dir)?;
+            check_standalone(&env, &dir)?;
             let open = move || Db::open_with(env_of_db, dir, options);
             let opening = tokio::task::spawn_blocking(open);
             let db = opening.await.map_err(io::Error::other)??;
@@ -300,7 +300,7 @@ impl Server {
         core.engine().set_listener(Arc::new(events));
         if core.figures().disk_full {
             tracing::warn!(
-                "the disk is full: puts are refused until there is room, deletes are taken"
+                "the disk is full: puts are refused until space is freed, but deletes still work"
             );
         }
         if let Some(cluster) = &cluster {
@@ -315,9 +315,9 @@ impl Server {
         let keeper = core.clone();
         let forget = move || keeper.forget_copies(true);
         if let Err(error) = core.blocking(forget).await {
-            tracing::debug!(%error, "old copies were not removed");
+            tracing::debug!(%error, "cannot remove old checkpoint copies");
         }
-        know_users(&core, &config.data_dir).await?;
+        load_users(&core, &config.data_dir).await?;
         let door = Arc::new(Door {
             core: core.clone(),
             cluster: cluster.clone(),
@@ -383,39 +383,39 @@ impl Server {
         })
     }
 
-    /// Serves connections there whatever the machine is: not for users, who would choose no better.
+    /// Overrides which threads serve connections. Not exposed as a setting, because the default suits the machine.
     #[must_use]
     pub fn at_home(mut self, home: Home) -> Self {
         self.home = home;
         self
     }
 
-    /// Where HTTP listens, with the port that was picked.
+    /// Returns the HTTP listen address, with the actual port.
     pub fn http_addr(&self) -> SocketAddr {
         self.sites[0].address
     }
 
-    /// Where the listeners of `dialect` are, in their order.
+    /// Returns the addresses of the `dialect` listeners, in configuration order.
     pub fn dialect_addrs(&self) -> Vec<SocketAddr> {
         self.sites[1..].iter().map(|site| site.address).collect()
     }
 
-    /// Where RESP listens, if it does.
+    /// Returns the RESP listen address, if RESP is enabled.
     pub fn resp_addr(&self) -> Option<SocketAddr> {
         self.resp.as_ref()?.address().ok()
     }
 
-    /// The certificates of the doors, if they have any.
+    /// Returns the client-facing TLS certificates, if any.
     pub fn tls(&self) -> Option<&Arc<Tls>> {
         self.tls.as_ref()
     }
 
-    /// The node, if the server is one of a cluster.
+    /// Returns the node, if the server is part of a cluster.
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
     }
 
-    /// The service behind the doors.
+    /// Returns the service that all front ends share.
     pub fn core(&self) -> &Core {
         &self.core
     }
@@ -426,7 +426,7 @@ impl Server {
     /// If the log cannot be flushed at the end.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) -> Result<(), ServeError> {
         let (stop, stopping) = watch::channel(Phase::Serving);
-        // Every connection holds a sender; when the last is gone, `recv` ends.
+        // Every connection holds a sender, so `recv` returns when the last connection ends.
         let (alive, mut all_gone) = mpsc::channel::<()>(1);
         if let Some(resp) = self.resp {
             tokio::spawn(resp.serve(stopping.clone(), alive.clone()));
@@ -447,7 +447,7 @@ impl Server {
             config: Arc::new(self.config.clone()),
             grpc: Arc::new(GrpcDoor::new()),
         };
-        let home = home_of_connections(self.cluster.as_deref(), self.home);
+        let home = connection_runtime(self.cluster.as_deref(), self.home);
         let mut gate = Gate::new(
             &self.door.metrics,
             self.config.connections,
@@ -457,7 +457,7 @@ impl Server {
         let shutdown = async move {
             shutdown.await;
             if !delay.is_zero() {
-                tracing::info!("not ready from now on; drain_delay is running");
+                tracing::info!("reporting not ready; waiting for drain_delay before draining");
                 core.leave();
                 tokio::time::sleep(delay).await;
             }
@@ -473,8 +473,8 @@ impl Server {
                 biased;
                 () = &mut shutdown => break,
                 why = &mut failed => {
-                    // A supervisor starts it again, which is all that can help.
-                    tracing::error!("this node has failed and ends: {why}");
+                    // Exit, because only a restart by the supervisor can recover the node.
+                    tracing::error!("this node has failed and is shutting down: {why}");
                     failure = Some(why);
                     break;
                 }
@@ -517,10 +517,10 @@ impl Server {
             if let Some(backups) = &backups {
                 Arc::clone(backups).finish(Duration::from_secs(3)).await;
             }
-            // Requests go on meanwhile: they are passed on to who leads then.
+            // Requests continue during the transfer and are forwarded to the new leader.
             match cluster.transfer(None).await {
-                Ok(node) => tracing::info!(node, "another node leads"),
-                Err(error) => tracing::warn!(%error, "nobody else leads"),
+                Ok(node) => tracing::info!(node, "transferred leadership"),
+                Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
             }
         }
         drop(sites);
@@ -536,7 +536,7 @@ impl Server {
             .await
             .is_err()
         {
-            tracing::warn!("requests were still running after drain_timeout; they are cut");
+            tracing::warn!("aborting requests that are still running after drain_timeout");
             core.scripts().disable();
             let _ = stop.send(Phase::Cut);
             if tokio::time::timeout(CUT_TIMEOUT, all_gone.recv())
@@ -549,7 +549,7 @@ impl Server {
         if let Some(backups) = backups {
             backups.finish(Duration::from_secs(10)).await;
         }
-        // What is not flushed by then is in the log.
+        // Data that is not flushed in time is recovered from the log.
         let most = config.drain_timeout.saturating_sub(draining.elapsed());
         if let Some(cluster) = cluster {
             let closed = cluster.close(most).await;
@@ -569,7 +569,7 @@ impl Server {
     }
 }
 
-/// Ends when the node of a cluster has failed for good, if this is one.
+/// Resolves when the cluster node has failed permanently. Never resolves on a standalone server.
 async fn node_failed(cluster: Option<Arc<Cluster>>) -> String {
     match cluster {
         Some(cluster) => cluster.failed().await,
@@ -584,31 +584,31 @@ fn misconfigured(setting: &str, detail: String) -> ServeError {
     })
 }
 
-/// Refuses a directory that a server by itself would take for an empty one, or whose newest writes it would lack.
-fn check_alone(env: &Env, dir: &Path) -> Result<(), ServeError> {
+/// Rejects a cluster node's directory for standalone use: the server would see it as empty or miss its newest writes.
+fn check_standalone(env: &Env, dir: &Path) -> Result<(), ServeError> {
     let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
     if let Some(Identity { cluster, node }) = known {
         let detail = format!(
-            "{} is node {node} of cluster {cluster}: start it with --peer-addr (peer_addr), as before; without it \
-             the server would be by itself, and without what the node has",
+            "{} is node {node} of cluster {cluster}: start it with --peer-addr (peer_addr), as before; a \
+             standalone server would not see all of the node's data",
             dir.display()
         );
         return Err(misconfigured("data_dir", detail));
     }
-    check_place(env, dir)
+    warn_if_above_database(env, dir)
 }
 
-/// Warns of a new database right above one: the last part of the name may have been left out.
-fn check_place(env: &Env, dir: &Path) -> Result<(), ServeError> {
+/// Warns if a new database would be created directly above an existing one, which suggests an incomplete path.
+fn warn_if_above_database(env: &Env, dir: &Path) -> Result<(), ServeError> {
     if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
         let (dir, inner) = (dir.display(), inner.display());
-        tracing::warn!("{dir} holds no database and gets a new one; there is one in {inner}");
+        tracing::warn!("{dir} holds no database, so a new one is created; there is one in {inner}");
     }
     Ok(())
 }
 
-/// Which node of which cluster the directory is: one already, or founded or joined now. Also whether
-/// it is the first one of its cluster.
+/// Returns the directory's identity, after bootstrapping or joining a cluster if it has none. Also returns whether it
+/// is the cluster's first node.
 async fn identify(
     env: &Env,
     config: &Config,
@@ -625,22 +625,22 @@ async fn identify(
         tokio::task::spawn_blocking(move || cluster::found(&env, &dir, name, &member, &engine))
     };
     let identity = match known {
-        // A crash may have come between the name and the adoption.
+        // Complete a bootstrap that a crash may have interrupted.
         Some(_) if is_first => found().await.map_err(io::Error::other)??,
         Some(known) => known,
         None => {
-            check_place(env, dir)?;
+            warn_if_above_database(env, dir)?;
             Identity::check_claim(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
             let joined = if config.join.is_empty() {
                 None
             } else {
                 if firn_replica::adopt::is_adoptable(env, dir)? {
-                    let detail = "there is a database in data_dir, which a node that joins would \
-                                  have to throw away: give it an empty directory";
+                    let detail = "there is a database in data_dir, which joining a cluster would discard: use \
+                        an empty directory";
                     return Err(misconfigured("join", detail.into()));
                 }
-                let wish = (config.node_id != 0).then_some(config.node_id);
-                let joined = cluster::join::join(&config.join, member, wish, lobby).await;
+                let requested_id = (config.node_id != 0).then_some(config.node_id);
+                let joined = cluster::join::join(&config.join, member, requested_id, lobby).await;
                 joined.map_err(|detail| misconfigured("join", detail))?
             };
             match joined {
@@ -655,8 +655,8 @@ async fn identify(
                 }
                 None => {
                     let detail = format!(
-                        "{} is no node of a cluster yet: say --init-cluster to make it the first \
-                         one, or --join with the address of a member",
+                        "{} is not a cluster node yet: pass --init-cluster to bootstrap a new cluster, or \
+                         --join with the address of a member",
                         dir.display()
                     );
                     return Err(misconfigured("peer_addr", detail));
@@ -682,7 +682,7 @@ fn engine_options(config: &Config) -> Options {
         memory_bytes: usize::try_from(config.memory_bytes).unwrap_or(usize::MAX),
         background_threads: BACKGROUND_THREADS,
         changefeed_bytes: match (&config.backup.to, &config.peer_addr) {
-            // What was not sent before the last stop must outlive the recovery.
+            // Log records that were not backed up before the last shutdown must survive recovery.
             (Some(_), None) => config.changefeed_bytes.max(config.backup.log_bytes),
             _ => config.changefeed_bytes,
         },
@@ -691,7 +691,7 @@ fn engine_options(config: &Config) -> Options {
     }
 }
 
-/// The certificates of the doors, if the settings name any.
+/// Loads the client-facing TLS certificates, if configured.
 fn certificates(env: &Env, config: &Config) -> Result<Option<Arc<Tls>>, ServeError> {
     let files = config.door_tls();
     let loaded = files.map(|files| Tls::load_for_doors(env, files));
@@ -699,18 +699,18 @@ fn certificates(env: &Env, config: &Config) -> Result<Option<Arc<Tls>>, ServeErr
     loaded.map_err(|error| misconfigured("tls_cert", error.to_string()))
 }
 
-/// Makes the directory a node, as a server with these settings would, and starts nothing. Blocks.
+/// Makes the data directory a cluster node, as a server with this configuration would, without starting it. Blocks.
 ///
 /// # Errors
-/// As [`Server::start`]; an address whose port is picked at the start.
+/// As for [`Server::start`], or an advertised address has port 0.
 pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
-    // It may wait for others, and says so there.
+    // Start logging first: joining may wait for other nodes, and logs why.
     logging::start(config)?;
     config.validate().map_err(ServeError::Config)?;
     let Some(peer) = &config.peer_addr else {
         return Err(misconfigured(
             "peer_addr",
-            "a node of a cluster needs one".into(),
+            "this setting is required for a cluster node".into(),
         ));
     };
     let member = config.member(peer, &config.http, config.resp.as_deref());
@@ -720,7 +720,8 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         ("resp", &member.resp),
     ] {
         if address.ends_with(":0") {
-            let detail = "others must be told the port: it cannot be picked at the start";
+            let detail =
+                "port 0 is not allowed here, because the port must be advertised to other nodes";
             return Err(misconfigured(setting, detail.into()));
         }
     }
@@ -732,7 +733,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
     let tls = certificates(&env, config)?;
     let lobby = Lobby::new(&env, config, &member.address, tls);
     let identified = async {
-        // So that others can ask, if no server listens there.
+        // Respond to other bootstrapping nodes, unless a server already has the address.
         let listener = match config.join.is_empty() {
             true => None,
             false => prepare("http", &config.http, config).await.ok(),
@@ -745,9 +746,8 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
     Ok(identity)
 }
 
-/// Starts the node of a cluster. `told`: what others are told of it; where the peers listen is the
-/// wiring's, the rest is known. While the directory is no node yet, the HTTP socket listens already, and who comes
-/// is told so.
+/// Starts the cluster node. `told` builds the advertised addresses from the peer address that `wiring` binds. While a
+/// new node waits to join, the HTTP socket already listens and reports that state.
 async fn start_node(
     env: &Env,
     config: &Config,
@@ -780,16 +780,16 @@ async fn start_node(
     Ok((cluster, Bound::Listens(listener)))
 }
 
-/// A new cluster has nothing from an older build: it gets the latest level of formats while all its nodes are there,
-/// and not when the first value needs it, perhaps years later with one of them gone. One that was founded by an older
-/// build is raised when its operator says so, or when it must be.
-async fn raise_when_complete(node: firn_replica::Node) {
+/// Upgrades a new cluster to the newest format version once it has three members. It has no data from older builds, and
+/// upgrading on first need might happen years later, when a node is down. A cluster bootstrapped by an older build is
+/// upgraded only on the operator's request or when required.
+async fn upgrade_when_complete(node: firn_replica::Node) {
     use firn_replica::Replicator as _;
     const COMPLETE: usize = 3;
     while node.level() < firn_replica::formats::NEWEST {
         tokio::time::sleep(Duration::from_secs(1)).await;
         if node.leads() && node.status().membership.nodes.len() >= COMPLETE {
-            // Somebody of an older build may be among them.
+            // Fails while any member runs an older build.
             let _ = node.upgrade().await;
         }
     }
@@ -821,7 +821,7 @@ async fn start_as(
         ..NodeOptions::new(identity.node, dir)
     };
     let log_env = Env {
-        // One syncs while another prepares the next segment.
+        // One thread fsyncs while the other prepares the next segment.
         exec: Arc::new(ThreadPool::new(2)),
         ..env.clone()
     };
@@ -837,9 +837,9 @@ async fn start_as(
     if is_first {
         cluster.begin_alone(member).await?;
     }
-    // One that was there before may have been founded by an older build, which may be wanted back.
+    // An existing cluster may have been bootstrapped by an older build, and the operator may want to roll back.
     if is_first && is_new {
-        tokio::spawn(raise_when_complete(cluster.node().clone()));
+        tokio::spawn(upgrade_when_complete(cluster.node().clone()));
     }
     Ok(cluster)
 }
@@ -848,19 +848,19 @@ async fn start_as(
 /// serves until `shutdown` resolves, drains, flushes, closes. Runs inside a Tokio runtime.
 ///
 /// # Errors
-/// What kept it from starting, or from ending well.
+/// The error that prevented startup or a clean shutdown.
 pub async fn run(
     config: Config,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    // Asked for before the database is opened: one that comes meanwhile is answered after. Without
-    // certificates there is nothing to read anew, and the signal ends the process as it does others.
+    // Register for SIGHUP before opening the database, so that a signal during startup is handled afterwards. With
+    // nothing to reload, SIGHUP keeps its default action and ends the process.
     let hangups = match (config.peer_tls(), config.door_tls(), &config.users_file) {
         (None, None, None) => None,
         _ => Some(signal(SignalKind::hangup())?),
     };
     tokio::pin!(shutdown);
-    // A node may wait for others for long before it has started.
+    // Startup must be interruptible, because a node may wait a long time for its peers.
     let server = tokio::select! {
         biased;
         () = &mut shutdown => return Ok(()),
@@ -868,7 +868,7 @@ pub async fn run(
     };
     let config = &server.config;
     let auth = if !server.core.access().is_known() {
-        "as the cluster's users say"
+        "pending (waiting for the cluster's users)"
     } else if server.core.access().is_on() {
         "on"
     } else if config.insecure || config.no_access_control {
@@ -895,7 +895,7 @@ pub async fn run(
     );
     if let Some(cluster) = &server.cluster {
         let Identity { cluster, node } = cluster.identity();
-        tracing::info!(node, %cluster, "a node of a cluster");
+        tracing::info!(node, %cluster, "running as a cluster node");
     }
     if let Some(hangups) = hangups {
         let doors = server.tls.as_ref().map(Arc::downgrade);
@@ -905,12 +905,12 @@ pub async fn run(
             .users_file
             .clone()
             .map(|path| (path, server.core.clone()));
-        tokio::spawn(renew_at(hangups, doors, nodes, users));
+        tokio::spawn(reload_on_sighup(hangups, doors, nodes, users));
     }
     let mut line = format!("ready http={}", server.http_addr());
     for (site, listen) in server.sites[1..].iter().zip(&config.dialect) {
         let (name, address) = (&listen.speech, site.address);
-        tracing::info!("listening on {scheme}://{address}, speaking {name}");
+        tracing::info!("listening on {scheme}://{address} with dialect {name}");
         line.push_str(&format!(" {name}={address}"));
     }
     if let Some(address) = server.resp_addr() {
@@ -921,8 +921,8 @@ pub async fn run(
     server.run(shutdown).await
 }
 
-/// Reads the certificates of the doors, those between nodes, and the file of users anew at each SIGHUP.
-async fn renew_at(
+/// Reloads the users file and the client and peer certificates on each SIGHUP.
+async fn reload_on_sighup(
     mut hangups: Signal,
     doors: Option<Weak<Tls>>,
     nodes: Option<Weak<Cluster>>,
@@ -933,9 +933,11 @@ async fn renew_at(
             match credentials::book(path) {
                 Ok(book) => {
                     core.access().set(book);
-                    tracing::info!("users were read anew from {}", path.display());
+                    tracing::info!("reloaded users from {}", path.display());
                 }
-                Err(error) => tracing::error!("users stay as they were: {error}"),
+                Err(error) => {
+                    tracing::error!("cannot reload users, keeping the previous ones: {error}")
+                }
             }
         }
         if let Some(doors) = doors.as_ref().and_then(Weak::upgrade) {
@@ -948,20 +950,18 @@ async fn renew_at(
     }
 }
 
-/// Renews the certificates for `whom`, and tells the log what became of it.
+/// Reloads the certificates for connections with `whom`, and logs the result.
 async fn renewed(whom: &str, renew: impl FnOnce() -> Result<(), String> + Send + 'static) {
     let renewing = tokio::task::spawn_blocking(renew).await;
     match renewing.unwrap_or_else(|error| Err(error.to_string())) {
-        Ok(()) => tracing::info!(
-            "certificates were read anew, for the connections with {whom} from now on"
-        ),
+        Ok(()) => tracing::info!("reloaded certificates for new connections with {whom}"),
         Err(error) => tracing::error!(
-            "certificates were not changed for {whom}, those from before stay: {error}"
+            "cannot reload certificates for {whom}, keeping the previous ones: {error}"
         ),
     }
 }
 
-/// What the binary calls: starts logging and a runtime, serves until SIGTERM or SIGINT. Blocks.
+/// Entry point for the binary: starts logging and a runtime, and serves until SIGTERM or SIGINT. Blocks.
 ///
 /// # Errors
 /// As [`run`].
@@ -972,21 +972,21 @@ pub fn main(config: Config) -> Result<(), ServeError> {
         .enable_all()
         .build()?;
     let ended = runtime.block_on(run(config, termination()));
-    // What still runs was given its time.
+    // Tasks that are still running have already had `drain_timeout`.
     runtime.shutdown_timeout(CUT_TIMEOUT);
     logging::flush();
     ended
 }
 
-/// Resolves at the first SIGTERM or SIGINT. From then on a second one ends the process at once,
-/// with the exit code that a shell gives to a process that died of the signal.
+/// Resolves on the first SIGTERM or SIGINT. A second signal then exits the process at once, with the exit code 128 plus
+/// the signal number.
 pub async fn termination() {
     let kinds = [SignalKind::terminate(), SignalKind::interrupt()];
     let (Ok(mut terminate), Ok(mut interrupt)) = (signal(kinds[0]), signal(kinds[1])) else {
-        // No signals can be received: the process ends as the system ends it.
+        // Without handlers, the signals keep their default action.
         return std::future::pending().await;
     };
-    // The same streams for both, so that a second signal right after the first is not lost.
+    // Reuse the streams for both signals, so that a second one right after the first is not lost.
     let mut next = async move || {
         tokio::select! {
             _ = terminate.recv() => kinds[0].as_raw_value(),
@@ -994,29 +994,32 @@ pub async fn termination() {
         }
     };
     let first = next().await;
-    tracing::info!(signal = first, "asked to stop; again to stop at once");
+    tracing::info!(
+        signal = first,
+        "shutting down; send the signal again to exit immediately"
+    );
     tokio::spawn(async move {
         let second = next().await;
-        tracing::warn!("stopped at once");
+        tracing::warn!("exiting immediately");
         logging::flush();
         std::process::exit(128 + second);
     });
 }
 
-/// Learns who may use the server, and keeps up with changes on a node of a cluster.
-async fn know_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
-    /// How late a change of another node may be in force here.
-    const LOOK: Duration = Duration::from_millis(500);
+/// Loads the users and, on a cluster node, polls for changes.
+async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
+    /// Polling interval, which bounds the delay before a change made on another node applies here.
+    const POLL_INTERVAL: Duration = Duration::from_millis(500);
     async fn look(core: &Core) -> firn_service::error::Result<bool> {
         let users = core.clone();
         core.blocking(move || users.refresh_access()).await
     }
-    // What a node had when it stopped holds until it has heard of more. A new one has nothing to go by.
+    // A restarted node uses its stored users until it has caught up. A new node has none yet.
     if core.has_state()
         && let Err(error) = look(core).await
         && !core.is_node()
     {
-        tracing::error!("the users cannot be read, so only the administrator is let in: {error}");
+        tracing::error!("the users cannot be read, so only the administrator can log in: {error}");
         core.access().close();
     }
     if core.access().is_known() && core.access().is_on() && !core.access().has_administrator() {
@@ -1031,19 +1034,20 @@ async fn know_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
     tokio::spawn(async move {
         while !core.is_draining() {
             if !core.access().is_known() && core.read_point(false, None).await.is_err() {
-                tokio::time::sleep(LOOK / 10).await;
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
                 continue;
             }
             if let Err(error) = look(&core).await {
-                tracing::debug!(%error, "users could not be looked up");
+                tracing::debug!(%error, "cannot refresh users");
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
     Ok(())
 }
 
-/// Who answers on a listener that speaks like this. The namespace is made if it is not there.
+/// Returns the dialect handler for a listener, or `None` for the native API. Creates the dialect's namespace if it does
+/// not exist.
 async fn speaker(
     config: &Config,
     door: &Arc<Door>,
@@ -1054,13 +1058,13 @@ async fn speaker(
     };
     let (service, namespace) = (door.core.serve(Caller::ANYBODY), speech.namespace);
     if service.is_node() {
-        // It can be made when there is a leader, which may be later.
+        // Creating the namespace requires a leader, so retry in the background.
         let name = namespace.clone();
         tokio::spawn(async move {
             while let Err(error) = service.create_namespace(&name).await {
                 if !error.code.is_transient() {
                     let detail = error.detail;
-                    tracing::error!(detail, "the namespace {name:?} of a dialect cannot be made");
+                    tracing::error!(detail, "cannot create the dialect's namespace {name:?}");
                     return;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -1078,8 +1082,8 @@ async fn speaker(
     Ok(Some(Arc::new(speaker)))
 }
 
-/// The next connection, of whichever listener has one. Each is asked first in its turn, so that a
-/// flood on one does not keep the others waiting.
+/// Accepts the next connection from any listener. The polling order rotates with `turn`, so that a flood on one
+/// listener does not starve the others.
 async fn accept(sites: &[Site], turn: usize) -> (io::Result<(TcpStream, SocketAddr)>, &Site) {
     std::future::poll_fn(|cx| {
         let (later, first) = sites.split_at(turn % sites.len());
@@ -1093,15 +1097,15 @@ async fn accept(sites: &[Site], turn: usize) -> (io::Result<(TcpStream, SocketAd
     .await
 }
 
-/// On a machine with so few processors the thread of a cluster's node serves its connections as well.
+/// With at most this many CPUs, the cluster node's thread also serves client connections.
 const FEW_PROCESSORS: usize = 2;
 
-/// Who serves connections: the threads of this runtime, or that of the node.
+/// Returns the runtime that serves connections: the current one, or the node's.
 ///
-/// Nearly every request of a node of a cluster has to do with its thread. Where the others would have a
-/// processor of their own they work beside it. Where they would not, a request is no faster for being
-/// handed over, and pays for waking two threads: a fifth of what a read costs on two processors.
-fn home_of_connections(cluster: Option<&Cluster>, home: Home) -> Handle {
+/// Nearly every request on a cluster node involves the node's thread. With spare CPUs, other threads work in parallel
+/// with it. Without them, a handoff gains nothing and costs two thread wakeups: a fifth of the cost of a read on two
+/// CPUs.
+fn connection_runtime(cluster: Option<&Cluster>, home: Home) -> Handle {
     let processors = std::thread::available_parallelism().map_or(usize::MAX, NonZero::get);
     let at_node = match home {
         Home::Suited => processors <= FEW_PROCESSORS,
@@ -1113,7 +1117,7 @@ fn home_of_connections(cluster: Option<&Cluster>, home: Home) -> Handle {
     node.unwrap_or_else(Handle::current)
 }
 
-/// Lets another runtime's thread wait for this socket.
+/// Moves a socket to the runtime `home`.
 fn move_to(home: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
     if home.id() == Handle::current().id() {
         return Ok(stream);
@@ -1123,11 +1127,11 @@ fn move_to(home: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(stream)
 }
 
-/// Refuses settings with which the server would not listen, as other machines reach an address and it lacks what that
-/// needs. Returns what only the machine can tell on which it will run: hosts that are not found here.
+/// Checks the listen addresses against the bind policy, without binding them. Returns a note for each host that does
+/// not resolve here, because it may resolve on the machine that will run the server.
 ///
 /// # Errors
-/// The setting, and what is wrong.
+/// An address is reachable from other machines without the required protection.
 pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
     let mut notes = Vec::new();
     let listeners = config
@@ -1141,7 +1145,9 @@ pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
         .chain(resp)
     {
         match std::net::ToSocketAddrs::to_socket_addrs(wanted.as_str()) {
-            Err(error) => notes.push(format!("{setting}: {wanted} is not found here: {error}")),
+            Err(error) => notes.push(format!(
+                "{setting}: cannot resolve {wanted} on this machine: {error}"
+            )),
             Ok(found) => {
                 for address in found.take(1) {
                     exposure::check((setting, wanted), address, config)?;
@@ -1152,7 +1158,7 @@ pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
     Ok(notes)
 }
 
-/// A bound socket on an address, if the settings allow to listen there.
+/// Binds a socket to `wanted`, if the bind policy allows the address.
 async fn prepare(
     setting: &'static str,
     wanted: &str,
@@ -1182,7 +1188,7 @@ async fn prepare(
     Ok(Bound::Silent(socket))
 }
 
-/// What speaks each protocol.
+/// What a connection needs to serve each protocol.
 #[derive(Clone)]
 struct Builders {
     http1: http1::Builder,
@@ -1212,7 +1218,7 @@ async fn serve_connection(
     let activity = Arc::new(Activity::of(peer.ip(), stream.certified()));
     let mut io = Guarded::new(stream, Arc::clone(&activity), pace, door.core.clone());
     let protocol = match &speaker {
-        // Dialects are older than HTTP/2.
+        // Dialects support only HTTP/1.
         Some(_) => Ok(Protocol::Http1),
         None => tokio::select! {
             protocol = io.protocol() => protocol,
@@ -1259,7 +1265,7 @@ async fn serve_connection(
     drop(alive);
 }
 
-/// A connection on which requests of both doors overlap.
+/// Serves an HTTP/2 connection, which multiplexes HTTP and gRPC requests.
 async fn serve_http2(
     builders: Builders,
     io: Guarded,
@@ -1310,7 +1316,7 @@ async fn serve_http2(
             _ = look.tick() => {
                 let stalled = replies.drop_stalled();
                 if stalled > 0 {
-                    tracing::debug!(stalled, "replies that their client did not take are dropped");
+                    tracing::debug!(stalled, "dropped replies that the client did not read in time");
                 }
             }
             () = rest.as_mut() => {
@@ -1319,7 +1325,7 @@ async fn serve_http2(
                 rested = now;
                 let mut next = pace.idle;
                 if idle && leaving {
-                    // It was told, and had the time of a head to close.
+                    // The client got a GOAWAY and did not close in time.
                     return Ok(());
                 } else if idle {
                     leaving = true;
@@ -1332,10 +1338,10 @@ async fn serve_http2(
     }
 }
 
-/// What a client is told when there are too many.
+/// Returns the response for a client that exceeds `limits.connections`.
 fn too_many(config: &Config) -> String {
     let code = firn_api::code::Code::TooManyConnections;
-    let detail = "limits.connections are open; try again later";
+    let detail = "too many connections (limits.connections); try again later";
     problem::raw(&firn_api::http::Problem {
         limit: Some(config.connections),
         retry_after_ms: Some(1_000),

@@ -1,6 +1,6 @@
-//! Requests of a node to the HTTP doors of others, as a person with curl would send them.
+//! HTTP client with which a node calls the public HTTP API of other nodes.
 //!
-//! Nodes are set up alike: one whose own doors have TLS expects it of the others.
+//! Nodes are assumed to be configured alike: a node that serves clients over TLS also uses TLS to call the others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,16 +22,16 @@ use tokio::time::timeout;
 
 use crate::net::handshake::HTTP1;
 
-/// Longest answer.
-const ANSWER_BYTES: usize = 1 << 20;
-/// How long anybody may take to say whether it is a member.
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Timeout for asking a node whether it is a cluster member.
 pub(crate) const LOOK: Duration = Duration::from_secs(3);
 
-/// All of a body of a few bytes.
+/// Reads a small body into memory.
 ///
 /// # Errors
-/// It is longer than `most`, or breaks off.
-pub(crate) async fn read(body: &mut Incoming, most: usize) -> std::io::Result<Vec<u8>> {
+/// The body is longer than `max_bytes` bytes, or the connection fails.
+pub(crate) async fn read(body: &mut Incoming, max_bytes: usize) -> std::io::Result<Vec<u8>> {
     let mut received = Vec::new();
     loop {
         let mut pinned = std::pin::Pin::new(&mut *body);
@@ -43,13 +43,13 @@ pub(crate) async fn read(body: &mut Incoming, most: usize) -> std::io::Result<Ve
         if let Some(data) = frame.data_ref() {
             received.extend_from_slice(data);
         }
-        if received.len() > most {
-            return Err(std::io::Error::other("it is too long"));
+        if received.len() > max_bytes {
+            return Err(std::io::Error::other("the body is too large"));
         }
     }
 }
 
-/// A body of one chunk.
+/// An HTTP body that consists of a single chunk.
 struct OneChunk(Option<Bytes>);
 
 impl http_body::Body for OneChunk {
@@ -68,7 +68,7 @@ impl http_body::Body for OneChunk {
     }
 }
 
-/// Sends a request and reads the answer.
+/// Sends a request and reads the response.
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<OneChunk>,
@@ -81,27 +81,26 @@ async fn exchange(
     let reply = reply.map_err(|error| {
         std::io::Error::other(match error.is_parse() || error.is_incomplete_message() {
             true => format!(
-                "no answer over HTTP ({error}): is it the address that others reach with --http, and not that of \
-                 --peer-addr?"
+                "no HTTP response ({error}): check that this is the node's --http address, not its --peer-addr"
             ),
             false => error.to_string(),
         })
     })?;
     let status = reply.status();
-    let answer = read(&mut reply.into_body(), ANSWER_BYTES).await?;
+    let answer = read(&mut reply.into_body(), MAX_RESPONSE_BYTES).await?;
     Ok((status, answer))
 }
 
-/// Asks other nodes.
+/// Client for the HTTP API of other nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Ask {
     tls: Option<Arc<Tls>>,
-    /// `Authorization` with the join token.
+    /// `Authorization` header that carries the join token.
     token: Option<HeaderValue>,
 }
 
 impl Ask {
-    /// With TLS, if there are certificates, and with the join token, if there is one.
+    /// Creates a client that uses TLS if `tls` is given, and sends the join token if `token` is given.
     pub fn new(tls: Option<Arc<Tls>>, token: Option<&str>) -> Self {
         let header = token.map(|token| HeaderValue::try_from(format!("Bearer {token}")));
         let token = header.and_then(|header| header.ok()).map(|mut header| {
@@ -116,10 +115,11 @@ impl Ask {
         to: impl ToSocketAddrs,
         address: &str,
         (method, path, body): (Method, &str, Option<Vec<u8>>),
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(StatusCode, Vec<u8>), String> {
         let work = async {
-            // A name is no foreign origin only if the server listens beyond its machine; it says so.
+            // The origin check accepts a host name in `Host` only if the server listens on a non-loopback address.
+            // Otherwise its error explains the problem.
             let mut request = Request::builder()
                 .method(method)
                 .uri(path)
@@ -137,55 +137,59 @@ impl Ask {
             };
             let stream = tls.connect(address, HTTP1, stream).await.map_err(|error| {
                 std::io::Error::other(format!(
-                    "TLS: {error} (this node has tls_cert, so the others need it too; tls_ca names who signed theirs)"
+                    "TLS: {error} (this node has tls_cert, so the other nodes need it too; set tls_ca to the \
+                     CA that signed their certificates)"
                 ))
             })?;
             exchange(stream, request).await
         };
-        match timeout(patience, Box::pin(work)).await {
+        match timeout(time_limit, Box::pin(work)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) => Err(format!("{address}: {error}")),
-            Err(_) => Err(format!("{address}: no answer in {}s", patience.as_secs())),
+            Err(_) => Err(format!(
+                "{address}: no response within {}s",
+                time_limit.as_secs()
+            )),
         }
     }
 
-    /// Sends `body` to `to`, which is known as `address`; answers status and body.
+    /// Posts `body` as JSON to `to`, with `address` as the host name. Returns the response status and body.
     ///
     /// # Errors
-    /// In words, with the address: it cannot be reached, or gives no whole answer in time.
+    /// A message that includes the address: the node is unreachable, or its response is not complete in time.
     pub(crate) async fn post(
         &self,
         to: impl ToSocketAddrs,
         address: &str,
         path: &str,
         body: &impl Serialize,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(StatusCode, Vec<u8>), String> {
-        // Plain members: cannot fail.
+        // Serializing a plain struct cannot fail.
         let body = serde_json::to_vec(body).unwrap_or_default();
         let request = (Method::POST, path, Some(body));
-        self.send(to, address, request, patience).await
+        self.send(to, address, request, time_limit).await
     }
 
-    /// What `address` has at `path`.
+    /// Gets `path` from `address` and parses the JSON response.
     ///
     /// # Errors
-    /// As of [`Ask::post`]; it refuses; it answers something else.
+    /// The errors of [`Ask::post`], an error status, or an unexpected response body.
     pub(crate) async fn get<T: DeserializeOwned>(
         &self,
         address: &str,
         path: &str,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<T, String> {
         let request = (Method::GET, path, None);
-        let (status, answer) = self.send(address, address, request, patience).await?;
+        let (status, answer) = self.send(address, address, request, time_limit).await?;
         if !status.is_success() {
             return Err(format!("{address}: {status}"));
         }
         serde_json::from_slice(&answer).map_err(|error| format!("{address}: {error}"))
     }
 
-    /// Whether a node that belongs to no cluster answers at `http`, and listens for others at `peer`.
+    /// Returns whether the node at `http` belongs to no cluster and has the peer address `peer`.
     pub(crate) async fn is_new(&self, http: &str, peer: &str) -> bool {
         let (path, claim) = ("/v1/cluster/claim", ClaimBody::default());
         let answered = self.post(http, http, path, &claim, LOOK).await;

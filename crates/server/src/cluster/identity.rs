@@ -1,7 +1,7 @@
-//! Who a directory is in which cluster.
+//! The cluster ID and node ID of a data directory.
 //!
-//! `CLUSTER` in the data directory is a few lines of TOML that people may read; the server writes it
-//! once, when the directory becomes a node, and again when the cluster was recovered:
+//! They are stored as TOML in the file `CLUSTER`. The server writes it when the directory becomes a node, and again
+//! when the cluster is recovered:
 //!
 //! ```text
 //! # Written by firn; see docs/cluster.md before you change it.
@@ -9,10 +9,9 @@
 //! node = 1
 //! ```
 //!
-//! It is written beside and renamed into place, with the directory synced. A directory without it is
-//! no node, or not yet: whoever joins writes it after the cluster gave it a number, and before the node
-//! is started. A crash in between leaves a member that never comes, which `firn cluster remove` takes
-//! away.
+//! The file is written under a temporary name and renamed, then the directory is synced. A directory without it is not
+//! a node. A joining node writes it after the cluster has assigned its ID and before it starts. A crash in between
+//! leaves a member that never connects, which `firn cluster remove` removes.
 
 use std::path::Path;
 
@@ -22,25 +21,25 @@ use firn_io::fs::owner::has_magic_or_is_torn;
 
 use crate::config::ClusterId;
 
-/// The name of the file.
+/// Name of the identity file.
 pub const FILE: &str = "CLUSTER";
 const FIRST_LINE: &str = "# Written by firn; see docs/cluster.md before you change it.";
 const MAX_BYTES: usize = 4096;
 
-/// Which node of which cluster.
+/// Identifies a node and its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// The node.
+    /// The node ID.
     pub node: u64,
 }
 
 impl Identity {
-    /// What the directory says; `None` if it is no node.
+    /// Reads the identity of `dir`. Returns `None` if the directory is not a node.
     ///
     /// # Errors
-    /// In words: the file cannot be read or understood.
+    /// The file cannot be read or parsed.
     pub fn read(env: &Env, dir: &Path) -> Result<Option<Self>, String> {
         let path = dir.join(FILE);
         let failed = |error: firn_io::Error| error.to_string();
@@ -51,7 +50,8 @@ impl Identity {
         let mut bytes = vec![0; MAX_BYTES];
         let len = file.read_at(&mut bytes, 0).map_err(failed)?;
         bytes.truncate(len);
-        let text = String::from_utf8(bytes).map_err(|_| format!("{}: no text", path.display()))?;
+        let text =
+            String::from_utf8(bytes).map_err(|_| format!("{}: not valid UTF-8", path.display()))?;
         Self::parse(&text)
             .map(Some)
             .map_err(|detail| format!("{}: {detail}", path.display()))
@@ -68,12 +68,12 @@ impl Identity {
         let cluster = table.get("cluster").and_then(toml::Value::as_str);
         let cluster = cluster
             .and_then(ClusterId::parse)
-            .ok_or("cluster: 16 hexadecimal digits are needed")?;
+            .ok_or("cluster: 16 hexadecimal digits are required")?;
         let node = table.get("node").and_then(toml::Value::as_integer);
         let node = node.and_then(|node| u64::try_from(node).ok());
         let node = node
             .filter(|&node| node > 0)
-            .ok_or("node: a number is needed")?;
+            .ok_or("node: a number is required")?;
         Ok(Self { cluster, node })
     }
 
@@ -97,10 +97,10 @@ impl Identity {
         }
     }
 
-    /// Writes it, durably, in place of any before.
+    /// Writes the identity durably, replacing any previous one.
     ///
     /// # Errors
-    /// In words: the file cannot be written.
+    /// The file cannot be written.
     pub fn write(&self, env: &Env, dir: &Path) -> Result<(), String> {
         Self::check_claim(env, dir)?;
         let text = format!(

@@ -1,10 +1,9 @@
-//! How a new node comes to belong to a cluster: it asks one to take it in, or founds one when nobody has one;
-//! later it asks for its vote.
+//! Joins a new node to a cluster, or decides to bootstrap one if none exists. Later requests promotion to voter.
 //!
-//! It speaks to the HTTP door of the members: `POST /v1/cluster/claim` says who belongs to a cluster and who
-//! waits as well (see [`crate::cluster::lobby`]), `POST /v1/cluster/members` lets it in, and `POST
-//! /v1/cluster/promote` gives it a vote when it has caught up. Whoever does not lead names the leader,
-//! which is asked next.
+//! The node uses the members' HTTP API. `POST /v1/cluster/claim` reveals whether a node is a member or is also waiting
+//! (see [`crate::cluster::lobby`]). `POST /v1/cluster/members` adds this node as a learner, and `POST
+//! /v1/cluster/promote` makes it a voter once it has caught up. A follower responds with the leader's address, and the
+//! request is repeated there.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,26 +22,26 @@ use crate::cluster::identity::Identity;
 use crate::cluster::lobby::Lobby;
 use crate::config::ClusterId;
 
-/// How long a member may take to answer.
-const ANSWER: Duration = Duration::from_secs(15);
-/// Pause before all are asked again.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Leaders that are followed from one to the next.
-const HOPS: usize = 3;
+/// Timeout for a request to a member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between two rounds of join attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of nodes tried while following leader redirects.
+const MAX_HOPS: usize = 3;
 
-/// Why nobody took it in.
+/// Why a join or promotion request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Refused {
-    /// Nobody could be asked, or nobody leads: worth trying again.
+    /// The node is unreachable or there is no leader. The request can be retried.
     Later(String),
-    /// Whoever was asked is no member of a cluster.
+    /// The contacted node is not a member of a cluster.
     NoCluster(String),
-    /// The cluster does not want it.
+    /// The cluster rejected the request permanently.
     Never(String),
 }
 
-/// Asks at `address`, and whom it names; answers the body of a success. `socket`: which one of those that the
-/// address has is asked.
+/// Posts to `address`, following leader redirects, and returns the body of a successful response. `socket`, if given,
+/// selects one of the addresses that `address` resolves to.
 async fn ask_leader(
     ask: &Ask,
     (address, mut socket): (&str, Option<SocketAddr>),
@@ -50,10 +49,16 @@ async fn ask_leader(
     body: &impl Serialize,
 ) -> Result<Vec<u8>, Refused> {
     let mut address = address.to_owned();
-    for _ in 0..HOPS {
+    for _ in 0..MAX_HOPS {
         let answered = match socket.take() {
-            Some(socket) => ask.post(socket, &address, path, body, ANSWER).await,
-            None => ask.post(&*address, &address, path, body, ANSWER).await,
+            Some(socket) => {
+                ask.post(socket, &address, path, body, REQUEST_TIMEOUT)
+                    .await
+            }
+            None => {
+                ask.post(&*address, &address, path, body, REQUEST_TIMEOUT)
+                    .await
+            }
         };
         let (status, answer) = answered.map_err(Refused::Later)?;
         if status.is_success() {
@@ -76,123 +81,126 @@ async fn ask_leader(
             Refused::Never(detail)
         });
     }
-    Err(Refused::Later(format!("{address}: nobody knows who leads")))
+    Err(Refused::Later(format!("{address}: no leader is known")))
 }
 
-/// Who is at an address.
+/// The state of the node at a join address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Found {
-    /// A member, or a build that says so only when it is asked to let somebody in.
+enum Probed {
+    /// A member, or an older build that reveals its membership only in response to a join request.
     Member(SocketAddr),
-    /// Nobody who belongs to a cluster or is about to found one.
+    /// A node that is not a member and does not compete to bootstrap a cluster.
     Free,
-    /// Somebody who does not yield.
+    /// A node that does not yield to this node's claim.
     Other(String),
-    /// Nobody who answers.
-    Nobody(String),
+    /// No usable response.
+    Unreachable(String),
 }
 
-async fn look_at(
+async fn probe_socket(
     ask: &Ask,
     socket: SocketAddr,
     address: &str,
     claim: Option<u64>,
-) -> (Found, Option<u64>) {
+) -> (Probed, Option<u64>) {
     let (path, body) = ("/v1/cluster/claim", ClaimBody { claim });
     let (status, answer) = match ask.post(socket, address, path, &body, LOOK).await {
         Ok(answer) => answer,
-        Err(detail) => return (Found::Nobody(detail), None),
+        Err(detail) => return (Probed::Unreachable(detail), None),
     };
     if status.is_success() {
         return match serde_json::from_slice::<ClaimReply>(&answer) {
-            Ok(reply) if reply.member => (Found::Member(socket), None),
-            Ok(reply) if reply.yields || claim.is_none() => (Found::Free, reply.claim),
+            Ok(reply) if reply.member => (Probed::Member(socket), None),
+            Ok(reply) if reply.yields || claim.is_none() => (Probed::Free, reply.claim),
             Ok(reply) => {
                 let detail = format!(
-                    "{address} founds the cluster or leaves it to another node, or its join does not name this one"
+                    "{address} is bootstrapping the cluster or has yielded to another node, or its join \
+                     setting does not list this node"
                 );
-                (Found::Other(detail), reply.claim)
+                (Probed::Other(detail), reply.claim)
             }
-            Err(error) => (Found::Nobody(format!("{address}: {error}")), None),
+            Err(error) => (Probed::Unreachable(format!("{address}: {error}")), None),
         };
     }
     let problem: Problem = serde_json::from_slice(&answer).unwrap_or_default();
     let is = |code: Code| problem.code == code.name();
     let found = if is(Code::Unauthenticated) {
-        let detail = "it wants to know who asks: give both nodes the same join_token_file";
-        Found::Nobody(format!("{address}: {detail}"))
+        let detail = "authentication required: give both nodes the same join_token_file";
+        Probed::Unreachable(format!("{address}: {detail}"))
     } else if is(Code::RouteNotFound) {
-        Found::Member(socket)
+        Probed::Member(socket)
     } else if is(Code::Unsupported) {
-        Found::Free
+        Probed::Free
     } else {
-        Found::Nobody(format!("{address}: {status}: {}", problem.detail))
+        Probed::Unreachable(format!("{address}: {status}: {}", problem.detail))
     };
     (found, None)
 }
 
-/// Who is at an address of `--join`, and the claims there. Of a name that has several, some may have nobody.
-async fn look(ask: &Ask, address: &str, claim: Option<u64>) -> (Found, Vec<u64>) {
-    let nobody = |detail| (Found::Nobody(detail), Vec::new());
+/// Probes every IP address of one `--join` entry, some of which may be unused. Returns the most significant state and
+/// all claims seen.
+async fn probe(ask: &Ask, address: &str, claim: Option<u64>) -> (Probed, Vec<u64>) {
+    let nobody = |detail| (Probed::Unreachable(detail), Vec::new());
     let sockets: Vec<SocketAddr> = match timeout(LOOK, lookup_host(address)).await {
         Ok(Ok(sockets)) => sockets.collect(),
-        Ok(Err(error)) => return nobody(format!("{address} cannot be found: {error}")),
-        Err(_) => return nobody(format!("{address} cannot be found in time")),
+        Ok(Err(error)) => return nobody(format!("cannot resolve {address}: {error}")),
+        Err(_) => return nobody(format!("cannot resolve {address}: timed out")),
     };
-    let looks = sockets
+    let probes = sockets
         .iter()
-        .map(|&socket| look_at(ask, socket, address, claim));
-    let rank = |found: &Found| match found {
-        Found::Member(_) => 0,
-        Found::Other(_) => 1,
-        Found::Free => 2,
-        Found::Nobody(_) => 3,
+        .map(|&socket| probe_socket(ask, socket, address, claim));
+    let rank = |found: &Probed| match found {
+        Probed::Member(_) => 0,
+        Probed::Other(_) => 1,
+        Probed::Free => 2,
+        Probed::Unreachable(_) => 3,
     };
-    let (found, claims): (Vec<_>, Vec<_>) = join_all(looks).await.into_iter().unzip();
+    let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
     match found.into_iter().min_by_key(rank) {
         Some(found) => (found, claims.into_iter().flatten().collect()),
         None => nobody(format!("{address} has no address")),
     }
 }
 
-/// Has a member at one of `addresses` take the node in. `Ok(None)`: nobody there is one, and this node is who
-/// founds a cluster.
+/// Joins the cluster of a member at one of `addresses`. Returns `Ok(None)` if none of them is a member and this node
+/// must bootstrap a cluster.
 ///
 /// # Errors
-/// The cluster refuses the node, and why.
+/// The reason why the cluster rejected this node.
 pub async fn join(
     addresses: &[String],
     member: &Member,
-    wish: Option<u64>,
+    requested_id: Option<u64>,
     lobby: &Lobby,
 ) -> Result<Option<Identity>, String> {
     let body = JoinBody {
         peer: member.address.clone(),
         http: member.http.clone(),
         resp: member.resp.clone(),
-        node: wish,
+        node: requested_id,
     };
     loop {
         let round = lobby.begin();
         let ask = lobby.ask();
-        let looks = addresses.iter().map(|at| look(ask, at, lobby.claim()));
-        let (found, claims): (Vec<_>, Vec<_>) = join_all(looks).await.into_iter().unzip();
+        let probes = addresses.iter().map(|at| probe(ask, at, lobby.claim()));
+        let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
         lobby.know(claims.concat());
         let (mut waits, mut others) = (Vec::new(), Vec::new());
         for (address, found) in addresses.iter().zip(found) {
             match found {
-                Found::Free => {}
-                Found::Other(detail) => others.push(detail),
-                Found::Nobody(detail) => waits.push(detail),
-                Found::Member(at) => {
-                    // By its name, which is in its certificate.
+                Probed::Free => {}
+                Probed::Other(detail) => others.push(detail),
+                Probed::Unreachable(detail) => waits.push(detail),
+                Probed::Member(at) => {
+                    // Pass the host name too, because TLS verifies the certificate against it.
                     let at = (&**address, Some(at));
                     match ask_leader(ask, at, "/v1/cluster/members", &body).await {
                         Ok(answer) => {
                             let reply: JoinReply = serde_json::from_slice(&answer)
                                 .map_err(|error| format!("{address}: {error}"))?;
-                            let cluster = ClusterId::parse(&reply.cluster)
-                                .ok_or_else(|| format!("{address}: no name of a cluster"))?;
+                            let cluster = ClusterId::parse(&reply.cluster).ok_or_else(|| {
+                                format!("{address}: the response has no valid cluster ID")
+                            })?;
                             tracing::info!(node = reply.node, %cluster, "joined");
                             let node = reply.node;
                             return Ok(Some(Identity { cluster, node }));
@@ -208,23 +216,24 @@ pub async fn join(
             return Ok(None);
         }
         lobby.wait_for(match (waits.is_empty(), lobby.claim()) {
-            (true, None) => "nobody in join is a member of one".into(),
-            (true, Some(_)) if others.is_empty() => "another node is to found one".into(),
+            (true, None) => "no node in join is a cluster member".into(),
+            (true, Some(_)) if others.is_empty() => "another node will bootstrap the cluster".into(),
             (true, Some(_)) => others.join("; "),
-            (false, None) => format!("no member answers ({})", waits.join("; ")),
+            (false, None) => format!("no member responds ({})", waits.join("; ")),
             (false, Some(_)) => format!(
-                "it founds one when all in join have answered that they are no members, and waits for: {}",
+                "it will bootstrap one once every node in join has reported that it is not a member; waiting \
+                 for: {}",
                 waits.join("; ")
             ),
         });
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Asks for a vote until the node has one, or is closed.
+/// Requests promotion until the node is a voter or is closed.
 pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<String>) {
     loop {
-        sleep(AGAIN / 2).await;
+        sleep(RETRY_INTERVAL / 2).await;
         let Some(cluster) = cluster.upgrade() else {
             return;
         };
@@ -247,10 +256,10 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
             let at = (&**address, None);
             match ask_leader(&ask, at, "/v1/cluster/promote", &body).await {
                 Ok(_) => {
-                    tracing::info!(node = me, "has a vote");
+                    tracing::info!(node = me, "promoted to voter");
                     break;
                 }
-                Err(error) => tracing::debug!(?error, "no vote yet"),
+                Err(error) => tracing::debug!(?error, "not promoted yet"),
             }
         }
     }

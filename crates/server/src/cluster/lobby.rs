@@ -1,24 +1,22 @@
-//! A node that belongs to no cluster yet: what it answers over HTTP, and how those that may found one
-//! agree on one founder.
+//! Cluster bootstrap: the HTTP API of a node that belongs to no cluster yet, and the protocol that picks one node to
+//! create the cluster.
 //!
-//! Nodes with the same start script wait for each other here. Each that may found a cluster has a *claim*, a
-//! number that it drew when it was started, and asks everybody in `join` to yield to it, again and
-//! again, in *rounds*. It founds when all of them have answered in one round that they belong to no
-//! cluster and yield.
+//! Nodes with the same start script wait for each other here. Each node that may bootstrap draws a random number at
+//! startup, its *claim*. In repeated *rounds* it asks every node in `join` to yield to that claim. It bootstraps once
+//! all of them have reported, within one round, that they belong to no cluster and yield.
 //!
-//! * Who is asked yields to the lowest claim of those that it asks itself, if that is lower than its own. Its own
-//!   round is void with that, and for `PROMISE` it yields to nobody else.
-//! * Who has decided to found yields to nobody. A round that took longer than `ROUND` decides nothing.
+//! * A node yields only to the lowest claim among the nodes that it contacts itself, and only if that claim is lower
+//!   than its own. Yielding invalidates its own round, and for `PROMISE` it yields to no other claim.
+//! * A node that has decided to bootstrap never yields. A round that took longer than `ROUND` is invalid.
 //!
-//! So of two nodes that ask each other only one founds, however late answers are and whoever is started again in
-//! between: both would have to be told by the other that it yields, each in a round in which it yielded to nobody
-//! itself. The later of the two answers was given in such a round, and made it void. Nodes that do not ask each
-//! other, but the same third one, do not found two clusters either: it asks none of them, or yields to one at a
-//! time. Who has nobody to answer for it (a node that is down, or whose name cannot be found) is waited for: it
-//! may be a member, with everything that the cluster has.
+//! Of two nodes that contact each other, at most one bootstraps, regardless of delays and restarts. Each would need the
+//! other to yield during a round in which it did not yield itself, but the later of the two responses was sent during
+//! such a round and invalidated it. Two nodes that only share a third node cannot both bootstrap either: the third
+//! yields to neither if it does not contact them, and otherwise to one at a time. A node that is down or whose name
+//! does not resolve blocks the bootstrap, because it may be a member that holds the cluster's data.
 //!
-//! Builds that know no claims ask to join instead. They take a refusal for "no member", and may found a
-//! cluster then: so that voids the round too.
+//! Older builds without claims send a join request instead. They read a rejection as "not a member" and may then
+//! bootstrap, so a join request also invalidates the round.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -53,32 +51,32 @@ use crate::http::{Reply, json, origin, problem, settle, text_page};
 use crate::net::handshake::{HTTP1, Handshake};
 use crate::net::listen::Failures;
 
-/// Connections at the same time.
-const PLACES: usize = 64;
-/// How long one may last.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// Longest body of a claim.
+/// Maximum number of concurrent connections.
+const MAX_CONNECTIONS: usize = 64;
+/// Maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum body size of a claim request.
 const CLAIM_BYTES: usize = 4096;
-/// The longest round that counts.
+/// Maximum duration of a valid round.
 const ROUND: Duration = Duration::from_secs(6);
-/// How long a node that has yielded to one yields to no other: the round of the one is over by then.
+/// Time after yielding during which a node yields to no other claim. Longer than the claimant's round.
 const PROMISE: Duration = Duration::from_secs(8);
-/// How often the log says again for whom it waits.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+/// Interval at which an unchanged reason for waiting is logged again.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Counts the rounds that are void.
+    /// Incremented to invalidate the current round.
     round: u64,
-    /// The claims of those that it asks, as of its last round.
+    /// Claims of the nodes in `join`, as of the last round.
     claims: Vec<u64>,
-    /// To which claim it has yielded, and until when to no other.
+    /// The claim that this node yielded to, and when that promise expires.
     promise: Option<(u64, Instant)>,
-    /// It founds a cluster now.
-    is_founding: bool,
-    /// For whom it waits, and when the log said so.
+    /// This node has decided to bootstrap a cluster.
+    is_bootstrapping: bool,
+    /// The reason for waiting, and when it was last logged.
     waits: String,
-    said: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 impl State {
@@ -90,7 +88,7 @@ impl State {
     fn yields(&mut self, asked: u64, own: Option<u64>, now: Instant) -> bool {
         let is_lowest = self.claims.contains(&asked)
             && self.claims.iter().chain(&own).all(|&other| asked <= other);
-        if self.is_founding || !is_lowest || self.is_promised(Some(asked), now) {
+        if self.is_bootstrapping || !is_lowest || self.is_promised(Some(asked), now) {
             return false;
         }
         self.round += 1;
@@ -99,19 +97,19 @@ impl State {
     }
 }
 
-/// A round in which all are asked.
+/// One round of claim requests to all nodes in `join`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Round {
     number: u64,
     begun: Instant,
 }
 
-/// See the module's page.
+/// Bootstrap state and HTTP server of a node that belongs to no cluster yet.
 pub struct Lobby {
-    /// Its number, if it may found a cluster.
+    /// This node's claim, if it may bootstrap a cluster.
     claim: Option<u64>,
     peer: String,
-    /// Nobody but this machine is meant to reach it.
+    /// The server is meant to be reachable from this machine only.
     local: bool,
     ask: Ask,
     handshake: Arc<Handshake>,
@@ -127,9 +125,9 @@ impl fmt::Debug for Lobby {
 }
 
 impl Lobby {
-    /// Of a node that is reached by others at `peer`, and has certificates for its doors or not.
+    /// Creates the state for a node with the peer address `peer`. `tls` holds its client-facing certificates, if any.
     pub fn new(env: &Env, config: &Config, peer: &str, tls: Option<Arc<Tls>>) -> Arc<Self> {
-        // Numbers that every reader of JSON can hold.
+        // 52 bits, so that every JSON parser can represent the claim exactly.
         let draw = || env.entropy.next_u64() >> 12;
         Arc::new(Self {
             claim: config.init_cluster.then(draw),
@@ -144,17 +142,17 @@ impl Lobby {
         })
     }
 
-    /// What asks the others.
+    /// Returns the client for calling other nodes.
     pub(crate) fn ask(&self) -> &Ask {
         &self.ask
     }
 
-    /// Its number, if it may found a cluster.
+    /// Returns this node's claim, if it may bootstrap a cluster.
     pub(crate) fn claim(&self) -> Option<u64> {
         self.claim
     }
 
-    /// Begins to ask.
+    /// Starts a round.
     pub(crate) fn begin(&self) -> Round {
         self.begin_at(Instant::now())
     }
@@ -164,12 +162,13 @@ impl Lobby {
         Round { number, begun }
     }
 
-    /// Those who answered have these claims.
+    /// Records the claims that the other nodes reported.
     pub(crate) fn know(&self, claims: Vec<u64>) {
         self.state.lock().claims = claims;
     }
 
-    /// All have yielded in this round: whether that still holds. Then it yields to nobody any more.
+    /// Called when all nodes have yielded in `round`. Returns whether the round is still valid, in which case this node
+    /// bootstraps and never yields again.
     pub(crate) fn decide(&self, round: Round) -> bool {
         self.decide_at(round, Instant::now())
     }
@@ -177,26 +176,29 @@ impl Lobby {
     fn decide_at(&self, round: Round, now: Instant) -> bool {
         let state = &mut *self.state.lock();
         let counts = state.round == round.number && now < round.begun + ROUND;
-        state.is_founding |= self.claim.is_some() && counts && !state.is_promised(self.claim, now);
-        state.is_founding
+        state.is_bootstrapping |=
+            self.claim.is_some() && counts && !state.is_promised(self.claim, now);
+        state.is_bootstrapping
     }
 
-    /// Says for whom it waits, to those who ask and in the log.
+    /// Sets the reason for waiting, which is logged and reported to clients.
     pub(crate) fn wait_for(&self, what: String) {
         let state = &mut *self.state.lock();
-        let is_old = state.said.is_none_or(|said| said.elapsed() >= SAY_AGAIN);
+        let is_old = state
+            .logged_at
+            .is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
         if is_old || state.waits != what {
             tracing::info!("this node belongs to no cluster yet: {what}");
-            state.said = Some(Instant::now());
+            state.logged_at = Some(Instant::now());
         }
         state.waits = what;
     }
 
-    /// Answers another one's claim, or who only looks.
+    /// Responds to another node's claim, or to a probe without a claim.
     fn answer(&self, claim: Option<u64>, now: Instant) -> ClaimReply {
         let yields = match claim {
             None => false,
-            // It asked itself.
+            // The node has contacted itself.
             Some(_) if claim == self.claim => true,
             Some(asked) => self.state.lock().yields(asked, self.claim, now),
         };
@@ -231,7 +233,8 @@ impl Lobby {
             }
             Some(Target::Claim) if parts.method == Method::POST => {
                 let read = super::ask::read(body, CLAIM_BYTES).await;
-                let read = read.map_err(|error| Error::invalid(format!("the body: {error}")))?;
+                let read =
+                    read.map_err(|error| Error::invalid(format!("cannot read the body: {error}")))?;
                 let asked: ClaimBody = serde_json::from_slice(&read)
                     .map_err(|error| Error::new(Code::InvalidJson, error.to_string()))?;
                 Ok(json(
@@ -241,8 +244,8 @@ impl Lobby {
             }
             Some(Target::Members) if parts.method == Method::POST => {
                 let state = &mut *self.state.lock();
-                if state.is_founding {
-                    let detail = "this node is founding a cluster";
+                if state.is_bootstrapping {
+                    let detail = "this node is bootstrapping a cluster";
                     return Err(Error::new(Code::NoLeader, detail));
                 }
                 state.round += 1;
@@ -260,12 +263,12 @@ impl Lobby {
             Ok(reply) => (reply, "ok"),
             Err(error) => (problem::reply(&error, path), error.code.name()),
         };
-        // So that the client comes to read the answer; the connection ends in any case.
+        // Drain the request body so that the client gets to read the reply. The connection closes either way.
         settle(&parts, Upload::from(body), code).await;
         reply
     }
 
-    /// Does `work`, and answers meanwhile who comes to `listener`, if there is one.
+    /// Runs `work`, and meanwhile serves `listener` if there is one.
     pub async fn beside<T>(
         self: &Arc<Self>,
         listener: Option<&TcpListener>,
@@ -280,9 +283,9 @@ impl Lobby {
         }
     }
 
-    /// Answers everybody who comes, for as long as it is polled.
+    /// Serves connections for as long as the future is polled.
     async fn serve(self: &Arc<Self>, listener: &TcpListener) -> Infallible {
-        let places = Arc::new(Semaphore::new(PLACES));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut failures = Failures::default();
         loop {
             let stream = match listener.accept().await {
@@ -292,7 +295,7 @@ impl Lobby {
                     continue;
                 }
             };
-            let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
+            let Ok(place) = Arc::clone(&permits).try_acquire_owned() else {
                 continue;
             };
             let (lobby, handshake) = (Arc::clone(self), Arc::clone(&self.handshake));
@@ -310,8 +313,8 @@ impl Lobby {
                         .serve_connection(TokioIo::new(stream), service_fn(answer));
                     connection.await.ok()
                 };
-                // A client that is gone, or too slow, asks again.
-                let _ = timeout(PATIENCE, serve).await;
+                // A client that disconnected or timed out will retry.
+                let _ = timeout(CONNECTION_TIMEOUT, serve).await;
                 drop(place);
             });
         }
@@ -340,20 +343,23 @@ mod tests {
         let now = Instant::now();
         let yields = |lobby: &Lobby, claim| lobby.answer(claim, now).yields;
         let (low, high) = (lobby(Some(1)), lobby(Some(2)));
-        assert!(!yields(&high, low.claim()), "it does not know it yet");
+        assert!(!yields(&high, low.claim()), "the claim is not known yet");
         low.know(vec![2]);
         high.know(vec![1]);
         let (of_low, of_high) = (low.begin_at(now), high.begin_at(now));
         assert!(!yields(&low, high.claim()));
         assert!(yields(&high, low.claim()));
-        assert!(!high.decide_at(of_high, now), "it has yielded");
-        assert!(!high.decide_at(high.begin_at(now), now), "and promised");
-        assert!(!low.decide_at(of_low, now + ROUND), "it took too long");
+        assert!(!high.decide_at(of_high, now), "the node has yielded");
+        assert!(
+            !high.decide_at(high.begin_at(now), now),
+            "the promise still holds"
+        );
+        assert!(!low.decide_at(of_low, now + ROUND), "the round timed out");
         assert!(low.decide_at(of_low, now));
-        // Whoever comes now, and were its claim the lowest.
+        // After deciding, a node does not yield even to the lowest claim.
         low.know(vec![0, 2]);
         assert!(!yields(&low, Some(0)));
-        // Its own question is no reason to wait, nor is who will found none.
+        // Neither the node's own request nor a node without a claim blocks the bootstrap.
         assert!(yields(&low, low.claim()));
         let joins = lobby(None);
         joins.know(vec![1, 2]);
@@ -361,11 +367,11 @@ mod tests {
         assert!(!yields(&joins, high.claim()));
         assert!(
             !joins.decide_at(joins.begin_at(now), now),
-            "it never founds"
+            "a node without a claim never bootstraps"
         );
     }
 
-    /// A node, and the round that it is in: who has been asked, and what has come back.
+    /// A simulated node and the requests and responses of its current round.
     struct Asking {
         lobby: Lobby,
         asks: Vec<usize>,
@@ -386,7 +392,7 @@ mod tests {
             }
         }
 
-        /// Everybody has answered: whether it founds.
+        /// Ends a round in which all nodes responded. Returns whether this node bootstraps.
         fn end_round(&mut self, now: Instant) -> bool {
             let answers = self.answers.iter().flatten();
             let claims = answers.clone().filter_map(|answer| answer.claim).collect();
@@ -400,8 +406,8 @@ mod tests {
         }
     }
 
-    /// Nodes that are started at any time, started again with another claim, and asked at any moment, with answers
-    /// that are late: never do two found a cluster, whether they name all others, all, or one seed.
+    /// With random starts, restarts and delays, two nodes never both bootstrap, whether `join` lists all other nodes,
+    /// all nodes, or one seed.
     #[test]
     fn two_never_found() {
         let mut founded_in = 0;
@@ -421,7 +427,7 @@ mod tests {
             for _ in 0..800 {
                 now += Duration::from_millis(rng.index(100) as u64);
                 let at = rng.index(nodes);
-                // Started again, having founded nothing.
+                // Restart a node that has not bootstrapped.
                 if rng.index(100) == 0 && !founders.contains(&at) {
                     all[at] = Asking::new(&mut rng, asks(at), now);
                 }

@@ -1,27 +1,25 @@
-//! A node of a cluster inside the server: started, looked after, and what is said about it.
+//! Runs a cluster node inside the server: startup, membership changes and status.
 //!
-//! [`firn_service`] reads and writes through it, doors ask it who leads. It owns
+//! [`firn_service`] reads and writes through the node, and the front ends ask it for the leader. [`Cluster`] owns:
 //!
 //! * the node on its thread ([`firn_replica::NodeThread`]) and the [`Network`] that connects it,
-//! * its [`identity`]: which node of which cluster a directory is, for good,
-//! * the *probe*, a task that asks twice a second for the right to read: whether that works is
-//!   whether the server is ready. It needs a leader that a majority follows, and a state that is
-//!   not behind.
+//! * its [`identity`]: the permanent cluster ID and node ID of the data directory,
+//! * the *probe*, a task that requests a linearizable read barrier twice a second. The server is ready while that
+//!   succeeds, which requires a leader with a quorum and an up-to-date state machine.
 //!
-//! # The life of a member
+//! # Member lifecycle
 //!
-//! 1. A directory becomes a node by [`found`]: alone, as the first of a cluster (a database
-//!    that was used without a cluster before keeps everything, see [`firn_replica::adopt`]); or by
-//!    asking a member ([`Cluster::admit`]), which answers with a number that nobody had. Until then
-//!    it waits in the [`lobby`].
-//! 2. Who was admitted gets everything and has no vote. When it has caught up it is promoted.
-//! 3. It is removed by a member. A node whose disk is lost comes back as a new one: the old one is removed
-//!    when the new one asks from the same place.
+//! 1. A directory becomes a node in one of two ways. [`found`] makes it the first node of a new cluster, keeping any
+//!    standalone data (see [`firn_replica::adopt`]). Or it joins through a member ([`Cluster::admit`]), which assigns
+//!    an unused node ID. Until then it waits in [`lobby`].
+//! 2. An admitted node is a learner. It is promoted to voter once it has caught up.
+//! 3. A member removes it. A node that lost its disk rejoins under a new ID: the old member is removed when the new one
+//!    joins from the same address.
 //!
-//! In between it may be moved; [`whereabouts`] tells the others.
+//! A member's address may change at any time; [`whereabouts`] announces it to the others.
 //!
-//! Numbers are never used again: a new one is above every number and every place in the log so far,
-//! and the entry that admits it has a place of its own.
+//! Node IDs are never reused: a new ID is greater than every existing ID and every log index so far, and the entry that
+//! admits the node advances the log.
 
 pub mod ask;
 pub mod identity;
@@ -58,41 +56,41 @@ use crate::cluster::identity::Identity;
 use crate::cluster::whereabouts::Here;
 use crate::config::{ClusterId, Config};
 
-/// The real network, as the settings say.
+/// Returns the TCP network described by `config`.
 pub fn wiring(config: &Config) -> wire::Sockets {
     wire::Sockets::new(config)
 }
 
-/// The number of the first node of a cluster.
+/// Node ID of the first node of a cluster.
 pub const FIRST_NODE: u64 = 1;
-/// How often the probe asks.
-const PROBE: Duration = Duration::from_millis(500);
-/// How long a change of the members may take until it is said that nobody knows.
-const CHANGE: Duration = Duration::from_secs(15);
-/// How long the answer may take until the node is not ready.
-const PROBE_ANSWER: Duration = Duration::from_secs(1);
+/// Interval between readiness probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for a membership change, after which its outcome is reported as unknown.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a readiness probe, after which the node is not ready.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What connects the nodes.
+/// The network between nodes.
 pub trait Network: fmt::Debug + Send + Sync {
-    /// The way out.
+    /// Returns the transport for outgoing messages.
     fn transport(&self) -> Arc<dyn Transport>;
-    /// What the node's thread is to drive, once: a current-thread runtime with timers.
+    /// Takes the current-thread runtime, with timers, that the node's thread must drive. Returns it only once.
     fn take_runtime(&self) -> Option<Runtime> {
         None
     }
-    /// The same runtime, for sockets that the node's thread shall serve too. `None`: it has no sockets.
+    /// Returns a handle to that runtime, for client sockets that the node's thread should also serve. `None` if the
+    /// runtime has no I/O driver.
     fn sockets(&self) -> Option<Handle> {
         None
     }
-    /// From now on requests of others go to this node.
+    /// Starts delivering requests from peers to `node`.
     fn attach(&self, node: Node);
-    /// Takes no more requests.
+    /// Stops accepting requests from peers.
     fn detach(&self);
-    /// Reads the certificates by which the nodes know each other anew, for the connections from now on,
-    /// if there are any. Blocks.
+    /// Reloads the peer certificates, if any, for new connections. Blocks.
     ///
     /// # Errors
-    /// Which file is wrong, and why; what was in force stays.
+    /// A message that names the invalid file. The previous certificates stay in use.
     fn renew(&self) -> std::result::Result<(), String> {
         Ok(())
     }
@@ -102,18 +100,18 @@ pub trait Network: fmt::Debug + Send + Sync {
     }
 }
 
-/// What makes a [`Network`]: bound first, so that the others can be told where it listens; used when
-/// the node has a number.
+/// Builds a [`Network`] in two steps: `bind` fixes the address to advertise, and `connect` follows once the node has an
+/// ID.
 pub trait Wiring: fmt::Debug + Send + Sync {
-    /// Takes an address, and answers it with the port that was picked.
+    /// Sets the listen address and returns it, with port 0 replaced by a free port.
     ///
     /// # Errors
-    /// It cannot be listened on.
+    /// The address cannot be bound.
     fn bind(&self, address: &str) -> std::io::Result<String>;
-    /// Connects the node.
+    /// Creates the node's network.
     ///
     /// # Errors
-    /// In words.
+    /// A message that describes the failure.
     fn connect(
         &self,
         env: &Env,
@@ -122,23 +120,23 @@ pub trait Wiring: fmt::Debug + Send + Sync {
     ) -> std::result::Result<Arc<dyn Network>, String>;
 }
 
-/// See the module's page.
+/// A running node, with its network, identity and readiness state.
 pub struct Cluster {
     node: Node,
-    /// Taken by who closes it.
+    /// Taken by `close`.
     thread: Mutex<Option<NodeThread>>,
     network: Arc<dyn Network>,
     identity: Identity,
     here: Here,
     ask: Ask,
-    /// Why it cannot be read now.
+    /// Why the node cannot serve reads now.
     trouble: Mutex<Option<String>>,
-    /// It is no member any more, and what that means.
+    /// Explanation for the operator, set if the node was removed from the cluster.
     removed: Mutex<Option<String>>,
-    /// Why it takes part in nothing any more.
+    /// Why the node has failed permanently.
     failure: watch::Sender<Option<String>>,
     leader_changes: AtomicU64,
-    /// One at a time, so that numbers are given once.
+    /// Serializes admissions, so that no ID is assigned twice.
     admitting: tokio::sync::Mutex<()>,
 }
 
@@ -150,10 +148,10 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// Makes a directory the first node of a new cluster, if it is no node yet. What is in it stays.
+/// Bootstraps a cluster with `dir` as its first node, unless `dir` is a node already. Existing data is kept.
 ///
 /// # Errors
-/// In words.
+/// The identity file cannot be read or written, or the database cannot be adopted.
 pub fn found(
     env: &Env,
     dir: &Path,
@@ -167,7 +165,7 @@ pub fn found(
         cluster: cluster.unwrap_or_else(|| ClusterId::random(env)),
         node: FIRST_NODE,
     });
-    // A crash after this and before the adoption leaves a database with a name; `found` goes on.
+    // After a crash between adopting and writing the identity, the next call completes the bootstrap.
     firn_replica::adopt::adopt(env, dir, identity.node, member.clone(), options)?;
     if known.is_none() {
         identity.write(env, dir).map_err(failed)?;
@@ -175,11 +173,11 @@ pub fn found(
     Ok(identity)
 }
 
-/// Makes the node in a directory, which must not run, a cluster of its own under a new name: nobody
-/// of the old one talks to it any more. See [`firn_replica::adopt::recover`] for what that loses.
+/// Turns the stopped node in `dir` into a single-node cluster with a new cluster ID, which cuts it off from the old
+/// members. See [`firn_replica::adopt::recover`] for what can be lost.
 ///
 /// # Errors
-/// In words.
+/// The directory is not a node, or cannot be read or written.
 pub fn recover(
     env: &Env,
     dir: &Path,
@@ -187,14 +185,18 @@ pub fn recover(
 ) -> std::result::Result<(Identity, Recovered), firn_replica::Error> {
     let failed = firn_replica::Error::Failed;
     let Some(known) = Identity::read(env, dir).map_err(failed)? else {
-        let detail = format!("{}: it is no node of a cluster", dir.display());
+        let detail = format!(
+            "{}: not the data directory of a cluster node",
+            dir.display()
+        );
         return Err(firn_replica::Error::InvalidArgument(detail));
     };
     let identity = Identity {
         cluster: ClusterId::random(env),
         ..known
     };
-    // First: if it ends between the two it can reach nobody, and is recovered again.
+    // Write the new ID first: after a crash between the two steps the node reaches no old member, and recovery can be
+    // repeated.
     identity.write(env, dir).map_err(failed)?;
     let recovered = firn_replica::adopt::recover(env, env, dir, identity.node, options)?;
     Ok((identity, recovered))
@@ -221,7 +223,9 @@ pub fn start(
         None => tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
-            .map_err(|error| firn_replica::Error::Failed(format!("no runtime: {error}")))?,
+            .map_err(|error| {
+                firn_replica::Error::Failed(format!("cannot create the runtime: {error}"))
+            })?,
     };
     let thread = Node::start_thread(options, world, runtime)?;
     let node = thread.node().clone();
@@ -233,7 +237,7 @@ pub fn start(
         identity,
         here,
         ask,
-        trouble: Mutex::new(Some("it was just started".into())),
+        trouble: Mutex::new(Some("the node has just started".into())),
         removed: Mutex::default(),
         failure: watch::Sender::new(None),
         leader_changes: AtomicU64::new(0),
@@ -241,7 +245,7 @@ pub fn start(
     })
 }
 
-/// What a role is called.
+/// Returns the name of a role as the API reports it.
 pub fn role_name(role: Role) -> &'static str {
     match role {
         Role::Learner => "learner",
@@ -253,28 +257,28 @@ pub fn role_name(role: Role) -> &'static str {
 }
 
 impl Cluster {
-    /// The node.
+    /// Returns the Raft node.
     #[inline]
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Which node of which cluster it is.
+    /// Returns the cluster ID and node ID.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// What connects it.
+    /// Returns the node's network.
     pub fn network(&self) -> &dyn Network {
         &*self.network
     }
 
-    /// What asks the HTTP doors of other nodes.
+    /// Returns the client for the HTTP API of other nodes.
     pub(crate) fn ask(&self) -> &Ask {
         &self.ask
     }
 
-    /// Makes a node that has nothing yet a cluster of one; a node that belongs to one stays as it is.
+    /// Initializes a first node with an empty log as a single-node cluster. Does nothing on any other node.
     ///
     /// # Errors
     /// The log cannot be written.
@@ -287,7 +291,7 @@ impl Cluster {
         if is_new && self.identity.node == FIRST_NODE {
             let members = [(self.identity.node, member)].into();
             match self.node.initialize(members).await {
-                // It had not looked at its log yet when it was asked.
+                // Already initialized: the node had not loaded its log yet when `status` was read.
                 Err(firn_replica::Error::InvalidArgument(_)) => {}
                 begun => return begun,
             }
@@ -295,13 +299,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the probe, which ends with the last handle.
+    /// Spawns the readiness probe, which ends when the cluster is dropped.
     pub fn watch_over(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         tokio::spawn(probe(weak));
     }
 
-    /// Why the node is not ready; `None` if it is.
+    /// Returns why the node is not ready, or `None` if it is ready.
     pub fn trouble(&self) -> Option<String> {
         let trouble = self.trouble.lock().clone()?;
         Some(self.removed.lock().clone().unwrap_or(trouble))
@@ -318,13 +322,13 @@ impl Cluster {
         }
     }
 
-    /// What it tells the others of itself.
+    /// Returns the addresses that this node advertises.
     pub(crate) fn told(&self) -> Member {
         let status = self.node.status();
         self.here.beside(status.membership.nodes.get(&status.node))
     }
 
-    /// Ends when the node has failed for good, with the reason: only a new start can help.
+    /// Waits until the node has failed permanently and returns the reason. Only a restart recovers it.
     pub async fn failed(&self) -> String {
         let mut failure = self.failure.subscribe();
         loop {
@@ -332,17 +336,17 @@ impl Cluster {
             if let Some(why) = why {
                 return why;
             }
-            // The sender lives as long as this.
+            // Cannot fail: `self` owns the sender.
             let _ = failure.changed().await;
         }
     }
 
-    /// How often it saw the leader change.
+    /// Returns the number of leader changes that this node has observed.
     pub fn leader_changes(&self) -> u64 {
         self.leader_changes.load(Ordering::Relaxed)
     }
 
-    /// Where the leader answers HTTP, if it is another node and that is known.
+    /// Returns the leader's HTTP address, if the leader is another node and the address is known.
     pub fn leader_http(&self) -> Option<String> {
         let status = self.node.status();
         let leader = status.leader.filter(|&id| id != status.node)?;
@@ -359,7 +363,7 @@ impl Cluster {
             .iter()
             .map(|(&id, member)| {
                 let is_me = id == status.node;
-                // The others may not have heard of it yet.
+                // The membership may not have this node's current addresses yet.
                 let here = is_me.then(|| self.here.beside(Some(member)));
                 let member = here.as_ref().unwrap_or(member);
                 let has = if is_me {
@@ -408,7 +412,7 @@ impl Cluster {
         }
     }
 
-    /// Refuses unless this node leads.
+    /// Returns the status if this node is the leader, and an error otherwise.
     fn lead(&self) -> Result<Status> {
         let status = self.node.status();
         if status.leader == Some(status.node) && status.role == Role::Leader {
@@ -419,7 +423,7 @@ impl Cluster {
 
     fn not_leader(&self, leader: Option<u64>) -> Error {
         let detail = match leader {
-            Some(id) if id != self.identity.node => format!("node {id} leads"),
+            Some(id) if id != self.identity.node => format!("the leader is node {id}"),
             _ => "no leader is known".into(),
         };
         Error {
@@ -432,16 +436,16 @@ impl Cluster {
         let work = async {
             loop {
                 match self.node.change_members(change.clone()).await {
-                    // Another change is on its way.
+                    // Another membership change is in progress.
                     Err(firn_replica::Error::Overloaded) => {
-                        tokio::time::sleep(PROBE / 5).await;
+                        tokio::time::sleep(PROBE_INTERVAL / 5).await;
                     }
                     changed => return changed,
                 }
             }
         };
-        let changed = timeout(CHANGE, work).await;
-        let late = || firn_replica::Error::Unknown("the change takes long".into());
+        let changed = timeout(CHANGE_TIMEOUT, work).await;
+        let late = || firn_replica::Error::Unknown("the membership change timed out".into());
         let changed = changed.unwrap_or_else(|_| Err(late()));
         changed.map_err(|error| match error {
             firn_replica::Error::NotLeader { leader } => self.not_leader(leader),
@@ -449,11 +453,11 @@ impl Cluster {
         })
     }
 
-    /// Lets a node belong, without a vote. Answers its number.
+    /// Adds a node as a learner and returns its ID.
     ///
     /// # Errors
-    /// This node does not lead; the number or the address is a member's; it cannot be an address.
-    pub async fn admit(&self, member: Member, wish: Option<u64>) -> Result<u64> {
+    /// This node is not the leader, the ID or address belongs to a member, or an address is malformed.
+    pub async fn admit(&self, member: Member, requested_id: Option<u64>) -> Result<u64> {
         let _one_at_a_time = self.admitting.lock().await;
         let status = self.lead()?;
         for (name, address) in [
@@ -479,32 +483,34 @@ impl Cluster {
         let nodes = &status.membership.nodes;
         let before = nodes.iter().find(|(_, m)| m.address == member.address);
         if let Some((&id, known)) = before {
-            if wish == Some(id) {
-                let detail = "that was its number before its disk was lost, and no number is given twice: leave \
-                              node_id out";
+            if requested_id == Some(id) {
+                let detail = "this node had that ID before its disk was lost, and IDs cannot be reused: omit \
+                    node_id";
                 return Err(Error::invalid(format!("node_id {id}: {detail}")));
             }
-            self.make_way(id, known).await?;
+            self.remove_replaced(id, known).await?;
         }
         let above = |last: Option<u64>| last.map_or(1, |last| last + 1);
         let free = above(status.last_index).max(above(nodes.keys().next_back().copied()));
-        let id = wish.unwrap_or(free);
+        let id = requested_id.unwrap_or(free);
         if id <= FIRST_NODE {
-            return Err(Error::invalid("a node that joins has a number above 1"));
+            return Err(Error::invalid(
+                "the node_id of a joining node must be greater than 1",
+            ));
         }
         self.change(MemberChange::AddLearner(id, member)).await?;
         Ok(id)
     }
 
-    /// Removes a node whose address another one has now, if it is gone for good: where it answered HTTP somebody
-    /// says to be new, and to listen for other nodes at its address.
-    async fn make_way(&self, id: u64, known: &Member) -> Result<()> {
+    /// Removes member `id`, whose peer address a joining node now uses, if the member has lost its data. The evidence
+    /// is that the node at its HTTP address belongs to no cluster and reports the same peer address.
+    async fn remove_replaced(&self, id: u64, known: &Member) -> Result<()> {
         let is_gone =
             id != self.identity.node && self.ask.is_new(&known.http, &known.address).await;
         if !is_gone {
             let detail = format!(
-                "node {id} is at {} already; if its disk was lost, remove it first: it comes back \
-                 under a new number",
+                "node {id} is at {} already; if its disk was lost, remove it first, and it will rejoin under a \
+                 new ID",
                 known.address
             );
             return Err(Error::invalid(detail));
@@ -512,19 +518,19 @@ impl Cluster {
         tracing::warn!(
             node = id,
             peer = known.address,
-            "its directory is empty: it is removed, and comes back as a new node"
+            "the node's data directory is empty: removing it so that it can rejoin under a new ID"
         );
         self.remove(id, false).await.map_err(|error| Error {
-            // It may be so that a majority is only not back yet.
+            // Retryable: the quorum may just not be back yet.
             retry_after_ms: Some(1_000),
             ..Error::new(Code::NoLeader, error.detail)
         })
     }
 
-    /// Gives a node that has caught up a vote.
+    /// Promotes a learner that has caught up to voter.
     ///
     /// # Errors
-    /// This node does not lead; there is no such member, or it has not caught up.
+    /// This node is not the leader, or the member does not exist or has not caught up.
     pub async fn promote(&self, id: u64) -> Result<()> {
         let status = self.lead()?;
         if status.membership.is_voter(id) && status.membership.voters.len() == 1 {
@@ -534,10 +540,10 @@ impl Cluster {
             .await
     }
 
-    /// Takes a node's vote.
+    /// Demotes a voter to learner.
     ///
     /// # Errors
-    /// This node does not lead; there is no such member; the rest would be no majority.
+    /// This node is not the leader, the member does not exist, or the remaining voters would have no quorum.
     pub async fn demote(&self, id: u64) -> Result<()> {
         self.lead()?;
         self.change(MemberChange::Demote(BTreeSet::from([id])))
@@ -547,8 +553,8 @@ impl Cluster {
     /// Removes a node.
     ///
     /// # Errors
-    /// This node does not lead; there is no such member; the rest would be no majority that can be
-    /// reached, unless forced.
+    /// This node is not the leader, the member does not exist, or (without `force`) the remaining voters would have no
+    /// reachable quorum.
     pub async fn remove(&self, id: u64, force: bool) -> Result<()> {
         self.lead()?;
         let ids = BTreeSet::from([id]);
@@ -560,10 +566,10 @@ impl Cluster {
         .await
     }
 
-    /// Makes another node lead: the one named, or who has most of the log. Answers which.
+    /// Transfers leadership to `to`, or else to the reachable voter with the longest log. Returns the new leader.
     ///
     /// # Errors
-    /// This node does not lead; nobody else can; the other one did not come to lead.
+    /// This node is not the leader, no other voter is available, or the target did not become leader.
     pub async fn transfer(&self, to: Option<u64>) -> Result<u64> {
         let status = self.lead()?;
         let to = match to {
@@ -573,7 +579,7 @@ impl Cluster {
                 let heard = |id: &u64| status.heard.get(id).copied().flatten();
                 let best = others
                     .filter(|&id| id != status.node && status.membership.is_voter(id))
-                    .filter(|id| heard(id).is_some_and(|ago| ago < PROBE_ANSWER))
+                    .filter(|id| heard(id).is_some_and(|ago| ago < PROBE_TIMEOUT))
                     .max_by_key(|id| (status.progress.get(id).copied().flatten(), u64::MAX - id));
                 best.ok_or_else(|| Error::invalid("no other voter can be reached"))?
             }
@@ -586,11 +592,11 @@ impl Cluster {
         Ok(to)
     }
 
-    /// Raises the cluster to the latest level of formats that this build knows, see [`firn_replica::formats`].
-    /// Answers it.
+    /// Upgrades the cluster to the newest format version of this build (see [`firn_replica::formats`]) and returns that
+    /// version.
     ///
     /// # Errors
-    /// This node does not lead; a member does not know the level, or cannot be reached.
+    /// This node is not the leader, or a member is unreachable or does not support the version.
     pub async fn upgrade(&self) -> Result<u16> {
         self.lead()?;
         let raised = self.node.upgrade().await;
@@ -601,36 +607,36 @@ impl Cluster {
         })
     }
 
-    /// Refuses a node that wants to belong if its build knows the formats up to this level and the cluster has a
-    /// later one.
+    /// Checks that a joining node, which supports format versions up to `known`, supports the cluster's version.
     ///
     /// # Errors
-    /// That, and what to do.
+    /// The cluster uses a newer format version.
     pub fn check_newcomer(&self, known: u16) -> Result<()> {
         let level = self.node.level();
         if known >= level {
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "the cluster has level {level} of formats, the build of the new node knows {known}: start it with the build of the \
-             others (a request without the header {LEVEL_HEADER} says {})",
+            "the cluster uses format version {level}, but the new node supports only up to {known}: start it \
+             with the same build as the other nodes (a request without the header {LEVEL_HEADER} implies \
+             version {})",
             formats::OLDEST
         )))
     }
 
-    /// Whether it leads.
+    /// Returns whether this node is the leader.
     pub fn leads(&self) -> bool {
         self.node.status().role == Role::Leader
     }
 
-    /// Stops taking part, flushes and closes. Errors are those of the disk.
+    /// Stops the node, flushes its data and closes it.
     ///
     /// # Errors
-    /// The log or the engine could not be closed well; what was acknowledged is safe all the same.
+    /// The log or the engine could not be closed cleanly. Acknowledged writes are still safe.
     pub async fn close(&self, most: Duration) -> std::result::Result<(), firn_replica::Error> {
         self.network.detach();
         let closed = self.node.shutdown_within(most).await;
-        // Waits for the node's thread.
+        // Dropping the handle joins the node's thread.
         let thread = self.thread.lock().take();
         let dropped = tokio::task::spawn_blocking(move || drop(thread)).await;
         closed.and(dropped.map_err(|error| firn_replica::Error::Failed(error.to_string())))
@@ -655,7 +661,7 @@ async fn probe(weak: Weak<Cluster>) {
             tracing::info!(leader, peer, term = status.term, "the cluster has a leader");
         }
         let asked = timeout(
-            PROBE_ANSWER,
+            PROBE_TIMEOUT,
             cluster.node.read_barrier(ReadLevel::Linearizable),
         );
         let trouble = match (asked.await, status.failure) {
@@ -674,6 +680,6 @@ async fn probe(weak: Weak<Cluster>) {
             _ => {}
         }
         drop(cluster);
-        tokio::time::sleep(PROBE).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }

@@ -1,13 +1,13 @@
-//! Where the nodes are: a node that was moved tells the others, and finds those that were moved as well.
+//! Peer discovery: a node whose address changed announces it, and finds other nodes whose addresses changed.
 //!
-//! A task looks once a second ([`keep_known`]). Every member is told where this node is after each start, and the
-//! leader until the membership has it so. Who cannot be reached, and everybody while this node is not ready, is looked
-//! for by HTTP: at the addresses in `join`, which are read at every start, and where the members answered last. Who
-//! answers there knows where it listens for other nodes. All that is only a hint of where to call: the connection
-//! proves who is there (see [`firn_peer`]).
+//! A task runs once a second ([`keep_known`]). After each start it announces this node's addresses to every member, and
+//! keeps announcing them to the leader until the membership has them. If a member is unreachable, or this node is not
+//! ready, the task queries the HTTP API at the addresses in `join` (read at every start) and at the members' last known
+//! addresses. The responses contain peer addresses. These are only hints: the peer handshake verifies the node's
+//! identity (see [`firn_peer`]).
 //!
-//! A node that was removed while it was away hears it in the same way: a leader that a majority follows does not know
-//! it. It goes on running, so that somebody can read why it is not ready.
+//! A node that was removed while it was down finds out the same way: a leader with a quorum does not list it. The node
+//! keeps running, so that an operator can see why it is not ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,27 +23,27 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Cluster;
 use crate::config::Config;
 
-/// How often the task looks.
-const ROUND: Duration = Duration::from_secs(1);
-/// How long others may take to answer.
-const ANSWER: Duration = Duration::from_secs(3);
-/// The longest pause before nodes that are away are looked for again.
-const REST: Duration = Duration::from_secs(30);
-/// A node that is not ready for so many rounds looks for the others, and asks whether it still belongs.
-const TROUBLED: u32 = 3;
-/// So often a leader must have said that this node is no member.
-const SURE: u32 = 2;
+/// Interval between rounds of the task.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for an HTTP request to another node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum backoff between searches for unreachable nodes.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Consecutive rounds of not being ready after which a node searches for the others and checks its membership.
+const UNREADY_ROUNDS: u32 = 3;
+/// Number of times that a leader must omit this node before the node considers itself removed.
+const REMOVAL_CONFIRMATIONS: u32 = 2;
 
-/// Where a node is, by its settings.
+/// A node's addresses according to its settings.
 #[derive(Clone, Debug)]
 pub struct Here {
     member: Member,
-    /// Which of them were given for the others, and are not only where it listens: peer, HTTP, RESP.
+    /// Whether each address (peer, HTTP, RESP) comes from an `advertise_*` setting rather than from the listener.
     is_given: [bool; 3],
 }
 
-/// Whether others can make use of where a socket is bound, who know the node by `known`.
-fn says_where(bound: &str, known: &str) -> bool {
+/// Returns whether the listen address `bound` is usable by peers that currently know the node as `known`.
+fn is_usable(bound: &str, known: &str) -> bool {
     let ip = |address: &str| -> Option<IpAddr> {
         let (host, _) = address.rsplit_once(':')?;
         match host {
@@ -61,7 +61,7 @@ fn says_where(bound: &str, known: &str) -> bool {
 }
 
 impl Here {
-    /// `member` is where it listens, or what was given in place of that.
+    /// `member` holds the listen addresses, or the advertised ones where they are set.
     pub fn new(config: &Config, member: Member) -> Self {
         Self {
             member,
@@ -73,14 +73,14 @@ impl Here {
         }
     }
 
-    /// What the others shall know, who know `known`: an address that says nothing beyond this machine does not take the
-    /// place of one that does.
+    /// Returns the addresses to advertise, given the ones in the membership. A wildcard or loopback address does not
+    /// replace a routable one.
     pub(crate) fn beside(&self, known: Option<&Member>) -> Member {
         let Some(known) = known else {
             return self.member.clone();
         };
         let choose = |at: usize, own: &String, known: &String| {
-            if self.is_given[at] || says_where(own, known) {
+            if self.is_given[at] || is_usable(own, known) {
                 own.clone()
             } else {
                 known.clone()
@@ -94,55 +94,55 @@ impl Here {
     }
 }
 
-/// What the task remembers from round to round.
+/// State that the task keeps between rounds.
 #[derive(Debug, Default)]
-struct Memory {
-    /// Who was told what.
+struct TaskState {
+    /// The addresses last announced to each node.
     told: BTreeMap<u64, Member>,
-    /// Whose build did not know the question, and in which term: it may be another one after the next start.
-    deaf: BTreeSet<(u64, u64)>,
-    /// Rounds in which the node was not ready, in a row.
+    /// Nodes whose build does not support the announcement, with the term. A restart may bring a newer build.
+    unsupported: BTreeSet<(u64, u64)>,
+    /// Consecutive rounds in which the node was not ready.
     troubled: u32,
-    /// When to look for others, and the pause after that.
-    look: Option<(Instant, Duration)>,
-    /// How often a leader said that this node is no member.
+    /// Time of the next search, and the backoff after it.
+    search: Option<(Instant, Duration)>,
+    /// Number of times that a leader did not list this node as a member.
     unknown: u32,
-    /// The last complaint in the log.
-    said: String,
+    /// The last warning that was logged.
+    last_warning: String,
 }
 
-impl Memory {
+impl TaskState {
     fn warn(&mut self, what: String) {
-        if self.said != what {
+        if self.last_warning != what {
             tracing::warn!("{what}");
-            self.said = what;
+            self.last_warning = what;
         }
     }
 
-    /// Whether to look for others now.
+    /// Returns whether a search is due, and if so schedules the next one.
     fn is_due(&mut self) -> bool {
         let now = Instant::now();
-        let (at, pause) = self.look.unwrap_or((now, ROUND));
+        let (at, pause) = self.search.unwrap_or((now, ROUND_INTERVAL));
         if now < at {
             return false;
         }
-        self.look = Some((now + pause, (pause * 2).min(REST)));
+        self.search = Some((now + pause, (pause * 2).min(MAX_BACKOFF)));
         true
     }
 }
 
-/// Sees to it that the others know where this node is, and the other way round, until the node is closed. `join`: where
-/// others may answer HTTP.
+/// Keeps this node's and its peers' addresses up to date until the node is closed. `join` lists HTTP addresses at which
+/// peers may be found.
 pub async fn keep_known(weak: Weak<Cluster>, join: Vec<String>) {
-    let mut memory = Memory::default();
+    let mut memory = TaskState::default();
     while let Some(cluster) = weak.upgrade() {
         round(&cluster, &join, &mut memory).await;
         drop(cluster);
-        sleep(ROUND).await;
+        sleep(ROUND_INTERVAL).await;
     }
 }
 
-async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut Memory) {
+async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) {
     let status = cluster.node.status();
     let (me, members) = (status.node, &status.membership.nodes);
     let known = members.get(&me);
@@ -150,8 +150,8 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut Memory) {
     let is_moved = known.is_some_and(|known| *known != here);
     if cluster.is_troubled() {
         memory.troubled += 1;
-        if memory.troubled % (4 * TROUBLED) == TROUBLED {
-            // Who was told may have forgotten it, or moved.
+        if memory.troubled % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
+            // Peers may have lost the announcement, or moved.
             memory.told.clear();
         }
     } else {
@@ -163,12 +163,13 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut Memory) {
             .node
             .change_members(MemberChange::Move(me, here.clone()));
         if let Err(error) = moved.await {
-            tracing::debug!(%error, "the membership has this node at another address still");
+            tracing::debug!(%error, "cannot update this node's address in the membership");
         }
     }
     let is_to_be_told = |id: &u64| {
-        let leads =
-            is_moved && status.leader == Some(*id) && !memory.deaf.contains(&(*id, status.term));
+        let leads = is_moved
+            && status.leader == Some(*id)
+            && !memory.unsupported.contains(&(*id, status.term));
         *id != me && (leads || memory.told.get(id) != Some(&here))
     };
     let ids: Vec<u64> = members.keys().copied().filter(is_to_be_told).collect();
@@ -181,7 +182,7 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut Memory) {
             Ok(Some(HereAnswer::Refused(why))) => {
                 let known = known.map_or("", |known| &known.address);
                 memory.warn(format!(
-                    "the cluster goes on with {known} for this node, not {}: {why}",
+                    "the cluster keeps the address {known} for this node and rejected {}: {why}",
                     here.address
                 ));
             }
@@ -190,36 +191,36 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut Memory) {
             }
             Ok(None) => {
                 memory.told.insert(id, here.clone());
-                memory.deaf.insert((id, status.term));
+                memory.unsupported.insert((id, status.term));
             }
             Err(error) => {
-                tracing::debug!(node = id, %error, "it cannot be told where this node is");
+                tracing::debug!(node = id, %error, "cannot announce this node's address");
                 away.insert(id);
             }
         }
     }
-    let is_deaf = |id: &u64| is_moved && memory.deaf.contains(&(*id, status.term));
-    if let Some(leader) = status.leader.filter(is_deaf) {
+    let is_unsupported = |id: &u64| is_moved && memory.unsupported.contains(&(*id, status.term));
+    if let Some(leader) = status.leader.filter(is_unsupported) {
         memory.warn(format!(
-            "node {leader} leads, and its build takes no new address for this node: hand the lead to a node of \
-             this build (firn cluster transfer), or change the binary there"
+            "the leader, node {leader}, runs a build that cannot update this node's address: transfer \
+             leadership to a node with this build (firn cluster transfer), or upgrade the leader"
         ));
     }
-    let is_lost = memory.troubled >= TROUBLED;
+    let is_lost = memory.troubled >= UNREADY_ROUNDS;
     if (!away.is_empty() || is_lost) && memory.is_due() {
-        look(cluster, join, &status, &here, memory).await;
+        search(cluster, join, &status, &here, memory).await;
     } else if away.is_empty() && !is_lost {
-        memory.look = None;
+        memory.search = None;
     }
 }
 
-/// Asks by HTTP where the others are.
-async fn look(
+/// Queries the HTTP API of other nodes for peer addresses and for this node's membership.
+async fn search(
     cluster: &Arc<Cluster>,
     join: &[String],
     status: &Status,
     here: &Member,
-    memory: &mut Memory,
+    memory: &mut TaskState,
 ) {
     let members = &status.membership.nodes;
     let mut addresses: BTreeSet<&str> = join.iter().map(String::as_str).collect();
@@ -227,7 +228,7 @@ async fn look(
     let is_other = |address: &&str| !address.is_empty() && *address != here.http;
     let asked = addresses.into_iter().filter(is_other);
     let ask = cluster.ask();
-    let asked = asked.map(|at| ask.get::<ClusterReply>(at, "/v1/cluster", ANSWER));
+    let asked = asked.map(|at| ask.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
     let replies = join_all(asked).await;
     let ours = cluster.identity.cluster.to_string();
     let (mut leader, mut is_known) = (None, false);
@@ -238,7 +239,7 @@ async fn look(
         }
         for other in &reply.members {
             let known = members.get(&other.node).map(|known| &known.address);
-            // Of itself it knows best; of others it may have heard more than this node.
+            // The responder knows its own address best, and may have newer addresses for other nodes.
             let is_news = other.node != status.node && known != Some(&other.peer);
             if is_news && !other.peer.is_empty() {
                 transport.learn(other.node, &other.peer);
@@ -254,12 +255,13 @@ async fn look(
     if is_known {
         memory.unknown = 0;
         cluster.set_removed(None);
-    } else if let Some(leader) = leader.filter(|_| memory.troubled >= TROUBLED) {
+    } else if let Some(leader) = leader.filter(|_| memory.troubled >= UNREADY_ROUNDS) {
         memory.unknown += 1;
-        if memory.unknown >= SURE {
+        if memory.unknown >= REMOVAL_CONFIRMATIONS {
             cluster.set_removed(Some(format!(
-                "node {} was removed from the cluster (node {leader} leads it); it has what it had then. To bring it \
-                 back, stop it, empty its data_dir, and start it with join: it gets a new number",
+                "node {} was removed from the cluster (the leader is node {leader}) and its data is no longer \
+                 updated. To add it again, stop it, empty its data_dir, and start it with join; it will get a \
+                 new ID",
                 status.node
             )));
         }
@@ -284,7 +286,7 @@ mod tests {
             ("127.0.0.1:6379", "", true),
             ("", "127.0.0.1:6379", true),
         ] {
-            assert_eq!(says_where(bound, known), says, "{bound} {known}");
+            assert_eq!(is_usable(bound, known), says, "{bound} {known}");
         }
         let member = |port: u16| Member {
             address: format!("0.0.0.0:{port}"),

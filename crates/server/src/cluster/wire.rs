@@ -1,6 +1,6 @@
-//! The real network between nodes: [`firn_peer`] on the node's own thread, where a message wakes one
-//! thread on its way into the log, not three. Heartbeats do not wait for clients there, but for those whom
-//! the thread serves on a machine with one or two processors (see `crate::serve`).
+//! The TCP network between nodes. [`firn_peer`] runs on the node's own thread, so a message wakes one thread on its way
+//! into the log instead of three. Heartbeats do not queue behind client work, except for the clients that this thread
+//! serves on a machine with one or two CPUs (see `crate::serve`).
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::cluster::identity::Identity;
 use crate::cluster::{Network, Wiring};
 use crate::config::Config;
 
-/// How the sockets of a node are made.
+/// Settings for a node's peer sockets.
 #[derive(Debug)]
 pub struct Sockets {
     tls: Option<TlsFiles>,
@@ -28,7 +28,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// As the settings say.
+    /// Takes the settings from `config`.
     pub fn new(config: &Config) -> Self {
         Self {
             tls: config.peer_tls(),
@@ -43,7 +43,7 @@ impl Wiring for Sockets {
     fn bind(&self, address: &str) -> std::io::Result<String> {
         let mut taken = address.to_owned();
         if let Some(host) = address.strip_suffix(":0") {
-            // The port must be known before the node has a number, and is taken after.
+            // The port must be advertised before the node has an ID, but the real listener is bound only afterwards.
             let port = TcpListener::bind(address)?.local_addr()?.port();
             taken = format!("{host}:{port}");
         }
@@ -84,7 +84,7 @@ impl Wiring for Sockets {
         let (peers, listener) = match made {
             Ok(made) => made,
             Err(error) => {
-                // Dropped here it would wait, which tasks must not.
+                // Dropping a runtime blocks, which is not allowed in a task.
                 runtime.shutdown_background();
                 return Err(error.to_string());
             }
@@ -103,9 +103,9 @@ impl Wiring for Sockets {
 #[derive(Debug)]
 struct Connected {
     peers: Arc<Peers>,
-    /// Until there is a node.
+    /// Held until a node is attached.
     listener: Mutex<Option<Listener>>,
-    /// Until the node's thread drives it.
+    /// Held until the node's thread takes it.
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,
     tls: Option<Arc<Tls>>,
@@ -159,12 +159,12 @@ impl Network for Connected {
             ),
             (
                 "raft_connect_failures",
-                "Attempts to connect to another node that failed",
+                "Failed attempts to connect to another node",
                 out(|l| l.connect_failures),
             ),
             (
                 "raft_connection_losses",
-                "Connections between nodes that broke",
+                "Connections between nodes that were lost",
                 sum(|l| l.losses),
             ),
             (
@@ -174,7 +174,7 @@ impl Network for Connected {
             ),
             (
                 "raft_message_failures",
-                "Requests to other nodes that were given up",
+                "Failed requests to other nodes",
                 out(|l| l.failures),
             ),
             (

@@ -1,11 +1,11 @@
-//! HTTP listeners: which dialect each speaks, of which namespace, and where.
+//! Settings of HTTP listeners: dialect, namespace and address.
 
 use std::fmt;
 use std::time::Duration;
 
 use firn_engine::DEFAULT_NAMESPACE;
 
-/// Which dialect.
+/// An HTTP dialect that imitates an older store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// `kv-json`
@@ -23,7 +23,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// Every dialect, its name and its other name.
+    /// Every dialect with its name and alias.
     pub const ALL: &'static [(Self, &'static str, &'static str)] = &[
         (Self::KvJson, "kv-json", "000"),
         (Self::PutRead, "put-read", "001"),
@@ -33,26 +33,26 @@ impl Dialect {
         (Self::Auto, "auto", "auto"),
     ];
 
-    /// The dialect of this name or alias.
+    /// Looks up a dialect by name or alias.
     pub fn parse(text: &str) -> Option<Self> {
         let mut all = Self::ALL.iter();
         all.find(|(_, name, alias)| text == *name || text == *alias)
             .map(|row| row.0)
     }
 
-    /// Its name.
+    /// Returns the dialect's name.
     pub fn name(self) -> &'static str {
         let mut all = Self::ALL.iter();
         all.find(|row| row.0 == self).map_or("", |row| row.1)
     }
 }
 
-/// What a listener speaks, and the namespace that it speaks of.
+/// The API that a listener serves, and its namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Speech {
-    /// `None`: the native API, where paths name namespaces.
+    /// `None` for the native API, which takes the namespace from the path.
     pub dialect: Option<Dialect>,
-    /// The namespace of a dialect. It is made if it is not there.
+    /// The dialect's namespace. It is created if it does not exist.
     pub namespace: String,
 }
 
@@ -67,10 +67,10 @@ impl Default for Speech {
 }
 
 impl Speech {
-    /// Reads `NAME` or `NAME/NAMESPACE`.
+    /// Parses `NAME` or `NAME/NAMESPACE`.
     ///
     /// # Errors
-    /// A sentence.
+    /// The dialect is unknown, or the namespace is empty or not allowed.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (name, namespace) = match text.split_once('/') {
             Some((name, namespace)) => (name, namespace),
@@ -83,14 +83,14 @@ impl Speech {
                 let known: Vec<_> = rows.map(|(_, name, _)| *name).collect();
                 let known = known.join(", ");
                 return Err(format!(
-                    "{name:?} is no dialect; there are: native, {known}"
+                    "unknown dialect {name:?}; expected one of: native, {known}"
                 ));
             }
             known => known,
         };
         if namespace.is_empty() || dialect.is_none() && namespace != DEFAULT_NAMESPACE {
             return Err(format!(
-                "{text:?}: only a dialect has a namespace, and it needs a name"
+                "{text:?}: only a dialect has a namespace, and the namespace cannot be empty"
             ));
         }
         Ok(Self {
@@ -110,25 +110,25 @@ impl fmt::Display for Speech {
     }
 }
 
-/// One more HTTP listener.
+/// An additional HTTP listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen {
-    /// What it speaks.
+    /// The API that the listener serves.
     pub speech: Speech,
     /// Host and port.
     pub address: String,
 }
 
-/// The numbers of dialects that can be set.
+/// Configurable limits of the dialects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Numbers {
-    /// `kv-json`: requests of a connection in a window; 0: no limit.
+    /// `kv-json`: requests per connection and window; 0 means no limit.
     pub rate_requests: u64,
-    /// `kv-json`: the window.
+    /// `kv-json`: length of the rate limit window.
     pub rate_window: Duration,
-    /// `v1-raw`: longest key.
+    /// `v1-raw`: maximum key size in bytes.
     pub key_bytes: u64,
-    /// `v1-raw`: largest value.
+    /// `v1-raw`: maximum value size in bytes.
     pub value_bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Settings as people and programs write them.
+//! Helpers for setting values: timeouts, cluster IDs, environment variables and paths.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use firn_io::Env;
 
-/// What stands for a time without an end: longer than a process lives, and short enough to be added to now.
+/// Stands for "no timeout": longer than any process runs, but safe to add to the current time.
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
 
-/// A limit of time, of which zero is none.
+/// Converts a timeout setting, where zero means no limit, to a duration.
 pub(super) fn lasting(limit: Duration) -> Duration {
     match limit {
         Duration::ZERO => FOREVER,
@@ -17,7 +17,7 @@ pub(super) fn lasting(limit: Duration) -> Duration {
     }
 }
 
-/// Names a cluster for good: two clusters never talk to each other.
+/// Permanent ID of a cluster. Nodes with different cluster IDs never communicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub u64);
 
@@ -28,14 +28,14 @@ impl fmt::Display for ClusterId {
 }
 
 impl ClusterId {
-    /// Reads what [`fmt::Display`] prints.
+    /// Parses the [`fmt::Display`] format.
     pub fn parse(text: &str) -> Option<Self> {
         let is_hex = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
         let number = is_hex.then(|| u64::from_str_radix(text, 16).ok())??;
         (number != 0).then_some(Self(number))
     }
 
-    /// The bytes by which nodes know it.
+    /// Returns the ID as sent in the peer handshake.
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         for (at, byte) in bytes.iter_mut().skip(8).enumerate() {
@@ -44,15 +44,15 @@ impl ClusterId {
         bytes
     }
 
-    /// One that nobody has.
+    /// Generates a random, nonzero ID.
     pub fn random(env: &Env) -> Self {
         Self(env.entropy.next_u64().max(1))
     }
 }
 
-/// The value that an environment variable is meant to have. Files with variables come with the line ends of
-/// Windows, and some of who reads them (`docker --env-file`) leaves quotes where they are. What is there under
-/// the name as it stands is meant as it stands.
+/// Strips a trailing carriage return and surrounding quotes from an environment variable. Env files may have Windows
+/// line endings, and some readers (`docker --env-file`) keep quotes. A value that names an existing path is returned
+/// unchanged.
 pub fn variable(value: &str) -> &str {
     let line = value.trim_end_matches('\r');
     let bare = ['"', '\''].into_iter().find_map(|quote| {
@@ -66,8 +66,8 @@ pub fn variable(value: &str) -> &str {
     meant
 }
 
-/// Puts `home` in the place of `~`, which shells do only where it begins a word. A directory that has this name
-/// is meant itself.
+/// Expands a leading `~` to `home`, which shells do only at the start of a word. A path that exists as written is left
+/// unchanged.
 pub fn at_home(path: &mut PathBuf, home: Option<&str>) {
     if let (Some(home), Ok(rest)) = (home, path.strip_prefix("~"))
         && !path.exists()
@@ -76,8 +76,7 @@ pub fn at_home(path: &mut PathBuf, home: Option<&str>) {
     }
 }
 
-/// Whether Kubernetes sets this variable, for a service called `firn` or `firn-...`: for each port of a
-/// service it tells where it is.
+/// Returns whether this is one of the address variables that Kubernetes sets for a service named `firn` or `firn-...`.
 pub(super) fn is_of_kubernetes(name: &str, value: &str) -> bool {
     if name.starts_with("FIRN_SERVICE_") || name.starts_with("FIRN_PORT") {
         return true;
@@ -92,7 +91,7 @@ pub(super) fn is_of_kubernetes(name: &str, value: &str) -> bool {
     if let Some((_, port)) = name.split_once("_SERVICE_PORT") {
         return is_port(value) && (port.is_empty() || port.starts_with('_'));
     }
-    // FIRN_CLIENT_PORT_8080_TCP, with _PROTO, _PORT or _ADDR behind it or without.
+    // FIRN_CLIENT_PORT_8080_TCP, optionally followed by _PROTO, _PORT or _ADDR.
     name.match_indices("_PORT_").any(|(at, infix)| {
         let mut words = name[at + infix.len()..].split('_');
         let (port, protocol) = (words.next(), words.next());
@@ -153,7 +152,7 @@ mod tests {
         }
         assert_eq!(variable("\""), "\"");
         assert_eq!(variable("it's"), "it's");
-        // An older build has made it.
+        // An older build may have created a directory with this name.
         let place = tempfile::tempdir().unwrap();
         let odd = place.path().join("data\r");
         let odd = odd.to_str().unwrap();

@@ -1,22 +1,20 @@
-//! The request limiter of the `kv-json` dialect: so many requests in a fixed window, counted for
-//! each connection alone.
+//! Fixed-window, per-connection rate limiter of the `kv-json` dialect.
 //!
-//! Its numbers are a contract of that dialect, which is why it is here and not a part of the
-//! server: clients of it expect the eleventh request of a connection within five seconds to be
-//! refused and the first one after them to pass. A token bucket, which lets requests through
-//! between, would answer differently. A connection's window begins with its first request.
+//! The algorithm is part of the dialect's contract, so it is separate from the server's rate limiter. Clients expect
+//! the eleventh request within five seconds to be rejected, and the first one after the window to pass. A token bucket
+//! would admit requests in between. A window starts with the connection's first request.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// The numbers; `requests` of 0 limits nothing.
+/// The limit. A `requests` of 0 disables it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rate {
     pub(crate) requests: u64,
     pub(crate) window: Duration,
 }
 
-/// What one connection used.
+/// One connection's usage of the current window.
 #[derive(Debug, Default)]
 pub(crate) struct Used(Mutex<Window>);
 
@@ -27,12 +25,12 @@ struct Window {
 }
 
 impl Used {
-    /// Counts a request at `now`; `false` if it is one too many.
+    /// Counts a request at `now`. Returns `false` if it exceeds the limit.
     pub(crate) fn take(&self, rate: Rate, now: Duration) -> bool {
         if rate.requests == 0 {
             return true;
         }
-        // Counters cannot be half changed.
+        // A panic cannot leave the counters inconsistent.
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let over = |begin: Duration| now.saturating_sub(begin) >= rate.window;
         if window.begin.is_none_or(over) {

@@ -1,20 +1,20 @@
 //! `auto`: all five dialects on one port.
 //!
-//! Most routes belong to one dialect alone. Where two want the same one, the body, the number of
-//! segments or a parameter decides:
+//! Most routes belong to a single dialect. For a shared route, the body, the number of path segments or a parameter
+//! decides:
 //!
-//! | Request | Whose |
+//! | Request | Dialect |
 //! |---|---|
 //! | `POST /batchput` | `query` if `Keys` and `Values` (or in lower case) are both arrays, else `put-read` |
 //! | `POST /kv/put` | `kv-verbs` if the body has a `key` that is not null, or is a form; else `kv-json` |
 //! | `POST /kv/batch-put` | `kv-json` if the body has a `value` and no `items`, else `kv-verbs` |
 //! | `GET /kv/read/{key}`, `DELETE /kv/delete/{key}` | `kv-verbs`; with one segment `kv-json` |
 //! | `GET /kv/read-range` with `start` or `end` | `kv-verbs`; without `kv-json` |
-//! | any other `/kv/...` | `kv-json`; where the letters are not these, as `/KV/PUT`, `kv-verbs` |
+//! | any other `/kv/...` | `kv-json`; in another letter case, such as `/KV/PUT`, `kv-verbs` |
 //! | `/` | `query` if there is a `key` or the method writes, else `kv-verbs` |
 //!
-//! `query` has no other path than these and `/range`. Nothing is limited per connection. Errors are
-//! those of the dialect that the route belongs to; what belongs to none is a 404.
+//! `query` serves only these paths and `/range`. There is no per-connection rate limit. Errors use the format of the
+//! route's dialect, and an unknown route is a 404.
 
 use http::Method;
 
@@ -66,7 +66,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
     plain::nowhere()
 }
 
-/// Whether a path below `/kv` is one of `kv-verbs`.
+/// Returns whether a path under `/kv` belongs to `kv-verbs`.
 async fn verbs(call: &mut Call<'_>) -> Result<bool, Answer> {
     let rest = call.path().strip_prefix("/kv/").unwrap_or_default();
     let rest = rest.strip_suffix('/').unwrap_or(rest);
@@ -99,27 +99,27 @@ fn is_form(call: &Call<'_>) -> bool {
         .is_some_and(|head| head.eq_ignore_ascii_case(form))
 }
 
-/// The members of a body that tell dialects apart.
+/// The JSON fields of a body that distinguish the dialects.
 #[derive(Debug, Default)]
 struct Members {
-    /// Not null.
+    /// `key` is present and not null.
     key: bool,
     value: bool,
     items: bool,
-    /// Arrays.
+    /// `keys` and `values` are set if the field is an array.
     keys: bool,
     values: bool,
 }
 
 impl Members {
-    /// What there is before the body ends or stops being JSON.
+    /// Collects the fields that appear before the end of the body or the first syntax error.
     async fn of(call: &mut Call<'_>) -> Result<Self, Answer> {
         let body = match call.whole_body().await {
             Ok(body) => body,
             Err(error) => return Err(plain::refused(&error, "Internal server error")),
         };
         let mut members = Self::default();
-        // Who gets the body says what is wrong with it.
+        // The selected dialect reports syntax errors.
         let _ = members.read(&mut Json::new(&body, Utf8::Longest));
         Ok(members)
     }

@@ -1,4 +1,4 @@
-//! From a request to the dialect that answers it, and back with what every reply has.
+//! Dispatches a request to its dialect, and handles authentication, limits and metrics for all dialects.
 
 use std::sync::Arc;
 
@@ -18,8 +18,7 @@ use crate::http::request::Request;
 use crate::http::{Guest, Reply, coding, problem, rate, settle};
 
 impl Dialect {
-    /// Whether somebody who asks for this path wants to know if the server lives. Such requests are
-    /// answered at any rate.
+    /// Returns whether `path` is a health or metrics route, which is exempt from the rate limit.
     fn is_health(self, path: &str) -> bool {
         let all = self == Self::Auto;
         match path {
@@ -32,7 +31,7 @@ impl Dialect {
 }
 
 impl Speaker {
-    /// Answers a request. Errors are replies too.
+    /// Handles a request. Errors are returned as replies.
     pub(crate) async fn handle(
         &self,
         door: &Guest,
@@ -60,7 +59,7 @@ impl Speaker {
         let is_metrics = parts.uri.path() == "/metrics" && !door.has_open_metrics;
         let is_open = self.dialect.is_health(parts.uri.path()) && !is_metrics;
         let known = match &admitted {
-            // Browsers ask without credentials whether they may send some.
+            // Browsers send CORS preflight requests without credentials.
             Ok(()) if !is_open && parts.method != http::Method::OPTIONS => {
                 let known = door.identify(&parts.headers, &client).await;
                 known.inspect(|_| running.authenticated())
@@ -85,7 +84,7 @@ impl Speaker {
             .and_then(|()| coding::check_content(&parts));
         let answer = match refused {
             Ok(()) => call.answer(session).await,
-            // The limit of the server, not of a dialect.
+            // Server-wide checks fail in the native error format, not the dialect's.
             Err(error) => {
                 let mut reply = problem::reply(&error, parts.uri.path());
                 if call.is_for_pages() {
@@ -113,7 +112,7 @@ impl Speaker {
 }
 
 impl Call<'_> {
-    /// Whether web pages of other origins may ask: one dialect was made for them.
+    /// Returns whether cross-origin requests are allowed, which only `v1-raw` supports.
     fn is_for_pages(&self) -> bool {
         let dialect = self.speaker.dialect;
         dialect == Dialect::V1Raw || dialect == Dialect::Auto && self.is_v1()

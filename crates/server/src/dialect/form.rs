@@ -1,21 +1,21 @@
-//! Paths and queries, decoded as each of the systems did. None of them refuses a parameter that it
-//! does not know, and they differ in what they do with an escape that is none.
+//! Decodes paths and queries as the imitated stores did. They all ignore unknown parameters, but differ in how they
+//! treat invalid percent escapes.
 
-/// What becomes of a `%` without two hexadecimal digits.
+/// How to treat a `%` that is not followed by two hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadEscape {
-    /// It stands for itself.
+    /// Keep the `%` literally.
     Keep,
-    /// The parameter is left out.
+    /// Drop the parameter.
     Drop,
 }
 
-/// Decodes percent escapes, and `+` if `plus`; `None` if an escape is none.
+/// Decodes percent escapes, and `+` as a space if `plus` is set. Returns `None` on an invalid escape.
 pub(crate) fn decode(raw: &str, plus: bool) -> Option<Vec<u8>> {
     scan(raw, plus, false)
 }
 
-/// The same, where what is no escape stands for itself.
+/// Like [`decode`], but keeps invalid escapes literally.
 pub(crate) fn decode_kept(raw: &str, plus: bool) -> Vec<u8> {
     scan(raw, plus, true).unwrap_or_default()
 }
@@ -32,7 +32,6 @@ fn scan(raw: &str, plus: bool, keep: bool) -> Option<Vec<u8>> {
                 let hex = |i: usize| bytes.get(i).and_then(|&b| char::from(b).to_digit(16));
                 match (hex(at), hex(at + 1)) {
                     (Some(high), Some(low)) => {
-                        // Two digits make a byte.
                         out.push((high << 4 | low) as u8);
                         at += 2;
                     }
@@ -53,7 +52,7 @@ pub(crate) struct Params {
 }
 
 impl Params {
-    /// Reads a raw query. With [`BadEscape::Drop`] a pair with a `;` is left out as well.
+    /// Parses a raw query. [`BadEscape::Drop`] also drops pairs that contain a `;`.
     pub(crate) fn parse(raw: &str, bad: BadEscape) -> Self {
         let mut pairs = Vec::new();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
@@ -69,13 +68,13 @@ impl Params {
         Self { pairs }
     }
 
-    /// The first value under this name.
+    /// Returns the first value of the parameter `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&[u8]> {
         let mut found = self.pairs.iter().filter(|(n, _)| n == name.as_bytes());
         found.next().map(|(_, value)| value.as_slice())
     }
 
-    /// All values under this name in any letter case, with commas between.
+    /// Returns all values of `name`, matched case-insensitively and joined with commas.
     pub(crate) fn joined(&self, name: &str) -> Option<Vec<u8>> {
         let mut found = self
             .pairs
@@ -87,7 +86,7 @@ impl Params {
         Some(found.collect::<Vec<_>>().join(&b','))
     }
 
-    /// How many values there are under this name.
+    /// Returns the number of values of `name`.
     pub(crate) fn count(&self, name: &str) -> usize {
         self.pairs
             .iter()
@@ -96,7 +95,7 @@ impl Params {
     }
 }
 
-/// Text from bytes that came percent-encoded.
+/// Converts decoded bytes to a string, replacing invalid UTF-8.
 pub(crate) fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

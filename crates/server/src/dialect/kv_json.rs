@@ -1,6 +1,6 @@
 //! `kv-json`: a JSON object under `/kv/{key}`.
 //!
-//! | Request | Answer |
+//! | Request | Response |
 //! |---|---|
 //! | `POST /kv/{key}` `{"value":"x"}` | 201 |
 //! | `GET /kv/{key}` | 200 `{"key":"k","value":"x"}` |
@@ -9,8 +9,8 @@
 //! | `POST /kv/batch` `[{"key":"a","value":"1"}]` | 201, all or nothing |
 //! | any `/health` | 200 `{"status": "ok"}` |
 //!
-//! The key is the second segment of the decoded path; what follows it is ignored. An empty value
-//! cannot be stored. A connection has ten requests in five seconds ([`super::allowance`]).
+//! The key is the second segment of the decoded path, and further segments are ignored. Empty values cannot be stored.
+//! Each connection is limited to ten requests in five seconds ([`super::allowance`]).
 
 use firn_api::code::Code;
 use http::{HeaderValue, Method, StatusCode};
@@ -28,7 +28,7 @@ const FAILED_DELETE: &str = "Failed to delete key";
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 pub(super) fn too_many() -> Answer {
-    // The code of what the server cannot take now; the status is this dialect's.
+    // Counted as `overloaded`, but sent with the dialect's own status.
     let status = StatusCode::TOO_MANY_REQUESTS;
     plain::line(Code::Overloaded, status, "Too many requests")
 }
@@ -133,7 +133,7 @@ async fn put(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
         Ok(body) => body,
         Err(error) => return plain::refused(&error, FAILED_WRITE),
     };
-    // What follows the value is ignored.
+    // Data after the JSON value is ignored.
     let read = fields(&mut Json::new(&body, Utf8::EachByte), ["value"]);
     call.forget(body);
     match read {
@@ -183,12 +183,12 @@ async fn batch(call: &mut Call<'_>) -> Answer {
     }
 }
 
-/// A field is something else than text.
+/// A field is not a string.
 #[derive(Debug)]
 pub(super) struct WrongType;
 
-/// The text fields of an object by name, in any letter case; empty where they are absent or null. A
-/// `null` in place of the object has none. Other fields are ignored.
+/// Reads the named string fields of an object, matching names case-insensitively. Absent and null fields are empty, and
+/// a top-level `null` counts as an empty object. Other fields are ignored.
 pub(super) fn fields<const N: usize>(
     json: &mut Json<'_>,
     names: [&str; N],

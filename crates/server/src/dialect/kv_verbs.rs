@@ -1,6 +1,6 @@
-//! `kv-verbs`: verbs below `/kv`, JSON in and out.
+//! `kv-verbs`: verbs under `/kv`, with JSON requests and responses.
 //!
-//! | Request | Answer |
+//! | Request | Response |
 //! |---|---|
 //! | `POST /kv/put` `{"key":"k","value":"x"}` | 200 `{"status":"ok"}` |
 //! | `GET /kv/read/{key}` | 200 `{"key":"k","value":"x"}`, or 200 `{"error":"NOT_FOUND"}` |
@@ -9,9 +9,9 @@
 //! | `DELETE /kv/delete/{key}` | 200 `{"status":"deleted"}`, whether or not the key existed |
 //! | `GET /` | 200 `Hello World!` |
 //!
-//! Paths match in any letter case and with a slash at the end. Bodies have at most 102,400 bytes and
-//! are JSON or a form, by their content type. Values are text: another JSON type is a 400. A field
-//! that is missing is the 500 that it always was here. Ranges come in byte order.
+//! Paths are case-insensitive and may end in a slash. A body has at most 102,400 bytes and is JSON or a form, according
+//! to its content type. Values must be strings: other JSON types get a 400. A missing field gets a 500, as in the
+//! original store. Ranges are in byte order.
 
 use std::borrow::Cow;
 
@@ -28,8 +28,8 @@ use crate::dialect::render::{Shape, nothing, push_pair, push_plain};
 use crate::dialect::{Answer, Call, plain, retry_after};
 use crate::http::body::ReplyBody;
 
-/// Most bytes of a body.
-const BODY_BYTES: u64 = 102_400;
+/// Maximum body size.
+const MAX_BODY_BYTES: u64 = 102_400;
 const BODY_NAME: &str = "the largest body of this dialect";
 const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
 const POWERED_BY: HeaderName = HeaderName::from_static("x-powered-by");
@@ -70,15 +70,15 @@ fn unchanged(call: &Call<'_>, tag: &str) -> bool {
 /// A field of a body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Field {
-    /// Or `null`.
+    /// Missing or `null`.
     #[default]
     Absent,
     Text(String),
-    /// Of another type.
+    /// Not a string.
     Other,
 }
 
-/// What a body holds.
+/// The parsed request body.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Body {
     key: Field,
@@ -94,7 +94,7 @@ enum Items {
     Other,
 }
 
-/// Reads and parses the body, whatever the path.
+/// Reads and parses the body. This happens before routing, for every path.
 async fn body(call: &mut Call<'_>) -> Result<Body, Answer> {
     if !call.has_body() {
         return Ok(Body::default());
@@ -116,7 +116,7 @@ async fn body(call: &mut Call<'_>) -> Result<Body, Answer> {
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
         return Err(short(Code::InvalidEncoding, status, &what));
     }
-    let bytes = call.body(BODY_NAME, BODY_BYTES).await;
+    let bytes = call.body(BODY_NAME, MAX_BODY_BYTES).await;
     let bytes = bytes.map_err(|error| refused(&error))?;
     if form {
         let params = Params::parse(&String::from_utf8_lossy(&bytes), BadEscape::Keep);
@@ -230,7 +230,7 @@ async fn route(call: &mut Call<'_>, body: Body) -> Answer {
     }
 }
 
-/// The key, or what is wrong with it.
+/// Decodes a key from the path, or returns the error message.
 fn key_of(raw: &str) -> Result<Vec<u8>, String> {
     let decoded = decode(raw, false).filter(|bytes| std::str::from_utf8(bytes).is_ok());
     decoded.ok_or_else(|| format!("Failed to decode param '{raw}'"))

@@ -1,4 +1,4 @@
-//! The door without a socket: bytes in, bytes out. For fuzzing, which is why it is public and hidden.
+//! An HTTP front end on an in-memory pipe, for fuzzing. Public but hidden for that reason.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::http::cors::Pages;
 use crate::http::{Door, Guest};
 use crate::metrics::Metrics;
 
-/// Memory for a database behind it.
+/// Memory budget for the database behind a [`Loopback`].
 pub const MEMORY_BYTES: usize = 8 << 20;
-const PACE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A door that answers one connection after the other.
+/// An HTTP front end that serves one in-memory connection at a time.
 #[derive(Debug)]
 pub struct Loopback {
     door: Arc<Guest>,
@@ -34,12 +34,12 @@ pub struct Loopback {
 }
 
 impl Loopback {
-    /// Before this database, with small limits.
+    /// Creates a front end for `db`, with small limits.
     pub fn new(db: Db, env: &Env) -> Self {
         let limits = Limits {
             value_bytes: 64 << 10,
             body_bytes: 64 << 10,
-            // A watch has no end, and an exchange waits for one.
+            // A watch never ends, so `exchange` would hang.
             watches: 0,
             ..Limits::default()
         };
@@ -49,21 +49,21 @@ impl Loopback {
             exec: Arc::new(Blocking),
             limits,
             durability: Durability::Buffered,
-            write_delay: PACE,
+            write_delay: TIMEOUT,
             checkpoint_dir: "/checkpoints".into(),
             access: Settings::default(),
             entropy: Arc::clone(&env.entropy),
         };
         let core = Core::new(db, parts);
-        // Nobody has users in a database that was just made.
+        // A new database has no users.
         let _ = core.refresh_access();
         let door = Arc::new(Door {
             metrics: Metrics::new(core.clone(), None, None),
             core,
             cluster: None,
-            body_timeout: PACE,
-            slow_request: PACE,
-            // Seeds and their mutations name any host.
+            body_timeout: TIMEOUT,
+            slow_request: TIMEOUT,
+            // Fuzz inputs may contain any host name.
             local: false,
             pages: Pages::default(),
             has_open_metrics: true,
@@ -74,7 +74,7 @@ impl Loopback {
         Self { door, speaker }
     }
 
-    /// The same, speaking a dialect.
+    /// Switches the front end to `dialect`.
     #[must_use]
     pub fn speaking(self, dialect: Dialect) -> Self {
         let numbers = Numbers::default();
@@ -85,12 +85,12 @@ impl Loopback {
         }
     }
 
-    /// The door itself.
+    /// Returns the front end's request handler.
     pub(crate) fn guest(&self) -> Arc<Guest> {
         Arc::clone(&self.door)
     }
 
-    /// What a client reads that sends these bytes and then no more.
+    /// Sends `bytes` as a client, closes the write side and returns everything the server sends.
     pub async fn exchange(&self, bytes: &[u8]) -> Vec<u8> {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         let (mut from, mut to) = tokio::io::split(client);
@@ -112,7 +112,7 @@ impl Loopback {
         builder.half_close(true).header_read_timeout(None);
         let serve = builder.serve_connection(TokioIo::new(server), service);
         let send = async {
-            // A server that closes early is its right.
+            // The server may close early.
             let _ = to.write_all(bytes).await;
             let _ = to.shutdown().await;
         };

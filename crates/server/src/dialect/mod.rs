@@ -1,10 +1,10 @@
-//! Dialects: HTTP as five systems before FirnDB spoke it, so that their clients need not change.
+//! Dialects: the HTTP APIs of five stores that preceded FirnDB, so that their clients work unchanged.
 //!
-//! A listener speaks the native API or one dialect. A dialect translates, like every door: its
-//! routes, bodies, statuses and words are its own, what they mean is in [`firn_service`], and the
-//! body limits, budgets, clocks and counters are those of [`crate::http`].
+//! A listener serves the native API or one dialect. A dialect defines only routes, bodies, statuses and messages. The
+//! operations are in [`firn_service`], and body limits, memory budgets, timeouts and metrics are shared with
+//! [`crate::http`].
 //!
-//! | Dialect | Alias | In one request | Module |
+//! | Dialect | Alias | Example request | Module |
 //! |---|---|---|---|
 //! | `kv-json` | `000` | `POST /kv/{key}` with `{"value":"x"}` | `kv_json` |
 //! | `put-read` | `001` | `POST /put` with `{"key":"k","data":"x"}`, `GET /read?key=k` | `put_read` |
@@ -13,8 +13,8 @@
 //! | `kv-verbs` | `004` | `POST /kv/put` with `{"key":"k","value":"x"}` | `kv_verbs` |
 //! | `auto` | | all five on one port, told apart by route and body | `auto` |
 //!
-//! What these dialects promised and how it is kept, case by case, is in `docs/dialects.md`, which a
-//! test prints. Where they lost data, hung or answered wrongly, FirnDB does not.
+//! `docs/dialects.md`, which a test generates, lists each dialect's behaviour case by case. FirnDB does not imitate
+//! cases in which the original store lost data, hung or returned wrong results.
 
 mod allowance;
 mod auto;
@@ -52,17 +52,17 @@ use crate::dialect::allowance::Used;
 use crate::http::body::{Received, Upload, receive};
 use crate::http::{Guest, Reply, problem};
 
-/// What one connection has used of the dialect's allowance.
+/// Per-connection state: usage of the dialect's rate limit.
 #[derive(Debug, Default)]
 pub(crate) struct Session(Used);
 
-/// A dialect on a listener.
+/// The dialect configuration of one listener.
 #[derive(Debug)]
 pub(crate) struct Speaker {
     pub(crate) dialect: Dialect,
     pub(crate) namespace: String,
     pub(crate) numbers: Numbers,
-    /// Whom requests without credentials come from.
+    /// The user for requests without credentials.
     pub(crate) user: Option<Arc<str>>,
     counters: v1_raw::Counters,
 }
@@ -84,7 +84,7 @@ impl Speaker {
     }
 }
 
-/// A reply, and what it is counted under: a code of the table, or `ok`.
+/// A reply and its error code for metrics. `None` is counted as `ok`.
 #[derive(Debug)]
 pub(crate) struct Answer {
     reply: Reply,
@@ -101,7 +101,7 @@ impl Answer {
         Self { reply, code }
     }
 
-    /// Itself with its bytes counted among those in flight, or that there are too many.
+    /// Reserves in-flight memory for the reply, or replaces the reply with an overload error.
     fn in_room(mut self, service: &Service, path: &str) -> Self {
         match self.reply.body_mut().reserve(service) {
             Ok(()) => self,
@@ -110,7 +110,7 @@ impl Answer {
     }
 }
 
-/// Says when to try again, where the status asks for it.
+/// Sets `Retry-After` and `Connection: close` if the error calls for them.
 fn retry_after(reply: &mut Reply, error: &Error) {
     if matches!(error.code.http_status(), 429 | 503) {
         let seconds = error.retry_after_ms.unwrap_or(1_000).div_ceil(1_000).max(1);
@@ -126,14 +126,14 @@ fn retry_after(reply: &mut Reply, error: &Error) {
     }
 }
 
-/// A request on its way through a dialect, and what dialects ask of the service.
+/// A dialect request in progress, with the service operations that dialects use.
 #[derive(Debug)]
 struct Call<'a> {
     door: &'a Guest,
     speaker: &'a Speaker,
     parts: &'a Parts,
     incoming: &'a mut Upload,
-    /// The body, once it was read.
+    /// The body, once it has been read.
     received: Option<Received>,
     op: &'static str,
 }
@@ -155,7 +155,7 @@ impl<'a> Call<'a> {
         &self.parts.method
     }
 
-    /// The body, of at most `limit` bytes and of what the server allows.
+    /// Reads the body, up to the smaller of `limit` and `limits.body_bytes`.
     async fn body(&mut self, name: &str, limit: u64) -> Result<Bytes> {
         let door = self.door;
         let (most, code) = (door.service.limits().body_bytes, Code::BodyTooLarge);
@@ -171,26 +171,25 @@ impl<'a> Call<'a> {
         }
         let bytes = self.received.as_ref().map(|r| r.bytes.clone());
         let bytes = bytes.unwrap_or_default();
-        // It may have been read before under another limit.
+        // An earlier call may have read the body with a higher limit.
         if bytes.len() as u64 > limit {
             return Err(Error::limit(code, name, limit, bytes.len() as u64));
         }
         Ok(bytes)
     }
 
-    /// The memory that a key and a value take as JSON, at most, before they are made so.
+    /// Reserves memory for the worst-case JSON size of a key and value, before they are rendered.
     fn room_to_render(&self, key: &[u8], value: &[u8]) -> Result<Option<OwnedSemaphorePermit>> {
         let bytes = key.iter().chain(value).map(|byte| match byte {
             b'"' | b'\\' | b'<' | b'>' | b'&' | ..0x20 => 6,
-            // Where it makes no sense it becomes the three of U+FFFD; three of them may be a line
-            // separator, which takes six.
+            // An invalid byte becomes the 3 bytes of U+FFFD. A 3-byte line separator becomes a 6-byte escape.
             0x80.. => 3,
             _ => 1,
         });
         self.door.service.reserve_reply(bytes.sum())
     }
 
-    /// The body was read: what was made of it takes its place.
+    /// Frees the raw body after parsing. Its memory reservation now covers the parsed form.
     fn forget(&mut self, body: Bytes) {
         drop(body);
         if let Some(received) = &mut self.received {
@@ -198,7 +197,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The body, as large as the server takes one.
+    /// Reads the body, limited only by `limits.body_bytes`.
     async fn whole_body(&mut self) -> Result<Bytes> {
         self.body("limits.body_bytes", u64::MAX).await
     }
@@ -227,7 +226,7 @@ impl<'a> Call<'a> {
         self.write(key.into(), None, None).await
     }
 
-    /// Deletes a key that must be there; `false` if it is not.
+    /// Deletes a key. Returns `false` if it does not exist.
     async fn delete_existing(&mut self, key: impl Into<Bytes>) -> Result<bool> {
         self.op = "delete";
         let condition = Some(Condition::Exists);
@@ -255,7 +254,7 @@ impl<'a> Call<'a> {
         service.write(ns, write).await.map(drop)
     }
 
-    /// Writes all of these, or nothing; `None` deletes. Of a key that comes again the last counts.
+    /// Writes all entries atomically. A `None` value deletes the key. For duplicate keys the last entry wins.
     async fn batch(&mut self, entries: Vec<(String, Option<String>)>) -> Result<()> {
         self.op = "batch";
         if entries.is_empty() {
@@ -281,8 +280,8 @@ impl<'a> Call<'a> {
         service.batch(ns, ops, durability).await.map(drop)
     }
 
-    /// Whether another entry fits into a batch of `count`; more would be refused anyhow, and
-    /// meanwhile cost many times the bytes of the body.
+    /// Returns whether to keep collecting entries after `count`. An oversized batch is rejected anyway, and its parsed
+    /// entries would take many times the memory of the body.
     fn room_for(&self, count: usize) -> bool {
         (count as u64) <= self.door.service.limits().batch_ops
     }
@@ -307,10 +306,10 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The range that has its end in it.
+/// Converts an inclusive range to a half-open one. `longest` is the maximum key size.
 fn inclusive(start: &[u8], end: &[u8], longest: u64) -> Range {
     let longest = usize::try_from(longest).unwrap_or(usize::MAX);
-    // The next key is one zero byte longer, or as long as keys can be.
+    // The successor of `end` has a zero byte appended, unless that would exceed the maximum key size.
     let end = if end.len() < longest {
         Some([end, &[0]].concat())
     } else {

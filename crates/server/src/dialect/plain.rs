@@ -11,12 +11,12 @@ use crate::http::{Reply, empty};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// A text as it is.
+/// Builds a plain text reply.
 pub(crate) fn text(status: StatusCode, body: &'static str) -> Reply {
     with_body(status, TEXT, ReplyBody::full(body))
 }
 
-/// A body of some type.
+/// Builds a reply with the given content type.
 pub(crate) fn with_body(status: StatusCode, kind: HeaderValue, body: ReplyBody) -> Reply {
     let mut reply = Reply::new(body);
     *reply.status_mut() = status;
@@ -24,7 +24,7 @@ pub(crate) fn with_body(status: StatusCode, kind: HeaderValue, body: ReplyBody) 
     reply
 }
 
-/// An error: one line, which no browser shall take for something else.
+/// Builds a one-line error reply, with `nosniff` so that browsers treat it as text.
 pub(crate) fn line(code: Code, status: StatusCode, what: &str) -> Answer {
     let mut reply = with_body(status, TEXT, ReplyBody::full(format!("{what}\n")));
     let nosniff = HeaderValue::from_static("nosniff");
@@ -32,12 +32,12 @@ pub(crate) fn line(code: Code, status: StatusCode, what: &str) -> Answer {
     Answer::new(code, reply)
 }
 
-/// The client did something wrong.
+/// Builds a 400 reply.
 pub(crate) fn bad(code: Code, what: &str) -> Answer {
     line(code, StatusCode::BAD_REQUEST, what)
 }
 
-/// There is nothing at this path.
+/// Builds the 404 reply for an unknown path.
 pub(crate) fn nowhere() -> Answer {
     line(
         Code::RouteNotFound,
@@ -46,9 +46,8 @@ pub(crate) fn nowhere() -> Answer {
     )
 }
 
-/// A refusal of the service. What goes wrong inside is `words`, as these clients know it; what the
-/// systems before could not refuse (a full disk, an overload, a limit) has its own status and says
-/// what it is.
+/// Builds the reply for a service error. Internal errors use `words`, the original store's message. Errors that the
+/// original store did not have (disk full, overload, limits) keep their own status and message.
 pub(crate) fn refused(error: &Error, words: &str) -> Answer {
     error.log("request failed");
     let status = error.code.http_status();
@@ -62,7 +61,7 @@ pub(crate) fn refused(error: &Error, words: &str) -> Answer {
     answer
 }
 
-/// Moved for good.
+/// Builds a 301 redirect.
 pub(crate) fn moved(to: &str, with_link: bool) -> Answer {
     let mut reply = empty(StatusCode::MOVED_PERMANENTLY);
     if with_link {
@@ -85,7 +84,7 @@ pub(crate) fn moved(to: &str, with_link: bool) -> Answer {
     Answer::ok(reply)
 }
 
-/// Sets a header, unless the text cannot stand in one.
+/// Sets a header, unless `text` is not a valid header value.
 pub(crate) fn set(reply: &mut Reply, name: HeaderName, text: &str) {
     if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
         reply.headers_mut().insert(name, value);

@@ -1,16 +1,16 @@
 //! `put-read`: verbs as paths, keys in the query.
 //!
-//! | Request | Answer |
+//! | Request | Response |
 //! |---|---|
-//! | `POST /put` `{"key":"k","data":"x"}` | 200; `value` is as good as `data` |
+//! | `POST /put` `{"key":"k","data":"x"}` | 200; `value` is an alias of `data` |
 //! | `GET /read?key=k` | 200 and the bytes |
 //! | `GET /readrange?start=a&end=b` | 200 `{"a":"MQ=="}`: base64, in key order, both ends inclusive |
 //! | `POST /batchput` `{"a":"1","b":"2"}` | 200, all or nothing |
 //! | `DELETE /delete?key=k`, also `POST` | 200, whether or not the key existed |
 //! | any `/health-check` | 200 `OK` |
 //!
-//! To write an empty value is to delete; an empty value that came through another door reads as
-//! absent. Both ends of a range must be keys that exist.
+//! Writing an empty value deletes the key, and an empty value written through another protocol reads as absent. Both
+//! ends of a range must be existing keys.
 
 use firn_api::code::Code;
 use http::{HeaderValue, Method, StatusCode};
@@ -100,7 +100,7 @@ async fn put(call: &mut Call<'_>) -> Answer {
         Ok(body) => body,
         Err(error) => return plain::refused(&error, FAILED_PUT),
     };
-    // What follows the value is ignored.
+    // Data after the JSON value is ignored.
     let read = entry(&mut Json::new(&body, Utf8::EachByte));
     call.forget(body);
     let Ok(Ok((key, data))) = read else {
@@ -116,7 +116,7 @@ async fn put(call: &mut Call<'_>) -> Answer {
     }
 }
 
-/// `key` and `data`, in any letter case; `value` counts where there is no `data`.
+/// Reads `key` and `data` case-insensitively. `value` is used if `data` is absent.
 fn entry(json: &mut Json<'_>) -> Result<Result<(String, String), WrongType>, Syntax> {
     let (mut key, mut data, mut value) = (Ok(String::new()), None, None);
     match json.kind()? {
@@ -128,7 +128,7 @@ fn entry(json: &mut Json<'_>) -> Result<Result<(String, String), WrongType>, Syn
             }
             let text = match json.string_or_kind()? {
                 Ok(text) => Ok(text),
-                // As if it were not there.
+                // A null field counts as absent.
                 Err(Kind::Null) => return Ok(()),
                 Err(_) => Err(WrongType),
             };

@@ -1,6 +1,6 @@
 //! `query`: everything in the query, any path.
 //!
-//! | Request | Answer |
+//! | Request | Response |
 //! |---|---|
 //! | `PUT /?key=k&value=x` | 200; without `value` an empty one is stored |
 //! | `GET /?key=k` | 200 and the bytes; 404 |
@@ -8,8 +8,8 @@
 //! | `GET /range?start=a&end=b` | 200 `["1","2"]`: values in key order, both ends inclusive |
 //! | `POST /batchput` `{"Keys":["a"],"Values":["1"]}` | 200, all or nothing; lower case names too |
 //!
-//! Answers have no text: 400 (and `Connection: close`) says that the key is missing, 500 that a
-//! batch is not what it should be. What the system before could not refuse says what it is.
+//! Error responses have no body: 400 (with `Connection: close`) means that the key is missing, and 500 that a batch is
+//! malformed. Errors that the original store did not have include a message.
 
 use bytes::Bytes;
 use firn_api::code::Code;
@@ -24,11 +24,11 @@ use crate::dialect::{Answer, Call, plain, retry_after};
 use crate::http::Reply;
 use crate::http::body::ReplyBody;
 
-/// Most bytes of a request's head.
-const HEAD_BYTES: usize = 32_768;
+/// Maximum size of the request line and headers.
+const MAX_HEAD_BYTES: usize = 32_768;
 
 pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
-    let mut answer = if head_bytes(call) > HEAD_BYTES {
+    let mut answer = if head_bytes(call) > MAX_HEAD_BYTES {
         let kind = HeaderValue::from_static("text/html");
         let page = "<h1>Bad Request (Bad Request)</h1>";
         let body = ReplyBody::full(page);
@@ -39,7 +39,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
     };
     let status = answer.reply.status();
     let headers = answer.reply.headers_mut();
-    // Clients of this dialect may look for it.
+    // Clients of this dialect may check the `Server` header.
     headers.insert(SERVER, HeaderValue::from_static("Microsoft-NetCore/2.0"));
     if matches!(
         status,
@@ -65,7 +65,7 @@ async fn route(call: &mut Call<'_>) -> Answer {
     let params = Params::parse(call.raw_query(), BadEscape::Keep);
     let param = |name| params.joined(name).map(|value| lossy(&value));
     let key = param("key").filter(|key| !key.is_empty());
-    let no_key = || said(Code::InvalidArgument, StatusCode::BAD_REQUEST);
+    let no_key = || status_only(Code::InvalidArgument, StatusCode::BAD_REQUEST);
     match *call.method() {
         Method::GET if path.eq_ignore_ascii_case("/range") => {
             let start = param("start").unwrap_or_default();
@@ -86,7 +86,7 @@ async fn route(call: &mut Call<'_>) -> Answer {
                     let kind = HeaderValue::from_static("application/octet-stream");
                     Answer::ok(plain::with_body(StatusCode::OK, kind, chunked(value)))
                 }
-                Ok(None) => said(Code::NotFound, StatusCode::NOT_FOUND),
+                Ok(None) => status_only(Code::NotFound, StatusCode::NOT_FOUND),
                 Err(error) => refused(&error),
             },
         },
@@ -102,8 +102,8 @@ async fn route(call: &mut Call<'_>) -> Answer {
             Some(key) => done(call.delete(key).await),
         },
         Method::POST if path.eq_ignore_ascii_case("/batchput") => batch(call).await,
-        Method::POST => said(Code::RouteNotFound, StatusCode::NOT_FOUND),
-        _ => said(Code::MethodNotAllowed, StatusCode::METHOD_NOT_ALLOWED),
+        Method::POST => status_only(Code::RouteNotFound, StatusCode::NOT_FOUND),
+        _ => status_only(Code::MethodNotAllowed, StatusCode::METHOD_NOT_ALLOWED),
     }
 }
 
@@ -117,8 +117,8 @@ fn nothing(status: StatusCode) -> Reply {
     reply
 }
 
-/// A status without words.
-fn said(code: Code, status: StatusCode) -> Answer {
+/// Builds an error reply with an empty body.
+fn status_only(code: Code, status: StatusCode) -> Answer {
     Answer::new(code, nothing(status))
 }
 
@@ -134,7 +134,7 @@ fn refused(error: &Error) -> Answer {
     let status = error.code.http_status();
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     if status == StatusCode::INTERNAL_SERVER_ERROR {
-        return said(error.code, status);
+        return status_only(error.code, status);
     }
     let mut reply = nothing(status);
     *reply.body_mut() = chunked(format!("{}\n", error.detail));
@@ -149,8 +149,8 @@ async fn batch(call: &mut Call<'_>) -> Answer {
         Ok(body) => body,
         Err(error) => return refused(&error),
     };
-    let broken = || said(Code::InvalidJson, StatusCode::INTERNAL_SERVER_ERROR);
-    let uneven = || said(Code::InvalidArgument, StatusCode::BAD_REQUEST);
+    let broken = || status_only(Code::InvalidJson, StatusCode::INTERNAL_SERVER_ERROR);
+    let uneven = || status_only(Code::InvalidArgument, StatusCode::BAD_REQUEST);
     let most = |count| call.room_for(count);
     let read = lists(&mut Json::new(&body, Utf8::Refuse), &most);
     call.forget(body);
@@ -165,7 +165,7 @@ async fn batch(call: &mut Call<'_>) -> Answer {
     }
 }
 
-/// What a body of a batch holds.
+/// The parsed body of a batch.
 #[derive(Debug, PartialEq, Eq)]
 enum Lists {
     Both(Vec<String>, Vec<String>),
@@ -194,7 +194,7 @@ fn lists(json: &mut Json<'_>, room: &dyn Fn(usize) -> bool) -> Result<Lists, Syn
             let (mut texts, mut wrong) = (Vec::new(), false);
             json.array(&mut |json| {
                 match json.string_or_kind()? {
-                    // More are refused anyhow.
+                    // The batch is already too large and will be rejected.
                     Ok(_) if !room(texts.len()) => {}
                     Ok(text) => texts.push(text),
                     Err(_) => wrong = true,

@@ -1,9 +1,8 @@
-//! JSON as the systems before wrote it, and ranges rendered with it.
+//! Renders JSON strings and range scans as the imitated stores did.
 //!
-//! A range has no limit in any of these dialects, so it is sent while it is read: a first chunk is
-//! made before the answer begins, and if it is all there is, the answer has a length. Otherwise the
-//! rest follows chunk by chunk. If it fails on the way the connection is cut, which a client can
-//! tell from an end.
+//! The dialects have no limit on ranges, so ranges are streamed. The first chunk is rendered before the response
+//! starts. If it holds the whole range, the response has a `Content-Length`. Otherwise the rest follows in chunks. An
+//! error in mid-stream aborts the connection, which a client can distinguish from a normal end.
 
 use std::io;
 use std::pin::Pin;
@@ -21,8 +20,8 @@ use tokio::task::JoinHandle;
 use crate::http::body::{Chunks, ReplyBody, spawn_counted};
 use crate::http::request::Request;
 
-/// A JSON string in which `<`, `>`, `&`, U+2028 and U+2029 are escaped, so that it may stand in a
-/// web page. Bytes that are not UTF-8 are U+FFFD.
+/// Writes a JSON string that is safe to embed in HTML: `<`, `>`, `&`, U+2028 and U+2029 are escaped. Invalid UTF-8
+/// becomes U+FFFD.
 pub(crate) fn push_page_safe(out: &mut Vec<u8>, bytes: &[u8]) {
     push_escaped(out, bytes, |out, c| {
         match c {
@@ -37,7 +36,7 @@ pub(crate) fn push_page_safe(out: &mut Vec<u8>, bytes: &[u8]) {
     });
 }
 
-/// A JSON string of ASCII only, with everything escaped that means something in HTML.
+/// Writes an ASCII-only JSON string, with HTML special characters escaped.
 pub(crate) fn push_ascii(out: &mut Vec<u8>, bytes: &[u8]) {
     push_escaped(out, bytes, |out, c| {
         match c {
@@ -56,7 +55,7 @@ pub(crate) fn push_ascii(out: &mut Vec<u8>, bytes: &[u8]) {
     });
 }
 
-/// A JSON string with nothing escaped that need not be.
+/// Writes a JSON string with minimal escaping.
 pub(crate) fn push_plain(out: &mut Vec<u8>, bytes: &[u8]) {
     push_escaped(out, bytes, |out, c| {
         match c {
@@ -68,7 +67,7 @@ pub(crate) fn push_plain(out: &mut Vec<u8>, bytes: &[u8]) {
     });
 }
 
-/// Writes a string; `special` writes the characters that it takes.
+/// Writes a JSON string. `special` sees each character first, and returns `true` if it wrote the character.
 fn push_escaped(out: &mut Vec<u8>, bytes: &[u8], special: fn(&mut Vec<u8>, char) -> bool) {
     out.push(b'"');
     for chunk in bytes.utf8_chunks() {
@@ -100,12 +99,12 @@ fn push_unit(out: &mut Vec<u8>, unit: u32, digits: &[u8; 16]) {
     }
 }
 
-/// How a range looks.
+/// The JSON format of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
     /// `{"a":"1"}` and a newline.
     Object,
-    /// The same with values in base64; entries without a value do not show.
+    /// Like `Object`, with values in base64. Entries with empty values are omitted.
     Base64Object,
     /// `["1"]`, in ASCII.
     Values,
@@ -133,7 +132,7 @@ pub(crate) struct Rows {
 
 impl Sink for Rows {
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
-        // What they have no word for.
+        // The dialects cannot represent collections such as hashes.
         if entry.kind.is_some() {
             return Ok(());
         }
@@ -182,10 +181,10 @@ pub(crate) fn push_pair(
     out.push(b'}');
 }
 
-/// Bytes rendered at a time; two such chunks exist.
+/// Bytes rendered at a time. At most two chunks are in memory.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// A range in this shape: whole if it is small, else a stream.
+/// Renders a range as a complete body if it is small, and as a stream otherwise.
 pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) -> Result<ReplyBody> {
     let (begin, _) = shape.around();
     let sink = Rows {
@@ -196,7 +195,7 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
     let walk = Box::new(service.stream(query, sink).await?);
     let filled = service.blocking(move || Ok(fill_now(walk))).await?;
     let (chunk, rest) = take(filled)?;
-    // Values alone were always sent in chunks.
+    // The original store always sent this format with chunked encoding.
     if rest.is_none() && shape != Shape::Values {
         return Ok(ReplyBody::full(chunk));
     }
@@ -207,7 +206,7 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
     })))
 }
 
-/// A range without entries.
+/// Renders an empty range.
 pub(crate) fn nothing(shape: Shape) -> ReplyBody {
     let (begin, end) = shape.around();
     let both = [begin, end].concat();
@@ -224,7 +223,7 @@ fn fill_now(mut walk: Box<Walk<Rows>>) -> Filled {
     (walk, outcome)
 }
 
-/// The bytes that a walk has ready, and the walk if it goes on.
+/// Takes the rendered bytes from a scan, and returns the scan too if it is not finished.
 fn take((mut walk, outcome): Filled) -> Result<(Bytes, Option<Box<Walk<Rows>>>)> {
     outcome?;
     let mut chunk = std::mem::take(&mut walk.sink.out);
@@ -236,8 +235,8 @@ fn take((mut walk, outcome): Filled) -> Result<(Bytes, Option<Box<Walk<Rows>>>)>
     Ok((chunk.into(), Some(walk)))
 }
 
-/// The rest of a range on its way. No thread works for it while the socket is full; dropping it
-/// frees the scan.
+/// The remainder of a range being streamed. It occupies no thread while the socket is full, and dropping it frees the
+/// scan.
 #[derive(Debug)]
 struct Stream {
     ready: Bytes,
@@ -274,7 +273,7 @@ impl Chunks for Stream {
                     };
                     let filled = filled.map_err(io::Error::other)?;
                     let (chunk, rest) = take(filled).map_err(|error| {
-                        error.log("a range was cut");
+                        error.log("range stream aborted");
                         io::Error::other(error)
                     })?;
                     self.ready = chunk;

@@ -1,10 +1,9 @@
-//! The media type of a value, guessed from its first bytes after the WHATWG's "MIME Sniffing", as
-//! servers do that know nothing about a body.
+//! Guesses a value's media type from its first bytes, following the WHATWG "MIME Sniffing" standard.
 
-/// Bytes that are looked at.
-const LOOK: usize = 512;
+/// Number of leading bytes examined.
+const SNIFF_BYTES: usize = 512;
 
-/// Beginnings with an exact match.
+/// Magic prefixes that must match exactly.
 const EXACT: &[(&[u8], &str)] = &[
     (b"%PDF-", "application/pdf"),
     (b"%!PS-Adobe-", "application/postscript"),
@@ -31,7 +30,7 @@ const EXACT: &[(&[u8], &str)] = &[
     (b"\x00asm", "application/wasm"),
 ];
 
-/// Containers: four bytes, a length, then what is inside.
+/// Container formats: a 4-byte magic, a 4-byte length, then a content tag.
 const CONTAINERS: &[(&[u8], &[u8], &str)] = &[
     (b"RIFF", b"WEBPVP", "image/webp"),
     (b"FORM", b"AIFF", "audio/aiff"),
@@ -59,9 +58,9 @@ const HTML: &[&[u8]] = &[
     b"<!--",
 ];
 
-/// The media type of a body that begins like this.
+/// Returns the media type guessed from the start of `bytes`.
 pub(crate) fn media_type(bytes: &[u8]) -> &'static str {
-    let bytes = &bytes[..bytes.len().min(LOOK)];
+    let bytes = &bytes[..bytes.len().min(SNIFF_BYTES)];
     let blank = |b: &u8| matches!(b, b'\t' | b'\n' | b'\x0c' | b'\r' | b' ');
     let start = bytes.iter().position(|b| !blank(b)).unwrap_or(bytes.len());
     let text = &bytes[start..];
@@ -80,7 +79,7 @@ pub(crate) fn media_type(bytes: &[u8]) -> &'static str {
         (&b"\xfe\xff"[..], "text/plain; charset=utf-16be"),
         (b"\xff\xfe", "text/plain; charset=utf-16le"),
     ] {
-        // A mark alone is not text yet.
+        // A byte order mark alone does not count as text.
         if bytes.len() >= 4 && bytes.starts_with(mark) {
             return kind;
         }
@@ -119,7 +118,7 @@ fn is_mp4(bytes: &[u8]) -> bool {
     if bytes.len() < 12 || bytes.len() < size || size % 4 != 0 || &bytes[4..8] != b"ftyp" {
         return false;
     }
-    // Brands of four bytes; the second one is a version.
+    // Brands have four bytes each. The field at offset 12 is a version, not a brand.
     (8..size.min(bytes.len()))
         .step_by(4)
         .filter(|&at| at != 12)

@@ -1,6 +1,6 @@
 //! `v1-raw`: the value is the body, the key one segment of the path.
 //!
-//! | Request | Answer |
+//! | Request | Response |
 //! |---|---|
 //! | `PUT /v1/{key}` | 201; 400 if key or value are longer than 1,024 bytes |
 //! | `GET /v1/{key}` | 200 and the bytes, with a guessed media type; 404 |
@@ -8,9 +8,9 @@
 //! | `GET /healthz` | 200 |
 //! | `GET /metrics` | Prometheus: this dialect's series and the server's |
 //!
-//! A key is decoded if the path is escaped as Go escapes paths, and is taken as it stands
-//! otherwise: `/v1/sp%20ace` is `sp ace`, `/v1/a%2Fb` is `a%2Fb`, five characters. Pages of any
-//! origin may ask (CORS), which is why this dialect should not listen where nobody asked for it.
+//! A key is percent-decoded only if the path is escaped exactly as Go escapes paths, and is used literally otherwise:
+//! `/v1/sp%20ace` is `sp ace`, but `/v1/a%2Fb` is the five characters `a%2Fb`. CORS allows every origin, so this
+//! dialect should be enabled only on request.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
     answer
 }
 
-/// Lets a page of any origin read the reply to its request.
+/// Adds CORS headers that let any origin read the reply.
 pub(super) fn show_to_pages(parts: &Parts, reply: &mut Reply) {
     let headers = reply.headers_mut();
     headers.append(VARY, HeaderValue::from(ORIGIN));
@@ -135,7 +135,7 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
                 }
                 Answer::ok(reply)
             }
-            // A key that cannot exist is not there.
+            // An oversized key cannot exist, so it is reported as not found.
             Ok(None) => nothing(),
             Err(error) if error.code == Code::KeyTooLarge => nothing(),
             Err(error) => plain::refused(&error, FAILED),
@@ -161,7 +161,7 @@ fn nothing() -> Answer {
 fn not_allowed(methods: &[Method]) -> Answer {
     let mut reply = empty(StatusCode::METHOD_NOT_ALLOWED);
     for method in methods {
-        // A header for each, as before.
+        // One header per method, as in the original store.
         if let Ok(name) = HeaderValue::from_str(method.as_str()) {
             reply.headers_mut().append(ALLOW, name);
         }
@@ -169,7 +169,7 @@ fn not_allowed(methods: &[Method]) -> Answer {
     Answer::new(Code::MethodNotAllowed, reply)
 }
 
-/// The key of a path below `/v1/`: `None` if it is none, an error if an escape is none.
+/// Extracts the key from a path under `/v1/`. Returns `None` if there is no key, and an error for an invalid escape.
 fn key_of(path: &str) -> Result<Option<Vec<u8>>, ()> {
     let decoded = decode(path, false).ok_or(())?;
     let usual = escape(&decoded) == path;
@@ -183,7 +183,7 @@ fn key_of(path: &str) -> Result<Option<Vec<u8>>, ()> {
     Ok(one.then(|| key.to_vec()))
 }
 
-/// Escapes a path as Go's `net/url` does when it is not told otherwise.
+/// Escapes a path as Go's `net/url` does by default.
 fn escape(path: &[u8]) -> String {
     let mut out = String::with_capacity(path.len());
     for &byte in path {
@@ -234,8 +234,8 @@ struct RequestLabels {
 
 type Histograms<L> = Family<L, Histogram, fn() -> Histogram>;
 
-/// The series that dashboards of this dialect know. Keys are no labels: there would be a series
-/// for each.
+/// The metrics that existing dashboards of this dialect use. Keys are not used as labels, to bound the number of
+/// series.
 #[derive(Debug)]
 pub(crate) struct Counters {
     registry: Registry,
@@ -290,7 +290,7 @@ impl Counters {
             self.operations.get_or_create(&labels).inc();
             self.latencies.get_or_create(&labels).observe(took);
         }
-        // A client may make up methods; a label must not.
+        // Clients can send arbitrary methods, but label values must be bounded.
         let known = ["PUT", "GET", "DELETE", "POST", "HEAD", "OPTIONS", "PATCH"];
         let method = known.iter().find(|name| method == **name);
         let labels = RequestLabels {

@@ -1,4 +1,4 @@
-//! Commands of Redis over gRPC.
+//! Redis commands over gRPC.
 
 use firn_service::data::answer::Reply;
 use firn_service::error::Result;

@@ -1,4 +1,4 @@
-//! From a call to whoever answers it, and back with what every reply has.
+//! Dispatches a gRPC call to its handler, and handles authentication, limits, deadlines and metrics.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::http::body::{Upload, receive};
 use crate::http::request::Request;
 
 impl GrpcDoor {
-    /// Answers a call. Errors are replies too.
+    /// Handles a call. Errors are returned as replies.
     pub(crate) async fn handle(
         &self,
         door: &Arc<Guest>,
@@ -41,7 +41,7 @@ impl GrpcDoor {
         let answer = async {
             let Some(method) = method else {
                 let detail = format!(
-                    "there is no method {:?}; reflection lists what there is",
+                    "there is no method {:?}; use reflection to list the methods",
                     cut(parts.uri.path())
                 );
                 return Err(Error::new(Code::RouteNotFound, detail));
@@ -104,10 +104,16 @@ impl GrpcDoor {
         }
         let limits = door.core.limits();
         let (code, name, limit) = match method.size {
-            _ if method.need == Need::Open => {
-                (Code::BodyTooLarge, "the size of such a request", OPEN)
-            }
-            Size::Small => (Code::BodyTooLarge, "the size of such a request", SMALL),
+            _ if method.need == Need::Open => (
+                Code::BodyTooLarge,
+                "the request size limit of this method",
+                OPEN,
+            ),
+            Size::Small => (
+                Code::BodyTooLarge,
+                "the request size limit of this method",
+                SMALL,
+            ),
             Size::Value => (
                 Code::ValueTooLarge,
                 "limits.value_bytes with the key",
@@ -115,7 +121,7 @@ impl GrpcDoor {
             ),
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
         };
-        // The guest of a connection that is older than the first user is no longer valid, and open methods need none.
+        // A connection opened before the first user was created has a stale caller, and open methods need no caller.
         let stranger = (method.need == Need::Open).then(|| door.core.serve(Caller::stranger()));
         let (service, pace) = (
             stranger.as_ref().unwrap_or(&door.service),
@@ -127,12 +133,12 @@ impl GrpcDoor {
         let received = received?;
         let reply = Self::answer(door, parts, received.bytes.clone(), method, running);
         let reply = reply.await;
-        // The message lived in what was received; the reply does not.
+        // The request message borrowed the received bytes, but the reply does not.
         drop(received);
         Ok(reply)
     }
 
-    /// Answers a call whose request is in memory.
+    /// Handles a call whose request has been read into memory.
     pub(super) async fn answer(
         door: &Arc<Guest>,
         parts: Parts,
@@ -150,14 +156,14 @@ impl GrpcDoor {
             Run::Put => call.unary(|asked| kv::put(door, asked)).await,
             Run::Boxed(run) | Run::Lasting(run) => run(door, call).await,
             Run::Reflection(_) => {
-                let detail = "it takes a stream of requests";
+                let detail = "this method requires a request stream";
                 status::of(&Error::new(Code::Unsupported, detail)).into_http()
             }
         }
     }
 }
 
-/// A path for an error's detail.
+/// Truncates a path for use in an error message.
 fn cut(path: &str) -> &str {
     let mut end = path.len().min(128);
     while !path.is_char_boundary(end) {

@@ -1,7 +1,7 @@
-//! `grpc.health.v1`: what `/readyz` says, for those who ask in gRPC.
+//! `grpc.health.v1`: the gRPC equivalent of `/readyz`.
 //!
-//! The name of a service, or none, means the server: it is `SERVING` while it is ready. A watch
-//! looks once a second and ends when the server is about to stop, after it has said so.
+//! Any known service name, or an empty one, refers to the whole server, which is `SERVING` while it is ready. A watch
+//! polls once a second. At shutdown it reports the change and ends.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::grpc::{Calling, Reply};
 use crate::health;
 use crate::http::{Door, Guest};
 
-/// How often a watch looks.
+/// Polling interval of a health watch.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves `Health`.
@@ -35,7 +35,7 @@ pub(crate) async fn call(door: &Guest, call: Calling<'_>) -> Reply {
         Ok(reply) => reply,
         Err(never) => match never {},
     };
-    // Refused before there was anything to stream: no such service, or a broken message.
+    // The call failed before streaming began: unknown service or malformed message.
     match reply.extensions().get::<Status>().map(Status::code) {
         None | Some(tonic::Code::Ok) => {}
         Some(tonic::Code::NotFound) => running.set_code(Code::NotFound.name()),
@@ -114,7 +114,7 @@ impl Health for Probe {
     }
 }
 
-/// What a watch says.
+/// The stream of status changes of a health watch.
 struct Changes(mpsc::Receiver<HealthCheckResponse>);
 
 impl Stream for Changes {

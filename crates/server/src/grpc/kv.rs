@@ -24,7 +24,7 @@ use crate::grpc::proto::{
 };
 use crate::http::Guest;
 
-/// The namespace of this name; none is the default one.
+/// Maps an empty name to the default namespace.
 pub(crate) fn namespace(name: &str) -> &str {
     if name.is_empty() {
         DEFAULT_NAMESPACE
@@ -33,7 +33,7 @@ pub(crate) fn namespace(name: &str) -> &str {
     }
 }
 
-/// Which consistency a number means.
+/// Converts the protobuf enum value to a consistency level.
 pub(crate) fn consistency(number: i32) -> Result<Consistency> {
     Ok(match ProtoConsistency::try_from(number) {
         Ok(ProtoConsistency::Unspecified) => Consistency::default(),
@@ -78,11 +78,11 @@ fn condition(asked: Option<ProtoCondition>) -> Result<Option<Condition>> {
         Some(ConditionKind::Exists(true)) => Condition::Exists,
         Some(ConditionKind::Version(version)) => Condition::Version(version),
         Some(ConditionKind::Absent(false) | ConditionKind::Exists(false)) => {
-            let detail = "condition: absent and exists are set to true or left out";
+            let detail = "condition: absent and exists must be true or omitted";
             return Err(Error::invalid(detail));
         }
         None => {
-            let detail = "condition: one of absent, exists and version is needed";
+            let detail = "condition: one of absent, exists and version is required";
             return Err(Error::invalid(detail));
         }
     }))
@@ -102,14 +102,14 @@ fn expiry(service: &Service, asked: Option<Expiry>) -> Result<Option<When>> {
     })
 }
 
-/// The keys of a message; what is absent does not bound.
+/// Converts a `KeyRange`. Absent fields leave the range unbounded.
 pub(crate) fn range(asked: Option<KeyRange>) -> Range {
     let KeyRange { start, end, prefix } = asked.unwrap_or_default();
     let owned = |bytes: Option<Bytes>| bytes.map(Vec::from);
     Range::new(owned(start), owned(end), owned(prefix))
 }
 
-/// A range that must have keys.
+/// Converts a `KeyRange` and rejects an empty range.
 pub(crate) fn some_range(asked: Option<KeyRange>) -> Result<Range> {
     let range = range(asked);
     if range.is_empty() {
@@ -119,8 +119,8 @@ pub(crate) fn some_range(asked: Option<KeyRange>) -> Result<Range> {
     Ok(range)
 }
 
-/// Whether a range leaves something out. Empty bounds do not: what a caller leaves of a variable must
-/// not delete everything.
+/// Returns whether the range has a non-empty bound. Empty bounds do not count, so that an unset variable in the caller
+/// cannot delete every key.
 fn is_bounded(KeyRange { start, end, prefix }: &KeyRange) -> bool {
     let bounds = [start, end, prefix];
     bounds
@@ -162,7 +162,7 @@ pub(crate) async fn put(door: &Guest, asked: PutRequest) -> Result<PutResponse> 
 pub(crate) async fn delete(door: &Guest, asked: DeleteRequest) -> Result<DeleteResponse> {
     let condition = condition(asked.condition)?;
     if condition == Some(Condition::Absent) {
-        let detail = "condition: absent makes no sense for a delete";
+        let detail = "condition: absent cannot be used with a delete";
         return Err(Error::invalid(detail));
     }
     let write = Write {
@@ -239,22 +239,22 @@ fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
         Some(OpKind::Delete(it)) => (it.key, Action::Delete),
         Some(OpKind::Check(it)) => {
             if condition.is_none() {
-                return Err(Error::invalid("condition: a check needs one"));
+                return Err(Error::invalid("condition: required for a check"));
             }
             (it.key, Action::Check)
         }
         Some(OpKind::DeleteRange(range)) => {
             if condition.is_some() {
-                return Err(Error::invalid("condition: delete_range takes none"));
+                return Err(Error::invalid("condition: not allowed for delete_range"));
             }
             if !is_bounded(&range) {
-                let detail = "delete_range: start, end or prefix is needed";
+                let detail = "delete_range: start, end or prefix is required";
                 return Err(Error::invalid(detail));
             }
             (Bytes::new(), Action::DeleteRange(some_range(Some(range))?))
         }
         None => {
-            let detail = "kind: one of put, delete, delete_range and check is needed";
+            let detail = "kind: one of put, delete, delete_range and check is required";
             return Err(Error::invalid(detail));
         }
     };

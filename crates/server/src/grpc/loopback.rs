@@ -1,5 +1,4 @@
-//! The door without a connection: a message in, a status out. For fuzzing, which is why it is public
-//! and hidden.
+//! A gRPC front end without a connection, for fuzzing. Public but hidden for that reason.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,24 +15,24 @@ use crate::grpc::table::METHODS;
 use crate::http::Guest;
 use crate::http::request::Request;
 
-/// A door that answers one call after the other.
+/// A gRPC front end that serves one in-memory call at a time.
 #[derive(Debug)]
 pub struct GrpcLoopback {
     door: Arc<Guest>,
 }
 
 impl GrpcLoopback {
-    /// Before the database of that door.
+    /// Creates a front end for the same database as `http`.
     pub fn new(http: &Loopback) -> Self {
         let door = http.guest();
         Self { door }
     }
 
-    /// Calls one of our methods, which `method` chooses, with the frames of a request: a byte for the
-    /// compression, four for the length, the message. The number of the code that the call ends with.
+    /// Calls the `firn.v1` method selected by `method` and returns the gRPC status code. Each frame in `frames` is a
+    /// compression byte, a 4-byte length and a message.
     ///
     /// # Panics
-    /// If it does not end with a status, as every call must.
+    /// If the call ends without a status.
     pub async fn call(&self, method: usize, frames: Bytes) -> i32 {
         let ours = || METHODS.iter().filter(|row| row.path.starts_with("/firn."));
         let method = ours().nth(method % ours().count()).unwrap_or(&METHODS[0]);

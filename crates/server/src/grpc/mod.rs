@@ -1,20 +1,17 @@
-//! The gRPC door: `firn.v1`, health, reflection. It translates; what things mean is in
-//! [`firn_service`].
+//! The gRPC front end: `firn.v1`, health and reflection. It only translates; the operations are in [`firn_service`].
 //!
-//! It shares the port with HTTP: a POST over HTTP/2 whose content type is `application/grpc` comes
-//! here. `unary` does what the protocol asks for where a call has one message each way, tonic where it
-//! has many, and prost the messages, whose code is generated from `proto/` and kept in `generated`
-//! (`cargo xtask proto` writes it anew; a test compares). What tonic's own server would do on the way
-//! is done here as for HTTP, so that limits mean the same through both doors:
+//! gRPC shares the HTTP port: an HTTP/2 POST with the content type `application/grpc` is routed here. `unary`
+//! implements the protocol for unary calls, tonic handles streaming calls, and prost encodes messages. The message code
+//! is generated from `proto/` into `generated` (`cargo xtask proto` regenerates it, and a test checks it). Calls bypass
+//! tonic's server and follow the same steps as HTTP requests, so that limits apply equally to both:
 //!
-//! 1. The method is looked up in `table`, which says what its caller needs, what it is counted under and how
-//!    large its request may be.
-//! 2. The rate of the client is counted; health is not. The caller is asked for.
-//! 3. The request is read with the clock and the reservations of HTTP bodies.
-//! 4. The handler runs. `grpc-timeout` bounds this and the sending of the reply.
+//! 1. The method is looked up in `table`, which gives its permission, metrics label and maximum request size.
+//! 2. The rate limit is applied, except to health checks, and the caller is authenticated.
+//! 3. The request is read with the timeout and memory reservations of HTTP bodies.
+//! 4. The handler runs. `grpc-timeout` bounds this step and the sending of the reply.
 //!
-//! A handler returns a message or a [`firn_service::error::Error`]; `status` makes the latter a
-//! status with details. `GrpcBody` ends the request where its trailers are sent.
+//! A handler returns a message or a [`firn_service::error::Error`], which `status` converts to a status with details.
+//! `GrpcBody` ends the request when its trailers are sent.
 
 mod admin;
 mod command;
@@ -36,12 +33,12 @@ mod wire;
     missing_docs,
     clippy::all,
     unreachable_pub,
-    reason = "generated; what they mean is said in the .proto files"
+    reason = "generated code; the .proto files document it"
 )]
 pub mod proto {
     include!("generated/firn.v1.rs");
 
-    /// What is in the .proto files, for reflection.
+    /// Descriptors of the .proto files, for reflection.
     pub const DESCRIPTORS: &[u8] = include_bytes!("generated/firn.v1.bin");
 }
 
@@ -70,11 +67,11 @@ use crate::http::body::ReplyBody;
 use crate::http::request::Request;
 
 const TIMEOUT: &str = "grpc-timeout";
-/// Largest request of methods without values.
+/// Maximum request size of methods that carry no values.
 const SMALL: u64 = 256 << 10;
-/// Largest message of methods that need no credentials.
+/// Maximum message size of methods that require no credentials.
 const OPEN: u64 = 4 << 10;
-/// What a message may be longer than the key and the value in it.
+/// Bytes that a message may have in addition to its key and value.
 const FRAMING: u64 = 4 << 10;
 
 type Reply = Response<CallBody>;
@@ -82,7 +79,7 @@ type Reflection = Box<
     dyn Fn(http::Request<PacedRequest>) -> BoxFuture<Response<TonicBody>, Status> + Send + Sync,
 >;
 
-/// The door and what it needs for each call.
+/// The gRPC front end. It holds the reflection services.
 pub(crate) struct GrpcDoor {
     reflection_v1: Option<Reflection>,
     reflection_v1alpha: Option<Reflection>,
@@ -94,7 +91,7 @@ impl std::fmt::Debug for GrpcDoor {
     }
 }
 
-/// Whether a request is for this door.
+/// Returns whether `request` is a gRPC call.
 pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
     let kind = request.headers().get(CONTENT_TYPE).map(|v| v.as_bytes());
     let plain = |kind: &[u8]| {
@@ -112,7 +109,7 @@ macro_rules! reflection {
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .$build();
-        // The descriptors are part of the program, and a test asks for them.
+        // The descriptors are compiled in, and a test checks that they load.
         built.ok().map(|server| -> Reflection {
             let server = server.max_decoding_message_size(OPEN as usize);
             Box::new(move |call| {
@@ -129,7 +126,7 @@ macro_rules! reflection {
 }
 
 impl GrpcDoor {
-    /// A door beside that of HTTP.
+    /// Creates the gRPC front end.
     pub(crate) fn new() -> Self {
         Self {
             reflection_v1: reflection!(build_v1),
@@ -146,12 +143,12 @@ pub(crate) struct Calling<'a> {
 }
 
 impl Calling<'_> {
-    /// As tonic wants it.
+    /// Converts the call to a request for tonic.
     fn into_request(self) -> http::Request<ReplyBody> {
         http::Request::from_parts(self.parts, ReplyBody::full(self.bytes))
     }
 
-    /// Decodes the message, runs the handler, encodes its answer.
+    /// Decodes the request, runs the handler and encodes its response.
     async fn unary<M, R, F, Fut>(self, handler: F) -> Reply
     where
         M: Message + Default,
@@ -180,7 +177,7 @@ impl Calling<'_> {
     }
 }
 
-/// The time that the client allows: up to eight digits and a unit.
+/// Parses `grpc-timeout`: up to eight digits and a unit.
 fn timeout(headers: &HeaderMap) -> Result<Option<Duration>> {
     let Some(value) = headers.get(TIMEOUT) else {
         return Ok(None);
@@ -188,7 +185,7 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>> {
     let bad = || {
         let shown = value.as_bytes().escape_ascii();
         Error::invalid(format!(
-            "{TIMEOUT}: {shown} is not up to eight digits and one of H, M, S, m, u, n"
+            "{TIMEOUT}: {shown} is invalid: expected up to eight digits followed by H, M, S, m, u or n"
         ))
     };
     let (unit, digits) = value.as_bytes().split_last().ok_or_else(bad)?;
@@ -209,10 +206,10 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>> {
     }))
 }
 
-/// A reply's body. When it is dropped, sent or not, the call has ended.
+/// A reply body. Dropping it ends the call, whether or not it was sent.
 #[derive(Debug)]
 pub(crate) struct GrpcBody {
-    /// `None`: the trailers were sent.
+    /// `None` once the trailers have been sent.
     inner: Option<CallBody>,
     deadline: Option<Pin<Box<Sleep>>>,
     running: Arc<Request>,
@@ -237,7 +234,7 @@ impl Body for GrpcBody {
             this.running.set_code(error.code.name());
             this.inner = None;
             let mut trailers = HeaderMap::new();
-            // The details are ours, and valid in a header.
+            // Cannot fail: the status built here is valid in a header.
             let _ = status::of(&error).add_header(&mut trailers);
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
@@ -255,7 +252,7 @@ impl Body for GrpcBody {
     }
 }
 
-/// The messages of a client that sends several, each within the clock of bodies and all within
+/// A client's request stream. Each frame must arrive within the body timeout, and the total size is limited to
 /// [`SMALL`].
 pub(crate) struct PacedRequest {
     body: Incoming,

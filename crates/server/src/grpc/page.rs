@@ -1,4 +1,4 @@
-//! The table of methods in `docs/api/grpc.md`.
+//! Generates the table of methods in `docs/api/grpc.md`.
 
 use std::fmt::Write as _;
 
@@ -9,12 +9,12 @@ use crate::grpc::table::{METHODS, Size};
 const HEAD: &str =
     "| Method | Permission | The same over HTTP | Name in metrics | Largest request |\n";
 
-/// Every method with what its caller needs.
+/// Returns every method with its required permission.
 pub fn permissions() -> impl Iterator<Item = (&'static str, Need)> {
     METHODS.iter().map(|method| (method.path, method.need))
 }
 
-/// The table.
+/// Returns the table as Markdown.
 pub fn table() -> String {
     let mut table = format!("{HEAD}|---|---|---|---|---|\n");
     for method in METHODS {

@@ -1,9 +1,8 @@
-//! Ranges as streams of messages.
+//! Streams a range scan as gRPC messages.
 //!
-//! Entries are rendered as they are walked, as the bytes of a `RangeResponse`, so that a value is
-//! copied once on its way from a block into the message. One chunk is made on a blocking thread
-//! while the one before it is being sent; no more, until the client has room: what a slow reader
-//! costs is two chunks and a snapshot. When it goes away the walk goes too.
+//! Entries are encoded directly as `RangeResponse` bytes during the scan, so each value is copied only once, from its
+//! block into the message. The blocking pool renders one chunk while the previous one is sent, then waits for the
+//! client. A slow reader therefore holds two chunks and a snapshot. The scan is dropped when the client disconnects.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -29,10 +28,10 @@ use crate::http::Guest;
 use crate::http::body::spawn_counted;
 use crate::http::request::Request;
 
-/// Bytes of a message, unless a single entry is larger.
+/// Target size of a message. A single entry may exceed it.
 const CHUNK_BYTES: usize = 128 << 10;
 
-// Fields of `RangeResponse` and `Entry`; a test compares with the generated code.
+// Field numbers of `RangeResponse` and `Entry`. A test checks them against the generated code.
 const ENTRIES: u32 = 1;
 const NEXT_CURSOR: u32 = 2;
 const KEY: u32 = 1;
@@ -70,7 +69,7 @@ impl ServerStreamingService<RangeRequest> for Method {
         Box::pin(async move {
             match open(&door, call.into_inner()).await {
                 Ok(walk) => {
-                    // Whoever goes away before the end has cancelled it.
+                    // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
                     let state = State::Filling(fill(Box::new(walk), &running));
                     Ok(Answer::new(Chunks { state, running }))
@@ -150,7 +149,7 @@ fn push_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// Messages as the client takes them.
+/// The stream of response messages, produced at the client's pace.
 struct Chunks {
     state: State,
     running: Arc<Request>,
@@ -161,7 +160,7 @@ enum State {
     Done,
 }
 
-/// A walk and how its last chunk went.
+/// A scan and the result of rendering its latest chunk.
 type Filled = (Box<Walk<ProtoSink>>, Result<()>);
 
 fn fill(mut walk: Box<Walk<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<Filled> {
@@ -189,7 +188,7 @@ impl Stream for Chunks {
                     self.state = State::Filling(job);
                     return Poll::Pending;
                 };
-                // A cancelled job means that the runtime stops.
+                // The job is cancelled only when the runtime shuts down.
                 let Ok((mut walk, outcome)) = finished else {
                     return self.fail(&Error::shutting_down());
                 };

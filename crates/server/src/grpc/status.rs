@@ -1,11 +1,14 @@
-//! Errors of the service as gRPC has them.
+//! Converts service errors to gRPC statuses.
 //!
-//! The status is that of the table of codes. Its details (`grpc-status-details-bin`) are
-//! `google.rpc.ErrorInfo` with the name of the code as the reason, `firn` as the domain, and
-//! `limit`, `actual`, `version`, `index` and `oldest_version` as metadata where there are any; `BadRequest` if an
-//! argument is wrong; `RetryInfo` if it may be tried again. For clients that do not read those, the
-//! trailers also say `firn-code`, and `grpc-retry-pushback-ms`, which gRPC's own retries obey: -1, not to repeat it,
-//! where a write may have happened.
+//! The status code comes from the table of error codes. The details (`grpc-status-details-bin`) contain:
+//!
+//! * `google.rpc.ErrorInfo`, with the code's name as the reason, `firn` as the domain, and `limit`, `actual`,
+//!   `version`, `index` and `oldest_version` as metadata where present,
+//! * `BadRequest` for an invalid argument,
+//! * `RetryInfo` if the call can be retried.
+//!
+//! For clients that ignore details, the trailers also carry `firn-code` and `grpc-retry-pushback-ms`, which gRPC's
+//! built-in retries obey. A pushback of -1 forbids a retry when a write may have been applied.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,14 +19,14 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code as TonicCode, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// The domain of our reasons.
+/// The `ErrorInfo` domain.
 pub(crate) const DOMAIN: &str = "firn";
 const CODE: &str = "firn-code";
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
-/// Longest message. Clients refuse trailers that are larger than 8 KiB.
+/// Maximum length of a status message. Clients reject trailers larger than 8 KiB.
 const MESSAGE_BYTES: usize = 1_000;
 
-/// The status of an error.
+/// Converts an error to a status.
 pub(crate) fn of(error: &Error) -> Status {
     let mut details = ErrorDetails::new();
     let numbers = [
@@ -44,7 +47,7 @@ pub(crate) fn of(error: &Error) -> Status {
     }
     let mut trailers = MetadataMap::new();
     trailers.insert(CODE, MetadataValue::from_static(error.code.name()));
-    // A client with a policy for UNAVAILABLE would write once more, and be told that its condition failed.
+    // A client that retries on UNAVAILABLE would repeat the write, and might then see its condition fail.
     let may_be_done = matches!(error.code, Code::OutcomeUnknown | Code::DeadlineExceeded);
     if may_be_done {
         trailers.insert(PUSHBACK, MetadataValue::from_static("-1"));
@@ -56,9 +59,9 @@ pub(crate) fn of(error: &Error) -> Status {
     Status::with_error_details_and_metadata(code, message, details, trailers)
 }
 
-/// The deadline of the call has passed.
+/// Returns the error for a call that exceeded its deadline.
 pub(crate) fn too_late() -> Error {
-    let detail = "grpc-timeout has passed; a write may have happened all the same";
+    let detail = "grpc-timeout expired; a write may still have been applied";
     Error::new(Code::DeadlineExceeded, detail)
 }
 
@@ -70,7 +73,7 @@ fn shortened(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// The field of the request that is wrong, as far as the code tells.
+/// Returns the name of the invalid request field, or an empty string if it is unknown.
 fn field(error: &Error) -> String {
     if let Some(index) = error.index {
         return format!("[{index}]");
@@ -79,7 +82,7 @@ fn field(error: &Error) -> String {
         Code::KeyTooLarge => "key",
         Code::ValueTooLarge => "value",
         Code::InvalidCursor => "cursor",
-        // The detail begins with it where a door found the mistake.
+        // Errors raised by the front end start with the field name.
         _ => match error.detail.split_once(": ") {
             Some((name, _)) if name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_') => name,
             _ => "",

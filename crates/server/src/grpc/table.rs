@@ -1,4 +1,4 @@
-//! The one table of methods. Dispatch and the table of `docs/api/grpc.md` come from it.
+//! The table of gRPC methods, which drives dispatch and the table in `docs/api/grpc.md`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use firn_service::access::{Need, Right};
 use crate::grpc::{Calling, GrpcDoor, Reflection, Reply, admin, command, health, kv, range, watch};
 use crate::http::Guest;
 
-/// How large the request of a method may be.
+/// The request size limit of a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Size {
     /// A few keys.
@@ -24,41 +24,41 @@ pub(crate) enum Size {
 type Answering<'a> = Pin<Box<dyn Future<Output = Reply> + Send + 'a>>;
 type Answer = for<'a> fn(&'a Arc<Guest>, Calling<'a>) -> Answering<'a>;
 
-/// What answers a call. What is called often is answered in place, everything else in a box: a call's task is as large
-/// as the largest of what it may do, and each is made anew.
+/// A method's handler. Frequent methods run inline and all others are boxed, because each call allocates a future as
+/// large as the largest inline handler.
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
     Get,
     Put,
-    /// One request that is in memory.
+    /// A boxed handler for a single request message.
     Boxed(Answer),
-    /// The same, with an answer that has no end of its own.
+    /// Like `Boxed`, with a response stream that never ends by itself.
     Lasting(Answer),
-    /// Many messages each way.
+    /// A bidirectional stream.
     Reflection(fn(&GrpcDoor) -> Option<&Reflection>),
 }
 
-/// A method.
+/// One row of the method table.
 pub(crate) struct Method {
     pub(crate) path: &'static str,
-    /// What the caller needs.
+    /// The required permission.
     pub(crate) need: Need,
-    /// What it is counted under.
+    /// The `op` label in metrics.
     pub(crate) op: &'static str,
     pub(crate) size: Size,
-    /// The same over HTTP.
+    /// The equivalent HTTP route.
     pub(crate) http: &'static str,
     pub(crate) run: Run,
 }
 
 impl Method {
-    /// Whether a call has no end of its own.
+    /// Returns whether calls are long-lived streams that never end by themselves.
     pub(crate) fn is_lasting(&self) -> bool {
         matches!(self.run, Run::Lasting(_) | Run::Reflection(_))
     }
 }
 
-/// A message in, a message out.
+/// Wraps a unary handler.
 macro_rules! unary {
     ($handler:path) => {
         Run::Boxed(|door, call| Box::pin(call.unary(move |asked| $handler(door, asked))))
@@ -110,7 +110,7 @@ methods! {
         Run::Reflection(|door| door.reflection_v1alpha.as_ref());
 }
 
-/// The method of a path.
+/// Looks up a method by its path.
 pub(crate) fn method(path: &str) -> Option<&'static Method> {
     METHODS.iter().find(|method| method.path == path)
 }

@@ -1,8 +1,8 @@
-//! Calls with one message each way: frame, status and trailers, as
-//! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md> has them.
+//! Framing, status and trailers of unary calls, as specified in
+//! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 //!
-//! tonic can do this, but by its machinery for streams, which makes two buffers of 8 KiB and a state of
-//! 3 KiB a call: that was a quarter of what a `Get` cost.
+//! tonic runs unary calls through its streaming code, which allocates two 8 KiB buffers and 3 KiB of state per call.
+//! That was a quarter of the cost of a `Get`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -19,14 +19,14 @@ use tonic::metadata::MetadataValue;
 
 use crate::grpc::{Reply, status, wire};
 
-/// A flag (1: compressed) and the length.
+/// Size of the message prefix: a compression flag (1 if compressed) and the length.
 const PREFIX_BYTES: usize = 5;
 const ENCODING: &str = "grpc-encoding";
 const ACCEPTED: &str = "grpc-accept-encoding";
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
-/// The only message of a request.
+/// Decodes the single message of a request.
 pub(crate) fn read<M: Message + Default>(
     headers: &HeaderMap,
     mut body: Bytes,
@@ -35,9 +35,9 @@ pub(crate) fn read<M: Message + Default>(
         && encoding != "identity"
     {
         let shown = encoding.as_bytes().escape_ascii();
-        let detail = format!("{ENCODING}: {shown} is not supported; messages are sent as they are");
+        let detail = format!("{ENCODING}: {shown} is not supported; send messages uncompressed");
         let mut status = Status::unimplemented(detail);
-        // By which clients know what to do instead.
+        // Tells the client which encoding to use instead.
         let identity = MetadataValue::from_static("identity");
         status.metadata_mut().insert(ACCEPTED, identity);
         return Err(status);
@@ -45,37 +45,40 @@ pub(crate) fn read<M: Message + Default>(
     let broken = |detail: String| Err(status::of(&Error::new(Code::InvalidEncoding, detail)));
     if body.len() < PREFIX_BYTES {
         return broken(format!(
-            "the request has {} bytes, a message begins with {PREFIX_BYTES}",
+            "the request has {} bytes, but the message prefix requires {PREFIX_BYTES}",
             body.len()
         ));
     }
     let is_compressed = body.get_u8() != 0;
     let len = body.get_u32();
     if is_compressed {
-        // That code is what gRPC's page on compression asks for.
-        let detail = "the message is marked as compressed, and nothing says how";
+        // The gRPC compression specification requires this status code.
+        let detail = "the message is marked as compressed, but grpc-encoding names no compression";
         return Err(Status::internal(detail));
     }
     if body.len() as u64 != u64::from(len) {
         return broken(format!(
-            "the message says that it has {len} bytes, {} follow; such a call has one message",
+            "the message prefix declares {len} bytes, {} follow; a unary call has exactly one message",
             body.len()
         ));
     }
     wire::decode(body)
 }
 
-/// The reply with this message.
+/// Builds a reply that contains `message`.
 pub(crate) fn reply(message: &impl Message) -> Reply {
     let len = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + len);
     framed.put_u8(0);
     let Ok(len) = u32::try_from(len) else {
-        let detail = format!("the reply has {len} bytes, a message at most {}", u32::MAX);
+        let detail = format!(
+            "the reply has {len} bytes, but the limit for a message is {}",
+            u32::MAX
+        );
         return Status::resource_exhausted(detail).into_http();
     };
     framed.put_u32(len);
-    // The buffer grows as it must.
+    // Not expected to fail: the buffer grows as needed.
     if let Err(error) = message.encode(&mut framed) {
         return Status::internal(error.to_string()).into_http();
     }
@@ -90,12 +93,12 @@ pub(crate) fn reply(message: &impl Message) -> Reply {
 pub(crate) enum CallBody {
     /// A message that is yet to be sent.
     Message(Bytes),
-    /// It was.
+    /// The message was sent, and the trailers are next.
     Trailers,
-    /// Nothing more; the head says how the call ended, if nothing was sent.
+    /// Nothing is left to send. If no message was sent, the headers carry the status.
     #[default]
     Ended,
-    /// Many messages.
+    /// A stream of messages.
     Stream(tonic::body::Body),
 }
 
@@ -135,7 +138,7 @@ impl Body for CallBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            // Exact would be told as `content-length`, and the deadline may yet come before it.
+            // An exact size would be sent as `content-length`, but the deadline may still cut the body short.
             Self::Message(_) | Self::Trailers => SizeHint::default(),
             Self::Ended => SizeHint::with_exact(0),
             Self::Stream(body) => body.size_hint(),

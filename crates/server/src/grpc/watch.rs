@@ -1,9 +1,8 @@
-//! The changefeed as a stream of messages.
+//! Streams the changefeed as gRPC messages.
 //!
-//! As over HTTP a task of its own ([`watch::tell`]) renders chunks and sends them to the reply; it
-//! ends when the client goes away, the server stops, or the feed fails. A chunk is the bytes of a
-//! `WatchResponse`. When the server stops, the last one says how far it came, and the status is that of
-//! `shutting_down`; when the feed fails, the status says why.
+//! As with HTTP, a separate task ([`watch::tell`]) renders chunks and sends them to the reply. It ends when the client
+//! disconnects, the server stops or the feed fails. Each chunk is an encoded `WatchResponse`. At shutdown, the last
+//! message reports the progress and the status is `shutting_down`. If the feed fails, the status gives the cause.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ use crate::grpc::{Calling, Reply, kv, status};
 use crate::http::Guest;
 use crate::http::request::Request;
 
-// Fields of `WatchResponse`; a test compares with the generated code.
+// Field numbers of `WatchResponse`. A test checks them against the generated code.
 const EVENTS: u32 = 1;
 const PROGRESS: u32 = 2;
 
@@ -55,17 +54,17 @@ struct Method {
 
 impl ServerStreamingService<WatchRequest> for Method {
     type Response = Bytes;
-    type ResponseStream = Told;
-    type Future = tonic::codegen::BoxFuture<Answer<Told>, Status>;
+    type ResponseStream = WatchStream;
+    type Future = tonic::codegen::BoxFuture<Answer<WatchStream>, Status>;
 
     fn call(&mut self, call: Call<WatchRequest>) -> Self::Future {
         let (door, running) = (Arc::clone(&self.door), Arc::clone(&self.running));
         Box::pin(async move {
             match open(&door, call.into_inner()).await {
                 Ok(chunks) => {
-                    // Who goes away has seen what it wanted.
+                    // A client disconnect is the normal end of a watch.
                     running.set_code("ok");
-                    Ok(Answer::new(Told { chunks, running }))
+                    Ok(Answer::new(WatchStream { chunks, running }))
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
@@ -78,7 +77,7 @@ impl ServerStreamingService<WatchRequest> for Method {
 
 async fn open(door: &Guest, asked: WatchRequest) -> Result<mpsc::Receiver<Result<Bytes>>> {
     if asked.all_namespaces && !asked.namespace.is_empty() {
-        let detail = "all_namespaces: not together with a namespace";
+        let detail = "all_namespaces: cannot be combined with a namespace";
         return Err(Error::invalid(detail));
     }
     let range = kv::range(asked.range);
@@ -91,7 +90,7 @@ async fn open(door: &Guest, asked: WatchRequest) -> Result<mpsc::Receiver<Result
     let renderer = Renderer {
         out: Vec::new(),
         keys_only: asked.keys_only,
-        told: 0,
+        last_version: 0,
         ended: None,
     };
     let query = WatchQuery {
@@ -111,7 +110,7 @@ struct Renderer {
     out: Vec<u8>,
     keys_only: bool,
     /// The version of the last change.
-    told: u64,
+    last_version: u64,
     ended: Option<Error>,
 }
 
@@ -148,7 +147,7 @@ impl Sink for Renderer {
         encode_key(EVENTS, WireType::LengthDelimited, &mut self.out);
         encode_varint(len as u64, &mut self.out);
         event.encode_raw(&mut self.out);
-        self.told = change.version;
+        self.last_version = change.version;
         Ok(())
     }
 
@@ -163,7 +162,7 @@ impl Story for Renderer {
     fn progress(&mut self, version: u64) {
         encode_key(PROGRESS, WireType::Varint, &mut self.out);
         encode_varint(version, &mut self.out);
-        self.told = 0;
+        self.last_version = 0;
     }
 
     fn end(&mut self, version: u64) {
@@ -179,25 +178,25 @@ impl Story for Renderer {
         if self.out.is_empty() {
             return self.ended.take().map(Err);
         }
-        if self.told > 0 {
-            self.progress(self.told);
+        if self.last_version > 0 {
+            self.progress(self.last_version);
         }
         Some(Ok(std::mem::take(&mut self.out).into()))
     }
 }
 
-/// Messages as the client takes them.
-struct Told {
+/// The stream of response messages, produced at the client's pace.
+struct WatchStream {
     chunks: mpsc::Receiver<Result<Bytes>>,
     running: Arc<Request>,
 }
 
-impl Stream for Told {
+impl Stream for WatchStream {
     type Item = std::result::Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.chunks.poll_recv(cx).map(|next| {
-            // Without a last word: the runtime stops, or the task met a mistake of ours.
+            // The channel closed without a final error: the runtime is shutting down, or the task hit a bug.
             let next = next.unwrap_or_else(|| Err(Error::shutting_down()));
             Some(next.map_err(|error| {
                 self.running.set_code(error.code.name());
@@ -217,7 +216,7 @@ mod tests {
         let mut renderer = Renderer {
             out: Vec::new(),
             keys_only: false,
-            told: 0,
+            last_version: 0,
             ended: None,
         };
         let mut tell = |version, change| {

@@ -1,5 +1,5 @@
-//! Messages to bytes and back. tonic's own codec calls a message that cannot be read an internal
-//! error; here it is the client's, with the details of every refusal.
+//! Protobuf codec. tonic's codec reports an undecodable message as an internal error. This one reports a client error,
+//! with the usual details.
 
 use std::marker::PhantomData;
 
@@ -12,7 +12,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::grpc::status;
 
-/// Reads messages `M`.
+/// Decoder for messages of type `M`.
 #[derive(Debug)]
 pub(crate) struct Wire<M>(PhantomData<fn() -> M>);
 
@@ -25,7 +25,7 @@ impl<M: Message + Default> Decoder for Wire<M> {
     }
 }
 
-/// The message that these bytes are.
+/// Decodes a message.
 pub(crate) fn decode<M: Message + Default>(from: impl Buf) -> Result<M, Status> {
     M::decode(from).map_err(|e| {
         let detail = format!("the message cannot be read: {e}");
@@ -33,7 +33,7 @@ pub(crate) fn decode<M: Message + Default>(from: impl Buf) -> Result<M, Status> 
     })
 }
 
-/// Reads messages `M`, writes messages that are bytes already.
+/// Codec that decodes messages of type `M` and writes pre-encoded bytes.
 #[derive(Debug)]
 pub(crate) struct Rendered<M>(PhantomData<fn() -> M>);
 

@@ -69,7 +69,7 @@ pub(crate) async fn compact(door: &Guest, query: Option<&str>) -> Result<Reply> 
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// `POST /v1/admin/checkpoint`. An empty body asks for a name of the server's choice.
+/// `POST /v1/admin/checkpoint`. With an empty body, the server picks the name.
 pub(crate) async fn checkpoint(
     door: &Guest,
     query: Option<&str>,

@@ -198,7 +198,7 @@ fn render(entries: &[(Vec<u8>, Option<Entry>)], enc: Enc) -> Result<Vec<u8>> {
         let (value, version) = (Some(&*entry.value), entry.version.0);
         firn_api::http::push_entry(&mut out, key, value, version, entry.expires_at_ms, enc)
             .map_err(|_| {
-                Error::new(Code::NotUtf8, "not valid UTF-8, which enc=utf8 wants").at(index)
+                Error::new(Code::NotUtf8, "not valid UTF-8, which enc=utf8 requires").at(index)
             })?;
     }
     out.extend_from_slice(b"]}");

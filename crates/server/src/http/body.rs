@@ -1,4 +1,4 @@
-//! Bodies: requests are read with a limit and a clock, replies are bytes or a stream.
+//! HTTP bodies. Request bodies are read with a size limit and a timeout. Reply bodies are bytes or streams.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use crate::http::problem;
 use crate::http::request::Request;
 
-/// A request's body as it comes, and how long the server waited for it.
+/// An incoming request body, and the time that the server has waited for it.
 #[derive(Debug)]
 pub(crate) struct Upload {
     incoming: Incoming,
@@ -35,22 +35,22 @@ impl From<Incoming> for Upload {
 }
 
 impl Upload {
-    /// Time that passed while its bytes were awaited: the client's, not the server's.
+    /// Returns the time spent waiting for the client to send the body.
     pub(crate) fn waited(&self) -> Duration {
         self.waited
     }
 
-    /// Whether nothing more will come.
+    /// Returns whether the body has ended.
     pub(crate) fn is_end(&self) -> bool {
         self.incoming.is_end_stream()
     }
 
-    /// Whether the client said how many bytes will come, and there are some.
+    /// Returns whether the body has a `Content-Length` and is not empty.
     pub(crate) fn is_sized(&self) -> bool {
         !self.is_end() && self.announced().is_some()
     }
 
-    /// How many bytes will come, if the client said so.
+    /// Returns the `Content-Length`, if there is one.
     fn announced(&self) -> Option<u64> {
         self.incoming.size_hint().exact()
     }
@@ -60,7 +60,7 @@ impl Upload {
     }
 }
 
-/// A request's body in memory, and the memory's reservation.
+/// A request body in memory, with its memory reservation.
 #[derive(Debug, Default)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
@@ -68,18 +68,18 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// The bytes; what is made of them takes their place in the memory that is reserved.
+    /// Takes the bytes. The reservation stays, and covers whatever the caller builds from them.
     pub(crate) fn take(&mut self) -> Bytes {
         std::mem::take(&mut self.bytes)
     }
 }
 
-/// How much of a refused body is read and thrown away, so that the client reads our answer instead
-/// of finding the connection reset.
+/// Maximum bytes of a rejected body to read and discard, so that the client sees the reply instead of a connection
+/// reset.
 const DRAIN_BYTES: usize = 64 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// Reads a body of at most `limit` bytes. Each piece must arrive within `pace`.
+/// Reads a body of at most `limit` bytes. Each frame must arrive within `pace`.
 ///
 /// A client can draw this out, so the request fails if its login has ended or its user has lost a permission since the
 /// head was authenticated.
@@ -154,7 +154,7 @@ async fn receive_all(
             continue;
         }
         if pieces.is_empty() {
-            // Grows as bytes arrive: what a client merely announces costs nothing.
+            // The buffer grows only as bytes arrive, so a large `Content-Length` alone allocates nothing.
             pieces.extend_from_slice(&std::mem::take(&mut received.bytes));
         }
         pieces.extend_from_slice(&data);
@@ -165,7 +165,7 @@ async fn receive_all(
     Ok(received)
 }
 
-/// Throws away what is left of a body; `false` if that was too much or took too long.
+/// Discards the rest of a body. Returns `false` if it was too large, too slow or broken.
 pub(crate) async fn drain(body: &mut Upload) -> bool {
     let reading = async {
         let mut left = DRAIN_BYTES;
@@ -184,18 +184,18 @@ pub(crate) async fn drain(body: &mut Upload) -> bool {
         .unwrap_or(false)
 }
 
-/// A reply's body. When it is dropped, sent or not, the request has ended.
+/// A reply body. Dropping it ends the request, whether or not it was sent.
 #[derive(Debug)]
 pub struct ReplyBody {
     kind: Kind,
     /// Counts the request when the reply has been sent.
     pub(crate) request: Option<Arc<Request>>,
-    /// The memory that its bytes hold until they are sent.
+    /// Memory reservation for the body's bytes until they are sent.
     room: Option<OwnedSemaphorePermit>,
 }
 
-/// Bytes with the place that they take: hyper lets go of the body when it has the last of them, and of
-/// them when the socket has.
+/// Bytes that own their memory reservation. hyper drops the body once it has taken the last bytes, but drops the bytes
+/// only after writing them to the socket.
 struct Held {
     bytes: Bytes,
     _room: OwnedSemaphorePermit,
@@ -212,19 +212,19 @@ enum Kind {
     Full(Bytes),
     Stream(Box<EntryStream>),
     Chunks(Box<dyn Chunks>),
-    /// Chunks that a task makes, which ends when this is dropped.
+    /// Chunks produced by a task, which ends when the receiver is dropped.
     Task(mpsc::Receiver<Bytes>),
 }
 
-/// A body that somebody else makes chunk by chunk.
+/// A source of body chunks.
 pub(crate) trait Chunks: std::fmt::Debug + Send {
-    /// The next chunk; an empty one is the end, an error cuts the connection.
+    /// Polls for the next chunk. An empty chunk ends the body, and an error aborts the connection.
     fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
         request: Option<&Arc<Request>>,
     ) -> Poll<std::io::Result<Bytes>>;
-    /// Bytes that are there already.
+    /// Returns the number of bytes already rendered.
     fn ready_bytes(&self) -> usize;
 }
 
@@ -249,7 +249,7 @@ impl ReplyBody {
         }
     }
 
-    /// Counts its bytes among those in flight, unless it is made as it is sent.
+    /// Reserves in-flight memory for the bytes already rendered. Streams reserve nothing.
     pub(crate) fn reserve(&mut self, service: &Core) -> Result<()> {
         let bytes = match &self.kind {
             Kind::Full(bytes) => bytes.len(),
@@ -260,7 +260,7 @@ impl ReplyBody {
         Ok(())
     }
 
-    /// The bytes, unless it is made as it is sent.
+    /// Returns the bytes, unless the body is streamed.
     pub(crate) fn as_full(&self) -> Option<&Bytes> {
         match &self.kind {
             Kind::Full(bytes) => Some(bytes),
@@ -282,7 +282,7 @@ impl ReplyBody {
 }
 
 impl ReplyBody {
-    /// What a task sends until it drops its end.
+    /// Creates a body from the chunks that a task sends, until the task drops its sender.
     pub(crate) fn task(chunks: mpsc::Receiver<Bytes>) -> Self {
         Self {
             kind: Kind::Task(chunks),
@@ -355,7 +355,7 @@ impl JsonSink {
         }
     }
 
-    /// One object a line.
+    /// One object per line.
     pub(crate) fn lines(enc: Enc) -> Self {
         Self {
             out: Vec::with_capacity(CHUNK_BYTES + 4096),
@@ -385,7 +385,7 @@ impl Sink for JsonSink {
             self.out.truncate(before);
             let key = e.key.escape_ascii();
             let detail = format!(
-                "the key or the value of \"{key}\" is not valid UTF-8, which enc=utf8 wants"
+                "the key or the value of \"{key}\" is not valid UTF-8, which enc=utf8 requires"
             );
             return Err(Error::new(Code::NotUtf8, detail));
         }
@@ -400,12 +400,11 @@ impl Sink for JsonSink {
     }
 }
 
-/// Bytes of a stream that are rendered at a time. Two such chunks exist: one is being sent while
-/// the next one is made.
+/// Bytes of a stream rendered at a time. Two chunks are in memory: one is sent while the next is rendered.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// A range on its way to a client. The connection asks for a chunk when the socket has room; until
-/// then no thread works for it. The walk is freed when the client goes away, since this is dropped.
+/// A range being streamed to a client. The connection polls for a chunk when the socket is writable, and no thread is
+/// occupied until then. A disconnect drops the stream and frees the scan.
 #[derive(Debug)]
 struct EntryStream {
     state: State,
@@ -419,7 +418,7 @@ enum State {
     Done,
 }
 
-/// A walk and how its last chunk went.
+/// A scan and the result of rendering its latest chunk.
 type Filled = (Box<Walk<JsonSink>>, Result<()>);
 
 impl EntryStream {
@@ -433,15 +432,15 @@ impl EntryStream {
                         self.state = State::Filling(job);
                         return Poll::Pending;
                     };
-                    // A cancelled job means that the runtime stops: a stream without a trailer.
+                    // The job is cancelled only when the runtime shuts down. The stream ends without its trailer line.
                     let Ok((mut walk, outcome)) = finished else {
                         return Poll::Ready(Bytes::new());
                     };
                     let mut chunk = std::mem::take(&mut walk.sink.out);
                     match outcome {
                         Err(error) => {
-                            // The status was sent long ago: the last line tells, and there is no
-                            // trailer.
+                            // The status was already sent, so the last line reports the error in place of the trailer
+                            // line.
                             let problem = problem::body_of(&error, &self.path);
                             let line = serde_json::json!({ "error": problem });
                             chunk.extend_from_slice(line.to_string().as_bytes());
@@ -467,7 +466,7 @@ fn fill(mut walk: Box<Walk<JsonSink>>, request: Option<&Arc<Request>>) -> JoinHa
     })
 }
 
-/// Runs `work` on a thread that may wait, as time of the request.
+/// Runs `work` on the blocking pool and adds its duration to the request's.
 pub(crate) fn spawn_counted<T: Send + 'static>(
     request: Option<&Arc<Request>>,
     work: impl FnOnce() -> T + Send + 'static,

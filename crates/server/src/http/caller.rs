@@ -1,7 +1,6 @@
-//! Who sends a request, by the credentials in its head: `Authorization: Basic` with a name and a password, or `Bearer`
-//! with a token.
+//! Authenticates HTTP requests by `Authorization: Basic` (name and password) or `Bearer` (token).
 //!
-//! A connection remembers the last credentials that were right, so that a request with the same costs a comparison.
+//! A connection caches its last valid credentials, so repeating them costs only a comparison.
 
 use std::sync::Arc;
 
@@ -20,10 +19,11 @@ fn unauthenticated(detail: impl Into<String>) -> Error {
     Error::new(Code::Unauthenticated, detail)
 }
 
-/// Reads the header.
+/// Parses an `Authorization` header.
 fn credentials(header: &HeaderValue) -> Result<Credentials> {
     let wrong = || {
-        let detail = "Authorization is neither Basic with the base64 of NAME:PASSWORD nor Bearer with a token";
+        let detail = "invalid Authorization header: expected Basic with the base64 of NAME:PASSWORD, or Bearer \
+            with a token";
         unauthenticated(detail)
     };
     let text = header.to_str().map_err(|_| wrong())?;
@@ -42,7 +42,7 @@ fn credentials(header: &HeaderValue) -> Result<Credentials> {
         .ok_or_else(wrong)?;
     let user = std::str::from_utf8(&pair[..colon]).map_err(|_| wrong())?;
     Ok(Credentials::Password {
-        // Those who have a password or a token only leave the name out.
+        // Clients that have only a password or token leave the name empty.
         user: if user.is_empty() { DEFAULT_USER } else { user }.to_owned(),
         password: pair[colon + 1..].to_vec(),
     })
@@ -55,7 +55,8 @@ impl Guest {
         self.core.serve(self.core.access().for_commands(caller))
     }
 
-    /// Who a request without credentials comes from: whom the client's certificate names, or the listener's user.
+    /// Returns the caller for a request without credentials: the user named in the client certificate, or else the
+    /// listener's user.
     fn uncredentialed(&self) -> Option<Caller> {
         let access = self.core.access();
         let certified = self
@@ -65,11 +66,11 @@ impl Guest {
         certified.or_else(|| access.without_credentials(self.user.as_deref()))
     }
 
-    /// The door as the sender of a request with this head finds it. `None`: as this guest does, since nobody is
-    /// asked.
+    /// Authenticates a request and returns the handler for its caller. Returns `None` if access control is off and
+    /// `self` can be used.
     ///
     /// # Errors
-    /// Unauthenticated: there are no credentials, or they are wrong.
+    /// `unauthenticated`: the credentials are missing or wrong.
     pub(crate) async fn identify(
         &self,
         headers: &HeaderMap,
@@ -80,7 +81,7 @@ impl Guest {
             self.core.until_users_are_known().await?;
         }
         if !access.is_on() {
-            // Who connected before that was known is a stranger still.
+            // A connection opened before access control was known to be off still has an unauthenticated caller.
             let is_stranger = self.service.caller().user().is_some();
             let anybody = || Arc::new(Self::new(&self.door, Caller::ANYBODY));
             return Ok(is_stranger.then(anybody));
@@ -95,8 +96,8 @@ impl Guest {
         let caller = match header {
             Some(header) => self.core.login(from, &credentials(header)?).await?,
             None => self.uncredentialed().ok_or_else(|| {
-                let detail = "this server wants to know who asks: send Authorization with a name and a password \
-                              (Basic) or a token (Bearer)";
+                let detail = "authentication required: send an Authorization header with a name and password \
+                    (Basic) or a token (Bearer)";
                 unauthenticated(detail)
             })?,
         };

@@ -1,5 +1,4 @@
-//! The cluster over HTTP: who belongs, and changes of that. What only the leader can do, others
-//! refuse with its address.
+//! Cluster status and membership changes over HTTP. Followers reject leader-only requests with the leader's address.
 
 use firn_api::http::{
     ClaimBody, ClaimReply, JoinBody, JoinReply, LEVEL_HEADER, NodeBody, UpgradeReply,
@@ -18,7 +17,7 @@ use firn_api::code::Code;
 
 fn cluster(door: &Guest) -> Result<&Cluster> {
     door.cluster.as_deref().ok_or_else(|| {
-        let detail = "this server is no node of a cluster; docs/cluster.md says how it becomes one";
+        let detail = "this server is not a cluster node; see docs/cluster.md to set up a cluster";
         Error::new(Code::Unsupported, detail)
     })
 }
@@ -79,7 +78,7 @@ pub(crate) async fn change(
     let cluster = cluster(door)?;
     let (asked, _room): (NodeBody, _) = door.json_body(body, |_, asked| Ok(asked)).await?;
     if asked.force && !matches!(target, Target::Remove) {
-        return Err(Error::invalid("force is for remove only"));
+        return Err(Error::invalid("force is only allowed for remove"));
     }
     if matches!(target, Target::Transfer) {
         let node = Some(cluster.transfer(asked.node).await?);
@@ -87,7 +86,7 @@ pub(crate) async fn change(
         return Ok(json(StatusCode::OK, &NodeBody { node, force }));
     }
     let Some(node) = asked.node else {
-        return Err(Error::invalid("node: a number is needed"));
+        return Err(Error::invalid("node: a node ID is required"));
     };
     match target {
         Target::Promote => cluster.promote(node).await?,

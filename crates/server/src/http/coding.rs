@@ -1,12 +1,11 @@
-//! How a request says where its body ends, and what of it is sent.
+//! Checks the `Transfer-Encoding`, `Content-Encoding` and `Content-Range` of a request.
 //!
-//! hyper takes any list of transfer codings that ends in `chunked` and hands out what is inside of
-//! the chunks, so that the body of `gzip, chunked` would be stored as it was compressed. Such a
-//! request is refused, and its connection closed: another program on the way may have read its end
-//! elsewhere (RFC 9112, 6.1 and 6.3).
+//! hyper accepts any list of transfer codings that ends in `chunked` and removes only the chunking, so a `gzip,
+//! chunked` body would be stored compressed. Such a request is rejected and its connection closed, because a proxy may
+//! have framed it differently (RFC 9112, 6.1 and 6.3).
 //!
-//! A value is stored as it is sent, whole and without headers. So a part would take the place of the whole
-//! (RFC 9110, 14.5), and what has a content coding would be given back to readers who are not told of it.
+//! A value is stored whole, as sent and without headers. A partial body would therefore replace the whole value (RFC
+//! 9110, 14.5), and a content-encoded body would reach readers without its encoding.
 
 use firn_api::code::Code;
 use firn_service::error::{Error, Result};
@@ -14,7 +13,7 @@ use http::Method;
 use http::header::{CONTENT_ENCODING, CONTENT_RANGE, TRANSFER_ENCODING};
 use http::request::Parts;
 
-/// Refuses a body in another coding than `chunked`, once.
+/// Rejects any transfer coding other than a single `chunked`.
 pub(crate) fn check(parts: &Parts) -> Result<()> {
     let mut codings = parts.headers.get_all(TRANSFER_ENCODING).iter();
     let Some(first) = codings.next() else {
@@ -28,12 +27,12 @@ pub(crate) fn check(parts: &Parts) -> Result<()> {
         return Ok(());
     }
     let shown = first.as_bytes().escape_ascii();
-    let detail = format!("Transfer-Encoding: {shown}: only chunked is taken, and once");
+    let detail = format!("Transfer-Encoding: {shown}: only a single chunked coding is supported");
     Err(Error::new(Code::InvalidEncoding, detail))
 }
 
-/// Refuses a part of something, and something in a coding of its own. Where nothing is sent these headers mean nothing,
-/// and some clients have them on every request; others write there in which characters their text is.
+/// Rejects partial and content-encoded bodies. Methods without a body are exempt, because some clients send these
+/// headers on every request. `utf-8` is allowed because some clients put their charset in `Content-Encoding`.
 pub(crate) fn check_content(parts: &Parts) -> Result<()> {
     let sends_nothing = [Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS];
     if sends_nothing.contains(&parts.method) {
@@ -42,7 +41,7 @@ pub(crate) fn check_content(parts: &Parts) -> Result<()> {
     if let Some(range) = parts.headers.get(CONTENT_RANGE) {
         let shown = range.as_bytes().escape_ascii();
         let detail = format!(
-            "Content-Range: {shown}: a part cannot be written; send the whole, without Content-Range"
+            "Content-Range: {shown}: partial writes are not supported; send the whole value without Content-Range"
         );
         return Err(Error::invalid(detail));
     }
@@ -58,7 +57,8 @@ pub(crate) fn check_content(parts: &Parts) -> Result<()> {
     };
     let shown = coding.trim_ascii().escape_ascii();
     let detail = format!(
-        "Content-Encoding: {shown}: the server does not decode bodies, and does not keep this header"
+        "Content-Encoding: {shown}: the server neither decodes bodies nor stores this header; send the body \
+         unencoded"
     );
     Err(Error::new(Code::UnsupportedEncoding, detail))
 }

@@ -1,4 +1,4 @@
-//! Commands of Redis over HTTP: what reads and writes hashes, lists and other types as JSON.
+//! Redis commands over HTTP, which give JSON access to hashes, lists and the other types.
 
 use firn_api::code::Code;
 use firn_api::http::{CommandBody, Word};
@@ -12,7 +12,7 @@ use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::{Guest, Reply, json_bytes};
 
-/// `POST /v1/command`: one, or several as a transaction.
+/// `POST /v1/command`: runs one command, or several as a transaction.
 pub(crate) async fn command(
     door: &Guest,
     ns: &str,
@@ -67,7 +67,8 @@ fn push_list(out: &mut Vec<u8>, items: &[Answer]) {
     out.push(b']');
 }
 
-/// Text as it is, other bytes as `{"b64":..}`; names and values as an object if all names are text.
+/// Writes a reply as JSON. UTF-8 becomes a string, other bytes `{"b64":..}`, and a map an object if all its keys are
+/// UTF-8.
 fn push(out: &mut Vec<u8>, reply: &Answer) {
     match reply {
         Answer::Null => out.extend_from_slice(b"null"),

@@ -1,7 +1,7 @@
-//! The console: a page with its script and style, all from the binary.
+//! Serves the web console. Its page, scripts and style sheet are embedded in the binary.
 //!
-//! The page holds no data. Its script asks the same routes as everybody, with the name and the password that the user
-//! has typed in; no cookie exists that another page could make use of.
+//! The page contains no data. Its scripts call the public API with the name and password that the user entered. There
+//! is no cookie that another site could exploit.
 
 use firn_api::code::Code;
 use firn_service::error::{Error, Result};
@@ -12,7 +12,7 @@ use http::{HeaderValue, StatusCode};
 
 use crate::http::{Reply, text_page};
 
-/// Nothing from elsewhere, and nothing that is written into the page itself.
+/// Content security policy: no external resources, and no inline scripts or styles.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src 'self' blob: data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -1,9 +1,8 @@
-//! Web pages of other origins that may use the server (CORS, in the Fetch standard).
+//! Cross-origin resource sharing (CORS, in the Fetch standard).
 //!
-//! A browser keeps a page from reading replies of another origin unless they say that it may, and asks beforehand where
-//! a request is more than a form could send. That question has no credentials, so it is answered before anybody is
-//! asked for them; the request itself is asked. Pages that `cors_origins` does not name are refused by
-//! `http::origin`.
+//! A browser lets a page read a cross-origin reply only if the reply allows it, and sends a preflight for any request
+//! that a form could not send. A preflight has no credentials, so it is handled before authentication. The actual
+//! request is authenticated as usual. `http::origin` rejects origins that are not in `cors_origins`.
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -13,21 +12,21 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 
-/// A browser asks before a page reaches an address of the machine or its network.
+/// Sent in a preflight before a page accesses a loopback or private network address.
 const PRIVATE_ASKED: HeaderName = HeaderName::from_static("access-control-request-private-network");
 const PRIVATE_ALLOWED: HeaderName = HeaderName::from_static("access-control-allow-private-network");
 
-/// The origins in `cors_origins`; `*` is any.
+/// The origins in `cors_origins`. `*` matches any origin.
 #[derive(Clone, Debug, Default)]
 pub struct Pages(Vec<String>);
 
 impl Pages {
-    /// Those that may ask.
+    /// Creates the list of allowed origins.
     pub fn of(origins: &[String]) -> Self {
         Self(origins.to_vec())
     }
 
-    /// Whether pages of this origin may ask.
+    /// Returns whether `origin` is allowed.
     pub(crate) fn allow(&self, origin: &str) -> bool {
         let is_it = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
         self.0.iter().any(is_it)
@@ -39,7 +38,8 @@ impl Pages {
         self.allow(text).then_some(origin)
     }
 
-    /// What a browser is told that asks, by `OPTIONS`, whether a page may send a request to a path with these methods.
+    /// Returns the response headers for a preflight to a path that supports `methods`. Returns `None` if the request is
+    /// not a preflight from an allowed origin.
     pub(crate) fn answer(&self, parts: &Parts, methods: Option<HeaderValue>) -> Option<HeaderMap> {
         let asked = parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD)?;
         self.allowed(parts)?;
@@ -56,7 +56,7 @@ impl Pages {
         Some(headers)
     }
 
-    /// Lets the page that asked read the reply.
+    /// Adds the headers that let an allowed origin read the reply.
     pub(crate) fn describe(&self, parts: &Parts, headers: &mut HeaderMap) {
         if self.0.is_empty() {
             return;

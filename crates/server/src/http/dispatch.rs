@@ -1,4 +1,4 @@
-//! From a request to whoever answers it, and back with what every reply has.
+//! Dispatches an HTTP request to its handler, and handles authentication, limits, common headers and metrics.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::http::{
 };
 
 impl Guest {
-    /// Answers a request. Errors are replies too.
+    /// Handles a request. Errors are returned as replies.
     pub(crate) async fn handle(
         &self,
         request: http::Request<Incoming>,
@@ -46,12 +46,12 @@ impl Guest {
             Err(refused) => Err(refused),
         };
         let answer = answer.and_then(|mut reply| {
-            // What a command has taken out of the store is in its reply only.
+            // A command's reply may hold the only copy of data that it removed, so it must not be rejected for memory.
             let is_command = matches!(
                 Target::parse(parts.uri.path()),
                 Some(Target::Command { .. })
             );
-            // hyper leaves the body of such a reply out.
+            // hyper omits the body of a HEAD reply.
             if parts.method != Method::HEAD && !is_command {
                 reply.body_mut().reserve(&self.service)?;
             }
@@ -75,7 +75,7 @@ impl Guest {
             }
         };
         if matches!(parts.method, Method::GET | Method::HEAD) {
-            // What a cache has it may serve only when the server says that it is still so.
+            // Caches must revalidate before serving a stored reply.
             let headers = reply.headers_mut().entry(CACHE_CONTROL);
             headers.or_insert(HeaderValue::from_static("no-cache"));
         }
@@ -94,7 +94,7 @@ impl Guest {
         reply
     }
 
-    /// Finds out who asks, and answers with what they may do.
+    /// Authenticates the request, checks its permission and dispatches it.
     async fn recognize(
         &self,
         parts: &Parts,
@@ -114,7 +114,7 @@ impl Guest {
         let need = target.map(|target| target.need(&parts.method));
         let is_open = match need {
             Some(Need::Open) => true,
-            // Whoever looks after a node that has to catch up needs them then.
+            // Operators need metrics while a node is catching up and has not loaded its users yet.
             Some(Need::Metrics) => self.has_open_metrics || !self.core.access().is_known(),
             _ => false,
         };
@@ -136,14 +136,14 @@ impl Guest {
         coding::check_content(parts)?;
         let path = parts.uri.path();
         let Some(target) = Target::parse(path) else {
-            let detail = "there is nothing at this path; /openapi.json lists what there is";
+            let detail = "no route matches this path; /openapi.json lists all routes";
             return Err(Error::new(Code::RouteNotFound, detail));
         };
         let is_asked_by_machines =
             matches!(target, Target::Livez | Target::Readyz | Target::Metrics);
         let has_host = parts.uri.authority().is_some() || parts.headers.contains_key(HOST);
         if !has_host && !is_asked_by_machines && parts.version == Version::HTTP_11 {
-            return Err(Error::invalid("Host is missing: HTTP/1.1 wants it"));
+            return Err(Error::invalid("Host is missing: HTTP/1.1 requires it"));
         }
         let methods = target.methods();
         if parts.method == Method::OPTIONS {
@@ -155,7 +155,7 @@ impl Guest {
                 .map(Method::as_str)
                 .collect::<Vec<_>>()
                 .join(", ");
-            let detail = format!("{} is not among {names}", parts.method);
+            let detail = format!("method {} is not allowed; use one of {names}", parts.method);
             return Err(Error::new(Code::MethodNotAllowed, detail));
         }
         running.set_op(target.op(&parts.method));
@@ -283,7 +283,7 @@ impl Guest {
     }
 }
 
-/// `?redirect=1`: whoever asks for it is sent to the leader, which would be asked anyway.
+/// Handles `?redirect=1`: redirects the client to the leader instead of forwarding the request.
 fn redirect(door: &Door, parts: &Parts, target: Target<'_>) -> Result<Option<Reply>> {
     let pairs = parts.uri.query().unwrap_or_default().split('&');
     let wish = pairs
@@ -317,26 +317,30 @@ fn redirect(door: &Door, parts: &Parts, target: Target<'_>) -> Result<Option<Rep
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut reply = empty(StatusCode::TEMPORARY_REDIRECT);
     let scheme = if door.is_encrypted { "https" } else { "http" };
-    let location = HeaderValue::from_str(&format!("{scheme}://{leader}{path}"))
-        .map_err(|_| Error::new(Code::Internal, "the leader's address is no text"))?;
+    let location = HeaderValue::from_str(&format!("{scheme}://{leader}{path}")).map_err(|_| {
+        Error::new(
+            Code::Internal,
+            "the leader's address is not a valid header value",
+        )
+    })?;
     reply.headers_mut().insert(LOCATION, location);
     Ok(Some(reply))
 }
 
-/// Refuses to leave out checks that there are not.
+/// Rejects unknown check names in `exclude`.
 fn check_excluded(params: &Params<'_>) -> Result<()> {
     for name in params.all("exclude") {
         if !health::CHECKS.iter().any(|check| check.as_bytes() == name) {
             let (name, known) = (name.escape_ascii(), health::CHECKS.join(", "));
             return Err(Error::invalid(format!(
-                "exclude: there is no check {name}; there are: {known}"
+                "exclude: there is no check {name}; expected one of: {known}"
             )));
         }
     }
     Ok(())
 }
 
-/// The name of a namespace out of a path.
+/// Decodes a namespace name from a path.
 fn namespace(raw: Option<&str>) -> Result<Cow<'_, str>> {
     let Some(raw) = raw else {
         return Ok(Cow::Borrowed(DEFAULT_NAMESPACE));
@@ -358,7 +362,7 @@ fn allow(mut reply: Reply, methods: &[Method]) -> Reply {
     reply
 }
 
-/// Methods as headers list them.
+/// Formats methods as a header value.
 fn names_of(methods: &[Method]) -> Option<HeaderValue> {
     let names: Vec<_> = methods.iter().map(Method::as_str).collect();
     HeaderValue::from_str(&names.join(", ")).ok()

@@ -24,11 +24,11 @@ pub(crate) async fn get(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> Res
     let key = key_of(raw, params.keys_are_base64()?)?;
     let entry = door.service.get(ns, key, consistency).await?;
     let version = entry.as_ref().map(|e| e.version.0);
-    // What is not there is told before conditions are looked at (RFC 9110, 13.2.1).
+    // A missing key is reported before conditions are evaluated (RFC 9110, 13.2.1).
     if let (Some(tags), Some(_)) = (must_match, version)
         && !tags.iter().any(|tag| !tag.weak && tag.matches(version))
     {
-        let detail = "the version is not among those of If-Match";
+        let detail = "the key's version does not match If-Match";
         return Err(Error {
             version,
             ..Error::new(Code::ConditionFailed, detail)
@@ -41,7 +41,7 @@ pub(crate) async fn get(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> Res
     let mut reply = if unchanged {
         empty(StatusCode::NOT_MODIFIED)
     } else {
-        // The value stays where it is, in a cached block perhaps, until the socket took it.
+        // Zero-copy: the value, possibly in a cached block, is referenced until the socket has taken it.
         let mut reply = Reply::new(ReplyBody::full(Bytes::from_owner(entry.value)));
         let kind = HeaderValue::from_static("application/octet-stream");
         reply.headers_mut().insert(CONTENT_TYPE, kind);
@@ -109,7 +109,7 @@ pub(crate) async fn delete(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> 
     let durability = params.durability(&door.service)?;
     let condition = condition(parts)?;
     if condition == Some(Condition::Absent) {
-        return Err(Error::invalid("If-None-Match makes no sense for DELETE"));
+        return Err(Error::invalid("If-None-Match cannot be used with DELETE"));
     }
     let key = key_of(raw, params.keys_are_base64()?)?;
     let write = Write {
@@ -127,7 +127,7 @@ pub(crate) async fn delete(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> 
     ))
 }
 
-/// Whether the client names this media type. That it accepts anything does not count.
+/// Returns whether `Accept` lists `media_type` explicitly. Wildcards do not count.
 pub(crate) fn accepts(parts: &Parts, media_type: &str) -> bool {
     let list = parts
         .headers
@@ -143,7 +143,7 @@ pub(crate) fn accepts(parts: &Parts, media_type: &str) -> bool {
     })
 }
 
-/// Whether a parameter of an accepted type says that it is not accepted: a weight of zero.
+/// Returns whether a media type parameter is `q=0`, which means "not acceptable".
 fn is_refusal(parameter: &str) -> bool {
     let weight = parameter
         .split_once('=')
@@ -151,7 +151,7 @@ fn is_refusal(parameter: &str) -> bool {
     weight.is_some_and(|(_, weight)| weight.trim().parse() == Ok(0.0))
 }
 
-/// Unix seconds with up to three decimals, in milliseconds.
+/// Parses Unix seconds with up to three decimals into milliseconds.
 fn unix_seconds(text: &str) -> std::result::Result<u64, String> {
     let bad =
         || format!("{text:?} is not a time: write Unix seconds, as 1800000000 or 1800000000.250");
@@ -162,12 +162,12 @@ fn unix_seconds(text: &str) -> std::result::Result<u64, String> {
     u64::try_from(time.as_millis()).map_err(|_| bad())
 }
 
-/// An entity tag of a condition; `version: None` with `any` is `*`.
+/// An entity tag in a conditional header. `any` stands for `*`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Tag {
     weak: bool,
     any: bool,
-    /// `None`: a tag that is none of ours and matches nothing.
+    /// `None` for a tag that this server did not issue, which matches nothing.
     version: Option<u64>,
 }
 
@@ -177,7 +177,7 @@ impl Tag {
     }
 }
 
-/// The tags of a header; `None` if it is absent.
+/// Parses the entity tags of a header. Returns `None` if the header is absent.
 fn tags(parts: &Parts, name: HeaderName) -> Result<Option<Vec<Tag>>> {
     let mut tags = Vec::new();
     let mut present = false;
@@ -213,7 +213,7 @@ fn tags(parts: &Parts, name: HeaderName) -> Result<Option<Vec<Tag>>> {
             tags.push(Tag {
                 weak,
                 any: false,
-                // Compared as text: `"07"` and `"+7"` are not our tag of version 7.
+                // Tags are compared as text: `"07"` and `"+7"` do not match version 7.
                 version: inner
                     .ok_or_else(bad)?
                     .parse()
@@ -237,7 +237,7 @@ fn condition(parts: &Parts) -> Result<Option<Condition>> {
         )),
         (None, Some(tags)) => match tags.as_slice() {
             [Tag { any: true, .. }] => Ok(Some(Condition::Absent)),
-            _ => Err(Error::invalid("a write takes If-None-Match: * only")),
+            _ => Err(Error::invalid("a write supports only If-None-Match: *")),
         },
         (Some(tags), None) => match tags.as_slice() {
             [Tag { any: true, .. }] => Ok(Some(Condition::Exists)),
@@ -252,7 +252,9 @@ fn condition(parts: &Parts) -> Result<Option<Condition>> {
                 let detail = "If-Match does not name a version: no key has this tag";
                 Err(Error::new(Code::ConditionFailed, detail))
             }
-            _ => Err(Error::invalid("a write takes a single tag in If-Match")),
+            _ => Err(Error::invalid(
+                "a write supports only a single tag in If-Match",
+            )),
         },
     }
 }

@@ -1,11 +1,10 @@
-//! The HTTP door: routes, headers and bodies. It translates; what things mean is in
-//! [`firn_service`].
+//! The HTTP front end: routes, headers and bodies. It only translates; the operations are in [`firn_service`].
 //!
-//! It stands on hyper alone. Keys are any bytes, so paths are matched raw; a frame of extractors
-//! would have to be worked around for that, and would cost more than the read it wraps.
+//! It uses hyper directly. Keys are arbitrary bytes, so paths are matched undecoded. A web framework would need
+//! workarounds for that, and would cost more than the read itself.
 //!
-//! Every error is `application/problem+json`. The exceptions are requests that are no HTTP at all:
-//! hyper answers those itself, with an empty 400, 414 or 431, and closes.
+//! Every error is `application/problem+json`, except for malformed HTTP: hyper responds to that itself with an empty
+//! 400, 414 or 431, and closes the connection.
 
 mod admin;
 mod batch;
@@ -54,43 +53,43 @@ use crate::metrics::Metrics;
 
 pub(crate) type Reply = Response<ReplyBody>;
 
-/// The door and what it needs for each request.
+/// State of the HTTP front end, shared by all requests.
 #[derive(Debug)]
 pub struct Door {
     pub(crate) core: Core,
-    /// The node, if the server is one of a cluster.
+    /// The node, if the server is part of a cluster.
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) body_timeout: Duration,
     pub(crate) slow_request: Duration,
-    /// Nobody but this machine is meant to reach it.
+    /// The server is meant to be reachable from this machine only.
     pub(crate) local: bool,
-    /// Web pages of other origins that may ask.
+    /// Origins allowed by CORS.
     pub(crate) pages: Pages,
     /// `/metrics` needs no credentials.
     pub(crate) has_open_metrics: bool,
-    /// Clients reach it, and the other nodes, by https.
+    /// Clients reach this server and the other nodes over HTTPS.
     pub(crate) is_encrypted: bool,
     pub(crate) started: Duration,
 }
 
-/// The door as one caller finds it: requests are answered with what that caller may do.
+/// The HTTP front end bound to one caller. Requests run with that caller's permissions.
 #[derive(Debug)]
 pub(crate) struct Guest {
     pub(crate) service: Service,
     door: Arc<Door>,
     /// The name in the client's certificate.
     certified: Option<Arc<str>>,
-    /// Whom requests without credentials come from, if the listener has such a user.
+    /// The listener's user for requests without credentials, if it has one.
     user: Option<Arc<str>>,
     seen: Mutex<Option<Seen>>,
 }
 
-/// Credentials of the last request, and who showed them.
+/// The last valid credentials on a connection, and the handler for their caller.
 #[derive(Debug)]
 struct Seen {
     header: Option<HeaderValue>,
-    /// Of the users then.
+    /// Generation of the user database when the credentials were checked.
     generation: u64,
     guest: Arc<Guest>,
 }
@@ -104,12 +103,12 @@ impl Deref for Guest {
 }
 
 impl Door {
-    /// Refuses what comes from a web page that may not ask.
+    /// Rejects requests from web pages of origins that are not allowed.
     pub(crate) fn check_origin(&self, parts: &Parts) -> Result<()> {
         origin::check(parts, self.is_local(), &self.pages)
     }
 
-    /// Whether a request must name this machine: see [`origin`].
+    /// Returns whether the `Host` header must name this machine. See [`origin`].
     pub(crate) fn is_local(&self) -> bool {
         self.local && !self.core.access().is_on()
     }
@@ -126,13 +125,13 @@ impl Guest {
         }
     }
 
-    /// Somebody who has just connected: who it is, the requests say.
+    /// Creates the handler for a new connection. Each request authenticates itself.
     pub(crate) fn stranger(
         door: &Arc<Door>,
         certified: Option<Arc<str>>,
         user: Option<Arc<str>>,
     ) -> Self {
-        // Where nobody is asked it is anybody.
+        // Without access control, every client has all permissions.
         let caller = match door.core.access().is_on() {
             true => Caller::stranger(),
             false => Caller::ANYBODY,
@@ -148,7 +147,7 @@ impl Guest {
         &self.door
     }
 
-    /// The service's statistics with what only the server knows.
+    /// Returns the service's statistics, plus the uptime and connection count.
     pub(crate) async fn stats(&self) -> Result<StatsReply> {
         let mut stats = self.service.stats().await?;
         let uptime = self.service.clock().monotonic();
@@ -158,8 +157,8 @@ impl Guest {
         Ok(stats)
     }
 
-    /// Reads and parses a JSON body, and makes of it what `then` does.
-    /// What it holds keeps the body's place in the memory that is reserved.
+    /// Reads a JSON object from the body and converts it with `then`. The returned [`Received`] holds the body's memory
+    /// reservation.
     async fn json_body<T: DeserializeOwned, U: Send + 'static>(
         &self,
         body: &mut Upload,
@@ -169,7 +168,7 @@ impl Guest {
         self.any_json_body(body, then).await
     }
 
-    /// The same of a body that need not be an object.
+    /// Like `json_body`, for any JSON value.
     async fn any_json_body<T: DeserializeOwned, U: Send + 'static>(
         &self,
         body: &mut Upload,
@@ -186,7 +185,7 @@ impl Guest {
             let parsed = serde_json::from_slice::<T>(json).map_err(|e| {
                 let detail = match text::is_utf16(json) {
                     true => "the body is UTF-16: send UTF-8".into(),
-                    false => format!("the body is not what this route takes: {e}"),
+                    false => format!("the body is not valid for this route: {e}"),
                 };
                 Error::new(Code::InvalidJson, detail)
             })?;
@@ -197,11 +196,11 @@ impl Guest {
     }
 }
 
-/// Gets rid of what nobody wanted of a request's body, so that the client comes to read the answer
-/// instead of finding the connection reset; `false` if the connection cannot be used any more.
+/// Discards the unread rest of a request body, so that the client sees the reply instead of a connection reset. Returns
+/// `false` if the connection cannot be reused.
 ///
-/// On HTTP/2 that goes on beside the answer. A stream that is reset as soon as it is answered ends without harm to the
-/// others, but some clients (curl 7.88) then take the answer for lost.
+/// On HTTP/2 the body is drained concurrently with the reply. Resetting the stream right after the reply would not
+/// affect other streams, but some clients (curl 7.88) then discard the reply.
 pub(crate) async fn settle(parts: &Parts, mut body: Upload, code: &str) -> bool {
     if parts.version == Version::HTTP_2 {
         if !body.is_end() {
@@ -220,14 +219,14 @@ pub(crate) async fn settle(parts: &Parts, mut body: Upload, code: &str) -> bool 
         Code::BodyIncomplete,
         Code::ShuttingDown,
     ];
-    // Who waits for a 100 has sent nothing yet, and reading would invite it.
+    // A client that waits for `100 Continue` has sent no body yet, and reading would ask it to.
     if parts.headers.contains_key(EXPECT) || gone.iter().any(|gone| gone.name() == code) {
         return false;
     }
     drain(&mut body).await
 }
 
-/// A key out of a path.
+/// Decodes a key from a path.
 pub(crate) fn key_of(raw: &str, base64: bool) -> Result<Bytes> {
     let broken = |e: String| Error::new(Code::InvalidEncoding, format!("key: {e}"));
     let bytes = text::percent_decode(raw).map_err(broken)?;
@@ -245,7 +244,7 @@ pub(crate) fn empty(status: StatusCode) -> Reply {
 }
 
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Reply {
-    // Our bodies are plain structures with text keys: serializing them cannot fail.
+    // Cannot fail: reply bodies are plain structs with string keys.
     let bytes = serde_json::to_vec(value).unwrap_or_default();
     json_bytes(status, bytes)
 }
@@ -267,7 +266,7 @@ pub(crate) fn text_page(status: StatusCode, page: String) -> Reply {
     reply
 }
 
-/// Says what a write was promised and which version it has.
+/// Adds the headers that report a write's version and durability.
 pub(crate) fn written(mut reply: Reply, version: u64, durability: Durability) -> Reply {
     let headers = reply.headers_mut();
     headers.insert(KV_VERSION, HeaderValue::from(version));

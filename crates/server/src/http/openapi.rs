@@ -1,13 +1,12 @@
-//! The description of the HTTP door: `/openapi.json` (OpenAPI 3.1) and `docs/api/http.md`, both
-//! printed from [`OPERATIONS`] and [`PARAMETERS`]. Tests ask the router for each operation and
-//! compare the page with what is printed.
+//! Generates `/openapi.json` (OpenAPI 3.1) and `docs/api/http.md` from [`OPERATIONS`] and [`PARAMETERS`]. Tests check
+//! that the router knows each operation and that the page is up to date.
 
 use firn_service::access::Need;
 use serde_json::{Value, json};
 
 use crate::http::route::Target;
 
-/// A method of a path.
+/// One HTTP method on one path.
 #[derive(Debug)]
 pub struct Operation {
     /// The method.
@@ -18,16 +17,16 @@ pub struct Operation {
     pub summary: &'static str,
     /// Names of [`PARAMETERS`].
     pub parameters: &'static [&'static str],
-    /// What the body is, if there is one: `bytes`, or the name of a schema.
+    /// The type of the request body, if any: `bytes` or the name of a schema.
     pub body: Option<&'static str>,
-    /// Status, what it means, and what the body is (as above, `text`, or empty).
+    /// Each response's status, description and body type (as for `body`, or `text`, or empty).
     pub replies: &'static [(u16, &'static str, &'static str)],
 }
 
-/// A parameter: name, where (`query` or `header`), type, meaning.
+/// A query or header parameter.
 #[derive(Debug)]
 pub struct Parameter {
-    /// Its name.
+    /// The parameter's name.
     pub name: &'static str,
     /// `query` or `header`.
     pub place: &'static str,
@@ -57,13 +56,15 @@ pub const PARAMETERS: &[Parameter] = &[
         "consistency",
         "query",
         "string",
-        "`linearizable` (default), `lease` or `stale`; echoed in `KV-Consistency`. A single node answers all alike.",
+        "Read consistency: `linearizable` (default), `lease` or `stale`. Echoed in `KV-Consistency`. All \
+         levels behave alike on a standalone server.",
     ),
     parameter(
         "durability",
         "query",
         "string",
-        "`sync`: acknowledged when it survives power loss. `buffered`: when it survives the death of the process. Default: the server's setting. Echoed in `KV-Durability`.",
+        "`sync`: the acknowledged write survives power loss. `buffered`: it survives a process crash. Default: \
+         the server's setting. Echoed in `KV-Durability`.",
     ),
     parameter(
         "ttl",
@@ -75,19 +76,20 @@ pub const PARAMETERS: &[Parameter] = &[
         "expires_at",
         "query",
         "string",
-        "When it expires: Unix seconds, with up to three decimals. Excludes `ttl`.",
+        "Expiry time in Unix seconds, with up to three decimals. Cannot be combined with `ttl`.",
     ),
     parameter(
         "key_enc",
         "query",
         "string",
-        "How keys in path and query are written: `percent` (default) or `base64url`.",
+        "Encoding of keys in the path and query: `percent` (default) or `base64url`.",
     ),
     parameter(
         "enc",
         "query",
         "string",
-        "How keys and values in lists are written: `auto` (default: text if valid UTF-8, else `key_b64`, `value_b64`), `utf8` (400 if it is not) or `base64`.",
+        "Encoding of keys and values in the response: `auto` (default: text if valid UTF-8, else `key_b64` and \
+         `value_b64`), `utf8` (400 for invalid UTF-8) or `base64`.",
     ),
     parameter(
         "start",
@@ -100,73 +102,86 @@ pub const PARAMETERS: &[Parameter] = &[
         "prefix",
         "query",
         "string",
-        "Only keys that begin with it; narrows `start` and `end`.",
+        "Key prefix. Narrows `start` and `end`.",
     ),
-    parameter("reverse", "query", "boolean", "From the end to the start."),
+    parameter(
+        "reverse",
+        "query",
+        "boolean",
+        "Scan in descending key order.",
+    ),
     parameter(
         "limit",
         "query",
         "integer",
-        "At most so many entries. Pages: default 1,000, at most `limits.page_entries`. Streams: no limit unless given.",
+        "Maximum number of entries. For pages the default is 1,000 and the limit is `limits.page_entries`. \
+         Streams are unlimited by default.",
     ),
     parameter(
         "max_bytes",
         "query",
         "string",
-        "At most so many bytes of keys and values (`1MiB`); the first entry always fits.",
+        "Maximum total size of keys and values, such as `1MiB`. The first entry is always returned.",
     ),
-    parameter("keys_only", "query", "boolean", "Without values."),
+    parameter("keys_only", "query", "boolean", "Omit values."),
     parameter(
         "cursor",
         "query",
         "string",
-        "`next_cursor` of the page before, with the same bounds and direction. Also as header `KV-Cursor`, for cursors that are too long for a query.",
+        "The `next_cursor` of the previous page, used with the same bounds and direction. Send it in the \
+         `KV-Cursor` header if it is too long for a query.",
     ),
     parameter(
         "all",
         "query",
         "boolean",
-        "Delete every key of the namespace; needed where no bound is given or all are empty, and with a value: `all=true`.",
+        "Delete every key of the namespace. Required if no non-empty bound is given, and must have a value: \
+         `all=true`.",
     ),
     parameter("ns", "query", "string", "The namespace; default `default`."),
     parameter(
         "all_ns",
         "query",
         "boolean",
-        "Every namespace; excludes `ns`.",
+        "Watch every namespace. Cannot be combined with `ns`.",
     ),
     parameter(
         "from",
         "query",
         "integer",
-        "The first version to be told. Default: what is committed from now on.",
+        "First version to report. Default: only changes committed from now on.",
     ),
-    parameter("offset", "query", "integer", "The first byte. Default: 0."),
-    parameter("bytes", "query", "integer", "How many bytes."),
+    parameter(
+        "offset",
+        "query",
+        "integer",
+        "Offset of the first byte. Default: 0.",
+    ),
+    parameter("bytes", "query", "integer", "Number of bytes to read."),
     parameter(
         "heartbeat",
         "query",
         "string",
-        "How often a line with the progress is sent while nothing changes: `100ms` to `5m`, default `15s`.",
+        "Interval between progress lines while nothing changes: `100ms` to `5m`. Default: `15s`.",
     ),
     parameter(
         "Last-Event-ID",
         "header",
         "string",
-        "The last version that was seen; what follows is told, whatever `from` says.",
+        "Last version that the client received. The watch resumes after it and ignores `from`.",
     ),
     parameter("verbose", "query", "boolean", "List every check."),
     parameter(
         "exclude",
         "query",
         "string",
-        "Leave a check out: `shutdown`, `log`, `disk`, `background`, `resp`, `cluster`. May be repeated.",
+        "Check to skip: `shutdown`, `log`, `disk`, `background`, `resp` or `cluster`. May be repeated.",
     ),
     parameter(
         "If-Match",
         "header",
         "string",
-        "Only if the key has this version (`\"12\"`), or exists (`*`); else 412.",
+        "Version that the key must have (`\"12\"`), or `*` if it must exist. Otherwise the status is 412.",
     ),
     parameter(
         "If-None-Match",
@@ -178,7 +193,8 @@ pub const PARAMETERS: &[Parameter] = &[
         "Accept",
         "header",
         "string",
-        "`application/x-ndjson` streams the range: one object a line, then `{\"end\":true,\"count\":n,\"next_cursor\":null}`. A stream without this line was cut.",
+        "`application/x-ndjson` streams the range: one object per line, then \
+         `{\"end\":true,\"count\":n,\"next_cursor\":null}`. A stream without this last line is incomplete.",
     ),
 ];
 
@@ -198,7 +214,7 @@ const RANGE: &[&str] = &[
     "Accept",
 ];
 
-/// Every operation. Those of a path with `/v1/ns/{ns}` are the same in another namespace.
+/// Every operation. Data operations also exist under `/v1/ns/{ns}`, for other namespaces.
 pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "get",
@@ -209,25 +225,25 @@ pub const OPERATIONS: &[Operation] = &[
         replies: &[
             (
                 200,
-                "The value; `ETag` is its version, `KV-Expires-At` when it expires.",
+                "The value. `ETag` is its version and `KV-Expires-At` its expiry time.",
                 "bytes",
             ),
             (304, "Not modified.", ""),
             (404, "No such key.", "Problem"),
-            (412, "If-Match does not hold.", "Problem"),
+            (412, "The `If-Match` condition failed.", "Problem"),
         ],
     },
     Operation {
         method: "head",
         path: "/v1/keys/{key}",
-        summary: "The same without the value.",
+        summary: "Read a key's headers without its value.",
         parameters: READ,
         body: None,
         replies: &[
-            (200, "It exists.", ""),
+            (200, "The key exists.", ""),
             (304, "Not modified.", ""),
             (404, "No such key.", ""),
-            (412, "If-Match does not hold.", ""),
+            (412, "The `If-Match` condition failed.", ""),
         ],
     },
     Operation {
@@ -246,7 +262,7 @@ pub const OPERATIONS: &[Operation] = &[
         replies: &[
             (201, "Created (with `If-None-Match: *`).", ""),
             (204, "Written; `ETag` is the version.", ""),
-            (412, "The condition does not hold.", "Problem"),
+            (412, "The condition failed.", "Problem"),
             (413, "Key or value too large.", "Problem"),
             (415, "The body has a `Content-Encoding`.", "Problem"),
             (507, "The disk is full.", "Problem"),
@@ -255,18 +271,18 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "delete",
         path: "/v1/keys/{key}",
-        summary: "Delete a key, which need not exist.",
+        summary: "Delete a key. Succeeds even if the key does not exist.",
         parameters: &["durability", "key_enc", "If-Match"],
         body: None,
         replies: &[
-            (204, "It does not exist any more.", ""),
-            (412, "If-Match does not hold.", "Problem"),
+            (204, "The key no longer exists.", ""),
+            (412, "The `If-Match` condition failed.", "Problem"),
         ],
     },
     Operation {
         method: "get",
         path: "/v1/range",
-        summary: "Read a range in order: a page, or a stream.",
+        summary: "Scan a range in key order, as a page or a stream.",
         parameters: RANGE,
         body: None,
         replies: &[
@@ -275,46 +291,42 @@ pub const OPERATIONS: &[Operation] = &[
                 "A page (`application/json`) or a stream (`application/x-ndjson`).",
                 "Page",
             ),
-            (400, "A bad parameter or cursor.", "Problem"),
+            (400, "Invalid parameter or cursor.", "Problem"),
         ],
     },
     Operation {
         method: "delete",
         path: "/v1/range",
-        summary: "Delete every key of a range, at once.",
+        summary: "Delete all keys in a range atomically.",
         parameters: &["start", "end", "prefix", "all", "durability", "key_enc"],
         body: None,
         replies: &[
-            (204, "They do not exist any more.", ""),
+            (204, "The keys no longer exist.", ""),
             (400, "No bound, or an empty range.", "Problem"),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/batch",
-        summary: "Write many keys, all or nothing, under conditions.",
+        summary: "Write several keys atomically, with optional conditions.",
         parameters: &["durability"],
         body: Some("Batch"),
         replies: &[
-            (200, "All was written.", "BatchReply"),
-            (
-                412,
-                "A condition does not hold; nothing was written.",
-                "Problem",
-            ),
+            (200, "The whole batch was written.", "BatchReply"),
+            (412, "A condition failed. Nothing was written.", "Problem"),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/mget",
-        summary: "Read many keys at one instant.",
+        summary: "Read several keys from one snapshot.",
         parameters: &["consistency", "enc"],
         body: Some("Mget"),
         replies: &[
             (200, "An entry or null for each key.", "MgetReply"),
             (
                 413,
-                "More keys, or more bytes in reply, than allowed.",
+                "Too many keys, or the response is too large.",
                 "Problem",
             ),
         ],
@@ -322,23 +334,19 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "post",
         path: "/v1/command",
-        summary: "Run a command of Redis on data, or several as one transaction.",
+        summary: "Run a Redis data command, or several as one transaction.",
         parameters: &[],
         body: Some("Command"),
         replies: &[
-            (200, "What it answers.", "CommandReply"),
-            (
-                400,
-                "There is no such command, or it refuses its arguments.",
-                "Problem",
-            ),
+            (200, "The command's reply.", "CommandReply"),
+            (400, "Unknown command or invalid arguments.", "Problem"),
             (409, "The key holds a value of another type.", "Problem"),
         ],
     },
     Operation {
         method: "get",
         path: "/v1/watch",
-        summary: "The changefeed: every durable change from a version on, in order, without gaps.",
+        summary: "Watch the changefeed: every durable change from a given version on, in order and without gaps.",
         parameters: &[
             "ns",
             "all_ns",
@@ -356,23 +364,24 @@ pub const OPERATIONS: &[Operation] = &[
         replies: &[
             (
                 200,
-                "Lines (`application/x-ndjson`) or events (with `Accept: text/event-stream`), until the client or the server ends it. See watch.md.",
+                "JSON lines (`application/x-ndjson`) or server-sent events (with `Accept: text/event-stream`), \
+                 until the client or the server ends the stream. See watch.md.",
                 "WatchLine",
             ),
             (
                 400,
-                "A bad parameter, or a version that does not exist yet.",
+                "Invalid parameter, or a version that does not exist yet.",
                 "Problem",
             ),
             (404, "No such namespace.", "Problem"),
             (
                 410,
-                "The log no longer has this version; `oldest_version` is the oldest that it has.",
+                "The version is no longer retained. `oldest_version` is the oldest available one.",
                 "Problem",
             ),
             (
                 503,
-                "`limits.watches` are open; or, in a cluster, there is no leader.",
+                "`limits.watches` is reached, or the cluster has no leader.",
                 "Problem",
             ),
         ],
@@ -383,16 +392,16 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "List namespaces.",
         parameters: &[],
         body: None,
-        replies: &[(200, "By name.", "Namespaces")],
+        replies: &[(200, "The namespaces, sorted by name.", "Namespaces")],
     },
     Operation {
         method: "get",
         path: "/v1/ns/{ns}",
-        summary: "What a namespace holds.",
+        summary: "Get a namespace's statistics.",
         parameters: &[],
         body: None,
         replies: &[
-            (200, "Estimates.", "Namespace"),
+            (200, "Estimated key count and sizes.", "Namespace"),
             (404, "No such namespace.", "Problem"),
         ],
     },
@@ -402,12 +411,15 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Create a namespace.",
         parameters: &[],
         body: None,
-        replies: &[(201, "Created.", ""), (204, "It was there.", "")],
+        replies: &[
+            (201, "Created.", ""),
+            (204, "The namespace already exists.", ""),
+        ],
     },
     Operation {
         method: "delete",
         path: "/v1/ns/{ns}",
-        summary: "Drop a namespace with everything in it.",
+        summary: "Drop a namespace and all its keys.",
         parameters: &[],
         body: None,
         replies: &[
@@ -418,155 +430,184 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "get",
         path: "/v1/cluster",
-        summary: "The cluster, as this node sees it.",
+        summary: "Get the cluster's status as this node sees it.",
         parameters: &[],
         body: None,
         replies: &[
-            (200, "`lag` and `heard_ms` only from the leader.", "Cluster"),
-            (409, "The server is no node of a cluster.", "Problem"),
+            (
+                200,
+                "The status. Only the leader reports `lag` and `heard_ms`.",
+                "Cluster",
+            ),
+            (409, "The server is not a cluster node.", "Problem"),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/claim",
-        summary: "Whether this node belongs to a cluster, and if not, whether it leaves it to who asks to found one. \
-                  Nodes that wait for each other ask this.",
+        summary: "Ask whether this node is a cluster member and, if not, whether it lets the caller bootstrap \
+            the cluster. Nodes use this during bootstrap.",
         parameters: &[],
         body: Some("Claim"),
         replies: &[
-            (200, "Who it is.", "Claimed"),
-            (
-                409,
-                "The server is no node of a cluster, and will be none.",
-                "Problem",
-            ),
+            (200, "The node's membership and claim.", "Claimed"),
+            (409, "The server is standalone.", "Problem"),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/members",
-        summary: "Let a new node belong, without a vote at first. `firn serve --join` does this.",
+        summary: "Add a new node as a learner. `firn serve --join` uses this.",
         parameters: &[],
         body: Some("Join"),
         replies: &[
-            (201, "Its number.", "Joined"),
+            (201, "The new node's ID.", "Joined"),
             (
                 400,
-                "The address is a member's already; or the cluster has a later level of formats than the header \
-                 `firn-level` says that the new node knows (without it: 1).",
+                "The address belongs to a member, or the cluster's format version is newer than the one in the \
+                 `firn-level` header (default: 1).",
                 "Problem",
             ),
-            (503, "Ask the node that `leader` names.", "Problem"),
+            (
+                503,
+                "This node is not the leader. Retry at the address in `leader`.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/promote",
-        summary: "Give a node that has caught up a vote.",
+        summary: "Promote a learner that has caught up to voter.",
         parameters: &[],
         body: Some("Node"),
         replies: &[
-            (204, "It has one.", ""),
-            (400, "It is no member, or has not caught up.", "Problem"),
-            (503, "Ask the node that `leader` names.", "Problem"),
+            (204, "The node is a voter.", ""),
+            (
+                400,
+                "The node is not a member or has not caught up.",
+                "Problem",
+            ),
+            (
+                503,
+                "This node is not the leader. Retry at the address in `leader`.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/demote",
-        summary: "Take the vote of a node, which stays.",
+        summary: "Demote a voter to a learner.",
         parameters: &[],
         body: Some("Node"),
         replies: &[
-            (204, "It has none.", ""),
+            (204, "The node is a learner.", ""),
             (
                 400,
-                "It is no member, or the rest would be no majority.",
+                "The node is not a member, or the remaining voters would have no quorum.",
                 "Problem",
             ),
-            (503, "Ask the node that `leader` names.", "Problem"),
+            (
+                503,
+                "This node is not the leader. Retry at the address in `leader`.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/remove",
-        summary: "Remove a node for good.",
+        summary: "Remove a node permanently.",
         parameters: &[],
         body: Some("Node"),
         replies: &[
-            (204, "It is gone.", ""),
+            (204, "The node was removed.", ""),
             (
                 400,
-                "It is no member, or the rest would be no majority; `force` does it all the same.",
+                "The node is not a member, or the remaining voters would have no quorum. `force` skips the \
+                 quorum check.",
                 "Problem",
             ),
-            (503, "Ask the node that `leader` names.", "Problem"),
+            (
+                503,
+                "This node is not the leader. Retry at the address in `leader`.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/transfer",
-        summary: "Let another node lead: `node`, or who has most of the log.",
+        summary: "Transfer leadership to `node`, or by default to the voter with the longest log.",
         parameters: &[],
         body: Some("Node"),
         replies: &[
-            (200, "Who leads now.", "Node"),
-            (400, "Nobody else can.", "Problem"),
-            (503, "Ask the node that `leader` names.", "Problem"),
+            (200, "The new leader.", "Node"),
+            (400, "No other voter can become leader.", "Problem"),
+            (
+                503,
+                "This node is not the leader. Retry at the address in `leader`.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/cluster/upgrade",
-        summary: "Raise the cluster to the latest level of formats that all members know. Older builds are refused from then on; \
-                  there is no way back but a copy.",
+        summary: "Upgrade the cluster to the newest format version that all members support. Older builds are \
+            rejected afterwards, and only restoring a backup can undo this.",
         parameters: &[],
         body: None,
         replies: &[
-            (200, "The level that it has now.", "Level"),
+            (200, "The current format version.", "Level"),
             (
                 409,
-                "A member runs a build that does not know the next level, or cannot be reached; the detail names it.",
+                "A member is unreachable or does not support the next format version. `detail` names the member.",
                 "Problem",
             ),
-            (503, "Ask the node that `leader` names.", "Problem"),
+            (
+                503,
+                "This node is not the leader. Retry at the address in `leader`.",
+                "Problem",
+            ),
         ],
     },
     Operation {
         method: "get",
         path: "/v1/users",
-        summary: "The users, without their secrets.",
+        summary: "List users, without their secrets.",
         parameters: &[],
         body: None,
-        replies: &[(200, "By name.", "Users")],
+        replies: &[(200, "The users, sorted by name.", "Users")],
     },
     Operation {
         method: "get",
         path: "/v1/users/{name}",
-        summary: "One user.",
+        summary: "Get a user.",
         parameters: &[],
         body: None,
         replies: &[
             (200, "The user.", "User"),
-            (404, "There is none.", "Problem"),
+            (404, "No such user.", "Problem"),
         ],
     },
     Operation {
         method: "put",
         path: "/v1/users/{name}",
-        summary: "Make or change a user. What the body leaves out stays.",
+        summary: "Create or update a user. Omitted fields keep their values.",
         parameters: &[],
         body: Some("UserChange"),
         replies: &[
             (
                 200,
-                "The new token, if one was asked for. It is not shown again.",
+                "The new token, if one was requested. It is shown only once.",
                 "Token",
             ),
             (204, "Done.", ""),
             (
                 409,
-                "Users come from a file, or the cluster has to be raised first.",
+                "Users are defined in a file, or the cluster needs `firn cluster upgrade` first.",
                 "Problem",
             ),
         ],
@@ -577,31 +618,31 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Delete a user.",
         parameters: &[],
         body: None,
-        replies: &[(204, "There is none now.", "")],
+        replies: &[(204, "The user no longer exists.", "")],
     },
     Operation {
         method: "get",
         path: "/v1/roles",
-        summary: "The roles and their permissions.",
+        summary: "List roles and their permissions.",
         parameters: &[],
         body: None,
-        replies: &[(200, "By name.", "Roles")],
+        replies: &[(200, "The roles, sorted by name.", "Roles")],
     },
     Operation {
         method: "get",
         path: "/v1/roles/{name}",
-        summary: "One role.",
+        summary: "Get a role.",
         parameters: &[],
         body: None,
         replies: &[
-            (200, "Its permissions.", "Role"),
-            (404, "There is none.", "Problem"),
+            (200, "The role's permissions.", "Role"),
+            (404, "No such role.", "Problem"),
         ],
     },
     Operation {
         method: "put",
         path: "/v1/roles/{name}",
-        summary: "Make or replace a role.",
+        summary: "Create or replace a role.",
         parameters: &[],
         body: Some("Role"),
         replies: &[(204, "Done.", "")],
@@ -612,7 +653,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Delete a role. Users who have it lose its permissions.",
         parameters: &[],
         body: None,
-        replies: &[(204, "There is none now.", "")],
+        replies: &[(204, "The role no longer exists.", "")],
     },
     Operation {
         method: "post",
@@ -633,30 +674,30 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "post",
         path: "/v1/admin/checkpoint",
-        summary: "Make a consistent copy on the server's disk, by hard links where it can.",
+        summary: "Create a checkpoint: a consistent copy on the server's disk that uses hard links where possible.",
         parameters: &[],
         body: Some("Checkpoint"),
         replies: &[
-            (201, "Made.", "CheckpointReply"),
+            (201, "Made.", "Created."),
             (409, "The name is taken.", "Problem"),
         ],
     },
     Operation {
         method: "post",
         path: "/v1/admin/copies",
-        summary: "Make a copy whose files can be fetched, to back them up: `firn backup` does.",
+        summary: "Create a temporary checkpoint whose files can be downloaded. `firn backup` uses this.",
         parameters: &[],
         body: None,
         replies: &[(
             201,
-            "Made. It goes when nobody asks for it in ten minutes.",
+            "Created. The copy is deleted after ten minutes without a request.",
             "Copy",
         )],
     },
     Operation {
         method: "get",
         path: "/v1/admin/copies/{copy}/{file}",
-        summary: "A part of a file of the copy, up to 16 MiB.",
+        summary: "Read up to 16 MiB of a file in the copy.",
         parameters: &["offset", "bytes"],
         body: None,
         replies: &[
@@ -678,28 +719,29 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Check every checksum and invariant, online.",
         parameters: &[],
         body: None,
-        replies: &[(200, "What was found.", "VerifyReply")],
+        replies: &[(200, "The verification report.", "VerifyReply")],
     },
     Operation {
         method: "get",
         path: "/v1/admin/stats",
-        summary: "Gauges and counters of the engine.",
+        summary: "Get the storage engine's gauges and counters.",
         parameters: &[],
         body: None,
-        replies: &[(200, "All of them.", "Stats")],
+        replies: &[(200, "The statistics.", "Stats")],
     },
     Operation {
         method: "get",
         path: "/v1/admin/history",
-        summary: "The last hour: requests, times and sizes every five seconds, slow requests, events, merges, levels.",
+        summary: "Get the last hour's history: request counts, latencies and sizes every five seconds, slow \
+            requests, events, compactions and levels.",
         parameters: &[],
         body: None,
-        replies: &[(200, "What this server remembers.", "History")],
+        replies: &[(200, "This server's history.", "History")],
     },
     Operation {
         method: "get",
         path: "/ui",
-        summary: "The console, for a browser.",
+        summary: "Open the web console.",
         parameters: &[],
         body: None,
         replies: &[(200, "The page.", "page")],
@@ -707,41 +749,45 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         method: "get",
         path: "/livez",
-        summary: "Is the process alive?",
+        summary: "Check liveness.",
         parameters: &["verbose", "exclude"],
         body: None,
-        replies: &[(200, "Yes.", "text")],
+        replies: &[(200, "The process is live.", "text")],
     },
     Operation {
         method: "get",
         path: "/readyz",
-        summary: "Should it be sent requests? Also `/healthz` and `/health`.",
+        summary: "Check readiness. Also served at `/healthz` and `/health`.",
         parameters: &["verbose", "exclude"],
         body: None,
         replies: &[
-            (200, "Yes.", "text"),
-            (503, "No; the page says why.", "text"),
+            (200, "The server is ready.", "text"),
+            (
+                503,
+                "The server is not ready. The body lists the failed checks.",
+                "text",
+            ),
         ],
     },
     Operation {
         method: "get",
         path: "/metrics",
-        summary: "Metrics for Prometheus (OpenMetrics if asked for).",
+        summary: "Get metrics in the Prometheus text format, or in OpenMetrics if `Accept` requests it.",
         parameters: &[],
         body: None,
-        replies: &[(200, "The page.", "text")],
+        replies: &[(200, "The metrics.", "text")],
     },
     Operation {
         method: "get",
         path: "/openapi.json",
-        summary: "This description.",
+        summary: "Get this API description.",
         parameters: &[],
         body: None,
         replies: &[(200, "OpenAPI 3.1.", "any")],
     },
 ];
 
-/// Whether the route also exists below `/v1/ns/{ns}`.
+/// Returns whether the route also exists under `/v1/ns/{ns}`.
 fn has_twin(path: &str) -> bool {
     [
         "/v1/keys/{key}",
@@ -754,7 +800,7 @@ fn has_twin(path: &str) -> bool {
     .contains(&path)
 }
 
-/// Every method and path with what its sender needs.
+/// Returns every method and path with its required permission.
 pub fn permissions() -> impl Iterator<Item = (&'static str, String, Need)> {
     OPERATIONS.iter().flat_map(|operation| {
         let need = need(operation);
@@ -766,7 +812,7 @@ pub fn permissions() -> impl Iterator<Item = (&'static str, String, Need)> {
 fn need(operation: &Operation) -> Need {
     let method = http::Method::from_bytes(operation.method.to_uppercase().as_bytes());
     let target = Target::parse(operation.path);
-    // A test looks for the target of each.
+    // A test checks that every operation has a target.
     target.map_or(Need::Admin, |target| {
         target.need(&method.unwrap_or_default())
     })
@@ -819,7 +865,7 @@ fn describe(operation: &Operation, path: &str) -> Value {
         ("file", "Name of the file."),
         (
             "key",
-            "The key: any bytes, percent-encoded; `/` may stand as it is. `+` is a plus.",
+            "The key: any bytes, percent-encoded. `/` needs no escaping, and `+` is a literal plus.",
         ),
     ] {
         if path.contains(&format!("{{{name}}}")) {
@@ -878,7 +924,7 @@ fn content(body: &str) -> Value {
     }
 }
 
-/// The type of a parameter, and its values where they can be listed.
+/// Returns the JSON Schema of a parameter, with its allowed values if they can be enumerated.
 fn parameter_schema(parameter: &Parameter) -> Value {
     let kind = parameter.kind;
     let values: &[&str] = match parameter.name {
@@ -886,7 +932,7 @@ fn parameter_schema(parameter: &Parameter) -> Value {
         "durability" => &["sync", "buffered"],
         "key_enc" => &["percent", "base64url"],
         "enc" => &["auto", "utf8", "base64"],
-        // It may be given several times.
+        // `exclude` may be repeated.
         "exclude" => {
             let one = json!({ "type": kind, "enum": crate::health::CHECKS });
             return json!({ "type": "array", "items": one });
@@ -898,7 +944,7 @@ fn parameter_schema(parameter: &Parameter) -> Value {
             let pattern = format!("^(\\*|{tag}( *, *{tag})*)$");
             return json!({ "type": kind, "pattern": pattern });
         }
-        // As it may be written in a query; an empty one, as in `?verbose`, is true.
+        // The query forms of a boolean. An empty value, as in `?verbose`, means true, except for `all`.
         "all" => return json!({ "anyOf": [{ "type": kind }, { "enum": [1, 0, "1", "0"] }] }),
         _ if kind == "boolean" => {
             return json!({ "anyOf": [{ "type": kind }, { "enum": [1, 0, "1", "0", ""] }] });
@@ -1012,9 +1058,9 @@ fn schemas() -> Value {
 pub fn http_page() -> String {
     let mut page = String::from(
         "# HTTP\n\n\
-         Printed from `crates/server/src/http/openapi.rs`; a test keeps this page fresh (`UPDATE=1 \
-         cargo test -p firn-server` rewrites it). The same as OpenAPI 3.1, with the members of every \
-         body, is at `/openapi.json`; errors are in [errors.md](errors.md).\n\n\
+         Generated from `crates/server/src/http/openapi.rs`; a test keeps this page up to date \
+         (`UPDATE=1 cargo test -p firn-server` rewrites it). `/openapi.json` describes the same API in \
+         OpenAPI 3.1, with the fields of every body. Errors are listed in [errors.md](errors.md).\n\n\
          ```\n\
          curl -T photo.jpg http://127.0.0.1:8080/v1/keys/photos/1\n\
          curl http://127.0.0.1:8080/v1/keys/photos/1 -o copy.jpg\n\
@@ -1023,38 +1069,38 @@ pub fn http_page() -> String {
          curl http://127.0.0.1:8080/v1/batch -d '{\"ops\":[{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"},{\"op\":\"delete\",\"key\":\"b\"}]}'\n\
          curl http://127.0.0.1:8080/v1/mget -d '{\"keys\":[\"a\",{\"b64\":\"/w==\"}]}'\n\
          ```\n\n\
-         - A value is the body, as it is. A key is any bytes: in the path percent-encoded, where `/` \
-         may stand as it is. A request's target is at most 65,534 bytes; longer keys go through \
-         `/v1/batch` and `/v1/mget`, where they have 64 KiB.\n\
-         - A value is written whole and kept without headers. So a request with `Content-Range` is refused \
-         (400), and one with a `Content-Encoding` that changes it (415).\n\
-         - A version is the sequence number of the write. It is the `ETag`, grows with every write \
-         of the whole store, and is never used twice.\n\
-         - In JSON, `\"key\"` is text and `\"key_b64\"` any bytes in base64; the same for `value`, \
-         `start`, `end` and `prefix`. In a query, `+` is a space.\n\
-         - Parameters that a route does not know are an error. `OPTIONS` lists the methods of a path.\n\
-         - Web pages of other origins are refused: 403 `foreign_origin`. On a server without certificates, users \
-         or `insecure`, so is every `Host` but `localhost` and addresses. A proxy must send such a Host.\n\
-         - `/v1/keys`, `/v1/range`, `/v1/batch`, `/v1/mget`, `/v1/command` and `/v1/watch` mean the namespace \
-         `default`; below \
-         `/v1/ns/{ns}` they mean another one, which must exist.\n\
-         - Conditions of a batch look at the state before it. An operation of a batch is one of\n  \
+         - A value is the raw body. A key is any bytes, percent-encoded in the path, where `/` needs \
+         no escaping. A request target is limited to 65,534 bytes. Use `/v1/batch` and `/v1/mget` for \
+         longer keys, up to 64 KiB.\n\
+         - A value is written whole and stored without headers. A request with `Content-Range` is \
+         therefore rejected (400), as is one with a `Content-Encoding` that transforms the body (415).\n\
+         - A version is the sequence number of a write, and is sent as the `ETag`. Versions increase \
+         across the whole store and are never reused.\n\
+         - In JSON, `\"key\"` holds text and `\"key_b64\"` any bytes in base64. The same applies to \
+         `value`, `start`, `end` and `prefix`. In a query, `+` is a space.\n\
+         - Unknown parameters are an error. `OPTIONS` lists the methods of a path.\n\
+         - Requests from web pages of other origins get 403 `foreign_origin`. On a server without \
+         certificates, users or `insecure`, so does any `Host` other than `localhost` or an IP address. \
+         A proxy must send an accepted `Host`.\n\
+         - `/v1/keys`, `/v1/range`, `/v1/batch`, `/v1/mget`, `/v1/command` and `/v1/watch` use the \
+         namespace `default`. Under `/v1/ns/{ns}` they use the named namespace, which must exist.\n\
+         - A batch's conditions are checked against the state before the batch. An operation is one of\n  \
          `{\"op\":\"put\",\"key\":..,\"value\":..,\"ttl\":\"30s\"}`, `{\"op\":\"delete\",\"key\":..}`, \
          `{\"op\":\"delete_range\",\"prefix\":..}` (or `start`, `end`), \
          `{\"op\":\"check\",\"key\":..}`; `\"if_absent\":true`, `\"if_exists\":true` or \
          `\"if_version\":7` may be added to those with a key, `ns` to all.\n\
-         - A page sees one instant, the next page a later one; a stream sees one instant throughout.\n\
-         - A client that waits too long with the head or the next bytes of a body, or does not take \
-         the reply, is disconnected: see `limits.*_timeout` of the configuration.\n\
-         - HTTP/2 is spoken on the same port by clients that begin with it (`curl \
-         --http2-prior-knowledge`), and [gRPC](grpc.md) on top of it.\n\
-         - With `limits.rate` a client that sends more is answered 429 with `Retry-After`; `RateLimit` \
-         and `RateLimit-Policy` tell beforehand ([how](grpc.md#the-rate-of-a-client)).\n\n\
+         - Each page is read from its own snapshot. A stream uses one snapshot throughout.\n\
+         - A client that is too slow to send its headers or body, or to read the reply, is \
+         disconnected. See the `limits.*_timeout` settings.\n\
+         - The same port serves HTTP/2 with prior knowledge (`curl --http2-prior-knowledge`) and \
+         [gRPC](grpc.md).\n\
+         - A client that exceeds `limits.rate` gets 429 with `Retry-After`. `RateLimit` and \
+         `RateLimit-Policy` report its remaining quota ([details](grpc.md#rate-limits)).\n\n\
          ## Routes\n\n",
     );
     for operation in OPERATIONS {
         let twin = if has_twin(operation.path) {
-            " (also below `/v1/ns/{ns}`)"
+            " (also under `/v1/ns/{ns}`)"
         } else {
             ""
         };
@@ -1071,7 +1117,7 @@ pub fn http_page() -> String {
                 .iter()
                 .map(|p| format!("`{p}`"))
                 .collect();
-            page.push_str(&format!("Takes {}.\n\n", names.join(", ")));
+            page.push_str(&format!("Parameters: {}.\n\n", names.join(", ")));
         }
         if let Some(body) = operation.body {
             page.push_str(&format!("Body: {}.\n\n", body_name(body)));

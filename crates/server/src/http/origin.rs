@@ -1,13 +1,12 @@
-//! Keeps web pages out.
+//! Blocks cross-origin requests from web pages.
 //!
-//! A server on a loopback address without a password is safe from other machines, but not from the
-//! browser on this one: any page can send requests to `127.0.0.1`, although it cannot read the
-//! replies, and a page whose name is made to resolve to `127.0.0.1` (DNS rebinding) can read them
-//! too. Two headers that a page cannot forge give both away:
+//! A loopback server without a password is safe from other machines, but not from a local browser. Any page can send
+//! requests to `127.0.0.1`, although it cannot read the replies. A page whose name resolves to `127.0.0.1` (DNS
+//! rebinding) can read them too. Two headers that a page cannot forge reveal both attacks:
 //!
-//! 1. A browser names the page in `Origin`. It must be the origin that the request is sent to.
-//! 2. `Host` is the name by which the server was reached. On loopback without a password this must
-//!    be `localhost` or an address, which no foreign name resolves to.
+//! 1. `Origin` names the page. It must equal the origin that the request is sent to.
+//! 2. `Host` is the name under which the server was reached. On loopback without a password it must be `localhost` or
+//!    an IP address, neither of which an attacker's DNS controls.
 
 use std::net::IpAddr;
 
@@ -18,22 +17,22 @@ use http::request::Parts;
 
 use crate::http::cors::Pages;
 
-/// Refuses a request that comes from a web page of another origin. With `local` the name of the
-/// server must be this machine's.
+/// Rejects a request from a web page of an origin that is not allowed. With `local`, also rejects a `Host` that does
+/// not name this machine.
 pub(crate) fn check(parts: &Parts, local: bool, pages: &Pages) -> Result<()> {
     let host = match parts.uri.authority() {
         Some(authority) => Some(authority.as_str()),
         None => text(parts, HOST)?,
     };
     if local && host.is_some_and(|host| !is_local(host)) {
-        let detail = "Host is not this machine's: a server that asks for no password answers to \
-                      localhost and to addresses only; a proxy in front of it must send such a Host";
+        let detail = "Host is not allowed: a server without authentication accepts only localhost and IP \
+            addresses; a proxy in front of it must send such a Host";
         return Err(Error::new(Code::ForeignOrigin, detail));
     }
     let Some(origin) = text(parts, ORIGIN)? else {
         return Ok(());
     };
-    // `null` has no host and is nobody's origin.
+    // The origin `null` has no host and never matches the server's.
     let own = origin.split_once("://").map(|(_, authority)| authority);
     if pages.allow(origin) {
         return Ok(());
@@ -41,8 +40,8 @@ pub(crate) fn check(parts: &Parts, local: bool, pages: &Pages) -> Result<()> {
     match (own, host) {
         (Some(own), Some(host)) if own.eq_ignore_ascii_case(host) => Ok(()),
         _ => {
-            let detail = "Origin is another than this server's: web pages may not send requests, but for those in \
-                          cors_origins";
+            let detail = "Origin is not allowed: cross-origin requests are accepted only from origins in \
+                cors_origins";
             Err(Error::new(Code::ForeignOrigin, detail))
         }
     }
@@ -62,7 +61,7 @@ fn text(parts: &Parts, name: HeaderName) -> Result<Option<&str>> {
 }
 
 fn is_local(host: &str) -> bool {
-    // What follows the last colon is a port, unless the colon is inside of brackets.
+    // The last colon separates the port, unless it is inside an IPv6 literal.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if !port.contains(']') => name,
         _ => host,

@@ -1,4 +1,4 @@
-//! Errors on the wire: `application/problem+json`.
+//! Encodes errors as `application/problem+json`.
 
 use bytes::Bytes;
 use firn_api::http::{PROBLEM_JSON, Problem};
@@ -12,10 +12,10 @@ use http::{HeaderValue, Response, StatusCode};
 use crate::http::body::ReplyBody;
 use firn_api::code::Code;
 
-/// Longest path that is repeated in an error.
+/// Maximum length of the path echoed in an error.
 const INSTANCE_BYTES: usize = 256;
 
-/// A whole reply for a connection that nobody serves.
+/// Formats a complete HTTP/1.1 error response, for a connection that will not be served.
 pub(crate) fn raw(problem: &Problem) -> String {
     let body = serde_json::to_string(problem).unwrap_or_default();
     let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::BAD_REQUEST);
@@ -30,7 +30,7 @@ pub(crate) fn raw(problem: &Problem) -> String {
     )
 }
 
-/// The reply to a client that speaks plain HTTP to a port with TLS.
+/// Returns the response for a plaintext request on a TLS port.
 pub(crate) fn plain_to_tls() -> String {
     let detail = "this port speaks TLS only: use https://";
     raw(&Problem::new(Code::InvalidArgument, detail))
@@ -59,7 +59,7 @@ pub(crate) fn reply(error: &Error, path: &str) -> Response<ReplyBody> {
     reply_with(error, body_of(error, path))
 }
 
-/// The reply to a request that only the leader of the cluster can help with.
+/// Builds the error reply for a leader-only request, with the leader's address.
 pub(crate) fn reply_of_other(
     error: &Error,
     path: &str,
@@ -73,7 +73,7 @@ pub(crate) fn reply_of_other(
 }
 
 fn reply_with(error: &Error, body: Problem) -> Response<ReplyBody> {
-    // Serializing plain members cannot fail.
+    // Serializing a plain struct cannot fail.
     let body = serde_json::to_vec(&body).unwrap_or_default();
     let mut reply = Response::new(ReplyBody::full(body));
     let status = StatusCode::from_u16(error.code.http_status());
@@ -95,7 +95,7 @@ fn reply_with(error: &Error, body: Problem) -> Response<ReplyBody> {
     if let Some(version) = error.version {
         headers.insert(ETAG, etag(version));
     }
-    // The client sends what we do not want, or nothing more: better with a new connection.
+    // The request body is unwanted or stalled, or the server is stopping, so the connection should not be reused.
     if matches!(error.code.http_status(), 408 | 413)
         || matches!(error.code, Code::BodyIncomplete | Code::ShuttingDown)
     {

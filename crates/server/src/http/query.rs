@@ -1,6 +1,6 @@
-//! The query of a request: decoded, each parameter once, and none that the route does not take.
+//! Parses a request's query. Duplicate and unknown parameters are errors.
 //!
-//! In a query, unlike in a path, `+` is a space: that is how browsers and most libraries write one.
+//! In a query, unlike in a path, `+` is a space, as browsers and most libraries encode it.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -22,14 +22,14 @@ pub(crate) struct Params<'a> {
 type Pair<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 impl<'a> Params<'a> {
-    /// Reads a raw query; refuses parameters that are not in `known`.
+    /// Parses a raw query, and rejects parameters that are not in `known`.
     pub(crate) fn parse(raw: Option<&'a str>, known: &[&str]) -> Result<Self> {
         let mut pairs: Vec<Pair<'a>> = Vec::new();
         let raw = raw.unwrap_or_default();
         for pair in raw.split('&').filter(|p| !p.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decode(name)?;
-            // Looked at before the route is ([`crate::http::redirect`]).
+            // `redirect` is valid on every route, and is handled before the route's handler runs.
             if &*name == b"redirect" {
                 continue;
             }
@@ -41,10 +41,10 @@ impl<'a> Params<'a> {
                     known.join(", ")
                 };
                 let detail =
-                    format!("{name:?} is not a parameter of this route; it takes: {takes}");
+                    format!("{name:?} is not a parameter of this route; valid parameters: {takes}");
                 return Err(Error::new(Code::UnknownParameter, detail));
             }
-            // Only checks may be excluded several times.
+            // Only `exclude` may be repeated.
             if &*name != b"exclude" && pairs.iter().any(|(other, _)| *other == name) {
                 let name = String::from_utf8_lossy(&name);
                 return Err(Error::invalid(format!(
@@ -80,7 +80,7 @@ impl<'a> Params<'a> {
         self.bytes(name).map(read).transpose()
     }
 
-    /// Reads a parameter with `read`, whose error is a sentence.
+    /// Parses a parameter with `read`, which returns an error message on failure.
     pub(crate) fn parsed<T>(
         &self,
         name: &str,
@@ -95,7 +95,7 @@ impl<'a> Params<'a> {
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>> {
         self.parsed(name, |text| {
             text.parse()
-                .map_err(|_| format!("{text:?} is not a whole number"))
+                .map_err(|_| format!("{text:?} is not a non-negative integer"))
         })
     }
 
@@ -111,7 +111,7 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// The same where leaving the value empty is more likely a mistake.
+    /// Like `flag`, but rejects an empty value, for flags where that is probably a mistake.
     pub(crate) fn spelled_flag(&self, name: &str) -> Result<bool> {
         let flag = self.parsed(name, |text| match text {
             "true" | "1" => Ok(true),

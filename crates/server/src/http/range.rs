@@ -51,7 +51,7 @@ pub(crate) async fn get(door: &Guest, ns: &str, parts: &Parts) -> Result<Reply> 
     };
     let mut reply = if kv::accepts(parts, NDJSON) {
         let walk = door.service.stream(query, JsonSink::lines(enc)).await?;
-        // A HEAD reply has no body: nothing is walked.
+        // A HEAD reply has no body, so the range is not scanned.
         let body = if parts.method == Method::HEAD {
             ReplyBody::empty()
         } else {
@@ -77,7 +77,7 @@ pub(crate) async fn get(door: &Guest, ns: &str, parts: &Parts) -> Result<Reply> 
     Ok(reply)
 }
 
-/// `DELETE`: everything in the range, at once.
+/// `DELETE`: deletes the whole range atomically.
 pub(crate) async fn delete(door: &Guest, ns: &str, query: Option<&str>) -> Result<Reply> {
     let known = ["start", "end", "prefix", "all", "durability", "key_enc"];
     let params = Params::parse(query, &known)?;

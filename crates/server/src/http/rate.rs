@@ -1,9 +1,8 @@
-//! The limit of the rate as HTTP shows it: the headers `RateLimit` and `RateLimit-Policy` of
-//! draft-ietf-httpapi-ratelimit-headers on every reply, `Retry-After` with a 429.
+//! Rate limit headers: `RateLimit` and `RateLimit-Policy` (draft-ietf-httpapi-ratelimit-headers) on every reply, and
+//! `Retry-After` on a 429.
 //!
-//! `RateLimit-Policy: "client";q=40;w=2` says that a rested client may send 40 requests, which come
-//! back within 2 seconds; `RateLimit: "client";r=39;t=1` that 39 are left, and all of them in a
-//! second.
+//! `RateLimit-Policy: "client";q=40;w=2` means a burst of 40 requests that refills in 2 seconds. `RateLimit:
+//! "client";r=39;t=1` means that 39 remain and the quota is full again in 1 second.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::http::route::Target;
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
-/// Counts a request of `client`. Who asks whether the server lives is always answered.
+/// Applies the rate limit to a request from `client`. Health checks and metrics are exempt.
 pub(crate) fn admit(
     service: &Core,
     path: &str,
@@ -59,7 +58,7 @@ fn burst(limits: &Limits) -> u32 {
     u32::try_from(burst).unwrap_or(u32::MAX)
 }
 
-/// Says what the client may still do.
+/// Adds the headers that report the client's remaining quota.
 pub(crate) fn describe(allowance: Allowance, limits: &Limits, headers: &mut HeaderMap) {
     let window = u64::from(allowance.burst).div_ceil(limits.rate.max(1));
     let policy = format!("\"client\";q={};w={}", allowance.burst, window.max(1));

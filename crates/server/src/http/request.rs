@@ -1,4 +1,4 @@
-//! A request from its head to the end of its reply: what metrics and logs say about it.
+//! Tracks a request from its headers to the end of its reply, for metrics and logs.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use http::Uri;
 use crate::connection::Activity;
 use crate::metrics::Metrics;
 
-/// Counts a request when it is dropped, which is when its reply was sent or its client went away.
+/// Records the request on drop, which happens when the reply has been sent or the client has disconnected.
 pub(crate) struct Request {
     service: Core,
     metrics: Arc<Metrics>,
@@ -27,7 +27,7 @@ struct Outcome {
     code: &'static str,
     lasting: bool,
     waited: Duration,
-    /// How long the server worked on it, once its reply began.
+    /// The server's processing time. `None` until the reply starts.
     worked: Option<Duration>,
 }
 
@@ -49,7 +49,7 @@ impl Request {
         activity.busy();
         metrics.in_flight.inc();
         let begin = service.clock().monotonic();
-        // Until the reply is there, the client is the one who ended it.
+        // A request that is dropped before it has a reply was cancelled by the client.
         let outcome = Outcome {
             op: "other",
             code: "cancelled",
@@ -77,13 +77,13 @@ impl Request {
         self.lock().code = code;
     }
 
-    /// It takes as long as the client likes: how long says nothing.
+    /// Marks the request as a long-lived stream, which is never logged as slow.
     pub(crate) fn set_lasting(&self) {
         self.lock().lasting = true;
     }
 
-    /// The reply begins. What comes now takes as long as the client likes, and is counted only where
-    /// the server works for it ([`Request::working`]).
+    /// Records that the reply has started. From here on the client sets the pace, so only time in [`Request::working`]
+    /// is counted.
     pub(crate) fn answered(&self) {
         let took = self.now().saturating_sub(self.begin);
         let mut outcome = self.lock();
@@ -95,12 +95,12 @@ impl Request {
         self.activity.authenticated();
     }
 
-    /// So much of the time until now was spent with waiting for the client.
+    /// Records time spent waiting for the client, which does not count as processing time.
     pub(crate) fn waited(&self, time: Duration) {
         self.lock().waited += time;
     }
 
-    /// Runs `work` for the rest of the reply, and counts its time.
+    /// Runs `work`, which renders more of the reply, and adds its duration to the processing time.
     pub(crate) fn working<T>(&self, work: impl FnOnce() -> T) -> T {
         let begin = self.now();
         let done = work();

@@ -1,11 +1,11 @@
-//! Which path means what. Paths are looked at raw, before percent-decoding: a key may hold any
-//! byte, and an encoded slash in the name of a namespace is not a separator.
+//! Maps paths to routes. Paths are matched before percent-decoding, because a key may contain any byte and an encoded
+//! slash in a namespace name is not a separator.
 
 use firn_service::access::need::{READ, WRITE};
 use firn_service::access::{Need, Right};
 use http::Method;
 
-/// What a path means. Names and keys are still percent-encoded.
+/// The route of a path. Names and keys are still percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target<'a> {
     Key {
@@ -35,7 +35,7 @@ pub(crate) enum Target<'a> {
     Compact,
     Checkpoint,
     Copies,
-    /// `file`: with the name of a file behind it, or not.
+    /// A checkpoint copy, or one of its files if `file` is set.
     Copy {
         name: &'a str,
         file: Option<&'a str>,
@@ -142,7 +142,7 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// The methods it takes.
+    /// Returns the methods that the route supports.
     pub(crate) fn methods(&self) -> &'static [Method] {
         match self {
             Self::Key { .. } => &[Method::GET, Method::HEAD, Method::PUT, Method::DELETE],
@@ -181,14 +181,14 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// What the sender of such a request needs.
+    /// Returns the permission that the request requires.
     pub(crate) fn need(&self, method: &Method) -> Need {
         let writes = matches!(*method, Method::PUT | Method::DELETE);
         match self {
-            // It holds no data: what it shows it asks for with the credentials of its user.
+            // The console holds no data. It fetches everything with its user's credentials.
             Self::Livez | Self::Readyz | Self::Console { .. } => Need::Open,
             Self::Metrics => Need::Metrics,
-            // What the command says.
+            // Each command checks its own permissions.
             Self::Command { .. } => Need::Known,
             Self::OpenApi | Self::Namespaces => Need::Known,
             Self::Key { .. } if writes => Need::Keys(WRITE),
@@ -218,7 +218,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// What the request is counted under.
+    /// Returns the request's `op` label for metrics.
     pub(crate) fn op(&self, method: &Method) -> &'static str {
         match self {
             Self::Key { .. } if *method == Method::PUT => "put",

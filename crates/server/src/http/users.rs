@@ -110,11 +110,11 @@ pub(crate) async fn answer(
                 Ok(json(StatusCode::OK, &describe(&name, user)))
             }
         },
-        _ => Err(Error::new(Code::Internal, "not about users")),
+        _ => Err(Error::new(Code::Internal, "not a user or role route")),
     }
 }
 
-/// Makes or changes a user. What the body leaves out stays; a token that it asks for is answered, once.
+/// Creates or updates a user. Omitted fields keep their values. A requested token is returned only in this reply.
 async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
     let parsed = door.json_body(body, |_, asked| Ok(asked)).await;
     let (asked, _room): (UserBody, _) = parsed.map_err(|error| Error {
@@ -125,10 +125,10 @@ async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
     let password = match asked.password {
         Some(password) if password.is_empty() => {
             return Err(Error::invalid(
-                "password: it is empty; nopass makes a user without one",
+                "password: cannot be empty; use nopass for a user without a password",
             ));
         }
-        // It takes a while.
+        // Hashing is slow, so it runs on the blocking pool.
         Some(password) => {
             let user = door.service.book().await?.user.remove(name);
             let existing = user.map(|user| user.passwords).unwrap_or_default();
@@ -155,7 +155,7 @@ async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
         }
         user.roles = asked.roles.clone().unwrap_or(user.roles);
         if let Some(grants) = &grants {
-            // They are all that the user may do: what ACL SETUSER gave goes.
+            // Grants replace all of the user's permissions, including rules from ACL SETUSER.
             user.grants = grants.clone();
             (user.keys, user.commands) = (Vec::new(), Vec::new());
             (user.over_resp, user.elsewhere) = (Vec::new(), Vec::new());

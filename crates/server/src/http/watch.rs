@@ -1,16 +1,16 @@
-//! The changefeed over HTTP: lines of JSON, or server-sent events.
+//! The changefeed over HTTP, as JSON lines or server-sent events.
 //!
-//! A task of its own ([`watch::tell`]) sends chunks to the reply's body; it ends when the client goes
-//! away, the server stops, or the feed fails. What it sends besides changes:
+//! A separate task ([`watch::tell`]) sends chunks to the reply body. It ends when the client disconnects, the server
+//! stops or the feed fails. Besides changes, it sends:
 //!
 //! | | NDJSON | SSE |
 //! |---|---|---|
-//! | at the beginning, and each `heartbeat` without changes | `{"progress":12}` | a comment and `id: 12` without data: sets `Last-Event-ID`, fires nothing |
+//! | at the start, and each `heartbeat` without changes | `{"progress":12}` | a comment and `id: 12` without data: sets `Last-Event-ID`, fires no event |
 //! | the server stops | `{"end":true,"progress":12}` | `event: end`, the same data |
 //! | the feed failed | `{"error":{..problem..}}` | `event: failed`, the same data |
 //!
-//! A stream that ends otherwise was cut. Either way a client goes on after the last version that it
-//! saw, as `from` or by `Last-Event-ID`.
+//! A stream that ends in any other way was interrupted. In every case, a client resumes after the last version that it
+//! received, using `from` or `Last-Event-ID`.
 
 use std::borrow::Cow;
 
@@ -31,10 +31,10 @@ use crate::http::body::ReplyBody;
 use crate::http::query::Params;
 use crate::http::{Guest, Reply, kv, problem};
 
-/// How long a browser waits before it connects again.
+/// Sets the browser's reconnection delay, in milliseconds.
 const SSE_BEGIN: &[u8] = b"retry: 1000\n";
 
-/// `GET`: the changes of the namespace in the path, or of that in the query, or of all.
+/// `GET`: watches the namespace named in the path or the query, or all namespaces.
 pub(crate) async fn get(door: &Guest, ns: Option<Cow<'_, str>>, parts: &Parts) -> Result<Reply> {
     let known = [
         "ns",
@@ -75,7 +75,7 @@ pub(crate) async fn get(door: &Guest, ns: Option<Cow<'_, str>>, parts: &Parts) -
     let query = WatchQuery {
         namespace,
         range,
-        // A browser repeats the request as it was, and says how far it came.
+        // A browser reconnects with the original URL and sends its position in `Last-Event-ID`.
         from: match last_event_id(parts)? {
             Some(last) => Some(last.saturating_add(1)),
             None => params.number("from")?,
@@ -92,7 +92,7 @@ pub(crate) async fn get(door: &Guest, ns: Option<Cow<'_, str>>, parts: &Parts) -
     let headers = reply.headers_mut();
     headers.insert(CONTENT_TYPE, kind);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // nginx would keep the lines until it has some thousand bytes of them.
+    // Otherwise nginx buffers several kilobytes before it forwards any line.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(reply)
 }
@@ -103,7 +103,9 @@ fn last_event_id(parts: &Parts) -> Result<Option<u64>> {
     };
     let id = value.to_str().ok().and_then(|text| text.parse().ok());
     id.map(Some).ok_or_else(|| {
-        Error::invalid("Last-Event-ID is not a version of this changefeed: a whole number")
+        Error::invalid(
+            "Last-Event-ID must be a changefeed version, which is a non-negative integer",
+        )
     })
 }
 
@@ -184,7 +186,7 @@ impl Sink for Renderer {
         if self.render(&change).is_err() {
             self.out.truncate(before);
             let detail = format!(
-                "the key or the value of version {} is not valid UTF-8, which enc=utf8 wants",
+                "the key or the value of version {} is not valid UTF-8, which enc=utf8 requires",
                 change.version
             );
             return Err(Error::new(Code::NotUtf8, detail));

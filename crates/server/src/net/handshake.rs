@@ -1,7 +1,6 @@
-//! How a connection begins: with a handshake of TLS where the server has certificates for its doors.
+//! Starts a client connection, with a TLS handshake if the server has client-facing certificates.
 //!
-//! A client that speaks no TLS to such a door is told so, in plain text and in the door's protocol: its first
-//! byte shows it.
+//! A plaintext client on a TLS port is detected by its first byte, and gets a plaintext error in the port's protocol.
 
 use std::io;
 use std::sync::Arc;
@@ -15,26 +14,26 @@ use tokio::time::timeout;
 use crate::config::Config;
 use crate::net::stream::Stream;
 
-/// What HTTP/1 and HTTP/2 are called within TLS, the one that is preferred first.
+/// ALPN names of HTTP/2 and HTTP/1.1, in order of preference.
 pub(crate) const HTTP: &[&[u8]] = &[b"h2", b"http/1.1"];
-/// The same where only HTTP/1 is spoken.
+/// ALPN name for listeners that serve only HTTP/1.1.
 pub(crate) const HTTP1: &[&[u8]] = &[b"http/1.1"];
-/// RESP has no name: clients offer none.
+/// RESP has no ALPN name, and clients offer none.
 pub(crate) const RESP: &[&[u8]] = &[];
 
-/// The first byte of a client that speaks TLS: its record is one of a handshake (RFC 8446, 5.1).
-const RECORD_OF_HANDSHAKE: u8 = 22;
-/// How long a client may take to read the last that it is told.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// The first byte from a TLS client: the handshake record type (RFC 8446, 5.1).
+const HANDSHAKE_RECORD: u8 = 22;
+/// Time for a client to read a final error before the connection is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How the connections of a door begin.
+/// The handshake settings of a listener.
 #[derive(Debug)]
 pub(crate) struct Handshake {
     tls: Option<Arc<Tls>>,
     alpn: &'static [&'static [u8]],
-    /// What a client is told that speaks no TLS where it must.
+    /// The error sent to a plaintext client on a TLS port.
     plain: String,
-    patience: Duration,
+    time_limit: Duration,
 }
 
 impl Handshake {
@@ -48,52 +47,52 @@ impl Handshake {
             tls,
             alpn,
             plain,
-            patience: config.pace().header,
+            time_limit: config.pace().header,
         })
     }
 
-    /// Gets through the handshake, if the door has one, within `limits.header_timeout`.
+    /// Performs the TLS handshake, if the listener uses TLS, within `limits.header_timeout`.
     pub(crate) async fn begin(&self, stream: TcpStream) -> io::Result<Stream> {
         let Some(tls) = &self.tls else {
             return Ok(Stream::Plain(stream));
         };
-        // Apart, so that plain connections have no room for it.
-        let begun = timeout(self.patience, Box::pin(self.encrypt(tls, stream))).await;
+        // Boxed, so that the future stays small for plaintext connections.
+        let begun = timeout(self.time_limit, Box::pin(self.encrypt(tls, stream))).await;
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, "see limits.header_timeout");
         begun.map_err(late)?
     }
 
     async fn encrypt(&self, tls: &Tls, mut stream: TcpStream) -> io::Result<Stream> {
         let mut first = [0];
-        if stream.peek(&mut first).await? == 1 && first[0] != RECORD_OF_HANDSHAKE {
-            farewell(&mut stream, self.plain.as_bytes()).await;
-            let detail = "the client speaks no TLS";
+        if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
+            send_and_close(&mut stream, self.plain.as_bytes()).await;
+            let detail = "the client did not use TLS";
             return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
         }
         match tls.accept(self.alpn, stream).await {
             Ok(stream) => Ok(Stream::Tls(Box::new(stream))),
             Err((error, mut stream)) => {
-                // The alert that says why is on its way.
-                farewell(&mut stream, b"").await;
+                // Give the client time to read the TLS alert.
+                send_and_close(&mut stream, b"").await;
                 Err(error)
             }
         }
     }
 
-    /// Tells a client why it is not served.
+    /// Sends `why` to a rejected client and closes the connection.
     pub(crate) async fn refuse(&self, stream: TcpStream, why: &str) {
         let refuse = async {
             if let Ok(mut stream) = self.begin(stream).await {
-                farewell(&mut stream, why.as_bytes()).await;
+                send_and_close(&mut stream, why.as_bytes()).await;
             }
         };
-        let _ = timeout(FAREWELL, refuse).await;
+        let _ = timeout(CLOSE_TIMEOUT, refuse).await;
     }
 }
 
-/// Sends the last that a client is told, and waits briefly so that it can read it: closing with unread bytes would
-/// reset the connection under them.
-async fn farewell(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), words: &[u8]) {
+/// Sends a final message and waits briefly for the client to close. Closing with unread input would reset the
+/// connection and could destroy the message.
+async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), words: &[u8]) {
     let talk = async {
         stream.write_all(words).await?;
         stream.shutdown().await?;
@@ -101,5 +100,5 @@ async fn farewell(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), words: &[u
         while stream.read(&mut rest).await? > 0 {}
         Ok::<_, io::Error>(())
     };
-    let _ = timeout(FAREWELL, talk).await;
+    let _ = timeout(CLOSE_TIMEOUT, talk).await;
 }

@@ -1,7 +1,7 @@
-//! How many connections there may be, and what a listener does when the system gives it none.
+//! The connection limit, and handling of `accept` errors.
 //!
-//! Every connection takes a descriptor, and so does every file of the store. A store without one can write
-//! nothing, so connections get a part of those that the process may have, and no more.
+//! Connections and the store's files both use file descriptors. The store cannot write without one, so connections are
+//! limited to a share of the process's descriptors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,62 +16,64 @@ use tokio::time::Instant;
 use crate::metrics::Metrics;
 use crate::net::handshake::Handshake;
 
-/// Three of four descriptors but for these may be connections of clients. The engine has a share of its own, and the
-/// rest is for the log, for flushes and compactions, and for other nodes.
-const OTHERS: u64 = 32;
-/// So often at most the log tells of it.
-const TOLD_EVERY: Duration = Duration::from_secs(10);
-/// How long others have for closing something.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Connections on which nothing was sent for so long are asked whether they are still there, as in Redis.
+/// Client connections may use three quarters of the descriptors, minus this many. The engine has its own share, and the
+/// rest is for the WAL, flushes, compactions and peer connections.
+const RESERVED_DESCRIPTORS: u64 = 32;
+/// Minimum interval between log lines about `accept` errors.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay after an `accept` error, during which descriptors may be freed.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// Idle time before TCP keepalive probes start, as in Redis.
 const KEEPALIVE: Duration = Duration::from_secs(300);
-/// Clients that are being told that there are too many; others find the connection closed.
-const REFUSALS: usize = 64;
+/// Maximum number of clients being sent the "too many connections" error at once. Further ones are just closed.
+const MAX_REFUSALS: usize = 64;
 
-/// As many connections as are `wanted`, or fewer if the process may not have so many files open.
+/// Returns the connection limit: `wanted`, or less if the open file limit requires it.
 pub(crate) fn most_connections(wanted: u64, most_open_files: Option<u64>) -> u64 {
-    let possible = most_open_files.map_or(u64::MAX, |files| (files / 4 * 3).saturating_sub(OTHERS));
+    let possible = most_open_files.map_or(u64::MAX, |files| {
+        (files / 4 * 3).saturating_sub(RESERVED_DESCRIPTORS)
+    });
     if wanted > possible {
         tracing::info!(
-            "at most {possible} connections are served, and not {wanted} (limits.connections), as this process \
-             may have {} files open: raise LimitNOFILE or `ulimit -Hn` for more",
+            "serving at most {possible} connections instead of {wanted} (limits.connections), because the open \
+             file limit is {}: raise LimitNOFILE or `ulimit -Hn` for more",
             most_open_files.unwrap_or_default()
         );
     }
     wanted.min(possible).max(1)
 }
 
-/// Connections of one listener that could not be accepted.
+/// Tracks the `accept` errors of one listener.
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
-    /// Since the log told of them.
-    untold: u64,
-    told: Option<Instant>,
+    /// Errors since the last log line.
+    unlogged: u64,
+    logged_at: Option<Instant>,
 }
 
 impl Failures {
-    /// Counts one, tells of it now and then, and waits where trying again at once would not help.
+    /// Counts an error, logs it at a limited rate, and backs off unless an immediate retry can succeed.
     pub(crate) async fn note(&mut self, error: &io::Error, metrics: Option<&Metrics>) {
         if let Some(metrics) = metrics {
             metrics.failed_accepts.inc();
         }
-        self.untold += 1;
-        if self.told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-            self.told = Some(Instant::now());
-            let failures = std::mem::take(&mut self.untold);
+        self.unlogged += 1;
+        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            self.logged_at = Some(Instant::now());
+            let failures = std::mem::take(&mut self.unlogged);
             tracing::warn!(%error, failures, "cannot accept connections; trying again");
         }
-        // The client went away while it waited; the next one may be there.
+        // If only this client disconnected while queued, accept the next one at once.
         if !matches!(
             error.kind(),
             io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
         ) {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
         }
     }
 }
 
-/// The place of a connection among those that there may be. Whatever ends the connection gives it back.
+/// A slot in the connection limit, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place(Arc<Metrics>);
 
@@ -81,30 +83,30 @@ impl Drop for Place {
     }
 }
 
-/// Where the connections of a door are counted.
+/// Enforces the connection limit for a front end.
 #[derive(Debug)]
 pub(crate) struct Gate {
     metrics: Arc<Metrics>,
     most: u64,
-    /// What a client is told when there are too many.
+    /// The error sent to a client when the limit is reached.
     refusal: Arc<str>,
     refusals: Arc<Semaphore>,
     failures: Failures,
 }
 
 impl Gate {
-    /// For a door that tells clients `refusal` when there are `most` connections.
+    /// Creates a gate that sends `refusal` to clients once `most` connections are open.
     pub(crate) fn new(metrics: &Arc<Metrics>, most: u64, refusal: &str) -> Self {
         Self {
             metrics: Arc::clone(metrics),
             most,
             refusal: refusal.into(),
-            refusals: Arc::new(Semaphore::new(REFUSALS)),
+            refusals: Arc::new(Semaphore::new(MAX_REFUSALS)),
             failures: Failures::default(),
         }
     }
 
-    /// Gives a connection its place. `None`: there is no connection, or it was refused.
+    /// Admits an accepted connection. Returns `None` if `accept` failed or the limit is reached.
     pub(crate) async fn admit(
         &mut self,
         accepted: io::Result<(TcpStream, SocketAddr)>,
@@ -129,10 +131,9 @@ impl Gate {
             }
             return None;
         }
-        // Small replies must not wait for the acknowledgement of earlier ones.
+        // Disable Nagle's algorithm, so that small replies do not wait for earlier ACKs.
         let _ = stream.set_nodelay(true);
-        // Clients that are gone without a word give their place back, and those behind a network that forgets quiet
-        // connections are not forgotten.
+        // Keepalive frees the slots of dead clients, and keeps idle connections alive through NATs and firewalls.
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         metrics.connections.inc();

@@ -1,10 +1,10 @@
-//! The sockets of clients.
+//! Client sockets.
 //!
-//! | Module | Owns |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`stream`] | a connection, plain or under TLS |
-//! | `handshake` | how it begins |
-//! | `listen` | how many there may be, and what is done when the system gives none |
+//! | [`stream`] | a plaintext or TLS connection |
+//! | `handshake` | the TLS handshake |
+//! | `listen` | the connection limit and `accept` errors |
 
 pub(crate) mod handshake;
 pub(crate) mod listen;

@@ -1,4 +1,4 @@
-//! A connection with a client, plain or under TLS.
+//! A client connection, with or without TLS.
 
 use std::io::{self, BufRead as _, IoSlice};
 use std::pin::Pin;
@@ -10,12 +10,12 @@ use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-/// See the module's page.
+/// A plaintext or TLS client connection.
 #[derive(Debug)]
 pub enum Stream {
-    /// Bytes as they are.
+    /// Plaintext.
     Plain(TcpStream),
-    /// Encrypted. What was written may wait here until it is flushed.
+    /// TLS. Written data may stay buffered until it is flushed.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -28,7 +28,7 @@ impl Stream {
         }
     }
 
-    /// Who the client is by the certificate that it showed: the first DNS name in it.
+    /// Returns the first DNS name in the client certificate, if the client sent one.
     pub fn certified(&self) -> Option<Arc<str>> {
         match self {
             Self::Plain(_) => None,
@@ -36,7 +36,7 @@ impl Stream {
         }
     }
 
-    /// Ready when there is something to read, or nothing more comes.
+    /// Ready when there is input to read, or at end of stream.
     pub(crate) fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Plain(stream) => stream.poll_read_ready(cx),
@@ -44,7 +44,7 @@ impl Stream {
         }
     }
 
-    /// Reads what is there into the room that `buffer` has. 0: nothing more comes.
+    /// Reads available input into the spare capacity of `buffer`. Returns 0 at end of stream.
     pub(crate) fn try_read_buf(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
         match self {
             Self::Plain(stream) => stream.try_read_buf(buffer),
@@ -60,7 +60,7 @@ impl Stream {
     }
 }
 
-/// Does the same with either.
+/// Forwards a method call to either variant.
 macro_rules! either {
     ($stream:ident.$method:ident($($argument:ident),*)) => {
         match $stream.get_mut() {
@@ -102,7 +102,7 @@ impl AsyncWrite for Stream {
 
     #[inline]
     fn is_write_vectored(&self) -> bool {
-        // Both are: what is written together leaves together.
+        // Both variants send the buffers of a vectored write together.
         true
     }
 
