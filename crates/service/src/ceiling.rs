@@ -1,22 +1,22 @@
-//! `maxmemory`: a size from which commands that add to the store are refused.
+//! `maxmemory`: the store size above which commands that add data are rejected.
 //!
-//! Redis has everything in memory. Here the limit is for what data files and memtables take. It is looked at now and
-//! then, not at each write. What was deleted takes its place until it is merged away: while the limit is reached
-//! memtables are flushed, so that this begins.
+//! Redis applies the limit to memory. Here it applies to data files plus memtables, and is checked periodically instead
+//! of on every write. Deleted data counts until it is compacted, so memtables are flushed while the limit is exceeded,
+//! to start compaction.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_engine::Stats;
 
-/// How long what was found holds.
+/// How long the result of a size check is cached.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 const FLUSH_AGAIN: Duration = Duration::from_secs(2);
 
-/// See the module's page.
+/// The `maxmemory` limit and the cached result of its last check.
 #[derive(Debug, Default)]
 pub struct Ceiling {
-    /// 0: there is none.
+    /// The limit, or 0 for none.
     most_bytes: AtomicU64,
     is_reached: AtomicBool,
     looked_ms: AtomicU64,
@@ -24,19 +24,19 @@ pub struct Ceiling {
 }
 
 impl Ceiling {
-    /// Sets it; 0 takes it away.
+    /// Sets the limit. 0 removes it.
     pub fn set(&self, bytes: u64) {
         self.looked_ms.store(0, Ordering::Relaxed);
         self.most_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// How many bytes, if there is one.
+    /// The limit in bytes, if one is set.
     pub fn bytes(&self) -> Option<u64> {
         let most = self.most_bytes.load(Ordering::Relaxed);
         (most > 0).then_some(most)
     }
 
-    /// Whether there is one, and the store has reached it.
+    /// Whether a limit is set and the store exceeds it.
     pub(crate) fn is_reached(&self, now: Duration, figures: impl FnOnce() -> Stats) -> bool {
         match self.bytes() {
             None => false,
@@ -44,7 +44,7 @@ impl Ceiling {
         }
     }
 
-    /// Whether it is time for a flush, if the size is reached.
+    /// Whether a flush is due while the limit is exceeded. Returns `true` once per interval.
     pub(crate) fn wants_flush(&self, now: Duration) -> bool {
         let now = now.as_millis() as u64 + 1;
         let last = self.flushed_ms.load(Ordering::Relaxed);
@@ -62,7 +62,7 @@ impl Ceiling {
         let looked = self.looked_ms.load(Ordering::Relaxed);
         if looked == 0 || now.saturating_sub(looked) >= LOOK_AGAIN.as_millis() as u64 {
             let stats = figures();
-            // The log makes room for itself before it has anything in it.
+            // The WAL is not counted, because its files are preallocated.
             let size = stats.disk_bytes + stats.memory.memtables;
             self.is_reached.store(size > most, Ordering::Relaxed);
             self.looked_ms.store(now, Ordering::Relaxed);

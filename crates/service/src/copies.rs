@@ -1,7 +1,7 @@
-//! Copies of the database whose files somebody fetches, to back them up.
+//! Temporary checkpoints whose files a client downloads for a backup.
 //!
-//! A copy is a checkpoint in a scratch directory. It takes space only for what is deleted meanwhile, and
-//! is removed when it was not asked for in [`IDLE`]. What a crash leaves goes at the next start.
+//! Each is created in a scratch directory and takes space only for files that the store deletes in the meantime. It is
+//! removed after [`IDLE`] without a request. Those left by a crash are removed at the next start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,23 +13,23 @@ use firn_io::fs::Fs;
 use firn_io::fs::scratch::ScratchDir;
 use parking_lot::Mutex;
 
-/// After which time without a request a copy is removed.
+/// Idle time after which a temporary checkpoint is removed.
 pub(crate) const IDLE: Duration = Duration::from_secs(600);
-/// What the directories of copies begin with.
+/// Name prefix of the scratch directories.
 const PREFIX: &str = ".copy-";
 
-/// A copy.
+/// A temporary checkpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct Copied {
     /// The checkpoint, inside `scratch`.
     pub(crate) dir: PathBuf,
     pub(crate) scratch: Arc<ScratchDir>,
     pub(crate) reply: CopyReply,
-    /// When it was last asked for, by the monotonic clock.
+    /// Time of the last request, on the monotonic clock.
     pub(crate) asked: Duration,
 }
 
-/// Those that there are, by name.
+/// The temporary checkpoints, by name.
 #[derive(Debug, Default)]
 pub(crate) struct Copies(Mutex<BTreeMap<String, Copied>>);
 
@@ -52,7 +52,7 @@ impl Copies {
         self.0.lock().insert(name, copied);
     }
 
-    /// The copy of this name, which is used now.
+    /// Looks up a checkpoint by name and resets its idle time.
     pub(crate) fn get(&self, name: &str, now: Duration) -> Option<Copied> {
         let mut copies = self.0.lock();
         let copied = copies.get_mut(name)?;
@@ -64,7 +64,7 @@ impl Copies {
         self.0.lock().remove(name)
     }
 
-    /// Takes those out that nobody asks for any more.
+    /// Unregisters and returns the checkpoints that have been idle for longer than [`IDLE`].
     pub(crate) fn idle(&self, now: Duration) -> Vec<Copied> {
         let mut copies = self.0.lock();
         let is_idle = |copied: &Copied| now.saturating_sub(copied.asked) > IDLE;

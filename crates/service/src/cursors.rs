@@ -1,16 +1,16 @@
-//! Where the walks of `SCAN` go on: its clients send numbers, and pages begin at keys.
+//! `SCAN` cursors: maps the integers that clients send to the keys at which their scans resume.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Positions that are remembered; the oldest is forgotten first.
+/// Maximum number of cursors. The oldest is evicted first.
 const CURSORS: usize = 65_536;
-/// Bytes of keys in them.
+/// Maximum total size of the cursors' keys, in bytes.
 const CURSOR_BYTES: usize = 16 << 20;
 
-/// The positions of all scans.
+/// The cursors of all scans.
 #[derive(Debug, Default)]
 pub(crate) struct Cursors(Mutex<State>);
 
@@ -22,7 +22,7 @@ struct State {
 }
 
 impl Cursors {
-    /// Remembers where a scan goes on, under a number that is drawn by chance.
+    /// Stores the key after which a scan resumes. Returns a nonzero cursor derived from `random`.
     pub(crate) fn remember(&self, after: Vec<u8>, chance: u64) -> u64 {
         let id = (chance >> 1).max(1);
         let mut state = self.0.lock();
@@ -40,7 +40,7 @@ impl Cursors {
         id
     }
 
-    /// Where a scan goes on.
+    /// The key after which the scan with cursor `id` resumes.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<[u8]>> {
         self.0.lock().keys.get(&id).cloned()
     }

@@ -1,11 +1,9 @@
-//! Parameters of Redis that `CONFIG SET` changes: the limits by which `OBJECT ENCODING` answers, and those that say how
-//! Redis keeps its values or serves its scripts. The latter are kept for programs that set and read them; nothing here
-//! depends on them.
+//! Redis parameters that `CONFIG SET` changes: the thresholds that `OBJECT ENCODING` uses, and tuning parameters for
+//! Redis's internals. The latter have no effect here, and exist for programs that set and read them.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// The parameters and their values in Redis. Where there are two names the second is older. The first five are the
-/// limits.
+/// Name, legacy alias and Redis default of each parameter. The first five are the encoding thresholds.
 const PARAMETERS: [(&str, &str, i64); 16] = [
     ("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     ("hash-max-listpack-value", "hash-max-ziplist-value", 64),
@@ -25,7 +23,7 @@ const PARAMETERS: [(&str, &str, i64); 16] = [
     ("tracking-table-max-keys", "", 1_000_000),
 ];
 
-/// Their values.
+/// The current values of the parameters.
 #[derive(Debug)]
 pub struct Encodings([AtomicI64; PARAMETERS.len()]);
 
@@ -36,17 +34,17 @@ impl Default for Encodings {
 }
 
 impl Encodings {
-    /// One of the limits.
+    /// The value of the parameter at index `at` of `PARAMETERS`.
     pub(crate) fn limit(&self, at: usize) -> u64 {
         self.0[at].load(Ordering::Relaxed).max(0) as u64
     }
 
-    /// How many entries Redis would keep together.
+    /// The value of `stream-node-max-entries`.
     pub(crate) fn stream_node(&self) -> u64 {
         self.limit(10)
     }
 
-    /// All of them, under both names.
+    /// All parameters with their values, including the legacy aliases.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, i64)> {
         let both = PARAMETERS
             .iter()
@@ -58,7 +56,7 @@ impl Encodings {
         both.filter(|(name, _)| !name.is_empty())
     }
 
-    /// Changes one, if there is one of this name.
+    /// Sets a parameter. Unknown names are ignored.
     pub fn set(&self, name: &str, value: i64) {
         let is_it = |(new, old, _): &(&str, &str, i64)| *new == name || *old == name;
         if let Some(at) = PARAMETERS.iter().position(is_it) {

@@ -1,4 +1,4 @@
-//! What the service says when it refuses: a code of the one table and the details that doors show.
+//! The service's error type: a protocol-independent code, and details that the front ends report.
 
 use firn_api::code::Code;
 use firn_engine::Error as EngineError;
@@ -6,29 +6,29 @@ use firn_engine::Error as EngineError;
 /// The result of a request.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A refused or failed request. Doors translate [`Error::code`] by the table.
+/// A rejected or failed request. Each front end maps [`Error::code`] to a status of its protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// What kind.
+    /// The error code.
     pub code: Code,
-    /// What happened this time.
+    /// A human-readable description.
     pub detail: String,
     /// The value of the exceeded limit.
     pub limit: Option<u64>,
-    /// What was asked for.
+    /// The value that exceeded the limit.
     pub actual: Option<u64>,
     /// The version that the key has now, if a condition failed and the key exists.
     pub version: Option<u64>,
-    /// The operation of the batch that failed.
+    /// Index of the failed operation in its batch.
     pub index: Option<u32>,
     /// The oldest version that a watch can begin at.
     pub oldest_version: Option<u64>,
-    /// When to try again.
+    /// Suggested delay before a retry, in milliseconds.
     pub retry_after_ms: Option<u64>,
 }
 
 impl Error {
-    /// An error of this code.
+    /// Creates an error with a code and a description.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         let (limit, actual, version, index, retry_after_ms) = (None, None, None, None, None);
         Self {
@@ -43,7 +43,7 @@ impl Error {
         }
     }
 
-    /// The request is wrong.
+    /// An invalid-argument error.
     pub fn invalid(detail: impl Into<String>) -> Self {
         Self::new(Code::InvalidArgument, detail)
     }
@@ -58,12 +58,12 @@ impl Error {
         }
     }
 
-    /// The caller may not do this.
+    /// A permission-denied error.
     pub fn denied(detail: impl Into<String>) -> Self {
         Self::new(Code::PermissionDenied, detail)
     }
 
-    /// The server is about to stop.
+    /// The server is shutting down.
     pub fn shutting_down() -> Self {
         let detail = "the server is about to stop";
         Self {
@@ -72,7 +72,7 @@ impl Error {
         }
     }
 
-    /// There is more to do than the server can.
+    /// The server is overloaded, and the client should retry after the given delay.
     pub fn overloaded(detail: impl Into<String>, retry_after_ms: u64) -> Self {
         Self {
             retry_after_ms: Some(retry_after_ms),
@@ -80,7 +80,7 @@ impl Error {
         }
     }
 
-    /// Tells the operator, if it is for them and not for the client.
+    /// Logs errors that concern the operator: denied permissions, and internal, I/O and corruption errors.
     pub fn log(&self, what: &str) {
         if self.code == Code::PermissionDenied {
             tracing::warn!(target: "audit", detail = self.detail, "refused");
@@ -90,7 +90,7 @@ impl Error {
         }
     }
 
-    /// The same, about the argument of this name.
+    /// Prefixes the description with the name of an argument.
     #[must_use]
     pub fn about(self, name: &str) -> Self {
         Self {
@@ -99,7 +99,7 @@ impl Error {
         }
     }
 
-    /// The same, for the operation at this position of a batch.
+    /// Attributes the error to the operation at `index` of a batch.
     #[must_use]
     pub fn at(self, index: usize) -> Self {
         Self {
@@ -110,13 +110,12 @@ impl Error {
     }
 }
 
-/// A position in a batch. A batch that is in memory has fewer operations than this can count.
+/// Converts a batch index. A batch that fits in memory has fewer than `u32::MAX` operations.
 fn position(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
 }
 
-/// What the writer of a batch is told that had come into the log and was not acknowledged: nobody can say that
-/// nothing was written.
+/// The error for a batch that reached the log but was not acknowledged. It may or may not have been written.
 pub(crate) fn unacknowledged(error: Option<EngineError>) -> Error {
     match error {
         Some(error) if error.is_outcome_unknown() => error.into(),
@@ -149,17 +148,17 @@ impl From<EngineError> for Error {
             EngineError::NamespaceExists(_) => Self::new(Code::NamespaceExists, detail),
             EngineError::Corruption { .. } => Self::new(Code::Corruption, detail),
             EngineError::DiskFull(_) => Self::new(Code::DiskFull, detail),
-            // After a sync that found no space nobody knows what is there.
+            // After a sync fails for lack of space, the contents of the file are unknown.
             EngineError::Io(ref cause) if cause.is_out_of_space() && cause.op != "sync" => {
                 Self::new(Code::DiskFull, detail)
             }
-            // Somebody closes a file or a connection soon.
+            // File descriptors are likely to be freed soon.
             EngineError::Io(ref cause) if cause.is_out_of_files() => Self::overloaded(detail, 100),
             EngineError::Io(_) => Self::new(Code::IoError, detail),
             EngineError::Poisoned(_) if error.is_outcome_unknown() => {
                 Self::new(Code::OutcomeUnknown, detail)
             }
-            // Nobody knows when the disk will be mended; a minute keeps clients from hammering.
+            // The time until the disk is repaired is unknown. One minute keeps clients from retrying in a tight loop.
             EngineError::Poisoned(_) => Self {
                 retry_after_ms: Some(60_000),
                 ..Self::new(Code::LogPoisoned, detail)

@@ -1,8 +1,8 @@
-//! When values expire, and by which clock.
+//! Expiry times of values.
 //!
-//! A time to live counts from when the value is written. On a node of a cluster the leader decides when that is, so it
-//! is told the time to live and not a moment; the moment by this node's knowledge is for what a connection reads of its
-//! own transaction, and for leaders of older builds.
+//! A TTL counts from the time of the write. In a cluster the leader assigns that time, so it receives the TTL. The
+//! absolute time computed on this node is used when a connection reads its own transaction, and by leaders of older
+//! builds.
 
 use std::time::Duration;
 
@@ -15,20 +15,20 @@ use crate::service::Core;
 /// When a value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// The moment, in Unix milliseconds.
+    /// The expiry time, in Unix milliseconds.
     pub at_ms: u64,
-    /// Its time to live in milliseconds, if that was given and not the moment.
+    /// The TTL in milliseconds, if the client gave a TTL instead of an absolute time.
     pub ttl_ms: Option<u64>,
 }
 
 impl Expiry {
-    /// At this moment, in Unix milliseconds.
+    /// Expiry at an absolute time, in Unix milliseconds.
     pub fn at(at_ms: u64) -> Self {
         let ttl_ms = None;
         Self { at_ms, ttl_ms }
     }
 
-    /// So many milliseconds after `now_ms`, when it is written.
+    /// Expiry `ttl_ms` milliseconds after the write, which happens at about `now_ms`.
     pub fn after(ttl_ms: u64, now_ms: u64) -> Self {
         Self {
             at_ms: now_ms.saturating_add(ttl_ms),
@@ -58,7 +58,7 @@ impl Expiry {
         Ok(())
     }
 
-    /// Adds the write of a collection to a batch.
+    /// Adds a write of a collection's metadata to a batch.
     pub(crate) fn put_typed(
         expiry: Option<Self>,
         batch: &mut WriteBatch,
@@ -72,7 +72,7 @@ impl Expiry {
     }
 }
 
-/// Refuses an expiry that is certainly a mistake of units: after the year 9999.
+/// Rejects an expiry after the year 9999, which indicates a wrong unit.
 ///
 /// # Errors
 /// Invalid argument.
@@ -87,7 +87,7 @@ pub fn checked_expiry(unix_ms: u64) -> Result<Expiry> {
 }
 
 impl Core {
-    /// The expiry that a time to live means.
+    /// Converts a TTL to an expiry.
     ///
     /// # Errors
     /// If it is zero or ends beyond the year 9999.

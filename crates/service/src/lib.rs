@@ -1,24 +1,24 @@
-//! What FirnDB does for its clients, whatever they speak: no socket, no HTTP, no gRPC.
+//! FirnDB's protocol-independent request handling. This crate contains no networking.
 //!
-//! A door (HTTP, gRPC, RESP) reads its protocol, calls [`Service`] and writes the outcome back. Everything
-//! that must be the same through every door is here: limits, conditions, time to live, durability,
-//! consistency, what a cursor is, who may do what, and which error it is.
+//! A front end (HTTP, gRPC, RESP) decodes a request, calls [`Service`] and encodes the result. Everything that must be
+//! the same in all protocols is here: limits, conditions, TTLs, durability, consistency, cursors, permissions and error
+//! codes.
 //!
 //! | Module | Owns |
 //! |---|---|
-//! | [`error`] | one error, with the code that doors translate |
-//! | [`message`] | what clients publish |
-//! | [`limits`] | the size checks of requests |
-//! | [`locks`] | the locks of keys, for commands that read and decide |
-//! | [`ceiling`] | a size from which commands that add to the store are refused |
-//! | [`once`] | calls that are done once although the leader went away |
-//! | [`access`] | who calls, what they may do, how often |
-//! | [`store`] | the only module that knows whether there is one server or a cluster |
-//! | [`service`] | [`Core`], which all callers share, and [`Service`], the core as one caller may use it |
-//! | [`expiry`] | when values expire, and by which clock |
-//! | [`txn`] | batches, read-decide-write, acknowledgements |
-//! | [`range`] | ranges of keys, and the walk over them |
-//! | [`data`] | what the commands of Redis mean, and where they run |
+//! | [`error`] | the error type and its codes |
+//! | [`message`] | pub/sub messages |
+//! | [`limits`] | size checks of requests |
+//! | [`locks`] | key latches for read-modify-write commands |
+//! | [`ceiling`] | the `maxmemory` limit |
+//! | [`once`] | deduplication of forwarded requests across failover |
+//! | [`access`] | authentication, permissions and rate limits |
+//! | [`store`] | a local database or a cluster node behind one interface |
+//! | [`service`] | [`Core`], the shared state, and [`Service`], the core bound to one caller |
+//! | [`expiry`] | expiry times and TTLs |
+//! | [`txn`] | batches, optimistic transactions, acknowledgements |
+//! | [`range`] | key ranges and their iterator |
+//! | [`data`] | Redis commands, and their forwarding to the leader |
 //! | [`request`] | get, write, batch, scan, watch, namespaces, administration |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,

@@ -1,4 +1,4 @@
-//! The limits of requests, checked once for every door.
+//! Request limits, shared by all protocols.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,19 +9,18 @@ use tokio::sync::Semaphore;
 
 use crate::error::{Error, Result};
 
-/// All look at the same records: more at once are in each other's way.
+/// Maximum number of watches that read the log concurrently. They read the same records, so more would only contend.
 const LOOKING_AT_ONCE: usize = 4;
-/// Every sync of the log wakes every watch, most of which find nothing for them. So one that found
-/// nothing looks again only after this much for each open watch: all together they take the same
-/// small part of a processor, however many they are.
+/// Backoff per open watch after a poll that found nothing. Every WAL fsync wakes every watch, and most find nothing.
+/// Scaling the backoff with their number keeps their total CPU time small and constant.
 const REST_FOR_EACH: Duration = Duration::from_micros(100);
-/// By so much the first change after a while may be late.
+/// Maximum backoff, and so the maximum extra latency of the first change after a quiet period.
 const LONGEST_REST: Duration = Duration::from_millis(100);
 
-/// Refuses a key that is too long.
+/// Rejects a key that exceeds `limits.key_bytes`.
 ///
 /// # Errors
-/// With the limit and its value.
+/// Key too large.
 pub fn key(limits: &Limits, key: &[u8]) -> Result<()> {
     within(
         Code::KeyTooLarge,
@@ -31,10 +30,10 @@ pub fn key(limits: &Limits, key: &[u8]) -> Result<()> {
     )
 }
 
-/// Refuses a value that is too large.
+/// Rejects a value that exceeds `limits.value_bytes`.
 ///
 /// # Errors
-/// With the limit and its value.
+/// Value too large.
 pub fn value(limits: &Limits, len: u64) -> Result<()> {
     within(
         Code::ValueTooLarge,
@@ -44,10 +43,10 @@ pub fn value(limits: &Limits, len: u64) -> Result<()> {
     )
 }
 
-/// Refuses what exceeds the limit called `name`.
+/// Checks `actual` against the limit called `name`.
 ///
 /// # Errors
-/// With the limit and its value.
+/// An error with `code` that names the limit and both values.
 pub fn within(code: Code, name: &str, limit: u64, actual: u64) -> Result<()> {
     if actual <= limit {
         Ok(())
@@ -56,12 +55,12 @@ pub fn within(code: Code, name: &str, limit: u64, actual: u64) -> Result<()> {
     }
 }
 
-/// How many watches there may be.
+/// Limits on open watches and on their polling.
 #[derive(Debug)]
 pub(crate) struct Watches {
     pub(crate) places: Arc<Semaphore>,
     most: usize,
-    /// Who looks for changes now.
+    /// Permits to read the log.
     pub(crate) looking: Semaphore,
 }
 
@@ -76,7 +75,7 @@ impl Watches {
         }
     }
 
-    /// How long a watch that found nothing waits before it looks again.
+    /// How long a watch that found nothing waits before it polls again.
     pub(crate) fn rest(&self) -> Duration {
         let open = self.most - self.places.available_permits().min(self.most);
         let open = u32::try_from(open).unwrap_or(u32::MAX);

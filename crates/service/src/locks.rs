@@ -1,7 +1,6 @@
-//! Locks of keys, in stripes, for commands that read, decide and write.
+//! Striped key latches for read-modify-write commands.
 //!
-//! They only make conflicts rare. What makes such a command right is the condition under which it writes
-//! ([`crate::txn`]).
+//! Latches only make conflicts rare. Correctness comes from the conditions of the write ([`crate::txn`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -9,18 +8,18 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
-/// Stripes of keys that are locked together; the bits of a mask.
+/// Number of stripes. A set of stripes is a 64-bit mask.
 pub const STRIPES: usize = 64;
-/// Rounds in a row after a conflict.
+/// Number of commits for which a stripe stays hot after a conflict.
 const HEAT: u8 = 64;
 
-/// All locks of a server.
+/// The latches of a server.
 #[derive(Debug)]
 pub(crate) struct Locks {
     stripes: [Mutex<()>; STRIPES],
-    /// Those that are held while a majority is waited for.
+    /// Async latches of hot stripes, held until the write commits.
     rounds: [Arc<tokio::sync::Mutex<()>>; STRIPES],
-    /// How many more rounds of a stripe go one after the other.
+    /// For each stripe, the number of commits that are still to be serialized.
     heat: [AtomicU8; STRIPES],
 }
 
@@ -34,17 +33,17 @@ impl Default for Locks {
     }
 }
 
-/// Locked stripes. Dropping it unlocks them.
+/// Guard of locked stripes. Dropping it unlocks them.
 #[derive(Debug)]
 pub struct Locked<'a> {
     _one: Option<MutexGuard<'a, ()>>,
     _many: Vec<MutexGuard<'a, ()>>,
 }
 
-/// Stripes that are held for a round. Dropping it lets others go on.
+/// Guard of the async latches of hot stripes. Dropping it releases them.
 #[derive(Debug)]
 pub struct Held {
-    /// Which.
+    /// Mask of the held stripes.
     pub stripes: u64,
     _guards: Vec<OwnedMutexGuard<()>>,
 }
@@ -60,7 +59,7 @@ fn bits(stripes: u64) -> impl Iterator<Item = usize> {
 }
 
 impl Locks {
-    /// Locks stripes, in their order.
+    /// Locks stripes in ascending order, which prevents deadlocks.
     pub(crate) fn lock(&self, stripes: u64) -> Locked<'_> {
         if stripes.count_ones() == 1 {
             let one = bits(stripes).next().map(|i| self.stripes[i].lock());
@@ -75,12 +74,12 @@ impl Locks {
         }
     }
 
-    /// Whether keys of these stripes are better changed one round after the other.
+    /// Whether any of the stripes had a recent conflict, so that its commits should be serialized.
     pub(crate) fn is_hot(&self, stripes: u64) -> bool {
         bits(stripes).any(|i| self.heat[i].load(Ordering::Relaxed) > 0)
     }
 
-    /// Notes how a round with these stripes went.
+    /// Records whether a commit on these stripes had a conflict.
     pub(crate) fn note_round(&self, stripes: u64, has_conflict: bool) {
         for i in bits(stripes) {
             let heat = &self.heat[i];
@@ -96,7 +95,7 @@ impl Locks {
         }
     }
 
-    /// Holds stripes for a round, in their order.
+    /// Acquires the async latches of the stripes, in ascending order.
     pub(crate) async fn hold(&self, stripes: u64) -> Held {
         let mut guards = Vec::new();
         for i in bits(stripes) {

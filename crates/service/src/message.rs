@@ -1,21 +1,21 @@
-//! What clients publish.
+//! Pub/sub messages.
 
-/// What is sent before a message of `SPUBLISH`.
+/// The kind of a message sent with `SPUBLISH`.
 pub const SHARDED: &str = "smessage";
 
-/// A message for whoever listens; it is not kept.
+/// A published message. It is delivered to current subscribers and not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
-    /// Where.
+    /// The channel name.
     pub channel: &'a [u8],
-    /// What.
+    /// The payload.
     pub text: &'a [u8],
-    /// By `SPUBLISH`: its channels are others than those of `PUBLISH`.
+    /// Whether the message comes from `SPUBLISH`, whose channels are separate from those of `PUBLISH`.
     pub is_sharded: bool,
 }
 
 impl Message<'_> {
-    /// The word before it when it is sent to those who listen.
+    /// The first element of the push that subscribers receive.
     pub fn kind(&self) -> &'static str {
         match self.is_sharded {
             true => SHARDED,

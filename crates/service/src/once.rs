@@ -1,17 +1,17 @@
-//! Calls that are done once although the leader went away before it answered.
+//! Deduplication: a forwarded request is applied once, even if the leader fails before it replies.
 //!
-//! A call that a node has done by the leader has a slot of that node and a number. What the commands write and what
-//! they answer are one batch: the answer lies under the slot in a namespace that the servers keep for themselves. If
-//! the leader goes away, the node waits for the next one and for all that is in its log. If the answer is there then,
-//! the call was done, and otherwise it is made again, under the same number. The client sees a delay.
+//! Each forwarded request has an ID: a slot of the forwarding node and a sequence number. The leader stores the reply
+//! under the slot's key in a system namespace, in the same batch as the request's writes. If the leader fails, the node
+//! waits for a new leader and applies its whole log. If the reply is there, the request was applied. Otherwise the node
+//! retries it with the same ID. The client sees only a delay.
 //!
-//! Whoever decides a call writes on the condition that the slot is as it was when it looked and found neither this
-//! number there nor a later one. So it does not matter if the old leader still lives and has its write forwarded, or
-//! decides again, even when the slot has its next call. A call that is made again is noted there also if it has written
-//! nothing: else the old leader might find something to write later.
+//! The node that executes a request first checks that the slot holds neither this sequence number nor a later one, and
+//! writes on the condition that the slot is unchanged. It is therefore harmless if the old leader is still alive and
+//! forwards its write or executes the request again, even after the slot is reused. A retried request is recorded even
+//! if it writes nothing, because the old leader might otherwise find something to write later.
 //!
-//! A slot is used again when its call has ended, and its row expires some time after the last one. A node that starts
-//! again has other slots.
+//! A slot is reused when its request has finished, and its entry expires some time after its last use. A restarted node
+//! uses new slots.
 
 use std::cmp::Ordering;
 use std::sync::OnceLock;
@@ -21,30 +21,30 @@ use std::sync::atomic::Ordering::Relaxed;
 use firn_io::codec::{Reader, put_u32, put_u64};
 use parking_lot::Mutex;
 
-/// Where answers lie.
+/// The system namespace of cached replies.
 pub(crate) const ANSWERS: &str = "\u{1}answers";
-/// The level of formats at which all nodes know such calls.
+/// The format version from which all nodes support deduplication.
 pub(crate) const LEVEL: u16 = 3;
-/// How long an answer is kept. Nobody waits nearly as long, nor is a call under way for so long.
+/// TTL of a cached reply, in milliseconds. It far exceeds any timeout and the time that a request can be in flight.
 pub(crate) const KEPT_MS: u64 = 600_000;
 
-/// What tells a call from all others.
+/// The unique ID of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Once {
-    /// One start of a node.
+    /// Random ID of the forwarding node's process.
     caller: u64,
     slot: u32,
     number: u64,
 }
 
-/// What a slot says of a call.
+/// The status of a request, according to its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Said<'v> {
-    /// It was not done.
+    /// The request was not applied.
     Nothing,
-    /// It was done; the answer.
+    /// The request was applied. Holds the cached reply.
     Done(&'v [u8]),
-    /// Whoever made it waits no more.
+    /// The slot holds a later request, so the sender no longer waits for this one.
     Over,
 }
 
@@ -63,7 +63,7 @@ impl Once {
         })
     }
 
-    /// Under which key the answer lies.
+    /// The key of the cached reply.
     pub(crate) fn key(&self) -> Vec<u8> {
         let mut key = Vec::with_capacity(12);
         put_u64(&mut key, self.caller);
@@ -71,7 +71,7 @@ impl Once {
         key
     }
 
-    /// What is written there.
+    /// The value to store: the sequence number followed by the reply.
     pub(crate) fn value(&self, answer: &[u8]) -> Vec<u8> {
         let mut value = Vec::with_capacity(8 + answer.len());
         put_u64(&mut value, self.number);
@@ -79,7 +79,7 @@ impl Once {
         value
     }
 
-    /// What this value of the slot says of the call.
+    /// The status of this request, given the stored value of its slot.
     pub(crate) fn said<'v>(&self, value: &'v [u8]) -> Said<'v> {
         let mut r = Reader::new(value);
         match r.u64().map(|number| number.cmp(&self.number)) {
@@ -90,11 +90,11 @@ impl Once {
     }
 }
 
-/// The slots of this start of a node.
+/// The slots of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     caller: OnceLock<u64>,
-    /// Each with the number of its last call.
+    /// Free slots, each with the sequence number of its last request.
     free: Mutex<Vec<(u32, u64)>>,
     next: AtomicU32,
 }
@@ -108,7 +108,7 @@ pub(crate) struct Slot<'s> {
 }
 
 impl Slots {
-    /// A slot for the next call.
+    /// Allocates a slot for a request.
     pub(crate) fn take(&self) -> Slot<'_> {
         let free = self.free.lock().pop();
         let new = || (self.next.fetch_add(1, Relaxed), 0);
@@ -122,12 +122,13 @@ impl Slots {
 }
 
 impl Slot<'_> {
-    /// For the next call. One that nobody waits for any more may still be on its way: its slot is never used again.
+    /// Returns the slot for reuse. The slot of a cancelled request is never freed, because the request may still be in
+    /// flight.
     pub(crate) fn free(self) {
         self.slots.free.lock().push((self.slot, self.number));
     }
 
-    /// The call of this slot; `chance` tells this start from all others.
+    /// The ID of this slot's request. `random` supplies the ID of the process on first use.
     pub(crate) fn call(&self, chance: impl FnOnce() -> u64) -> Once {
         Once {
             caller: *self.slots.caller.get_or_init(chance),

@@ -1,7 +1,7 @@
-//! Ranges of keys, and the one walk over them.
+//! Key ranges and their iterator.
 //!
-//! Pages, streams and the commands of Redis read their entries by `Steps`: in order, from either end, as one instant
-//! of the namespace has them. Within a transaction what it wrote is there too, and instead of what it wrote over.
+//! Pages, streams and Redis commands all read entries through `Steps`: in key order, forward or in reverse, from one
+//! snapshot of the namespace. Inside a transaction, its uncommitted writes override the stored entries.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -15,15 +15,15 @@ use crate::service::Service;
 use crate::store::Place;
 use crate::txn::Frozen;
 
-/// Where keys begin and end.
+/// The lower and upper bound of a key range.
 pub(crate) type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-/// The keys that begin with a prefix.
+/// The bounds of all keys with a prefix.
 pub(crate) fn bounds_of(prefix: &[u8]) -> Bounds {
     Range::new(None, None, Some(prefix.to_vec())).bounds()
 }
 
-/// Whether no key can be within. (The engine's scans want a start before the end.)
+/// Whether the bounds contain no key. The engine's scans require the start to precede the end.
 pub(crate) fn is_empty((start, end): &Bounds) -> bool {
     match (start, end) {
         (Bound::Unbounded, Bound::Excluded(end)) => end.is_empty(),
@@ -36,12 +36,12 @@ pub(crate) fn is_empty((start, end): &Bounds) -> bool {
     }
 }
 
-/// A range of keys: `start` inclusive, `end` exclusive; absent: unbounded.
+/// A key range. An absent bound is unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Range {
-    /// The first key that belongs to it.
+    /// The inclusive lower bound.
     pub start: Option<Vec<u8>>,
-    /// The first key that does not.
+    /// The exclusive upper bound.
     pub end: Option<Vec<u8>>,
 }
 
@@ -63,7 +63,7 @@ impl Range {
         }
     }
 
-    /// Whether no key can be in it.
+    /// Whether the range is empty.
     pub fn is_empty(&self) -> bool {
         is_empty(&self.bounds())
     }
@@ -78,48 +78,48 @@ impl Range {
     }
 }
 
-/// An entry that a walk met.
+/// An entry returned by a scan.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryRef<'a> {
     /// The key.
     pub key: &'a [u8],
     /// The value, unless only keys were asked for.
     pub value: Option<&'a [u8]>,
-    /// Whether it is a collection and no string.
+    /// Whether the value is a collection instead of a string.
     pub is_typed: bool,
-    /// Then what it is, for sinks: the value is what `DUMP` returns.
+    /// The type name of a collection, set for sinks. `value` is then in `DUMP` format.
     pub kind: Option<&'static str>,
-    /// The sequence number of the write; 0 if a transaction has written it and not yet submitted.
+    /// Sequence number of the write, or 0 for an uncommitted write of the current transaction.
     pub version: u64,
-    /// When it expires.
+    /// The expiry time, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
 }
 
-/// Of a key that a transaction has written: the entry, or none if it deleted it.
+/// A transaction's uncommitted write: the key and its entry, or `None` for a delete.
 pub(crate) type Own<'w> = (&'w [u8], Option<EntryRef<'w>>);
 
-/// Where a scan stands.
+/// The position of the engine's scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stand {
-    /// At an entry that was met, or before the first.
+    /// Before the first entry, or at an entry that was already consumed.
     Behind,
-    /// At one that comes next.
+    /// At an entry that has not been consumed yet.
     At,
     End,
 }
 
-/// A walk in progress. See the module's page.
+/// An iterator that merges a scan of the store with a transaction's uncommitted writes.
 pub(crate) struct Steps<'w> {
     scan: Option<Scan>,
     stand: Stand,
     reverse: bool,
     keys_only: bool,
-    /// What comes next is last.
+    /// The remaining uncommitted writes, with the next one at the end.
     own: Vec<Own<'w>>,
 }
 
 impl<'w> Steps<'w> {
-    /// No entries but these, in the order of their keys.
+    /// An iterator over uncommitted writes alone. `own` must be sorted by key.
     pub(crate) fn of_own(mut own: Vec<Own<'w>>, reverse: bool, keys_only: bool) -> Self {
         if !reverse {
             own.reverse();
@@ -133,7 +133,7 @@ impl<'w> Steps<'w> {
         }
     }
 
-    /// These and what a scan finds.
+    /// Merges in the entries of `scan`.
     pub(crate) fn with(self, scan: Scan) -> Self {
         Self {
             scan: Some(scan),
@@ -142,10 +142,10 @@ impl<'w> Steps<'w> {
         }
     }
 
-    /// The next entry. Blocks.
+    /// Returns the next entry. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's.
+    /// Any error of the engine's scan.
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<EntryRef<'_>>> {
         loop {
@@ -159,7 +159,7 @@ impl<'w> Steps<'w> {
                 Stand::At => self.scan.as_ref().map(Scan::key),
                 Stand::Behind | Stand::End => None,
             };
-            // What the transaction wrote comes first, or instead, if it is not behind what is stored.
+            // An uncommitted write goes first if its key comes first, and replaces a stored entry with the same key.
             let order = match (stored, self.own.last()) {
                 (None, None) => return Ok(None),
                 (None, Some(_)) => Ordering::Less,
@@ -189,7 +189,7 @@ impl<'w> Steps<'w> {
 }
 
 impl Service {
-    /// Walks over a range, as it is published, with what a transaction wrote there.
+    /// Scans the published state of a range, merged with the uncommitted writes in `own`.
     ///
     /// # Errors
     /// Permission denied, namespace not found, corruption, I/O.
@@ -201,7 +201,7 @@ impl Service {
     ) -> Result<Steps<'w>> {
         let steps = Steps::of_own(own, options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
-            // A range that holds nothing is an answer, not an error.
+            // An empty range is not an error.
             return Ok(steps);
         }
         need_bounds(place, &options)?;
@@ -209,7 +209,7 @@ impl Service {
         Ok(steps.with(db.scan(&namespace, options)?))
     }
 
-    /// Walks over a range as it was then.
+    /// Scans a range in the snapshot `then`.
     ///
     /// # Errors
     /// As [`Service::steps`].
@@ -228,7 +228,7 @@ impl Service {
     }
 }
 
-/// Refuses a scan of keys that the caller may not read.
+/// Checks that the caller may read the whole range of a scan.
 fn need_bounds(place: &Place, options: &ScanOptions) -> Result<()> {
     let start = match &options.start {
         Bound::Unbounded => &[][..],
@@ -238,7 +238,7 @@ fn need_bounds(place: &Place, options: &ScanOptions) -> Result<()> {
         Bound::Unbounded => place.scope.need_range(Right::Read, start, None),
         Bound::Excluded(end) => place.scope.need_range(Right::Read, start, Some(end)),
         Bound::Included(end) => {
-            // The key behind it is that with a zero at its end.
+            // The successor of a key is that key followed by a zero byte.
             let end = [end.as_slice(), &[0]].concat();
             place.scope.need_range(Right::Read, start, Some(&end))
         }

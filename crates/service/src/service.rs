@@ -1,19 +1,17 @@
-//! [`Core`]: what all callers share. [`Service`]: the core as one caller may use it; requests are its methods.
+//! [`Core`] is the state that all callers share. [`Service`] binds it to one caller, and its methods are the requests.
 //!
-//! **Threads.** The engine is synchronous, the doors are not, and no worker of the runtime may wait for a disk:
+//! **Threads.** The engine is synchronous and the front ends are async. No runtime worker may wait for the disk:
 //!
-//! * *Writes* are submitted on the worker (encoding and an append to a buffer) and acknowledged by a call-back
-//!   from the log's thread. When the engine asks for a slower pace, the worker is given back and the write is
-//!   submitted again after the delay (`txn`). Batches above [`INLINE_WRITE_BYTES`] are encoded on a blocking
-//!   thread; so are those with conditions, which the engine may have to read from disk, and whose failure it may
-//!   have to sync the log for.
-//! * *Point reads* run on the worker while they are cheap, and on a blocking thread when the recent ones were
-//!   not: a read from memory costs a microsecond, which a hop between threads would multiply; a read from disk
-//!   costs a hundred (`ReadCost`).
-//! * *Everything else* (scans, multi-gets, administration) runs on blocking threads, a scan one chunk at a time,
+//! * *Writes* are encoded and appended to a buffer on the worker, and acknowledged by a callback from the log thread.
+//!   Under backpressure the task yields, and resubmits the write after the delay (`txn`). Batches above
+//!   [`INLINE_WRITE_BYTES`] are encoded on the blocking pool. Conditional batches are submitted there too, because the
+//!   engine may have to read from disk to check a condition, and to sync the log if one fails.
+//! * *Point reads* run on the worker while recent ones were fast, and on the blocking pool otherwise (`ReadCost`). A
+//!   read from memory takes about 1 µs, far less than a thread switch. A read from disk takes about 100 µs.
+//! * *Everything else* (scans, multi-gets, administration) runs on the blocking pool. A scan runs one chunk at a time,
 //!   so that a slow reader holds no thread.
 //!
-//! Blocking threads are those of [`Parts::exec`]: in tests they may be one that takes one step at a time.
+//! The blocking pool is [`Parts::exec`]. Tests may supply an executor that runs one step at a time.
 
 use std::fmt;
 use std::ops::Deref;
@@ -54,12 +52,12 @@ pub use firn_engine::DEFAULT_NAMESPACE;
 
 /// Batches up to this many bytes are encoded on the worker.
 pub const INLINE_WRITE_BYTES: usize = 128 << 10;
-/// Replies from this size on are counted among the bytes in flight.
+/// Replies of at least this many bytes count against `limits.inflight_bytes`.
 const COUNTED_REPLY_BYTES: usize = 64 << 10;
 /// Point reads stay on the worker while they take no longer than this on average.
 const INLINE_READ: Duration = Duration::from_micros(30);
 
-/// The name of a durability, as doors spell it.
+/// The name of a durability level in all protocols.
 pub fn durability_name(durability: Durability) -> &'static str {
     match durability {
         Durability::Sync => "sync",
@@ -67,43 +65,43 @@ pub fn durability_name(durability: Durability) -> &'static str {
     }
 }
 
-/// What a service is made of.
+/// The dependencies and settings of a service.
 #[derive(Debug)]
 pub struct Parts {
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The file system that checkpoints are made on.
     pub fs: Arc<dyn Fs>,
-    /// Runs what may wait for a disk. It needs a thread for each: one may wait for another.
+    /// The blocking pool. It needs a thread per job, because one job may wait for another.
     pub exec: Arc<dyn Executor>,
     /// The limits of requests.
     pub limits: Limits,
-    /// What a write gets that does not ask.
+    /// The default durability of writes.
     pub durability: Durability,
-    /// How long a write may wait for the disk to catch up.
+    /// How long a write may be stalled by backpressure.
     pub write_delay: Duration,
-    /// Where checkpoints go.
+    /// The directory of checkpoints.
     pub checkpoint_dir: PathBuf,
-    /// Who may use the server.
+    /// The access control settings.
     pub access: Settings,
-    /// Chance.
+    /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
 }
 
-/// The service without a caller: limits, clocks, figures, but no data. Cheap to clone.
+/// The service without a caller. It offers limits, clocks and stats, but no requests for data. Cheap to clone.
 #[derive(Clone)]
 pub struct Core {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// The service as one caller may use it. Cheap to clone.
+/// The service bound to one caller and its permissions. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Service {
     core: Core,
     caller: Caller,
 }
 
-/// Is given messages.
+/// Callback that delivers a pub/sub message to local subscribers.
 pub(crate) type Listener = Box<dyn Fn(Message<'_>) + Send + Sync>;
 
 pub(crate) struct Inner {
@@ -111,12 +109,12 @@ pub(crate) struct Inner {
     pub(crate) parts: Parts,
     read_cost: ReadCost,
     inflight: Arc<Semaphore>,
-    /// `None`: clients may send as many requests as they like.
+    /// `None` if there is no rate limit.
     rate: Option<Rate>,
-    /// Writes that were told to wait, and for how many microseconds together they did.
+    /// The number of write stalls, and their total duration in microseconds.
     stalls: AtomicU64,
     stall_micros: AtomicU64,
-    /// Others shall be sent the requests; those that come are served as before.
+    /// The server reports that it is not ready, so that traffic moves elsewhere, but still serves requests.
     is_leaving: AtomicBool,
     is_stuck: AtomicBool,
     draining: Sender<bool>,
@@ -127,7 +125,7 @@ pub(crate) struct Inner {
     ceiling: Ceiling,
     scripts: Scripts,
     pub(crate) slots: Slots,
-    /// Takes messages that clients of other nodes publish.
+    /// Receives the messages that clients of other nodes publish.
     pub(crate) listener: OnceLock<Listener>,
     pub(crate) watches: Watches,
     access: Access,
@@ -152,19 +150,19 @@ impl Deref for Service {
 }
 
 impl Core {
-    /// The core of a server with this database.
+    /// Creates the core of a standalone server.
     pub fn new(db: Db, parts: Parts) -> Self {
         let default = db.default_namespace();
         Self::of(Store::Own { db, default }, parts)
     }
 
-    /// The core of a server that is a node of a cluster.
+    /// Creates the core of a cluster node.
     pub fn on_node(node: Arc<dyn Node>, parts: Parts) -> Self {
         Self::of(Store::Node(node), parts)
     }
 
-    /// From now on this node, when it leads, does the calls of the others with `answer`. They run where this is
-    /// called, not on the thread of consensus.
+    /// Registers `answer` as the handler of requests that are forwarded to this node. It runs on the runtime from which
+    /// this function is called, not on the Raft thread.
     pub(crate) fn take_calls<F>(&self, answer: impl Fn(Self, Bytes) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Vec<u8>> + Send + 'static,
@@ -218,14 +216,14 @@ impl Core {
         Service { core, caller }
     }
 
-    /// The database, for who starts, watches and stops the server. On a node of a cluster it may be replaced at
-    /// any time, so it is not to be kept. Requests have no business with it: nothing here asks who calls.
+    /// The database, for code that starts, monitors and stops the server. On a cluster node it can be replaced at any
+    /// time, so do not keep it. It bypasses permission checks, so requests must not use it unchecked.
     #[inline]
     pub fn engine(&self) -> DbRef<'_> {
         self.inner.store.db()
     }
 
-    /// The figures of the engine.
+    /// The engine's stats.
     pub fn figures(&self) -> Stats {
         self.engine().stats()
     }
@@ -236,13 +234,13 @@ impl Core {
         self.inner.store.node().is_some()
     }
 
-    /// Who may use the server.
+    /// The authentication state.
     #[inline]
     pub fn access(&self) -> &Access {
         &self.inner.access
     }
 
-    /// Whether this server has had any state of its cluster.
+    /// Whether this node has applied any of its cluster's log. Always `true` on a standalone server.
     pub fn has_state(&self) -> bool {
         let node = self.inner.store.node();
         node.is_none_or(|node| node.status().applied.is_some())
@@ -253,13 +251,13 @@ impl Core {
         &self.inner.parts.limits
     }
 
-    /// What a write gets that does not ask.
+    /// The durability of a write that requests none.
     pub fn default_durability(&self) -> Durability {
         self.promised(self.inner.parts.durability)
     }
 
-    /// What is promised to who asks for this: what a cluster acknowledges is on the disks of a majority, whatever
-    /// was asked for.
+    /// The effective durability of a write that requests `asked`. A cluster always syncs a write on a quorum before it
+    /// acknowledges it.
     pub fn promised(&self, asked: Durability) -> Durability {
         match &self.inner.store {
             Store::Own { .. } => asked,
@@ -267,12 +265,12 @@ impl Core {
         }
     }
 
-    /// Any number.
+    /// A random number.
     pub(crate) fn chance(&self) -> u64 {
         self.inner.parts.entropy.next_u64()
     }
 
-    /// Who waits for a key.
+    /// The queues of blocked clients.
     pub(crate) fn waiters(&self) -> &Waiters {
         &self.inner.waiters
     }
@@ -282,17 +280,17 @@ impl Core {
         &self.inner.scripts
     }
 
-    /// By which limits `OBJECT ENCODING` answers.
+    /// The thresholds that `OBJECT ENCODING` uses.
     pub fn encodings(&self) -> &Encodings {
         &self.inner.encodings
     }
 
-    /// From which size on commands that add to the store are refused.
+    /// The `maxmemory` limit.
     pub fn ceiling(&self) -> &Ceiling {
         &self.inner.ceiling
     }
 
-    /// Whether that size is reached.
+    /// Whether the store exceeds `maxmemory`.
     #[inline]
     pub fn is_full(&self) -> bool {
         self.inner.ceiling.bytes().is_some() && self.is_at_ceiling()
@@ -317,7 +315,7 @@ impl Core {
         is_reached
     }
 
-    /// Where scans go on.
+    /// The `SCAN` cursors.
     pub(crate) fn cursors(&self) -> &Cursors {
         &self.inner.cursors
     }
@@ -327,12 +325,12 @@ impl Core {
         &*self.inner.parts.clock
     }
 
-    /// The same for who keeps it.
+    /// An owned handle to the clock.
     pub fn shared_clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.inner.parts.clock)
     }
 
-    /// The time by which values expire, in Unix milliseconds: the cluster's, or that of this server's clock.
+    /// The time that expiry uses, in Unix milliseconds: the cluster time, or this server's clock if it is standalone.
     #[inline]
     pub fn time_ms(&self) -> u64 {
         match &self.inner.store {
@@ -341,17 +339,17 @@ impl Core {
         }
     }
 
-    /// From now on the service is not ready. Requests that arrive all the same are still served.
+    /// Begins shutdown. The server is no longer ready, but still serves requests that arrive.
     pub fn begin_drain(&self) {
         self.inner.draining.send_replace(true);
     }
 
-    /// From now on the service is not ready, and works as before.
+    /// Marks the server as not ready, without changing how it serves requests.
     pub fn leave(&self) {
         self.inner.is_leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Whether others should be sent the requests.
+    /// Whether traffic should move to other servers.
     pub fn is_leaving(&self) -> bool {
         self.inner.is_leaving.load(Ordering::Relaxed) || self.is_draining()
     }
@@ -366,22 +364,22 @@ impl Core {
         self.inner.is_stuck.load(Ordering::Relaxed)
     }
 
-    /// Whether the server is about to stop.
+    /// Whether the server is shutting down.
     pub fn is_draining(&self) -> bool {
         *self.inner.draining.borrow()
     }
 
-    /// Resolves when the server is about to stop: what waits for events ends then.
+    /// Resolves when shutdown begins. Tasks that wait for events must end then.
     pub async fn draining(&self) {
         let mut draining = self.inner.draining.subscribe();
-        // The sender lives as long as the service, which `self` is.
+        // Cannot fail: `self` owns the sender.
         let _ = draining.wait_for(|draining| *draining).await;
     }
 
-    /// Takes `bytes` of the memory that request bodies and large replies may hold.
+    /// Reserves `bytes` of `limits.inflight_bytes`, the memory budget of request bodies and large replies.
     ///
     /// # Errors
-    /// Overloaded, if it is all taken.
+    /// Overloaded, if the budget is exhausted.
     pub fn reserve_body(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
         let amount = u32::try_from(bytes).unwrap_or(u32::MAX);
         Arc::clone(&self.inner.inflight)
@@ -396,12 +394,12 @@ impl Core {
             })
     }
 
-    /// The same for a reply until it is sent; `None` for one so small that connections are the limit. A value that
-    /// is larger than all of it, because the limit was lowered since, can still be read when nothing else is in
-    /// flight.
+    /// Reserves memory for a reply until it is sent. Returns `None` for small replies, which the connection limit
+    /// already bounds. A value larger than the whole budget, which may have been lowered, can still be read when
+    /// nothing else is in flight.
     ///
     /// # Errors
-    /// Overloaded, if it is all taken.
+    /// Overloaded, if the budget is exhausted.
     pub fn reserve_reply(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>> {
         if bytes < COUNTED_REPLY_BYTES {
             return Ok(None);
@@ -410,7 +408,8 @@ impl Core {
         self.reserve_body(bytes.min(all)).map(Some)
     }
 
-    /// Counts a request of `client`; a door calls it once for each. `None`: there is no limit.
+    /// Counts a request against the rate limit of `client`. Front ends call this once per request. Returns `None` if
+    /// there is no limit.
     ///
     /// # Errors
     /// Rate limited, with the time after which it may try again.
@@ -421,7 +420,7 @@ impl Core {
         }
     }
 
-    /// How many clients' rates are remembered now.
+    /// The number of clients in the rate limiter's table.
     pub fn rate_clients(&self) -> u64 {
         self.inner.rate.as_ref().map_or(0, Rate::len)
     }
@@ -432,20 +431,20 @@ impl Core {
         limit.saturating_sub(self.inner.inflight.available_permits() as u64)
     }
 
-    /// How long a write may be tried again before it is refused.
+    /// How long a stalled write is retried before it is rejected.
     pub fn write_delay(&self) -> Duration {
         self.inner.parts.write_delay
     }
 
-    /// Counts a write that waited for the engine.
+    /// Records a write stall.
     pub fn note_stall(&self, pause: Duration) {
         self.inner.stalls.fetch_add(1, Ordering::Relaxed);
         let micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
         self.inner.stall_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// How often writes waited here for the engine, and how many microseconds together. The engine counts only
-    /// the waiting that it does itself.
+    /// The number of write stalls in the service, and their total duration in microseconds. The engine counts only the
+    /// stalls in which it sleeps itself.
     pub fn stalls(&self) -> (u64, u64) {
         let (count, micros) = (&self.inner.stalls, &self.inner.stall_micros);
         (
@@ -459,12 +458,12 @@ impl Core {
         self.inner.read_cost.is_low()
     }
 
-    /// What a read took; decides about the next ones.
+    /// Records the duration of a read, which determines where the next reads run.
     pub fn note_read(&self, took: Duration) {
         self.inner.read_cost.note(took);
     }
 
-    /// Runs `work` in place if it handles at most [`INLINE_WRITE_BYTES`], otherwise on a thread that may wait.
+    /// Runs `work` inline if it handles at most [`INLINE_WRITE_BYTES`], and on the blocking pool otherwise.
     ///
     /// # Errors
     /// Those of `work`.
@@ -480,10 +479,10 @@ impl Core {
         self.blocking(move || work(&core)).await
     }
 
-    /// Runs `work` on a thread that may wait.
+    /// Runs `work` on the blocking pool.
     ///
     /// # Errors
-    /// Those of `work`; the server stops.
+    /// An error of `work`, or the server is shutting down.
     pub async fn blocking<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,
@@ -499,7 +498,7 @@ impl Core {
         }
     }
 
-    /// The same for work that cannot fail. `None`: it panicked, or the server stops.
+    /// Runs infallible `work` on the blocking pool. Returns `None` if it panicked or the server is shutting down.
     pub(crate) async fn elsewhere<T, F>(&self, work: F) -> Option<T>
     where
         T: Send + 'static,
@@ -507,7 +506,7 @@ impl Core {
     {
         let (tell, told) = oneshot::channel();
         let job = move || {
-            // Whoever asked may be gone.
+            // The receiver may have been dropped.
             let _ = tell.send(work());
         };
         self.inner.parts.exec.submit(Priority::High, Box::new(job));
@@ -516,27 +515,27 @@ impl Core {
 }
 
 impl Service {
-    /// Who calls.
+    /// The caller whose permissions apply.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// A namespace as the caller may use it.
+    /// Looks up a namespace and attaches the caller's permissions.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// Namespace not found.
     pub fn place(&self, name: &str) -> Result<Place> {
         self.check_name(name)?;
         let namespace = self.inner.store.namespace(name)?;
         Ok(self.place_of(namespace))
     }
 
-    /// The one that paths without a name mean.
+    /// The default namespace, with the caller's permissions.
     pub fn default_place(&self) -> Place {
         self.place_of(self.engine().default_namespace())
     }
 
-    /// A namespace of another caller, as this one may use it.
+    /// The namespace of `place`, with this caller's permissions instead.
     pub fn enter(&self, place: &Place) -> Place {
         self.place_of(place.namespace.clone())
     }
@@ -546,14 +545,15 @@ impl Service {
         Place { namespace, scope }
     }
 
-    /// As [`Service::place`], for a write: on a node of a cluster a name that is not known may be new.
+    /// Like [`Service::place`], for a write. A cluster node catches up before it reports a namespace as missing.
     pub(crate) async fn place_to_write(&self, name: &str) -> Result<Place> {
         let scope = self.scope_of(name)?;
         let namespace = self.inner.store.namespace_to_write(name).await?;
         Ok(Place { namespace, scope })
     }
 
-    /// What the caller may do in a namespace, which need not exist: whoever may do nothing there is not told.
+    /// The caller's permissions in a namespace, which need not exist. A caller without any is denied, and so cannot
+    /// learn whether the namespace exists.
     pub(crate) fn scope_of(&self, name: &str) -> Result<Scope> {
         self.check_name(name)?;
         let scope = self.caller.scope(name);
@@ -565,7 +565,7 @@ impl Service {
         Ok(scope)
     }
 
-    /// Refuses the names of namespaces that the server keeps for itself.
+    /// Rejects the names of system namespaces.
     pub(crate) fn check_name(&self, name: &str) -> Result<()> {
         if is_hidden(name) {
             let detail = format!("namespace {name:?} does not exist");
@@ -574,15 +574,15 @@ impl Service {
         Ok(())
     }
 
-    /// The namespace as it is now, if it was replaced by another of its name.
+    /// The current namespace of the same name, if that of `place` was dropped and created again.
     pub fn replaced(&self, place: &Place) -> Option<Place> {
         let (_, now) = self.inner.store.pinned(&place.namespace).ok()?;
         (now.id() != place.namespace.id()).then(|| self.place_of(now))
     }
 }
 
-/// What point reads cost of late: an exponentially weighted average of nanoseconds. Lost updates between threads
-/// do no harm.
+/// Exponentially weighted average of the latency of point reads, in nanoseconds. Lost updates between threads are
+/// harmless.
 #[derive(Debug, Default)]
 struct ReadCost {
     average_ns: AtomicU64,
@@ -593,8 +593,7 @@ impl ReadCost {
         u128::from(self.average_ns.load(Ordering::Relaxed)) <= INLINE_READ.as_nanos()
     }
 
-    /// One long read by itself does not count as much as it took, lest a thread that the system put aside for a
-    /// while is taken for a slow disk.
+    /// Records a sample. Samples are capped, so that one descheduled thread is not mistaken for a slow disk.
     fn note(&self, elapsed: Duration) {
         let ns = elapsed.min(INLINE_READ * 12).as_nanos() as u64;
         let old = self.average_ns.load(Ordering::Relaxed);

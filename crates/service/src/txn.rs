@@ -1,24 +1,22 @@
-//! Batches: what is written at once, on which conditions, and when it is acknowledged.
+//! Atomic batches, their conditions and their acknowledgement.
 //!
-//! A [`Batch`] is made of writes and conditions that were each checked against the caller's permissions. It is
-//! either written and awaited (`Service::commit`), or submitted by a door that runs many commands in a row
-//! without awaiting each: reads answer at once, writes are submitted at once, and their acknowledgement is
-//! awaited once, for the last of them, before any answer leaves. Nothing in [`Service::read`] and
-//! [`Core::submit`] waits, except for a read that has to go to disk: [`Core::reads_are_cheap`] says whether that
-//! is to be feared, and the door then moves to a thread that may wait.
+//! A [`Batch`] holds writes and conditions, each checked against the caller's permissions. It is either committed and
+//! awaited (`Service::commit`), or submitted by a front end that pipelines commands. In a pipeline, reads return and
+//! writes are submitted immediately, and only the last acknowledgement is awaited, before any reply is sent.
+//! [`Service::read`] and [`Core::submit`] do not block, except for a read from disk. [`Core::reads_are_cheap`] predicts
+//! that, so that the front end can move to the blocking pool.
 //!
-//! **Read, decide, write.** Such a command reads the newest entry, published or not, and submits its write on
-//! the condition that the version is still that one. So no door can come between, and several such commands on
-//! one key share one sync. The condition would fail often where many count in the same key, so these commands
-//! also take a lock of the key's stripe ([`Core::lock`]) around both steps, in which nothing is awaited. Plain
-//! writes of that door take it too; those of other doors do not, and are met by the condition and another try.
+//! **Optimistic transactions.** A read-modify-write command reads the newest entry, published or not, and submits its
+//! write on the condition that the version is unchanged. No other write can come in between, and several commands on
+//! one key share one fsync. The condition would often fail on a contended key, so the command also holds the key's
+//! latch ([`Core::lock`]) across both steps, without awaiting. Plain writes of the same front end take the latch too.
+//! Those of other front ends do not: they fail the condition and cause a retry.
 //!
-//! **On a node of a cluster** what becomes of a write is known only when a majority has it, so it is awaited
-//! before the next command that reads ([`Ticket::Node`]). A read is preceded by a barrier, one for all commands
-//! that came together ([`Core::read_point`]). Read, decide, write rests on the condition alone, which is decided
-//! where the write is applied: two nodes may take such commands on one key at once. What was read may be old;
-//! then the condition fails, and the next try waits until this node has what made it fail. Keys on which that
-//! happens are locked for whole rounds for a while ([`Core::is_hot`]).
+//! **On a cluster node** the outcome of a write is known only when a quorum has it, so it is awaited before the next
+//! command that reads ([`Ticket::Node`]). Commands that arrive together share one read barrier ([`Core::read_point`]).
+//! Transactions rely on their conditions alone, which are evaluated at apply time, because two nodes may run commands
+//! on one key concurrently. A stale read fails its condition, and the retry waits until this node has applied the
+//! conflicting write. After a conflict, commits on the same keys are serialized for a while ([`Core::is_hot`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,15 +40,15 @@ use crate::locks::{Held, Locked};
 use crate::service::{Core, INLINE_WRITE_BYTES, Service};
 use crate::store::{Node, Place, commit_of, read_error};
 
-/// What an operation takes in a batch beside its key and value, at most.
+/// Maximum overhead of an operation in a batch, in bytes, besides its key and value.
 pub(crate) const OPERATION_BYTES: usize = 24;
 
-/// Writes and conditions, each of which its caller may make.
+/// Writes and conditions that have passed the permission checks.
 #[derive(Debug, Default)]
 pub struct Batch(WriteBatch);
 
 impl Batch {
-    /// With room for so many bytes.
+    /// Creates an empty batch with a capacity of `bytes`.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self(WriteBatch::with_capacity(bytes))
     }
@@ -77,7 +75,7 @@ impl Batch {
         )?)
     }
 
-    /// Writes a key that holds a collection.
+    /// Writes the metadata of a collection.
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
@@ -103,7 +101,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Deletes every key from `start` on and before `end`; `None`: to the last one.
+    /// Deletes every key in `start..end`. An `end` of `None` is unbounded.
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
@@ -113,7 +111,7 @@ impl Batch {
             self.0.delete_range(&place.namespace, start, end)?;
             return Ok(());
         }
-        // The engine's ranges have an end: the greatest key there can be, which is then deleted on its own.
+        // The engine requires an upper bound. Use the greatest possible key, and delete that key separately.
         let last = vec![0xff; firn_engine::options::MAX_KEY_BYTES];
         if start < last.as_slice() {
             self.0.delete_range(&place.namespace, start, &last)?;
@@ -122,7 +120,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Makes all of it depend on a key. Whoever may write the key may do so.
+    /// Makes the batch conditional on a key. Requires `read` or `write` on the key.
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
@@ -134,7 +132,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Empties it for the next use.
+    /// Empties the batch for reuse.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -150,42 +148,42 @@ impl Batch {
         self.0.rollback_to(savepoint);
     }
 
-    /// Whether it writes nothing.
+    /// Whether the batch has no writes.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many conditions it has.
+    /// The number of conditions.
     pub fn conditions(&self) -> usize {
         self.0.requirements().len()
     }
 
-    /// Its size in the log.
+    /// The size of the batch in the log, in bytes.
     pub fn encoded_len(&self) -> usize {
         self.0.encoded_len()
     }
 }
 
-/// A write that was proposed, and what became of it.
+/// The outcome of a submitted write.
 #[derive(Debug)]
 pub struct Placed {
-    /// Its place in the log, applied or not.
+    /// Raft log index of the write, even if its conditions failed. 0 on a standalone server.
     pub index: u64,
-    /// Its versions, or why it was not done.
+    /// The versions written, or the reason why nothing was written.
     pub commit: Result<Commit>,
 }
 
-/// A write that is on its way. Dropping it does not take it back.
+/// A handle to a write in flight. Dropping it does not cancel the write.
 #[derive(Debug)]
 pub enum Ticket {
-    /// To this server's own log.
+    /// A write to the local WAL.
     Own(firn_engine::Ticket),
-    /// To a majority.
+    /// A write proposed to the cluster.
     Node(oneshot::Receiver<Result<Placed>>),
 }
 
 impl Ticket {
-    /// Its versions, if they are known before it is acknowledged.
+    /// The versions of the write, if they are known before the acknowledgement.
     pub fn commit(&self) -> Option<Commit> {
         match self {
             Self::Own(ticket) => Some(ticket.commit()),
@@ -193,7 +191,7 @@ impl Ticket {
         }
     }
 
-    /// Whether it is acknowledged already.
+    /// Whether the write is already acknowledged.
     pub fn is_acked(&self) -> bool {
         match self {
             Self::Own(ticket) => ticket.is_acked(),
@@ -201,16 +199,16 @@ impl Ticket {
         }
     }
 
-    /// Resolves when it is acknowledged.
+    /// Resolves when the write is acknowledged.
     ///
     /// # Errors
-    /// It may or may not be in force, as the code says.
+    /// The write was not acknowledged. The error code says whether it may have been applied.
     pub async fn acked(self) -> Result<Placed> {
         match self {
             Self::Own(ticket) => {
                 let (acknowledge, acknowledged) = oneshot::channel();
                 ticket.on_ack(Box::new(move |outcome| {
-                    // A connection that is gone does not wait for it.
+                    // The receiver is gone if the connection has closed.
                     let _ = acknowledge.send(outcome);
                 }));
                 let commit = acknowledged.await.map_err(|_| unacknowledged(None))?;
@@ -221,7 +219,7 @@ impl Ticket {
         }
     }
 
-    /// The same on a thread that may wait.
+    /// Blocks until the write is acknowledged.
     ///
     /// # Errors
     /// As [`Ticket::acked`].
@@ -240,7 +238,7 @@ impl Ticket {
     }
 }
 
-/// One instant of a namespace.
+/// A snapshot of a namespace.
 #[derive(Debug)]
 pub struct Instant {
     snapshot: Snapshot,
@@ -248,7 +246,7 @@ pub struct Instant {
 }
 
 impl Instant {
-    /// The entry of a key then.
+    /// Reads a key from the snapshot.
     ///
     /// # Errors
     /// Permission denied, corruption, I/O.
@@ -258,7 +256,7 @@ impl Instant {
     }
 }
 
-/// One instant of a namespace with the rows of its collections, for commands that read more than one key.
+/// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
 #[derive(Debug)]
 pub(crate) struct Frozen {
     snapshot: Snapshot,
@@ -267,17 +265,17 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
-    /// The entry of a key then. Whoever asks was allowed to.
+    /// Reads a top-level key. The caller must have checked permissions.
     pub(crate) fn head(&self, key: &[u8]) -> Result<Option<Entry>> {
         Ok(self.snapshot.get_entry(&self.namespace, key)?)
     }
 
-    /// The entries then.
+    /// Scans top-level keys.
     pub(crate) fn heads(&self, options: ScanOptions) -> Result<Scan> {
         Ok(self.snapshot.scan(&self.namespace, options)?)
     }
 
-    /// A row then.
+    /// Reads a subkey.
     pub(crate) fn row(&self, key: &[u8]) -> Result<Option<Entry>> {
         match &self.rows {
             Some(rows) => Ok(self.snapshot.get_entry(rows, key)?),
@@ -285,7 +283,7 @@ impl Frozen {
         }
     }
 
-    /// The rows then.
+    /// Scans subkeys. Returns `None` if the namespace has no subkey namespace.
     pub(crate) fn scan(&self, options: ScanOptions) -> Result<Option<Scan>> {
         match &self.rows {
             Some(rows) => Ok(Some(self.snapshot.scan(rows, options)?)),
@@ -294,19 +292,19 @@ impl Frozen {
     }
 }
 
-/// The name of the namespace in which the rows of large collections of another one lie. Its number is never given
-/// again.
+/// The name of the system namespace that holds the subkeys of another namespace's large collections. Namespace IDs are
+/// never reused.
 fn rows_name(namespace: u32) -> String {
     format!("\u{1}rows/{namespace}")
 }
 
-/// The namespace whose rows are in one of this name.
+/// The ID of the namespace that owns the subkey namespace `name`.
 pub(crate) fn namespace_of_rows(name: &str) -> Option<u32> {
     name.strip_prefix("\u{1}rows/")?.parse().ok()
 }
 
 impl Core {
-    /// Drops the rows of a namespace that was dropped. On a thread that may wait.
+    /// Drops the subkey namespace of a dropped namespace. Blocks.
     pub(crate) fn drop_rows(&self, name: &str) -> Result<()> {
         match self.inner.store.node() {
             Some(node) => {
@@ -317,24 +315,24 @@ impl Core {
         Ok(())
     }
 
-    /// The place for the rows of the collections of a namespace, if there is one.
+    /// The subkey namespace of `place`, if it exists.
     pub(crate) fn rows_of(&self, place: &Place) -> Option<Place> {
         self.system_place(&rows_name(place.id()))
     }
 
-    /// The same, made if it is not there. On a thread that may wait.
+    /// The subkey namespace of `place`, created if it is missing. Blocks.
     pub(crate) fn make_rows_of(&self, place: &Place) -> Result<Place> {
         self.make_system_place(&rows_name(place.id()))
     }
 
-    /// A namespace that the server keeps for itself, if it is there.
+    /// Looks up a system namespace.
     pub(crate) fn system_place(&self, name: &str) -> Option<Place> {
         let namespace = self.inner.store.namespace(name).ok()?;
         let scope = Scope::EVERYTHING;
         Some(Place { namespace, scope })
     }
 
-    /// The same, made if it is not there. On a thread that may wait.
+    /// Looks up a system namespace, and creates it if it is missing. Blocks.
     pub(crate) fn make_system_place(&self, name: &str) -> Result<Place> {
         match self.system_place(name) {
             Some(place) => Ok(place),
@@ -346,7 +344,7 @@ impl Core {
         }
     }
 
-    /// The same on a node of a cluster, without a thread.
+    /// The async variant of `make_system_place`, for cluster nodes.
     pub(crate) async fn agree_on_system_place(&self, name: &str) -> Result<Place> {
         if let (None, Some(node)) = (self.system_place(name), self.inner.store.node()) {
             let made = node.propose(Write::create_namespace(name)).await?;
@@ -360,15 +358,15 @@ impl Core {
         self.system_place(name).ok_or_else(gone)
     }
 
-    /// For whoever is about to store something that came with a level of formats: raises the store to it. A cluster is
-    /// raised if all its members know the level. On a thread that may wait.
+    /// Upgrades the store to format version `level` before data that requires it is written. A cluster is upgraded only
+    /// if all members support the version. Blocks.
     pub(crate) fn need_level(&self, level: u16) -> Result<()> {
         let raised = self.engine().need_format_level(level);
         if let (Err(EngineError::FormatLevel { .. }), Some(node)) =
             (&raised, self.inner.store.node())
         {
             match Handle::current().block_on(node.upgrade()) {
-                // The error says how the cluster is raised.
+                // Return the engine's error, which explains how to upgrade the cluster.
                 Err(ReplicaError::NotLeader { .. }) => {}
                 upgraded => return Ok(upgraded.map(drop)?),
             }
@@ -376,7 +374,7 @@ impl Core {
         Ok(raised?)
     }
 
-    /// A row as it is, published or not.
+    /// Reads the newest version of a subkey, published or not.
     pub(crate) fn row(&self, rows: &Place, key: &[u8]) -> Result<Option<Entry>> {
         if self.is_node() {
             let (db, namespace) = self.inner.store.pinned(&rows.namespace)?;
@@ -386,7 +384,7 @@ impl Core {
         Ok(db.get_entry_at_least(&rows.namespace, key, SeqNo::MAX)?)
     }
 
-    /// Rows as they are, published or not.
+    /// Scans the newest versions of subkeys, published or not.
     pub(crate) fn scan_rows(&self, rows: &Place, options: ScanOptions) -> Result<Scan> {
         let (db, namespace) = self.inner.store.pinned(&rows.namespace)?;
         match self.is_node() {
@@ -395,39 +393,38 @@ impl Core {
         }
     }
 
-    /// Locks stripes, in their order. Nothing may be awaited, nor read from disk if that can be helped, while
-    /// they are locked.
+    /// Locks the latches of `stripes`. While they are held, do not await, and avoid reading from disk.
     pub fn lock(&self, stripes: u64) -> Locked<'_> {
         self.inner.locks.lock(stripes)
     }
 
-    /// Whether keys of these stripes are better changed one round after the other.
+    /// Whether any of the stripes had a recent conflict, so that its commits should be serialized.
     pub fn is_hot(&self, stripes: u64) -> bool {
         self.inner.locks.is_hot(stripes)
     }
 
-    /// Notes how a round with these stripes went.
+    /// Records whether a commit on these stripes had a conflict.
     pub fn note_round(&self, stripes: u64, has_conflict: bool) {
         self.inner.locks.note_round(stripes, has_conflict);
     }
 
-    /// Holds stripes for a round, in their order.
+    /// Acquires the async latches that serialize commits on hot stripes.
     pub async fn hold(&self, stripes: u64) -> Held {
         self.inner.locks.hold(stripes).await
     }
 
-    /// Refuses a key or a value that is too large.
+    /// Checks the size limits of a key and a value.
     ///
     /// # Errors
-    /// Which limit it is.
+    /// Key too large, or value too large.
     pub fn check_size(&self, key: &[u8], value_len: usize) -> Result<()> {
         limits::key(self.limits(), key)?;
         limits::value(self.limits(), value_len as u64)
     }
 
-    /// Puts a batch in order. Never waits: where the engine asks for a slower pace, the error is overloaded with
-    /// the time after which to try again, within [`Core::write_delay`]. (One exception: a condition that fails
-    /// because of a write that is not durable yet waits for that.)
+    /// Submits a batch without waiting. Under backpressure it fails as overloaded, with a delay after which to retry,
+    /// for up to [`Core::write_delay`]. One exception: if a condition fails because of a write that is not durable yet,
+    /// this call waits for that write.
     ///
     /// # Errors
     /// As [`Service::write`].
@@ -441,7 +438,7 @@ impl Core {
                     index: written.id.index,
                     commit: commit_of(written),
                 });
-                // A connection that is gone does not wait for it.
+                // The receiver is gone if the connection has closed.
                 let _ = tell.send(placed);
             });
             return Ok(Ticket::Node(told));
@@ -455,8 +452,8 @@ impl Core {
         ))
     }
 
-    /// Resolves when this node may be read, with everything up to `at_least` in its state: at once on a server by
-    /// itself.
+    /// Waits for a read barrier, unless `stale`, and until this node has applied the log up to `at_least`. Returns
+    /// immediately on a standalone server.
     ///
     /// # Errors
     /// There is no leader.
@@ -473,7 +470,7 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a write of this node can be read from it.
+    /// Whether this node has applied the log entry at `index`. Always `true` on a standalone server.
     pub fn has_applied(&self, index: u64) -> bool {
         let node = self.inner.store.node();
         node.is_none_or(|node| node.is_applied(index))
@@ -481,8 +478,8 @@ impl Core {
 }
 
 impl Service {
-    /// Reads a key as it is published, or as it is at `at_least` if that is later (see
-    /// [`firn_engine::Db::get_entry_at_least`] for what the caller owes then). May wait for a disk.
+    /// Reads the published state of a key, or its state at `at_least` if that is later. See
+    /// [`firn_engine::Db::get_entry_at_least`] for the caller's obligations. May block on disk I/O.
     ///
     /// # Errors
     /// Permission denied, key too large, namespace not found, corruption, I/O.
@@ -491,7 +488,7 @@ impl Service {
         self.read_to_decide(place, key, at_least)
     }
 
-    /// The same for a command that writes the key after it has read it: who may write it may do that.
+    /// Reads the newest state of a key for a read-modify-write command. Requires `read` or `write` on the key.
     ///
     /// # Errors
     /// As [`Service::read`].
@@ -514,7 +511,7 @@ impl Service {
         Ok(entry)
     }
 
-    /// Reads keys together, as they are published. May wait for a disk.
+    /// Reads the published state of several keys at once. May block on disk I/O.
     ///
     /// # Errors
     /// As [`Service::read`].
@@ -526,7 +523,7 @@ impl Service {
         db.multi_get(&namespace, keys).map_err(read_error)
     }
 
-    /// This instant of a namespace.
+    /// Takes a snapshot of a namespace.
     ///
     /// # Errors
     /// The namespace was dropped.
@@ -539,7 +536,7 @@ impl Service {
         })
     }
 
-    /// This instant of a namespace with its collections.
+    /// Takes a snapshot of a namespace and of its collections' subkeys.
     ///
     /// # Errors
     /// The namespace was dropped.
@@ -553,7 +550,7 @@ impl Service {
         })
     }
 
-    /// About how many keys a namespace has.
+    /// Estimates the number of keys in a namespace.
     ///
     /// # Errors
     /// Permission denied, namespace not found.
@@ -563,12 +560,12 @@ impl Service {
         Ok(db.approximate_count(&namespace))
     }
 
-    /// Submits what `build` makes until the engine takes it, and waits for the acknowledgement. `build` runs once,
-    /// and what it holds is freed then: the batch has a copy of it. If this future is dropped the write may still
-    /// happen.
+    /// Builds a batch, submits it with retries under backpressure, and waits for the acknowledgement. `build` runs
+    /// once, and the data that it captured is freed then, because the batch has a copy. The write may still be applied
+    /// if this future is dropped.
     ///
     /// # Errors
-    /// Those of `build`; a condition that does not hold; what keeps the store from writing.
+    /// An error of `build`; a failed condition; a write failure.
     pub(crate) async fn commit<F>(
         &self,
         bytes: usize,
@@ -590,7 +587,7 @@ impl Service {
         let deadline = self.clock().monotonic() + self.write_delay();
         loop {
             let submitted = if is_inline {
-                // The engine never sleeps on our worker: it says how long, and we wait here.
+                // The engine never sleeps on this worker. It returns the delay, and this task waits.
                 self.submit(&mut batch, durability)
             } else {
                 let core = Core::clone(self);
@@ -604,7 +601,7 @@ impl Service {
             };
             let refused = match submitted {
                 Ok(ticket) => {
-                    // It is in the log and the memtable now.
+                    // The log and the memtable have their own copies now.
                     drop(batch);
                     return ticket.acked().await?.commit;
                 }
@@ -624,7 +621,7 @@ impl Service {
 
     async fn propose(&self, node: &Arc<dyn Node>, mut batch: Batch) -> Result<Commit> {
         let bytes = batch.encoded_len();
-        // It makes a copy.
+        // Encoding copies the batch.
         let encode = move |_: &Core| Ok(Write::batch(&mut batch.0));
         let write = self.inline_or_blocking(bytes, encode).await?;
         let written = node.propose(write).await?;
@@ -633,7 +630,7 @@ impl Service {
         if let Err(error) = &commit
             && error.code == Code::NamespaceNotFound
         {
-            // So that the next attempt looks for it in a state that knows what became of it.
+            // Catch up, so that the next attempt does not find the dropped namespace again.
             node.wait_applied(at).await?;
         }
         commit

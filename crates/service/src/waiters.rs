@@ -1,4 +1,4 @@
-//! The queues of clients that wait for keys. Who waits and who wakes them: [`crate::data::waiting`].
+//! Per-key queues of blocked clients. [`crate::data::waiting`] adds and wakes the clients.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) id: u64,
-    /// Whether what it waits for is there for all.
+    /// Whether the client waits for data that it does not consume, such as stream entries. All such clients are woken.
     pub(crate) shares: bool,
     pub(crate) wake: Arc<Notify>,
 }
@@ -25,11 +25,11 @@ pub(crate) struct State {
     pub(crate) is_followed: bool,
 }
 
-/// All who wait.
+/// All blocked clients of the server.
 #[derive(Debug)]
 pub(crate) struct Waiters {
     pub(crate) state: Mutex<State>,
-    /// Whether changes from now on are heard of.
+    /// Whether the changefeed is being followed, so that no further change can be missed.
     pub(crate) hears: watch::Sender<bool>,
 }
 
@@ -42,7 +42,7 @@ impl Default for Waiters {
     }
 }
 
-/// Wakes the first, and all who share.
+/// Wakes the first exclusive waiter and all shared waiters.
 pub(crate) fn wake(queue: &VecDeque<Waiter>) {
     let mut is_first = true;
     for waiter in queue {

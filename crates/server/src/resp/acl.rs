@@ -1,9 +1,9 @@
-//! Users as Redis's clients manage them: `ACL`, and what its rules come to.
+//! The `ACL` commands, and the translation of their rules to grants.
 //!
-//! A rule for keys is a permission for what begins so, in every numbered database; a pattern that is not `PREFIX*` has
-//! no such meaning and is refused. Rules for commands hold over RESP. Elsewhere a user may read if every command of
-//! `@read` is allowed, but for those of `@dangerous`, and write likewise; whoever may run every command on all keys may
-//! do everything. Administrative commands need the permission `admin` besides a rule that allows them.
+//! A key pattern becomes a grant on a prefix in every numbered database, so patterns other than `PREFIX*` are rejected.
+//! Command rules apply to Redis commands. For other requests, a user may read if the rules allow all of `@read` except
+//! `@dangerous`, and likewise for writes. A user who may run every command on all keys has every permission.
+//! Administrative commands require the `admin` permission as well as a rule that allows them.
 
 use firn_service::access::{Grant, Right, User, secret};
 use firn_service::data::command::{CATEGORIES, How};
@@ -42,7 +42,7 @@ fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
         .collect())
 }
 
-/// Works out what the rules of a user come to.
+/// Derives a user's grants from its key patterns and command rules.
 fn work_out(table: &Table, user: &mut User) -> Result<(), String> {
     let allowed = Allowed::by(table, &user.commands).map_err(|error| format!("ERR {error}"))?;
     (user.over_resp, user.elsewhere) = (Vec::new(), Vec::new());
@@ -168,7 +168,7 @@ fn apply(
     Ok(())
 }
 
-/// A user as `ACL SETUSER` begins with it.
+/// The initial state of a user that `ACL SETUSER` creates.
 fn fresh() -> User {
     User {
         enabled: false,
@@ -181,7 +181,7 @@ fn text(bytes: &[u8]) -> Result<&str, Stop> {
     std::str::from_utf8(bytes).map_err(|_| refuse("ERR names and rules of users are UTF-8"))
 }
 
-/// Waits for what changes users, on a thread that may.
+/// Blocks on a request for users. Must run on the blocking pool.
 fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<T, Stop> {
     if s.is_in_exec {
         return Err(refuse("ERR users are not changed in a transaction"));
@@ -238,13 +238,13 @@ pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// The rules that would make a user again.
+/// The `ACL SETUSER` rules that describe a user.
 fn rules(user: &User) -> Vec<String> {
     let mut rules = vec![if user.enabled { "on" } else { "off" }.to_owned()];
     if user.nopass {
         rules.push("nopass".into());
     }
-    // Other hashes would mean nothing to Redis.
+    // Redis understands only SHA-256 hashes.
     let digests = user
         .passwords
         .iter()

@@ -1,9 +1,8 @@
-//! Commands that wait for an element: `BLPOP` and its kin, `XREAD BLOCK`.
+//! Blocking commands, such as `BLPOP` and `XREAD BLOCK`.
 //!
-//! The service runs them as they stand, and answers null if there is nothing. Then the connection notes itself as one
-//! that waits ([`firn_service::data::waiting`]), and runs the command again: once when no change can be missed any
-//! more, and whenever a key has changed, until there is something or the time is over. In a transaction nothing is
-//! waited for.
+//! The service runs them without blocking, and replies null if there is no data. The connection then registers as
+//! blocked ([`firn_service::data::waiting`]) and retries the command: once when no further change can be missed, and
+//! again whenever a key changes, until it finds data or times out. Commands do not block inside a transaction.
 
 use std::time::Duration;
 
@@ -18,36 +17,36 @@ use crate::resp::command::Command;
 use crate::resp::parse::Args;
 use crate::resp::session::{Hold, Session, refuse};
 
-/// A command that waits.
+/// The state of a blocked command.
 #[derive(Debug)]
 pub struct Blocked {
-    /// Its place among those who wait.
+    /// The client's registration in the queues of its keys.
     pub waiting: Waiting,
-    /// When it is over.
+    /// The deadline, if any.
     pub until: Option<Instant>,
-    /// What has become of the waiting.
+    /// The phase of the wait.
     pub phase: Phase,
-    /// The command with the ids that `$` stood for when it began to wait.
+    /// The command with each `$` replaced by the stream's last ID at the time it blocked.
     pub fixed: Option<Program>,
 }
 
-/// How far the waiting is.
+/// The phase of a blocked command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// A change may have been missed.
+    /// Just registered. A change may have been missed.
     Deaf,
-    /// None is.
+    /// Woken, and no change can be missed any more.
     Hears,
-    /// The time is over.
+    /// Timed out.
     Over,
-    /// `CLIENT UNBLOCK` ended it, with an error or not.
+    /// Ended by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
     Ended(bool),
 }
 
-/// Whoever asks for longer does not mean it.
+/// Longer timeouts are capped to this value.
 const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// For how long a command waits; `None`: for ever. Without an answer it does not wait.
+/// The timeout of a command: `Some(None)` blocks forever, and `None` does not block.
 fn patience(command: &Command, args: Args<'_>) -> Option<Option<Duration>> {
     let number = |at: usize| std::str::from_utf8(args.get(at)).ok()?.parse::<f64>().ok();
     let seconds = match command.name {
@@ -62,7 +61,7 @@ fn patience(command: &Command, args: Args<'_>) -> Option<Option<Duration>> {
     if seconds <= 0.0 {
         return Some(None);
     }
-    // What is no time is refused by the command itself.
+    // The command itself rejects an invalid timeout.
     let time = Duration::try_from_secs_f64(seconds.max(0.001)).ok()?;
     Some(Some(time.min(LONGEST)))
 }
@@ -87,7 +86,7 @@ fn fixed(s: &mut Session, command: &Command, args: Args<'_>) -> Result<Option<Pr
     let keys: Vec<usize> = command.key_positions(args).collect();
     let mut joined = Joined::default();
     for at in 0..args.len() {
-        // Ids stand as far behind the keys as there are keys.
+        // Each ID is `keys.len()` positions after its key.
         let key = at.checked_sub(keys.len()).filter(|key| keys.contains(key));
         match key.filter(|_| args.get(at) == b"$") {
             Some(key) => joined.push(s.last_stream_id(args.get(key))?.as_bytes()),
@@ -97,7 +96,7 @@ fn fixed(s: &mut Session, command: &Command, args: Args<'_>) -> Result<Option<Pr
     Ok(Some(Program::of(0, joined.args())))
 }
 
-/// Runs a command that may wait.
+/// Runs a command that may block.
 pub(crate) fn run(
     s: &mut Session,
     command: &Command,
@@ -134,7 +133,7 @@ fn run_with(
     }
     let before = s.out.bytes.len();
     let keys = || command.key_positions(args).map(|at| args.get(at));
-    // Nobody goes before those who wait.
+    // A new client must not overtake clients that are already blocked.
     let is_late = s.blocked.is_none()
         && !s.is_in_exec
         && command.flags.writes
@@ -151,7 +150,7 @@ fn run_with(
     let first_key = command.key_positions(args).next().unwrap_or(0);
     let finds_nothing = match &done {
         Ok(()) => is_null(&s.out.bytes[before..]),
-        // Something else is under the key now, which is for others.
+        // The stream may have been deleted, or replaced by a value of another type.
         Err(Stop::Error(text)) if was_blocked && command.name == "xreadgroup" => {
             if !text.starts_with("WRONGTYPE") && s.holds(args.get(first_key), "stream")? {
                 return done;
@@ -159,7 +158,7 @@ fn run_with(
             return Err(refuse("UNBLOCKED the stream key no longer exists"));
         }
         Err(Stop::Error(text)) if was_blocked && text.starts_with("WRONGTYPE") => {
-            // But what has to go somewhere else may not fit there.
+            // Keep waiting if the source has another type, but fail if the destination has.
             !(moves(command) && s.holds(args.get(1), "list")?)
         }
         Err(Stop::Hold(_)) => return done,
@@ -186,7 +185,7 @@ fn run_with(
     }
     let keys = command.key_positions(args).map(|at| args.get(at).to_vec());
     let keys = match command.name {
-        // The second one is where the element goes.
+        // The second key is the destination.
         _ if moves(command) => keys.take(1).collect(),
         _ => keys.collect(),
     };

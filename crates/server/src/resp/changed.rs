@@ -1,37 +1,37 @@
-//! What a client is told of keys that it keeps.
+//! Invalidation messages for client-side caching.
 
 use std::sync::Arc;
 
 use firn_service::data::reply::{Out, Proto};
 use firn_service::data::wrote::Wrote;
 
-/// Where clients of the older protocol are told, who say which connection listens there.
+/// The channel on which the redirect target of a RESP2 client receives invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// What there is to tell.
+/// The content of an invalidation.
 #[derive(Debug)]
 pub enum News {
-    /// These keys have changed; behind each is its version.
+    /// These keys have changed. Each comes with its new version.
     Keys(Vec<(Vec<u8>, u64)>),
-    /// Whatever it keeps may be old.
+    /// The client's whole cache may be stale.
     All,
-    /// The connection is gone that was told in its place.
+    /// The redirect target with this client ID has disconnected.
     Lost(u64),
 }
 
-/// See the module's page.
+/// An invalidation that is queued for a client.
 #[derive(Debug)]
 pub struct Changed {
-    /// What there is to tell.
+    /// The content of the invalidation.
     pub news: News,
-    /// What the client has written who need not hear of that.
+    /// With `NOLOOP`, the client's own writes, which are filtered out.
     pub wrote: Option<Arc<Wrote>>,
-    /// Another one tracks the keys.
+    /// Whether the invalidation was redirected from another connection.
     pub is_redirected: bool,
 }
 
 impl Changed {
-    /// What it takes in a mailbox, roughly.
+    /// The approximate size in a mailbox, in bytes.
     pub fn size(&self) -> usize {
         let keys = match &self.news {
             News::Keys(keys) => keys.iter().map(|(key, _)| key.len() + 16).sum(),
@@ -40,7 +40,8 @@ impl Changed {
         64 + keys
     }
 
-    /// What a client is sent, if anything, by its protocol and whether it listens to channels.
+    /// Encodes the message for a client. Returns `None` if there is nothing that its protocol and subscription state
+    /// allow it to receive.
     pub fn message(self, proto: Proto, listens: bool) -> Option<Vec<u8>> {
         let mut out = Out::new();
         out.proto = proto;

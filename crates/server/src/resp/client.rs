@@ -1,4 +1,4 @@
-//! The commands about connections.
+//! Connection commands and the `CLIENT` subcommands.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::resp::shared::Shared;
 
 type Done = Result<(), Stop>;
 
-/// Names of connections and libraries are shown in lines of words.
+/// Connection and library names appear in space-separated lines, so only printable ASCII without spaces is valid.
 fn is_name(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
@@ -82,7 +82,7 @@ pub(crate) fn reset(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-/// Nothing is sent to the client any more but replies.
+/// Ends the connection's subscriptions, monitoring and tracking.
 pub(crate) fn stop_listening(s: &mut Session) {
     if s.subscriptions.any() {
         pubsub::leave_all(s);
@@ -96,7 +96,7 @@ fn set_proto(s: &mut Session, proto: Proto) {
     s.client.v3.store(proto == Proto::V3, Ordering::Relaxed);
 }
 
-/// Says who the client is. Where nobody is asked there is one user, as in Redis without a password.
+/// Authenticates the client. With access control off, only `default` exists, as in Redis without a password.
 fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> Done {
     if s.shared.core.access().is_on() {
         return s.log_in(Credentials::Password {
@@ -427,7 +427,7 @@ pub(crate) fn on_off(s: &mut Session, args: Args<'_>) -> Done {
     }
 }
 
-/// Closes every connection that is idle, and the others when they are.
+/// Closes each connection once it is idle, or immediately if `cut` is set.
 pub(crate) fn drain_all(shared: &Shared, cut: bool) {
     for client in shared.clients.lock().values() {
         client.send(if cut { Mail::Close } else { Mail::Drain });

@@ -1,4 +1,4 @@
-//! What runs a command, and who may run it.
+//! Command handlers, and the set of commands that a user may run.
 
 use firn_service::access::Need;
 use firn_service::data::args::Args;
@@ -7,35 +7,35 @@ use firn_service::{Caller, data};
 
 use crate::resp::session::Session;
 
-/// What runs a command.
+/// The handler of a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Run {
-    /// The service: it is about data.
+    /// A data command, which the service runs.
     Data(data::Run),
-    /// The door: it is about the connection or the server.
+    /// A connection or server command, which this front end runs.
     Door(fn(&mut Session, Args<'_>) -> Done),
-    /// The same for whoever may use the channels among the arguments.
+    /// Like `Door`, but the user must have access to the channels in the arguments.
     Channels(Channels, fn(&mut Session, Args<'_>) -> Done),
 }
 
 /// Which arguments are channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channels {
-    /// The first one.
+    /// The first argument is a channel.
     Name,
-    /// All of them.
+    /// All arguments are channels.
     Names,
-    /// All of them are patterns.
+    /// All arguments are channel patterns.
     Patterns,
 }
 
-/// A row of the table.
+/// A row of the command table.
 pub type Command = data::command::Command<Run>;
 
 /// All commands.
 pub type Table = data::command::Table<Run>;
 
-/// What whoever runs a command needs.
+/// The permission that a command requires.
 pub fn need(command: &Command) -> Need {
     match command.run {
         Run::Channels(..) => Need::Channels,
@@ -43,12 +43,12 @@ pub fn need(command: &Command) -> Need {
     }
 }
 
-/// Which commands somebody may run, by row.
+/// A bitmap of allowed commands, indexed by row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowed([u64; 8]);
 
 impl Allowed {
-    /// Whether this one.
+    /// Whether the command in `row` is allowed.
     #[inline]
     pub(crate) fn has(&self, row: u16) -> bool {
         let row = usize::from(row);
@@ -67,7 +67,7 @@ impl Allowed {
         allowed
     }
 
-    /// What rules come to, in their order.
+    /// Evaluates command rules in order.
     ///
     /// # Errors
     /// A rule names no command or category.
@@ -82,7 +82,7 @@ impl Allowed {
         }
     }
 
-    /// Whether every command of a category that is not dangerous.
+    /// Whether every command of a category is allowed. Dangerous commands are ignored, except for `all`.
     pub(crate) fn has_all(&self, table: &Table, category: &str) -> bool {
         let rows = table.rows.iter().enumerate();
         let mut of =
@@ -102,7 +102,7 @@ fn unknown_rule<'a>(table: &Table, rules: &'a [String]) -> Option<&'a String> {
     })
 }
 
-/// Which commands a caller may run; `None`: all of them.
+/// The commands that a caller may run, or `None` for all commands.
 pub(crate) fn allowed_for(table: &Table, caller: &Caller) -> Option<Allowed> {
     let user = caller.user()?;
     if caller.is_free() && user.commands.is_empty() {

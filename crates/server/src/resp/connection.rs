@@ -1,12 +1,12 @@
-//! The loop of a connection: read, run, acknowledge, write.
+//! The connection loop: read, execute, wait for acknowledgements, write.
 //!
-//! One task; one buffer for what came, one for what goes. It gives the worker back only where
-//! [`Session::step`] says that something must be waited for, and moves to a blocking thread with
-//! everything it has where that may be the disk. Replies leave when all that was received is run,
-//! or when [`OUT_BYTES`] of them wait: for a client that does not read nothing more is run, so nothing
-//! piles up for it but the replies to one command. What it sends meanwhile is read ahead, up to a limit.
+//! Each connection is one task with an input and an output buffer. It awaits only when [`Session::step`] asks for it,
+//! and moves with all its state to the blocking pool when a command may wait for the disk. Replies are sent when all
+//! received commands have run, or when [`OUT_BYTES`] are buffered. No further command runs while the client does not
+//! read, so the buffer exceeds that size by at most one command's replies. Input that arrives in the meantime is
+//! buffered, up to a limit.
 //!
-//! A command that waited runs again only after [`Socket::need_connected`], so that a client which has left takes no
+//! A command that waited runs again only after [`Socket::need_connected`], so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
 
 use std::future::{Future as _, poll_fn};
@@ -34,48 +34,48 @@ use crate::resp::session::{Hold, Session};
 use crate::resp::shared::Shared;
 use crate::resp::table::COMMANDS;
 
-/// Replies are sent when so many bytes wait, even if there is more to run.
+/// Replies are flushed when this many bytes are buffered, even if more commands are pending.
 pub const OUT_BYTES: usize = 1 << 20;
-/// The same for a client that has not authenticated.
+/// The flush threshold for a client that has not authenticated.
 const UNAUTHENTICATED_OUT_BYTES: usize = 4 << 10;
-/// What a buffer has room for at first, and what an idle one may keep.
+/// The initial capacity of a buffer, and the largest capacity that an idle connection keeps, in bytes.
 const SMALL_BUFFER: usize = 2 << 10;
 const KEPT_BUFFER: usize = 64 << 10;
-/// Most that is read at once.
+/// Maximum number of bytes reserved for one read.
 const READ_BYTES: usize = 1 << 20;
-/// Requests beyond this count against `limits.inflight_bytes`.
+/// Input buffers larger than this many bytes count against `limits.inflight_bytes`.
 const FREE_BYTES: usize = 256 << 10;
 
-/// How long a connection may wait for its client.
+/// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// For the next command; zero: for ever.
+    /// Timeout for the next command. Zero disables it.
     pub idle: Duration,
-    /// For the next bytes of a reply to be taken.
+    /// Timeout for a write to the client that makes no progress.
     pub write: Duration,
 }
 
-/// Why the commands stopped running.
+/// Why command execution stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
-    /// Everything that was received is run.
+    /// All received commands have run.
     Input,
-    /// Many replies wait.
+    /// The output buffer is full.
     Flush,
-    /// The client said farewell, or nonsense.
+    /// The connection must close, for example after `QUIT` or a protocol error.
     Close,
-    /// Something must be waited for.
+    /// A command has to wait.
     Hold(Hold),
 }
 
-/// What a connection consists of, apart from its socket.
+/// The state of a connection, apart from its socket.
 struct Connection {
     session: Session,
     parser: Parser,
     buffer: Vec<u8>,
-    /// A request was found and has not been run to its end.
+    /// A request was parsed and has not finished.
     has_request: bool,
-    /// How much to read at once.
+    /// The size of the next read, in bytes.
     want: usize,
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -115,7 +115,7 @@ impl Connection {
                 }
             }
             let args = self.parser.args(&self.buffer);
-            // Web pages can make a browser send such lines, but not speak RESP.
+            // Prevents cross-protocol attacks: a web page can make a browser send HTTP to this port.
             let name = args.get(0);
             if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
                 tracing::warn!(
@@ -143,10 +143,10 @@ impl Connection {
         }
     }
 
-    /// Makes room for what comes next.
+    /// Discards consumed input and reserves space for the next read.
     ///
     /// # Errors
-    /// Large requests take all the memory they may.
+    /// `limits.inflight_bytes` is exhausted.
     fn make_room(&mut self) -> Result<(), Error> {
         if self.parser.consumed() > 0 {
             self.buffer.drain(..self.parser.consumed());
@@ -171,7 +171,7 @@ impl Connection {
     }
 }
 
-/// Takes the client off the list whatever ends the connection.
+/// Guard that unregisters the client, however the connection ends.
 struct Listed {
     shared: Arc<Shared>,
     client: Arc<Client>,
@@ -184,7 +184,7 @@ impl Drop for Listed {
     }
 }
 
-/// Serves a client until it goes, or has to.
+/// Serves a client until the connection closes.
 pub(crate) async fn serve_connection(
     stream: Stream,
     shared: Arc<Shared>,
@@ -215,7 +215,7 @@ pub(crate) async fn serve_connection(
     let parser = Parser::new(shared.max_bulk, shared.max_request);
     let ahead = ReadAhead::new(shared.core.clone());
     if !shared.core.access().is_known() {
-        // If it takes too long the client is a stranger, and is told so.
+        // After a timeout the client is unauthenticated, and its commands get `NOAUTH`.
         let _ = shared.core.until_users_are_known().await;
     }
     let connection = Box::new(Connection {
@@ -254,9 +254,8 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     settle(&mut connection.session).await;
                     connection.session.acked();
                     if !connection.session.out.bytes.is_empty() {
-                        // Whoever else has sent something is served first, and all replies leave
-                        // together: a client that serves many connections is then woken once, not
-                        // for each reply.
+                        // Let other ready connections run first, so that their replies are sent together. A client
+                        // process with many connections is then woken once instead of once per reply.
                         tokio::task::yield_now().await;
                     }
                     if next == Next::Flush && !connection.session.closing {
@@ -296,7 +295,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                         let outcome = core.login(&from, &credentials).await;
                         connection.session.answered(outcome);
                     }
-                    // One that was woken and is paused has its turn after that.
+                    // A client that was woken during `CLIENT PAUSE` retries after the pause.
                     if connection.session.blocked.is_some() && connection.session.paused.is_none() {
                         connection.session.acked();
                         socket.write(&mut connection.session).await?;
@@ -328,7 +327,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                 Next::Hold(Hold::Thread) => {
                     let moved = tokio::task::spawn_blocking(move || {
                         connection.session.on_thread = true;
-                        // The way here is not what the command costs.
+                        // Do not count the thread switch as command time.
                         connection.session.start_clock();
                         let next = connection.run();
                         connection.session.on_thread = false;
@@ -345,7 +344,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                 next = Next::Close;
                 continue;
             }
-            // What was waited for is not what the command costs.
+            // Do not count the wait as command time.
             connection.session.start_clock();
             next = connection.run();
         }
@@ -372,7 +371,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
             .await?
         {
             0 => return Ok(()),
-            // There may be more where this came from.
+            // The read filled the buffer, so read more next time.
             read if read == room => connection.want = (connection.want * 2).min(KEPT_BUFFER),
             _ => {}
         }
@@ -381,24 +380,24 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
 }
 
 impl Drop for Connection {
-    /// Nobody listens whose connection has ended, whatever ended it.
+    /// Ends subscriptions, monitoring and tracking, however the connection ended.
     fn drop(&mut self) {
         stop_listening(&mut self.session);
     }
 }
 
-/// Waits until what the replies rest on is acknowledged.
+/// Waits for the acknowledgement of the writes that the buffered replies depend on.
 async fn settle(session: &mut Session) {
     let Some(ticket) = session.take_ticket() else {
         return;
     };
     if matches!(&ticket, Ticket::Own(own) if !own.is_acked()) {
-        // Whoever else has sent something writes first, and shares the sync.
+        // Let other ready connections submit their writes, so that they share the fsync.
         tokio::task::yield_now().await;
     }
     let outcome = ticket.acked().await;
     session.settled(outcome);
-    // The wait is part of what the client waited for, and of no command.
+    // The wait counts toward the client's latency, but not toward any command's time.
     session.start_clock();
 }
 
@@ -408,13 +407,13 @@ struct Socket {
     client: Arc<Client>,
     mail: UnboundedReceiver<Mail>,
     pace: Pace,
-    /// What the client sent while its replies waited.
+    /// Input that arrived while the connection was waiting.
     ahead: ReadAhead,
-    /// Messages that arrived while something else was waited for.
+    /// Pushed messages that have not been sent yet.
     messages: Vec<bytes::Bytes>,
-    /// The server stops: close when there is nothing more to run.
+    /// The server is shutting down: close once no commands are pending.
     leaving: bool,
-    /// Somebody wants it to wait no longer, and to be told so by an error or not.
+    /// Set by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
     unblock: Option<bool>,
 }
 
@@ -438,12 +437,12 @@ const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limi
 enum Wakeup {
     Phase(Phase),
     UsersChanged,
-    /// The client is gone, or may be.
+    /// The client has disconnected, or its input buffer is full.
     Input,
 }
 
 impl Socket {
-    /// Looks into the mailbox, always: whoever wakes this task takes its waker out of there.
+    /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
     fn poll_mail(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while let Poll::Ready(mail) = self.mail.poll_recv(cx) {
             match mail {
@@ -466,7 +465,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Reads what the client sent; sends it messages meanwhile. 0: the connection ends.
+    /// Reads input, and sends pushed messages while it waits. Returns 0 if the connection should close.
     async fn read(&mut self, buffer: &mut Vec<u8>, session: &mut Session) -> io::Result<usize> {
         let idle = self.pace.idle;
         let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
@@ -532,7 +531,7 @@ impl Socket {
             let wrote = poll_fn(|cx| {
                 let stream = Pin::new(&mut self.stream);
                 let wrote = match rest {
-                    // Under TLS there may be something left to send.
+                    // TLS may still have buffered output.
                     [] => stream.poll_flush(cx).map_ok(|()| 0),
                     rest => stream.poll_write(cx, rest),
                 };
@@ -546,7 +545,7 @@ impl Socket {
                         && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
                     {
                         read?;
-                        // It may be busy with sending.
+                        // The client is still sending, so restart the timeout.
                         timer = None;
                         continue;
                     }
@@ -628,7 +627,7 @@ impl Socket {
             .as_ref()
             .is_some_and(|blocked| blocked.phase == Phase::Deaf)
         {
-            // What came too late for the last wait is not for this one.
+            // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous wait.
             self.unblock = None;
         }
         while session.check_login() && !session.closing {
@@ -662,7 +661,7 @@ impl Socket {
             match is_deaf {
                 true => {
                     waiting.ready().await;
-                    // Whoever is before this one wakes it, or takes what there is.
+                    // Clients ahead in the queue either consume the data or pass the wakeup on.
                     if !waiting.is_next() {
                         waiting.nudge();
                         waiting.woken().await;
@@ -692,8 +691,8 @@ impl Socket {
         .await
     }
 
-    /// Says that nothing more comes, and gives the client a moment to read what did: closing with
-    /// unread bytes would reset the connection under the last reply.
+    /// Shuts down the write half and briefly drains the input. Closing with unread input would reset the connection and
+    /// could discard the last reply.
     async fn close(&mut self) -> io::Result<()> {
         use tokio::io::AsyncWriteExt as _;
         let talk = async {
@@ -708,7 +707,7 @@ impl Socket {
     }
 }
 
-/// A timer that is not there never ends.
+/// Polls an optional timer. `None` never fires.
 fn poll_timer(timer: &mut Option<Pin<Box<Sleep>>>, cx: &mut Context<'_>) -> Poll<()> {
     match timer {
         Some(timer) => timer.as_mut().poll(cx),

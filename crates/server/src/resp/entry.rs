@@ -1,4 +1,4 @@
-//! Who a client is before it says so, and which channels a caller may use.
+//! Authentication by client certificate, and channel permissions.
 
 use firn_service::Caller;
 use firn_service::data::glob;
@@ -27,7 +27,7 @@ pub(crate) fn may_use_all(caller: &Caller, command: &Command, args: Args<'_>) ->
     names.all(|name| may_use(caller, name, channels == Channels::Patterns))
 }
 
-/// Whether a caller may use a channel, or listen to a pattern.
+/// Whether a caller may use a channel, or subscribe to a pattern.
 pub(crate) fn may_use(caller: &Caller, name: &[u8], is_pattern: bool) -> bool {
     let Some(user) = caller.user().filter(|_| !caller.is_free()) else {
         return true;

@@ -1,8 +1,8 @@
-//! The event `expired`.
+//! The `expired` keyspace notification.
 //!
-//! Nothing happens in the store when a value expires: it is not returned any more, and goes with a compaction. While
-//! somebody wants the event, each server notes from the changefeed which keys expire when, and says so when it is time,
-//! whoever wrote them and through whichever door. Keys that expire while nobody asks are told of to nobody.
+//! Expiry causes no write: reads skip an expired value, and compaction removes it. While the notification is enabled,
+//! each server collects expiry times from the changefeed, for writes of all clients and protocols, and publishes the
+//! event when a key is due. Keys that expire while it is disabled cause no event.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use tokio::sync::watch::Receiver;
 use crate::drain::{Phase, reached};
 use crate::resp::shared::Shared;
 
-/// Keys that are noted at a time; of those beyond nothing is told.
+/// Maximum number of keys with a pending expiry. Further keys cause no event.
 const MOST: usize = 1 << 20;
-/// How often it is looked whether somebody wants the event.
+/// Interval between checks whether the notification is enabled.
 const LOOK: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 1 << 20;
 
 type Key = (usize, Vec<u8>);
 
-/// The keys that expire.
+/// Keys with an expiry, indexed by time and by key.
 #[derive(Debug, Default)]
 struct Noted {
     due: BTreeSet<(u64, Key)>,
     at: HashMap<Key, u64>,
-    /// Since it was looked last.
+    /// Estimated bytes of changes since the last poll.
     bytes: usize,
 }
 
@@ -56,7 +56,7 @@ impl Noted {
         self.due.retain(|(_, key)| !is_gone(key));
     }
 
-    /// Those whose time has come.
+    /// Removes and returns the keys that are due.
     fn take(&mut self, now_ms: u64) -> Vec<Key> {
         let later = self.due.split_off(&(now_ms + 1, (0, Vec::new())));
         let due = std::mem::replace(&mut self.due, later);
@@ -92,7 +92,7 @@ impl watch::Sink for Noted {
     }
 }
 
-/// Those that a database has already.
+/// Collects the expiring keys that a database already contains.
 struct Found {
     db: usize,
     noted: Noted,
@@ -112,14 +112,14 @@ impl scan::Sink for Found {
     }
 }
 
-/// Whether somebody wants the event, or keeps keys that nobody has noted.
+/// Whether the notification is enabled, or a `BCAST` client needs invalidations for expired keys.
 fn is_wanted(shared: &Shared) -> bool {
     shared.notify() & notify::EXPIRED != 0 || shared.trackers.has_prefixes()
 }
 
 async fn begin(shared: &Shared) -> Result<Feed<Noted>> {
     let service = shared.core.serve(Caller::ANYBODY);
-    // What was written since it was asked for may have expired by now.
+    // Start at the version at which the notification was enabled: keys written since may already have expired.
     let from = shared.expired_from.swap(0, Ordering::Relaxed);
     let query = WatchQuery {
         from: (from > 0).then_some(from),
@@ -133,7 +133,7 @@ async fn begin(shared: &Shared) -> Result<Feed<Noted>> {
             ..RangeQuery::default()
         };
         let noted = Noted::default();
-        // Most databases were never used.
+        // Most databases do not exist.
         let Ok(mut walk) = service.stream(query, Found { db, noted }).await else {
             continue;
         };
@@ -147,7 +147,7 @@ async fn begin(shared: &Shared) -> Result<Feed<Noted>> {
     Ok(feed)
 }
 
-/// Tells of one change after the other until nobody wants it.
+/// Follows the changefeed and publishes expirations while they are needed.
 async fn follow(shared: &Shared, mut feed: Feed<Noted>) -> Result<()> {
     while is_wanted(shared) {
         let core = shared.core.clone();
@@ -178,7 +178,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Noted>) -> Result<()> {
     Ok(())
 }
 
-/// See the module's page.
+/// The background task that publishes `expired` notifications until shutdown.
 pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
     let work = async {
         loop {

@@ -1,8 +1,8 @@
-//! Messages to those who listen: of `PUBLISH`, and key events.
+//! The pub/sub broker, for published messages and keyspace notifications.
 //!
-//! A message is written once for each protocol and handed to every listener's mailbox; nothing is
-//! kept. A listener that reads too slowly loses its connection ([`Client::tell`]), as in Redis: dropping some messages
-//! in silence would be worse.
+//! A message is encoded once per protocol version and queued in each subscriber's mailbox. Nothing is stored. As in
+//! Redis, a subscriber that reads too slowly is disconnected ([`Client::tell`]), which is better than silently dropping
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::resp::mailbox::{Client, Mail};
 pub(super) type Listeners = BTreeMap<u64, Arc<Client>>;
 pub(super) type Names = BTreeMap<Vec<u8>, Listeners>;
 
-/// Who listens to what.
+/// The subscribers of each channel and pattern.
 #[derive(Debug, Default)]
 pub struct Hub {
     pub(super) channels: RwLock<Names>,
@@ -27,7 +27,7 @@ pub struct Hub {
     pub(super) shards: RwLock<Names>,
 }
 
-/// What a connection listens to.
+/// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     pub(super) channels: BTreeSet<Vec<u8>>,
@@ -36,7 +36,7 @@ pub struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Whether it listens at all.
+    /// Whether there is at least one subscription.
     #[inline]
     pub fn any(&self) -> bool {
         !self.channels.is_empty() || !self.patterns.is_empty() || !self.shards.is_empty()
@@ -44,7 +44,7 @@ impl Subscriptions {
 }
 
 impl Hub {
-    /// Sends a message and returns how many get it.
+    /// Sends a message and returns the number of receivers.
     pub fn publish(&self, message: Message<'_>) -> usize {
         let Message { channel, text, .. } = message;
         let names = match message.is_sharded {
@@ -68,17 +68,17 @@ impl Hub {
         receivers
     }
 
-    /// How many channels and patterns somebody listens to.
+    /// The numbers of channels and of patterns that have subscribers.
     pub fn len(&self) -> (usize, usize) {
         (self.channels.read().len(), self.patterns.read().len())
     }
 
-    /// Whether nobody listens to anything.
+    /// Whether no channel or pattern has a subscriber. Shard channels are not counted.
     pub fn is_empty(&self) -> bool {
         self.len() == (0, 0)
     }
 
-    /// Forgets a connection.
+    /// Removes all subscriptions of a connection.
     pub fn leave(&self, client: &Client, subscriptions: &Subscriptions) {
         for (names, of) in [
             (&self.channels, &subscriptions.channels),
@@ -102,7 +102,7 @@ pub(super) fn remove(names: &mut Names, name: &[u8], id: u64) {
     }
 }
 
-/// A message in both protocols.
+/// A message encoded in RESP2 and in RESP3.
 struct Forms([bytes::Bytes; 2]);
 
 impl Forms {
@@ -118,7 +118,7 @@ impl Forms {
         }))
     }
 
-    /// Returns to how many.
+    /// Queues the message for each subscriber, and returns their number.
     fn send(&self, listeners: &Listeners) -> usize {
         for client in listeners.values() {
             let form = &self.0[usize::from(client.is_v3())];

@@ -1,8 +1,7 @@
-//! Who is connected, and how others reach them.
+//! Connected clients and their mailboxes.
 //!
-//! A [`Client`] is what others may see of a connection and how they reach it: its mailbox takes
-//! messages of channels and the order to close. The connection itself reads the mailbox only while
-//! it waits for its client.
+//! A [`Client`] is the part of a connection that other tasks can access. Its mailbox receives pushed messages and
+//! control requests, such as a request to close. The connection polls its mailbox only while it waits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering};
@@ -14,54 +13,54 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::resp::changed::Changed;
 
-/// Bytes of messages that may wait for a listener.
+/// Maximum bytes of messages queued for one client.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 
-/// What a connection finds in its mailbox.
+/// An item in a connection's mailbox.
 #[derive(Debug)]
 pub enum Mail {
     /// Bytes to send.
     Message(bytes::Bytes),
-    /// Keys that it keeps.
+    /// An invalidation for the client's cache.
     Changed(Changed),
-    /// The server stops: finish what is there, then close.
+    /// The server is shutting down: finish the pending commands, then close.
     Drain,
     /// Close at once.
     Close,
     /// Users have changed: check the login and the subscriptions.
     CheckLogin,
-    /// Wait no longer for an element; whether that is an error.
+    /// `CLIENT UNBLOCK`. The flag says whether to reply with an error.
     Unblock(bool),
 }
 
-/// What a client said of itself.
+/// The names that a client has set.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Names {
     pub(super) name: String,
     pub(super) library: String,
     pub(super) library_version: String,
-    /// Who it has shown to be.
+    /// The authenticated user.
     pub(super) user: String,
 }
 
-/// A connection, seen from outside.
+/// The shared state of a connection.
 #[derive(Debug)]
 pub struct Client {
-    /// Its number.
+    /// The client ID.
     pub id: u64,
-    /// The other end.
+    /// The remote address.
     pub address: String,
-    /// This end.
+    /// The local address.
     pub local: String,
-    /// Who it is by the certificate that it showed.
+    /// The name in the client's TLS certificate.
     pub certified: Option<Arc<str>>,
-    /// When it began, on the monotonic clock.
+    /// The connection time, on the monotonic clock.
     pub since: Duration,
     mailbox: UnboundedSender<Mail>,
     queued_bytes: AtomicUsize,
     pub(super) names: Mutex<Names>,
     pub(super) db: AtomicUsize,
-    /// When it was last active, in milliseconds of the same clock.
+    /// Time of the last activity, in milliseconds on the monotonic clock.
     last_ms: AtomicU64,
     command: AtomicU16,
     channels: AtomicUsize,
@@ -71,15 +70,15 @@ pub struct Client {
     is_blocked: AtomicBool,
     is_paused: AtomicBool,
     is_monitor: AtomicBool,
-    /// Who is told of the keys that it keeps: 0: itself; -1: it keeps none.
+    /// Client ID of the redirect target of invalidations: 0 for this connection, -1 if tracking is off.
     tracking: AtomicI64,
-    /// Bytes that were received and not run.
+    /// Bytes in the input buffer.
     input: AtomicUsize,
     pub(super) v3: AtomicBool,
 }
 
 impl Client {
-    /// A connection that was just opened.
+    /// Creates the state of a new connection.
     pub fn new(
         id: u64,
         (address, local): (String, String),
@@ -112,7 +111,7 @@ impl Client {
         }
     }
 
-    /// Puts something into its mailbox. It may be gone already.
+    /// Queues an item in the mailbox. Does nothing if the connection has closed.
     pub fn send(&self, mail: Mail) {
         let _ = self.mailbox.send(mail);
     }
@@ -122,7 +121,7 @@ impl Client {
         self.mailbox.is_closed()
     }
 
-    /// Sends it a message of so many bytes, or the order to close if it takes them too slowly.
+    /// Queues a message of `bytes` bytes, or closes the connection if too many bytes are queued.
     pub fn tell(&self, mail: Mail, bytes: usize) {
         if self.queue_bytes(bytes) <= MAX_QUEUED_BYTES {
             return self.send(mail);
@@ -135,22 +134,22 @@ impl Client {
         self.send(Mail::Close);
     }
 
-    /// Counts bytes into the mailbox; returns how many are there.
+    /// Adds to the count of queued bytes, and returns the new total.
     pub fn queue_bytes(&self, more: usize) -> usize {
         self.queued_bytes.fetch_add(more, Ordering::Relaxed) + more
     }
 
-    /// Counts bytes out of it.
+    /// Subtracts from the count of queued bytes.
     pub fn took_bytes(&self, bytes: usize) {
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Its name.
+    /// The connection name.
     pub fn name(&self) -> String {
         self.names.lock().name.clone()
     }
 
-    /// The name of its user.
+    /// The name of the connection's user.
     pub fn user(&self) -> String {
         let user = self.names.lock().user.clone();
         match user.is_empty() {
@@ -159,79 +158,79 @@ impl Client {
         }
     }
 
-    /// The protocol that it speaks.
+    /// The connection's protocol version.
     pub fn proto(&self) -> Proto {
         if self.is_v3() { Proto::V3 } else { Proto::V2 }
     }
 
-    /// Whether it speaks RESP3.
+    /// Whether the connection uses RESP3.
     pub fn is_v3(&self) -> bool {
         self.v3.load(Ordering::Relaxed)
     }
 
-    /// Notes which command runs.
+    /// Records the current command.
     #[inline]
     pub fn note_command(&self, row: u16) {
         self.command.store(row, Ordering::Relaxed);
     }
 
-    /// Notes that it was active at this time of the monotonic clock.
+    /// Records activity at `now`, on the monotonic clock.
     #[inline]
     pub fn note_active(&self, now: Duration) {
         self.last_ms
             .store(now.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Notes how many commands wait for `EXEC`; -1: there is no transaction.
+    /// Records the number of commands queued for `EXEC`, or -1 outside a transaction.
     pub fn note_queued(&self, commands: i64) {
         self.queued_commands.store(commands, Ordering::Relaxed);
     }
 
-    /// Notes whether it waits for an element.
+    /// Records whether the client waits in a blocking command.
     pub fn note_blocked(&self, is_blocked: bool) {
         self.is_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
-    /// Whether it waits for an element.
+    /// Whether the client waits in a blocking command.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked.load(Ordering::Relaxed)
     }
 
-    /// Notes whether `CLIENT PAUSE` holds it up.
+    /// Records whether `CLIENT PAUSE` suspends the client.
     pub fn note_paused(&self, is_paused: bool) {
         self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// Notes whether it is shown all commands.
+    /// Records whether the client is in `MONITOR` mode.
     pub fn note_monitor(&self, is_monitor: bool) {
         self.is_monitor.store(is_monitor, Ordering::Relaxed);
     }
 
-    /// Whether it is shown all commands.
+    /// Whether the client is in `MONITOR` mode.
     pub fn is_monitor(&self) -> bool {
         self.is_monitor.load(Ordering::Relaxed)
     }
 
-    /// Notes whether it keeps keys, and which connection is told of them; 0: this one.
+    /// Records the redirect target of invalidations: `Some(0)` for this connection, `None` if tracking is off.
     pub fn note_tracking(&self, target: Option<u64>) {
         let target = target.map_or(-1, |id| i64::try_from(id).unwrap_or(i64::MAX));
         self.tracking.store(target, Ordering::Relaxed);
     }
 
-    /// Notes how many bytes it has sent that were not run before.
+    /// Records the number of bytes in the input buffer.
     #[inline]
     pub fn note_input(&self, bytes: usize) {
         self.input.store(bytes, Ordering::Relaxed);
     }
 
-    /// Notes how many channels, patterns and sharded channels it listens to.
+    /// Records the numbers of subscribed channels, patterns and shard channels.
     pub fn note_subscriptions(&self, channels: usize, patterns: usize, shards: usize) {
         self.channels.store(channels, Ordering::Relaxed);
         self.patterns.store(patterns, Ordering::Relaxed);
         self.shards.store(shards, Ordering::Relaxed);
     }
 
-    /// Whether it listens to anything.
+    /// Whether the client has any subscription.
     pub fn listens(&self) -> bool {
         let all = [&self.channels, &self.patterns, &self.shards];
         all.iter().any(|count| count.load(Ordering::Relaxed) > 0)
@@ -241,7 +240,7 @@ impl Client {
         if self.listens() { "pubsub" } else { "normal" }
     }
 
-    /// The line of `CLIENT LIST`. `commands` are the names of all, by row.
+    /// Formats the client's line in `CLIENT LIST`. `commands` holds the command names by row.
     pub(super) fn line(&self, now: Duration, commands: &[&str]) -> String {
         let read = |number: &AtomicUsize| number.load(Ordering::Relaxed);
         let last = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));

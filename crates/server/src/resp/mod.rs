@@ -1,32 +1,31 @@
-//! The RESP door: the protocol of Redis, versions 2 and 3, on a listener of its own.
+//! The RESP front end: the Redis protocol, versions 2 and 3, on its own listener.
 //!
 //! | Module | Owns |
 //! |---|---|
-//! | [`parse`] | bytes to arguments, in place |
-//! | [`command`] | what runs a command, and who may run it |
-//! | [`table`] | the one table of commands |
-//! | [`session`] | how a connection runs commands, and what it waits for |
-//! | [`connection`] | the loop of a connection: read, run, acknowledge, write |
-//! | [`blocked`] | commands that wait for an element |
-//! | [`shared`] | what connections share |
-//! | [`mailbox`], [`hub`] | who is connected, who listens, and how messages reach them |
-//! | `expired` | the event of that name |
-//! | `entry` | who a client is before it says so |
-//! | [`queue`] | what a transaction has before and while it runs |
-//! | `txn`, [`client`], `pubsub`, `operate`, `topology`, `acl` | the commands about connections and the server |
+//! | [`parse`] | the zero-copy request parser |
+//! | [`command`] | command handlers, and the commands that a user may run |
+//! | [`table`] | the command table |
+//! | [`session`] | connection state and command dispatch |
+//! | [`connection`] | the connection loop: read, execute, acknowledge, write |
+//! | [`blocked`] | blocking commands |
+//! | [`shared`] | state shared by all connections |
+//! | [`mailbox`], [`hub`] | connected clients, and the pub/sub broker |
+//! | `expired` | the `expired` keyspace notification |
+//! | `entry` | client certificates and channel permissions |
+//! | [`queue`] | the commands queued by `MULTI` |
+//! | `txn`, [`client`], `pubsub`, `operate`, `topology`, `acl` | connection and server commands |
 //! | `watchdog` | detects stuck threads |
-//! | [`page`] | `docs/api/resp.md`, from the table |
+//! | [`page`] | generates `docs/api/resp.md` |
 //!
-//! What the commands on data mean is in [`firn_service::data`].
+//! The data commands are implemented in [`firn_service::data`].
 //!
-//! **Threads.** Connections are dealt out to threads of the door's own, one for two processors, each
-//! with a runtime of one thread. A command takes a microsecond, and what a runtime of many threads
-//! spends on sharing its tasks (waking a thread, moving a task) costs more than that: measured with
-//! one request in flight on each of 50 connections, half as much processor time again. What takes
-//! long does not run there anyway, but on blocking threads.
+//! **Threads.** Connections are assigned round-robin to dedicated threads, one per two CPUs, each with a
+//! single-threaded runtime. A command takes about a microsecond, less than a multi-threaded runtime spends on waking
+//! threads and moving tasks. With one request in flight on each of 50 connections, such a runtime used 50% more CPU
+//! time. Slow work runs on the blocking pool.
 //!
-//! A connection is one task. It takes all that its client has sent, runs it as plain code, waits
-//! once for the acknowledgement of what was written, and answers with one write to the socket.
+//! A connection is one task. It reads all available input, runs the commands synchronously, waits once for the
+//! acknowledgement of their writes, and sends the replies in one write.
 
 mod acl;
 pub mod blocked;
@@ -73,13 +72,13 @@ use crate::resp::shared::Shared;
 use crate::resp::table::COMMANDS;
 use crate::resp::watchdog::Heartbeat;
 
-/// What a client is told when there are too many.
+/// The reply to a connection beyond the connection limit.
 const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
-/// What a client is told that speaks no TLS where it must.
+/// The reply to a plaintext client on a TLS port.
 const PLAIN: &str =
     "-ERR this port speaks TLS only: connect with it (redis-cli --tls, a URL with rediss://)\r\n";
 
-/// The listener of the door and what its connections share.
+/// The RESP listener and the state that its connections share.
 #[derive(Debug)]
 pub struct Door {
     listener: TcpListener,
@@ -89,7 +88,7 @@ pub struct Door {
 }
 
 impl Door {
-    /// A door on a bound listener, with TLS if there are certificates.
+    /// Creates the front end on a bound listener, with optional TLS.
     pub fn new(
         listener: TcpListener,
         tls: Option<Arc<Tls>>,
@@ -120,16 +119,15 @@ impl Door {
         }
     }
 
-    /// Where it listens.
+    /// The local address of the listener.
     ///
     /// # Errors
-    /// The system's.
+    /// The system call failed.
     pub fn address(&self) -> std::io::Result<std::net::SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Serves until the phase is draining; sees to it that connections end. Each holds a clone of
-    /// `alive` while it lasts.
+    /// Accepts connections until shutdown begins, then closes them. Each connection holds a clone of `alive`.
     pub(crate) async fn serve(self, mut phase: watch::Receiver<Phase>, alive: mpsc::Sender<()>) {
         let Self {
             listener,
@@ -165,13 +163,13 @@ impl Door {
             };
             let worker = &workers[turn % workers.len()];
             turn += 1;
-            // Workers last as long as this sender.
+            // Cannot fail: a worker runs as long as this sender exists.
             let _ = worker.send((stream, place, alive.clone()));
         }
         drop(workers);
         drop(listener);
         shared.pause.set(None);
-        // A connection that is opened in between asks by itself.
+        // A connection that registers after this call checks for shutdown itself.
         drain_all(&shared, false);
         drop(alive);
         reached(&mut phase, Phase::Cut).await;
@@ -179,7 +177,7 @@ impl Door {
     }
 }
 
-/// Who listens runs no commands, and so does not notice that users have changed.
+/// Wakes all connections when users change. A subscriber runs no commands, so it would not notice otherwise.
 async fn look_after_listeners(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
     let mut generation = shared.core.access().generation();
     loop {
@@ -198,10 +196,10 @@ fn worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2))
 }
 
-/// A connection for a worker, and what it holds while it lasts.
+/// An accepted socket for a worker, with its connection slot and its shutdown guard.
 type Dealt = (std::net::TcpStream, Place, mpsc::Sender<()>);
 
-/// Starts a thread that serves what it is sent, until the sender and its connections are gone.
+/// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
     shared: &Arc<Shared>,
     pace: Pace,

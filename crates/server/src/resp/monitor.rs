@@ -1,4 +1,4 @@
-//! `MONITOR`: clients that are shown every command which this door runs.
+//! `MONITOR`: streams the commands that this front end runs to monitoring clients.
 
 pub(crate) mod redact;
 
@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 
 use crate::resp::mailbox::{Client, Mail};
 
-/// Who looks on.
+/// The clients in `MONITOR` mode.
 #[derive(Debug, Default)]
 pub struct Monitors {
     count: AtomicUsize,
@@ -44,13 +44,13 @@ fn line<'a>(at_ms: u64, db: usize, source: &str, args: impl Iterator<Item = &'a 
 }
 
 impl Monitors {
-    /// Whether somebody looks on.
+    /// Whether any client is monitoring.
     #[inline]
     pub fn any(&self) -> bool {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Shows a command, whose arguments come from [`redact`]. `source`: the client's address, or `lua`.
+    /// Sends a command to all monitors. `args` must come from [`redact`]. `source` is the client's address, or `lua`.
     #[cold]
     pub(crate) fn show<'a>(
         &self,
@@ -71,7 +71,7 @@ impl Monitors {
         self.count.store(clients.len(), Ordering::Relaxed);
     }
 
-    /// This client looks on.
+    /// Registers a monitor.
     pub(crate) fn join(&self, client: &Arc<Client>) {
         if !client.is_monitor() {
             client.note_monitor(true);
@@ -79,7 +79,7 @@ impl Monitors {
         }
     }
 
-    /// This client looks on no more.
+    /// Unregisters a monitor.
     pub(crate) fn leave(&self, client: &Client) {
         if client.is_monitor() {
             client.note_monitor(false);

@@ -1,4 +1,4 @@
-//! Commands about the server: what it can, how it is, how it is configured.
+//! Server commands: `COMMAND`, `INFO`, `CONFIG`, `SLOWLOG`, persistence and `WAIT`.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use firn_service::data::command::{CATEGORIES, How, Tells};
 
 type Done = Result<(), Stop>;
 
-/// `HELP`: with any other subcommand that runs instead.
+/// Replies to `HELP` of a container command. Other subcommands have their own handlers.
 pub(crate) fn container(s: &mut Session, args: Args<'_>) -> Done {
     let Some(command) = named(s, args.get(0)) else {
         return Err(SYNTAX);
@@ -97,7 +97,7 @@ fn top(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
     s.table.rows.iter().filter(|c| c.container().is_none())
 }
 
-/// The categories of the access control lists.
+/// The ACL categories of a command.
 fn categories(command: &Command) -> impl Iterator<Item = &'static str> {
     let named = CATEGORIES.into_iter().filter(|name| *name != "all");
     named.filter(|name| command.is_in(name))
@@ -134,7 +134,7 @@ fn describe(s: &mut Session, command: &Command) {
     }
 }
 
-/// Where the keys are, as Redis 7 says it.
+/// Writes the key specifications, in the format of Redis 7.
 fn describe_keys(s: &mut Session, command: &Command) {
     let (first, last, step) = command.keys;
     if first == 0 {
@@ -237,7 +237,7 @@ pub(crate) fn command_list(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// The row that a name in `COMMAND INFO` means: `get`, `client|list`.
+/// Looks up a name as `COMMAND INFO` spells it, such as `get` or `client|list`.
 fn named(s: &Session, name: &[u8]) -> Option<&'static Command> {
     let row = s.table.find(name)?;
     s.table.rows.get(usize::from(row))
@@ -271,7 +271,7 @@ fn document(s: &mut Session, command: &Command) {
         s.out.bulk(name.as_bytes());
         s.out.bulk(value.as_bytes());
     }
-    // The arguments as one text: redis-cli shows it behind the name.
+    // The whole syntax is sent as one argument, which redis-cli shows as a hint after the name.
     s.out.bulk(b"arguments");
     if command.syntax.is_empty() {
         s.out.array(0);
@@ -312,7 +312,7 @@ pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// The command of which somebody wants to know the keys, and its arguments.
+/// Validates and returns the command and arguments that `COMMAND GETKEYS` asks about.
 fn keys_asked<'a>(s: &Session, args: Args<'a>) -> Result<(&'static Command, Args<'a>), Stop> {
     let inner = args.from(2);
     let Some(mut command) = named(s, inner.get(0)) else {
@@ -342,7 +342,7 @@ pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// What a command does to a key, in the words of Redis.
+/// The Redis key flags that describe how a command accesses a key.
 fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
     match (command.tells, is_first) {
         _ if !command.flags.writes => &["RO", "access"],
@@ -416,7 +416,7 @@ fn uptime(shared: &Shared) -> Duration {
         .saturating_sub(shared.started.0)
 }
 
-/// `name:value` lines. Writing to a string does not fail.
+/// Appends `name:value` lines. Writing to a string cannot fail.
 macro_rules! lines {
     ($page:expr, $($name:literal: $value:expr,)*) => {
         $(let _ = write!($page, concat!($name, ":{}\r\n"), $value);)*
@@ -550,7 +550,7 @@ fn info_commandstats(shared: &Shared, page: &mut String) {
     }
 }
 
-/// Approximate counts: exact ones would need a walk. Databases where the caller may do nothing are left out.
+/// Reports estimates, because exact counts need a scan. Omits databases in which the caller has no permission.
 fn info_keyspace(shared: &Shared, caller: &Caller, page: &mut String) {
     for index in 0..DATABASES {
         let (db, name) = (shared.core.engine(), database_name(index));
@@ -571,7 +571,7 @@ fn info_keyspace(shared: &Shared, caller: &Caller, page: &mut String) {
 }
 
 pub(crate) fn info(s: &mut Session, args: Args<'_>) -> Done {
-    /// Not part of what is shown without being asked for.
+    /// Sections that the default output omits.
     const EXTRA: [&str; 1] = ["commandstats"];
     let asked: Vec<_> = args
         .from(1)
@@ -654,13 +654,13 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Parameters for those who test Redis: no pattern finds them.
+/// Parameters that Redis's test suite uses. Only their exact names match, not patterns.
 const HIDDEN: [(&str, &str); 2] = [
     ("key-load-delay", "0"),
     ("loading-process-events-interval-bytes", "2097152"),
 ];
 
-/// Whether it is a limit of `OBJECT ENCODING`.
+/// Whether `name` is one of the service's `Encodings` parameters.
 fn shared_limit(s: &Session, name: &str) -> bool {
     let mut all = s.service().encodings().all();
     all.any(|(known, _)| known == name)
@@ -702,7 +702,7 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
             "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
         ))
     };
-    // First everything is checked, then everything is set.
+    // Validate all parameters in the first pass, and set them in the second.
     for check_only in [true, false] {
         for at in (0..pairs.len()).step_by(2) {
             let name = String::from_utf8_lossy(pairs.get(at)).to_lowercase();
@@ -734,7 +734,7 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                     let bytes = memory(value)
                         .ok_or_else(|| failed(&name, "argument must be a memory value"))?;
                     if !check_only {
-                        // What it says without a limit is none.
+                        // `CONFIG GET` reports the memory budget if there is no limit, so that value removes the limit.
                         let budget = s.shared.core.figures().memory.budget;
                         let bytes = if bytes == budget { 0 } else { bytes };
                         s.shared.core.ceiling().set(bytes);
@@ -776,7 +776,7 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                     }
                 }
                 _ if parameters(s).iter().any(|(known, _)| *known == name) => {
-                    // Scripts set what there is already.
+                    // Accept the current value of an immutable parameter, because setup scripts often set it.
                     let is_so = |(known, now): &(&str, String)| {
                         *known == name && now.as_bytes().eq_ignore_ascii_case(value)
                     };
@@ -796,7 +796,7 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-/// Reads a number of bytes as Redis writes them: `100mb`.
+/// Parses a size in Redis notation, such as `100mb`.
 fn memory(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
@@ -813,7 +813,7 @@ fn memory(text: &[u8]) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(unit)
 }
 
-/// Checks the value of a parameter that means nothing here, and writes it as `CONFIG GET` does.
+/// Validates the value of a parameter that has no effect here, and normalizes it for `CONFIG GET`.
 fn kept_value(name: &str, value: &[u8]) -> Result<String, &'static str> {
     let text = String::from_utf8_lossy(value).into_owned();
     match (name, text.strip_suffix('%')) {
@@ -898,7 +898,7 @@ pub(crate) fn readwrite(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-/// How many other nodes have what this connection wrote on their disks, at least.
+/// A lower bound on the number of other nodes that have this connection's writes on disk.
 fn copies(s: &Session, cluster: &Cluster) -> i64 {
     let known = cluster.describe();
     let voters = known.members.iter().filter(|m| m.role != "learner");
@@ -910,7 +910,7 @@ fn copies(s: &Session, cluster: &Cluster) -> i64 {
     i64::try_from(counted.max(majority)).unwrap_or(i64::MAX)
 }
 
-/// Reads a time-out in milliseconds.
+/// Parses a timeout in milliseconds.
 pub(crate) fn timeout(text: &[u8]) -> Result<u64, Stop> {
     let ms = integer(text).ok_or(refuse("ERR timeout is not an integer or out of range"))?;
     u64::try_from(ms).map_err(|_| refuse("ERR timeout is negative"))
@@ -919,9 +919,9 @@ pub(crate) fn timeout(text: &[u8]) -> Result<u64, Stop> {
 pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
     let replicas = int(args.get(1))?;
     let ms = timeout(args.get(2))?;
-    // A write that was acknowledged is on a majority already; whoever waits for more copies than there
-    // are, or for one of a server by itself, waits for as long as was asked. For ever is not
-    // waited in a transaction, as in Redis, and not longer than an hour.
+    // An acknowledged write is already on a quorum. A client that asks for more replicas than have it, or for any on a
+    // standalone server, waits for its whole timeout, capped at one hour. As in Redis, `WAIT` does not block inside a
+    // transaction.
     if replicas <= 0 || s.is_in_exec {
         s.out.int(0);
         return Ok(());

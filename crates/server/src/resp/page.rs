@@ -1,4 +1,4 @@
-//! `docs/api/resp.md`, printed from the table of commands.
+//! Generates `docs/api/resp.md` from `page.md` and the command table.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use crate::resp::command::{Command, need};
 use crate::resp::table::COMMANDS;
 use firn_service::data::command::REDIS_VERSION;
 
-/// The groups in the order of the page.
+/// The command groups and their headings, in page order.
 const GROUPS: &[(&str, &str)] = &[
     ("string", "Strings"),
     ("hash", "Hashes"),
@@ -29,7 +29,7 @@ const GROUPS: &[(&str, &str)] = &[
 
 const HEAD: &str = include_str!("page.md");
 
-/// The commands that clients send: all but containers without a meaning of their own.
+/// The documented commands: all except containers that require a subcommand.
 pub fn commands() -> impl Iterator<Item = &'static Command> {
     let is_container =
         |command: &Command| COMMANDS.subcommands(command).next().is_some() && command.arity == -2;
@@ -37,7 +37,7 @@ pub fn commands() -> impl Iterator<Item = &'static Command> {
     rows.filter(move |command| !is_container(command))
 }
 
-/// The page.
+/// Renders the page.
 pub fn page() -> String {
     let mut page = HEAD.replace("REDIS_VERSION", REDIS_VERSION);
     for (group, title) in GROUPS {

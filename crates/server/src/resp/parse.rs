@@ -1,57 +1,56 @@
-//! Requests: bytes to arguments, in place.
+//! The zero-copy parser of RESP requests.
 //!
 //! ```text
 //! request := '*' count CRLF ( '$' length CRLF bytes CRLF )*     what clients send
 //!          | words LF                                           inline, what people type
 //! ```
 //!
-//! [`Parser`] looks at a buffer that grows at its end and says where the arguments are; it copies
-//! nothing except the few inline arguments that are written with quotes. It remembers how far it
-//! came, so a request that arrives byte by byte costs as much as one that arrives whole. After an
-//! error the stream has no meaning any more: the caller says so to the client and closes.
+//! [`Parser`] reads a growing buffer and returns the positions of the arguments. It copies only inline requests. It
+//! keeps its position between calls, so a request that arrives byte by byte costs no more than one that arrives whole.
+//! An error is fatal: the caller reports it to the client and closes the connection.
 //!
-//! Invariants: every span lies within the bytes seen so far; the same bytes give the same requests
-//! and the same error however they are cut.
+//! Invariants: every span lies within the bytes seen so far, and the same bytes yield the same requests and the same
+//! error, however they are split across reads.
 
-/// Most arguments in a request.
+/// Maximum number of arguments in a request.
 pub const MAX_ARGS: i64 = 1 << 20;
-/// Longest inline request, and longest line with a number.
+/// Maximum length in bytes of an inline request, and of a count or length line.
 pub const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// Most arguments in a request before the client has authenticated, as in Redis.
+/// Maximum number of arguments before the client has authenticated, as in Redis.
 const MAX_UNAUTHENTICATED_ARGS: i64 = 10;
 /// Longest argument before the client has authenticated, as in Redis.
 const MAX_UNAUTHENTICATED_BULK: usize = 16 << 10;
 
-/// How a client of TLS begins: a record of a handshake, version 3.
+/// The first bytes of a TLS connection: a handshake record, major version 3.
 const TLS: [u8; 2] = [22, 3];
 
 pub use firn_service::data::args::{Args, Span, integer};
 
-/// Why a stream cannot be understood. The text is what Redis says.
+/// A fatal error in the input. Where Redis has the same error, the message is that of Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProtocolError {
-    /// An inline request without an end.
+    /// An inline request is too long.
     BigInline,
-    /// A line with the number of arguments without an end.
+    /// The line with the argument count is too long.
     BigCount,
-    /// A line with the length of an argument without an end.
+    /// The line with an argument's length is too long.
     BigLength,
-    /// A number of arguments that is none, or too large.
+    /// The argument count is invalid or too large.
     BadCount,
-    /// A length that is none, or too large.
+    /// An argument's length is invalid or too large.
     BadLength,
     /// Too many arguments from a client that has not authenticated.
     UnauthenticatedCount,
     /// Too long an argument from a client that has not authenticated.
     UnauthenticatedLength,
-    /// An argument that does not start with its length.
+    /// An argument does not start with `$`.
     NoDollar(u8),
-    /// Quotes that do not end.
+    /// An inline request has unbalanced quotes.
     Quotes,
-    /// More bytes than a request may have.
+    /// A request exceeds this limit, in bytes.
     BigRequest(usize),
-    /// The beginning of a handshake of TLS, which has no end of a line.
+    /// The client started a TLS handshake, whose lack of a line end would otherwise stall the parser.
     Tls,
 }
 
@@ -86,28 +85,28 @@ impl std::fmt::Display for ProtocolError {
     }
 }
 
-/// What there is in the buffer.
+/// The result of a parse step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     /// A request; its arguments are in [`Parser::args`].
     Request,
-    /// Not yet a whole one.
+    /// More input is needed.
     Incomplete,
 }
 
-/// Takes requests from a growing buffer.
+/// An incremental parser of requests in a growing buffer.
 #[derive(Debug)]
 pub struct Parser {
-    /// Where the request begins that is being read.
+    /// Offset of the current request.
     start: usize,
-    /// What was looked at and need not be again.
+    /// Offset up to which the input has been parsed.
     at: usize,
-    /// Arguments that are still to come, of a request whose count was read.
+    /// The number of arguments still to be read, once the count is known.
     missing: Option<u32>,
     /// The length of the argument that is being read.
     length: Option<usize>,
     spans: Vec<Span>,
-    /// Inline arguments that are not in the buffer as they are.
+    /// The arguments of an inline request, with quotes and escapes removed.
     unquoted: Vec<u8>,
     is_unquoted: bool,
     max_bulk: usize,
@@ -116,9 +115,9 @@ pub struct Parser {
     pub is_unauthenticated: bool,
 }
 
-/// Appends the keys of the `GET`s that `buffer` begins with to `keys`, until there are `most`. Ends at
-/// what is not there in full, or not written as all clients do: it only looks ahead, and the parser
-/// decides what is a request.
+/// Appends the keys of the `GET` requests at the start of `buffer` to `keys`, up to a total of `max`. Stops at the
+/// first request that is incomplete or not in the usual encoding. The keys are only used for prefetching; [`Parser`]
+/// still decides what is a request.
 pub fn gets_ahead<'a>(mut buffer: &'a [u8], most: usize, keys: &mut Vec<&'a [u8]>) {
     while keys.len() < most {
         let Some((key, rest)) = get_ahead(buffer) else {
@@ -151,8 +150,8 @@ fn get_ahead(buffer: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 impl Parser {
-    /// A parser at the start of a stream. `max_bulk` is the longest argument, `max_request` what a
-    /// request may have in all (below 4 GiB).
+    /// Creates a parser for a new stream. `max_bulk` limits the bytes of an argument, and `max_request` those of a
+    /// whole request (capped at 2 GiB).
     pub fn new(max_bulk: usize, max_request: usize) -> Self {
         Self {
             start: 0,
@@ -183,7 +182,8 @@ impl Parser {
         self.start
     }
 
-    /// The caller removed the first [`Parser::consumed`] bytes. Only while a request is incomplete.
+    /// Adjusts the offsets after the caller has removed the first [`Parser::consumed`] bytes of the buffer. Call this
+    /// only after [`Parser::next`] returned `Incomplete`.
     pub fn removed(&mut self) {
         let by = self.start;
         self.at -= by;
@@ -205,13 +205,13 @@ impl Parser {
         }
     }
 
-    /// Looks for the next request. The spans of the one before are gone.
+    /// Parses the next request. This invalidates the arguments of the previous one.
     ///
     /// # Errors
-    /// What is wrong with the stream; it stays wrong.
+    /// A protocol error, from which the stream cannot recover.
     pub fn next(&mut self, buffer: &[u8]) -> Result<Found, ProtocolError> {
         if self.missing.is_none() {
-            // A request of no arguments is none, and no answer is due.
+            // Skip empty requests, which get no reply.
             loop {
                 self.is_unquoted = false;
                 self.spans.clear();
@@ -298,7 +298,7 @@ impl Parser {
         Ok(true)
     }
 
-    /// The rest of the line whose first byte is at `self.at`; moves behind it.
+    /// Returns the span of the line at `self.at`, without its type byte, and advances past the line.
     fn line(
         &mut self,
         buffer: &[u8],
@@ -308,7 +308,7 @@ impl Parser {
         let Some(end) = self.line_from(buffer, from, too_long)? else {
             return Ok(None);
         };
-        // The byte after the carriage return is taken for a line feed, as Redis does.
+        // As in Redis, the byte after CR is assumed to be LF.
         if buffer.len() < end + 2 {
             return Ok(None);
         }
@@ -323,7 +323,7 @@ impl Parser {
         too_long: ProtocolError,
     ) -> Result<Option<usize>, ProtocolError> {
         let rest = &buffer[from..];
-        // At most this much is looked at again and again while the end of a line is missing.
+        // Bounds the bytes that are rescanned while the line is incomplete.
         let seen = &rest[..rest.len().min(MAX_INLINE_BYTES + 1)];
         match seen.iter().position(|&b| b == b'\r') {
             Some(end) => Ok(Some(from + end)),
@@ -332,12 +332,12 @@ impl Parser {
         }
     }
 
-    /// An inline request: whether it has words; `None` if its end is missing.
+    /// Parses an inline request. Returns whether it has any words, or `None` if it is incomplete.
     fn inline(&mut self, buffer: &[u8]) -> Result<Option<bool>, ProtocolError> {
         let from = self.at.max(self.start);
         let rest = &buffer[from..];
         let Some(end) = rest.iter().position(|&b| b == b'\n') else {
-            // What was looked at has no line feed.
+            // The bytes so far contain no LF, so do not scan them again.
             self.at = buffer.len();
             if buffer.len() - self.start > MAX_INLINE_BYTES {
                 return Err(ProtocolError::BigInline);
@@ -394,7 +394,7 @@ fn split_words(line: &[u8], out: &mut Vec<u8>, spans: &mut Vec<Span>) -> Result<
                 (None, byte) if is_space(byte) => break,
                 (None, b'"' | b'\'') => quote = Some(byte),
                 (Some(open), byte) if open == byte => {
-                    // A closing quote is followed by a space or nothing at all.
+                    // A closing quote must be followed by a space or by the end of the line.
                     if rest.first().is_some_and(|&next| !is_space(next)) {
                         return Err(ProtocolError::Quotes);
                     }
@@ -412,7 +412,7 @@ fn split_words(line: &[u8], out: &mut Vec<u8>, spans: &mut Vec<Span>) -> Result<
     }
 }
 
-/// What follows a backslash in double quotes; returns what follows that.
+/// Decodes the escape sequence after a backslash in double quotes, and returns the remaining input.
 fn unescape<'a>(rest: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
     let hex = |digit: u8| char::from(digit).to_digit(16).map(|digit| digit as u8);
     if let [b'x', high, low, tail @ ..] = rest

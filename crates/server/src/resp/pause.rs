@@ -1,23 +1,23 @@
-//! `CLIENT PAUSE`: for a while commands wait, or those that write.
+//! `CLIENT PAUSE`: suspends all commands, or all writes, for a time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// How often it is looked whether the pause is over.
+/// Interval between checks whether the pause has ended.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// When it ends, and what it stops.
+/// The deadline and mode of a pause.
 #[derive(Clone, Copy, Debug)]
 pub struct Until {
-    /// On the monotonic clock.
+    /// The deadline, on the monotonic clock.
     pub time: Duration,
-    /// Reads wait, too.
+    /// Whether reads are suspended too.
     pub is_for_all: bool,
 }
 
-/// See the module's page.
+/// The server's current pause, if any.
 #[derive(Debug, Default)]
 pub struct Pause {
     is_on: AtomicBool,
@@ -25,10 +25,10 @@ pub struct Pause {
 }
 
 impl Pause {
-    /// Begins one, or ends it.
+    /// Starts or extends a pause. `None` ends it.
     pub fn set(&self, until: Option<Until>) {
         let kept = &mut *self.until.lock();
-        // One that is longer or stricter goes on.
+        // Keep the later deadline and the stricter mode.
         *kept = match (*kept, until) {
             (Some(old), Some(new)) => Some(Until {
                 time: old.time.max(new.time),
@@ -39,13 +39,13 @@ impl Pause {
         self.is_on.store(kept.is_some(), Ordering::Relaxed);
     }
 
-    /// Whether there may be one.
+    /// Whether a pause may be in effect.
     #[inline]
     pub fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// How long a command has to wait before it is looked again.
+    /// How long a command must sleep before it checks again, or `None` if it may run.
     pub fn rest(&self, now: Duration, changes: impl FnOnce() -> bool) -> Option<Duration> {
         let mut until = self.until.lock();
         if until.is_some_and(|until| until.time <= now) {

@@ -1,4 +1,4 @@
-//! The commands about messages: `SUBSCRIBE`, `PSUBSCRIBE`, `PUBLISH` and their kin.
+//! Pub/sub commands, such as `SUBSCRIBE`, `PSUBSCRIBE` and `PUBLISH`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::resp::shared::Shared;
 
 type Done = Result<(), Stop>;
 
-/// Channels that a connection may listen to, and patterns.
+/// Maximum number of subscriptions of each kind per connection.
 const MAX_SUBSCRIPTIONS: usize = 100_000;
 
-/// What a client listens to.
+/// The kind of a subscription.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Channels,
@@ -28,7 +28,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// What joining and leaving is called.
+    /// The names of the subscribe and unsubscribe confirmations.
     fn words(self) -> (&'static str, &'static str) {
         match self {
             Self::Channels => ("subscribe", "unsubscribe"),
@@ -54,7 +54,7 @@ impl Kind {
     }
 }
 
-/// Writes what a change of subscriptions is answered with, for each name.
+/// Writes the confirmation of one subscribe or unsubscribe.
 fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
     let own = &s.subscriptions;
     let (channels, patterns) = (own.channels.len(), own.patterns.len());
@@ -137,7 +137,7 @@ pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> Done {
     part(s, args, Kind::Shards)
 }
 
-/// Stops listening to anything.
+/// Removes all subscriptions of the connection.
 pub(crate) fn leave_all(s: &mut Session) {
     s.shared.hub.leave(&s.client, &s.subscriptions);
     s.subscriptions = Subscriptions::default();
@@ -223,7 +223,7 @@ pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-/// Wakes every connection after users have changed. A connection closes if its login has ended, or if it listens to
+/// Wakes every connection after users have changed. A connection closes if its login has ended, or if it subscribes to
 /// something that its user may no longer see.
 pub(crate) fn close_forbidden(shared: &Shared) {
     for client in shared.clients.lock().values() {

@@ -1,4 +1,4 @@
-//! What a transaction has before and while it runs.
+//! The state of a `MULTI` transaction before and during `EXEC`.
 
 use firn_service::Core;
 use firn_service::data::Program;
@@ -6,31 +6,31 @@ use firn_service::data::args::Args;
 use firn_service::data::stop::{Stop, refuse_with};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// What waits for `EXEC`.
+/// The commands queued since `MULTI`.
 #[derive(Debug, Default)]
 pub struct Queue {
-    /// A command was refused: `EXEC` will be.
+    /// A command was rejected, so `EXEC` will abort.
     pub failed: bool,
     pub(crate) program: Program,
-    /// The memory that it takes beyond [`FREE_BYTES`], in steps of so much.
+    /// The memory reserved beyond [`FREE_BYTES`], in multiples of that size.
     room: Option<OwnedSemaphorePermit>,
 }
 
-/// What waits for `EXEC` counts against `limits.inflight_bytes` beyond this.
+/// Queued commands beyond this many bytes count against `limits.inflight_bytes`.
 const FREE_BYTES: usize = 64 << 10;
 
 impl Queue {
-    /// How many commands.
+    /// The number of queued commands.
     pub fn len(&self) -> usize {
         self.program.len()
     }
 
-    /// Whether there is none.
+    /// Whether no command is queued.
     pub fn is_empty(&self) -> bool {
         self.program.is_empty()
     }
 
-    /// Adds a command; all together have at most `most` bytes.
+    /// Queues a command. `max` limits the total bytes of the queue.
     pub fn add(&mut self, core: &Core, row: u16, args: Args<'_>, most: usize) -> Result<(), Stop> {
         let after = self.program.bytes_with(args);
         if after > most {
@@ -53,14 +53,14 @@ impl Queue {
     }
 }
 
-/// A transaction that was done, and the replies up to the next command of the door in it.
+/// A committed transaction whose connection and server commands have yet to finish.
 #[derive(Debug)]
 pub struct Executed {
     pub(crate) queue: Queue,
-    /// Those of the service, and where each ends.
+    /// The replies of the data commands, and the end offset of each.
     pub(crate) replies: Vec<u8>,
     pub(crate) ends: Vec<usize>,
-    /// How many commands are done, and all their replies.
+    /// The index of the next command, and the replies of all commands before it.
     pub(crate) next: usize,
     pub(crate) done: Vec<u8>,
 }

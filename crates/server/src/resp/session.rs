@@ -1,16 +1,16 @@
-//! What a connection is in the middle of, and how its commands run.
+//! The state of a connection, and command dispatch.
 //!
-//! [`Session::step`] runs one command to its end and writes its reply into [`Context::out`]; nothing
-//! in it awaits. Where waiting is due it returns a [`Hold`], having done nothing, and the connection
-//! calls it again with the same command afterwards.
+//! [`Session::step`] runs one command to completion and writes its reply to [`Context::out`]. It never awaits. If the
+//! command has to wait, `step` returns a [`Hold`] without side effects, and the connection calls it again with the same
+//! command afterwards.
 //!
-//! What commands on data mean is the service's ([`firn_service::data`]). Here is how a connection has many of them on
-//! their way: plain writes that follow each other are one batch, submitted before anything else runs; each submission
-//! gives a ticket, and the connection waits for the last one before any reply leaves. If that fails, every reply since
-//! the first write that was not acknowledged becomes an error, and the connection ends.
+//! [`firn_service::data`] implements the data commands, and this module pipelines them. Consecutive plain writes form
+//! one batch, which is submitted before any other command runs. Each submission returns a ticket, and the connection
+//! waits for the last ticket before it sends any reply. If that ticket fails, every reply since the first
+//! unacknowledged write becomes an error, and the connection closes.
 //!
-//! **On a node of a cluster** commands that read and decide are a [`Call`], which the service does where the cluster is
-//! led; the connection waits for its outcome.
+//! **On a cluster node** a read-modify-write command becomes a [`Call`], which the service forwards to the leader. The
+//! connection waits for its result.
 
 mod around;
 mod caller;
@@ -49,29 +49,29 @@ pub use firn_service::data::stop::{
     Done, Hold, NOT_AN_INTEGER, SYNTAX, Stop, TOO_FULL, refuse, refuse_with,
 };
 
-/// A run of plain writes is submitted when it has so many bytes.
+/// A batch of plain writes is submitted when it exceeds this many bytes.
 const RUN_BYTES: usize = 96 << 10;
-/// What changes a collection takes about as long as so many reads, where all is in memory.
+/// The approximate cost of an in-memory update of a collection, in point reads.
 const READS_OF_OTHERS: u32 = 4;
-/// Replies from so many bytes on take longer than reading a key.
+/// Commands with replies of at least this many bytes are not used to estimate the read cost.
 const SHORT_REPLY: usize = 4 << 10;
-/// A call on its way to a majority.
+/// A request that the service is running for this connection.
 #[derive(Debug)]
 struct Waiting {
     call: Option<Arc<Call>>,
     outcome: Option<Result<Answer, Stop>>,
 }
 
-/// Whether commands are answered.
+/// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// They are.
+    /// Replies are sent.
     On,
-    /// They are not.
+    /// Replies are suppressed.
     Off,
-    /// The next one is not.
+    /// The reply to the next command is suppressed.
     SkipNext,
-    /// This one is not.
+    /// The reply to the current command is suppressed.
     Skip,
 }
 
@@ -79,63 +79,63 @@ pub enum ReplyMode {
 #[derive(Debug)]
 pub struct Session {
     context: Context,
-    /// What all connections share.
+    /// The state shared by all connections.
     pub shared: Arc<Shared>,
-    /// What others may know of this one.
+    /// The part of this connection that other tasks can access.
     pub client: Arc<Client>,
-    /// The commands.
+    /// The command table.
     pub table: &'static Table,
-    /// Whether commands are answered.
+    /// The mode set by `CLIENT REPLY`.
     pub reply_mode: ReplyMode,
-    /// After `MULTI`.
+    /// The commands queued since `MULTI`.
     pub queue: Option<Queue>,
-    /// Within `EXEC`, when the transaction is done and the door's commands in it are not.
+    /// Set while `EXEC` waits to run connection or server commands after its commit.
     pub executed: Option<Executed>,
-    /// One of these runs.
+    /// Whether `EXEC` is running a queued connection or server command.
     pub is_in_exec: bool,
-    /// What the command that runs writes is a message.
+    /// Whether the output of the current command is a push instead of a reply.
     pub is_pushed: bool,
-    /// What it listens to.
+    /// The connection's subscriptions.
     pub subscriptions: Subscriptions,
-    /// Whether the connection ends after the replies.
+    /// Whether to close the connection after sending the replies.
     pub closing: bool,
-    /// Since when the command that is next waits for the engine.
+    /// When backpressure first stalled the current command.
     waiting_since: Option<Duration>,
     /// When the last command ended.
     clock: Duration,
-    /// Whose commands are counted, if somebody limits them.
+    /// The key for the rate limit.
     rated_as: Option<rate::Client>,
-    /// The command that is next was counted.
+    /// Whether the current command has been counted against the rate limit.
     admitted: bool,
-    /// On a node of a cluster: whether it may be read without asking again,
+    /// Whether this node has passed a read barrier since the last input arrived.
     fresh: bool,
-    /// or was found that it cannot be,
+    /// The error of a failed read barrier.
     unreadable: Option<Error>,
-    /// or is read as it is (`READONLY`).
+    /// Whether stale reads are allowed (`READONLY`).
     pub stale: bool,
-    /// Up to here it must have applied what this connection wrote.
+    /// Log index of this connection's last write, which must be applied before the connection reads.
     written: Option<u64>,
     waiting: Option<Waiting>,
-    /// What each row did since it was last told.
+    /// Per-command stats that have not been added to the shared counters yet.
     pub counts: Vec<Count>,
-    /// Which commands the client may run; `None`: all of them.
+    /// The commands that the client may run, or `None` for all commands.
     allowed: Option<Allowed>,
-    /// Users changed so often when the caller was looked up.
+    /// The generation of the users when the caller was last looked up.
     generation: u64,
     /// The client presented neither credentials nor a certificate of a user.
     is_anonymous: bool,
     /// Set when the connection must close because users have changed: the error for its next command.
     revoked: Option<&'static str>,
-    /// What the client shows to say who it is, and what came of it.
+    /// The credentials of a pending login, and its result.
     login: Option<Credentials>,
     logged_in: Option<Result<Caller, Error>>,
-    /// The command that is next waits for an element.
+    /// Set while the current command is blocked.
     pub blocked: Option<Blocked>,
-    /// Of which keys the client wants to hear.
+    /// The options of `CLIENT TRACKING`, if it is on.
     pub tracking: Option<Wish>,
-    /// `CLIENT PAUSE`: the command that is next waits so long.
+    /// How long the current command must sleep because of `CLIENT PAUSE`.
     pub paused: Option<Duration>,
-    /// For how long `WAIT` waits, and what it answers then.
+    /// How long `WAIT` sleeps, and its reply afterwards.
     pub delay: Option<(Duration, i64)>,
 }
 
@@ -156,7 +156,7 @@ impl DerefMut for Session {
 }
 
 impl Session {
-    /// A connection that was just opened.
+    /// Creates the session of a new connection.
     pub fn new(shared: Arc<Shared>, client: Arc<Client>, table: &'static Table) -> Self {
         let service = shared.core.serve(Caller::stranger());
         let address = client.address.parse::<SocketAddr>();
@@ -198,18 +198,18 @@ impl Session {
         session
     }
 
-    /// The wall clock.
+    /// The wall-clock time, in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         self.service().clock().unix_ms()
     }
 
-    /// Commands from here on are timed from now, which is returned.
+    /// Restarts the command timer, and returns the current monotonic time.
     pub fn start_clock(&mut self) -> Duration {
         self.clock = self.service().clock().monotonic();
         self.clock
     }
 
-    /// When the last command ended, or what came after it.
+    /// When the last command ended, or the timer was last restarted.
     pub fn clock(&self) -> Duration {
         self.clock
     }
@@ -219,7 +219,7 @@ impl Session {
     /// Runs a command and writes its reply.
     ///
     /// # Errors
-    /// What must be waited for before this same command can be run.
+    /// The event to wait for before this method is called again with the same command.
     pub fn step(&mut self, args: Args<'_>) -> Result<(), Hold> {
         if self.is_login_outdated() {
             self.flush_run()?;
@@ -233,7 +233,7 @@ impl Session {
             return Ok(());
         }
         let row = self.table.find(args.get(0));
-        // Subcommands have rows of their own, whose names nobody sends.
+        // Subcommands have rows named `container|name`, which clients must not invoke directly.
         let row = row.filter(|_| !args.get(0).contains(&b'|'));
         let command = row.map(|row| &self.table.rows[usize::from(row)]);
         if self.shared.pause.is_on()
@@ -256,7 +256,7 @@ impl Session {
         if let (Some(client), false) = (&self.rated_as, self.admitted)
             && let Err(error) = self.shared.core.admit(client)
         {
-            // What follows a refused MULTI must not run by itself.
+            // The commands after a rejected MULTI must not run outside a transaction.
             if args.get(0).eq_ignore_ascii_case(b"multi") {
                 self.queue.get_or_insert_default();
             }
@@ -272,7 +272,7 @@ impl Session {
             self.flush_run()?;
             outcome = self.dispatch(&mut row, args, true);
         }
-        // The run may have shortened what was there.
+        // Flushing the plain writes may have truncated the output.
         let before = before.min(self.out.bytes.len());
         let failed = outcome.is_err();
         match outcome {
@@ -298,27 +298,27 @@ impl Session {
         }
         self.finish(row, args, before, failed);
         if self.plain_bytes().is_some_and(|bytes| bytes > RUN_BYTES) {
-            // Answered already: whatever happens is found when it is tried again.
+            // This command already has its reply. If the flush must wait, the next flush reports it.
             let _ = self.flush_run();
         }
         Ok(())
     }
 
-    /// Forgets transaction and watched keys.
+    /// Discards the transaction and unwatches all keys.
     pub(crate) fn forget_transaction(&mut self) {
         self.queue = None;
         self.watched.clear();
         self.client.note_queued(-1);
     }
 
-    /// An `EXEC` that was refused for good is the end of its transaction: the next command is none of it.
+    /// Ends the transaction if the failed command is `EXEC`, so that the next command is not queued.
     fn end_exec(&mut self, args: Args<'_>) {
         if self.queue.is_some() && args.get(0).eq_ignore_ascii_case(b"exec") {
             self.forget_transaction();
         }
     }
 
-    /// Whether to try later: overloaded, and not for too long already.
+    /// Returns the backoff for an overload error, unless the command has already waited for `write_delay`.
     fn may_wait(&mut self, error: &Error) -> Option<Hold> {
         let (Code::Overloaded, Some(ms)) = (error.code, error.retry_after_ms) else {
             return None;
@@ -334,7 +334,7 @@ impl Session {
         Some(Hold::Pause(pause))
     }
 
-    /// The command that asked for a delay is done.
+    /// Completes a `WAIT` after its delay.
     pub fn delay_is_over(&mut self, reply: i64) {
         self.out.int(reply);
         self.replies += 1;
@@ -344,7 +344,7 @@ impl Session {
     fn finish(&mut self, row: u16, args: Args<'_>, before: usize, failed: bool) {
         self.waiting_since = None;
         self.admitted = false;
-        // Also if it was refused when it was woken.
+        // This also covers a blocked command that failed when it was woken.
         self.blocked = None;
         let is_pushed = std::mem::take(&mut self.is_pushed);
         if self.out.bytes.get(before) == Some(&b'-') {
@@ -358,14 +358,14 @@ impl Session {
         }
         match self.reply_mode {
             ReplyMode::On => {}
-            // What is pushed is no reply: also to who wants none.
+            // Pushes are sent even when replies are off.
             ReplyMode::Off | ReplyMode::Skip if !is_pushed => {
                 self.out.bytes.truncate(before);
             }
             ReplyMode::Off | ReplyMode::Skip => {}
             ReplyMode::SkipNext => {}
         }
-        // Where there is none, there is none to replace by an error.
+        // Count only real replies, because a failed acknowledgement replaces each with an error.
         self.replies += u64::from(self.out.bytes.len() > before);
         self.reply_mode = match self.reply_mode {
             ReplyMode::SkipNext => ReplyMode::Skip,
@@ -376,7 +376,7 @@ impl Session {
         let took = now.saturating_sub(self.clock);
         self.clock = now;
         if let Some(command) = self.table.rows.get(usize::from(row)) {
-            // What a script takes, or a long reply, says nothing about the disk.
+            // The duration of a script or of a long reply says nothing about disk latency.
             if matches!(command.how, How::Read | How::Modify)
                 && command.group != "scripting"
                 && self.out.bytes.len() < before + SHORT_REPLY
@@ -430,7 +430,7 @@ impl Session {
         }
     }
 
-    /// Counts the errors that a script was answered. One that the client is answered, too, counts once.
+    /// Counts the errors of commands that a script called. An error that also reaches the client counts only once.
     #[cold]
     fn note_errors(&mut self, before: usize) {
         let errors = std::mem::take(&mut self.context.errors);
@@ -459,7 +459,7 @@ impl Session {
             self.fail_queue();
             return Err(wrong_arity(command));
         }
-        // A container runs its subcommand, except where it means something by itself.
+        // Dispatch to the subcommand. The container itself handles only `HELP` and calls without a subcommand.
         if args.len() > 1 && command.how == How::Container {
             if let Some(sub) = self.table.find_sub(command.name, args.get(1)) {
                 *row = sub;
@@ -475,7 +475,7 @@ impl Session {
         }
         self.client.note_command(*row);
         if self.executed.is_some() {
-            // The transaction is done: nothing may come between it and its replies.
+            // The transaction has committed, so no check may prevent its replies.
             return self.execute(*row, args, lock);
         }
         if let Err(refused) = self.need_command(*row) {
@@ -503,7 +503,7 @@ impl Session {
         self.execute(*row, args, lock)
     }
 
-    /// Refuses what adds to a store that has reached its size.
+    /// Rejects commands that add data while the store exceeds `maxmemory`.
     #[cold]
     fn need_room(&mut self, command: &Command) -> Done {
         let adds = |command: &Command| command.is("denyoom");
@@ -531,7 +531,7 @@ impl Session {
         Err(TOO_FULL)
     }
 
-    /// Runs a command whose arguments were counted.
+    /// Runs a command whose arity has been checked.
     fn execute(&mut self, row: u16, args: Args<'_>, lock: bool) -> Done {
         let command = &self.table.rows[usize::from(row)];
         match command.flags.blocks {
@@ -606,7 +606,7 @@ impl Session {
         }
     }
 
-    /// Runs a command as it stands.
+    /// Calls the handler of a command.
     #[inline]
     pub fn run_row(&mut self, command: &Command, args: Args<'_>) -> Done {
         match command.run {
@@ -619,12 +619,12 @@ impl Session {
         }
     }
 
-    // ---- the run of plain writes ----------------------------------------------------------------
+    // ---- pipelined plain writes -----------------------------------------------------------------
 
-    /// Submits the plain writes.
+    /// Submits the pending batch of plain writes.
     ///
     /// # Errors
-    /// The engine wants them later; they are kept. Other failures become the replies of their commands.
+    /// The batch must wait, and is kept. Other failures become the replies of its commands.
     #[inline]
     pub fn flush_run(&mut self) -> Result<(), Hold> {
         match self.plain_bytes() {
@@ -637,7 +637,7 @@ impl Session {
         if bytes > INLINE_WRITE_BYTES && !self.on_thread {
             return Err(Hold::Thread);
         }
-        // On a node nothing keeps two writes that are on their way in order.
+        // In a cluster two writes in flight can be reordered, so wait for the previous one.
         if !self.is_settled() && self.is_on_node() {
             return Err(Hold::Settle);
         }
@@ -653,7 +653,7 @@ impl Session {
 
     // ---- acknowledgements -----------------------------------------------------------------------
 
-    /// What the replies rest on is acknowledged: others may be told.
+    /// Publishes pending events. Call this once the writes that caused them are acknowledged.
     pub fn acked(&mut self) {
         if self.has_events() {
             let events = self.take_events();
@@ -661,7 +661,7 @@ impl Session {
         }
     }
 
-    /// Notes what became of the ticket.
+    /// Records the outcome of the last ticket.
     pub fn settled(&mut self, outcome: Result<Placed, Error>) {
         let commit = outcome.and_then(|placed| {
             if self.is_on_node() {
@@ -678,15 +678,15 @@ impl Session {
                 return self.lose(&error);
             }
             self.ack_failed(&error);
-            // On a node the next write may well succeed.
+            // On a cluster node the next write may succeed, so the connection stays open.
             self.closing = !self.is_on_node();
         }
     }
 
     // ---- on a node of a cluster -----------------------------------------------------------------
 
-    /// Whether the leader went away before it said what became of a write. An error would be the command's: clients of
-    /// Redis know a connection that ends, and then connect and decide anew.
+    /// Whether the outcome of a write is unknown because the leader failed. The connection then closes without a reply:
+    /// Redis clients take an error reply as a definite failure, but treat a lost connection as an unknown outcome.
     fn is_lost(&self, error: &Error) -> bool {
         error.code == Code::OutcomeUnknown && self.is_on_node()
     }
@@ -701,29 +701,28 @@ impl Session {
         self.service().is_node()
     }
 
-    /// Whether more was received: what was read before it came does not count for it.
+    /// Records that new input arrived. An earlier read barrier does not cover it.
     pub fn received(&mut self) {
         self.fresh = false;
     }
 
-    /// What must be waited for before this node is read: for the answer of the leader unless the
-    /// client wants none, and up to which entry.
+    /// The arguments for the read barrier: whether stale reads are allowed, and the log index that must be applied.
     pub fn read_point(&self) -> (bool, Option<u64>) {
         (self.stale, self.written)
     }
 
-    /// Up to here it has written.
+    /// Log index of this connection's last write.
     pub fn written(&self) -> Option<u64> {
         self.written
     }
 
-    /// Notes that it may be read, or why not.
+    /// Records the outcome of a read barrier.
     pub fn freshened(&mut self, outcome: Result<(), Error>) {
         self.fresh = outcome.is_ok();
         self.unreadable = outcome.err();
     }
 
-    /// Goes on only when what this node has may be read.
+    /// Requires a read barrier, unless this node has passed one and has applied the connection's writes.
     pub fn need_fresh(&mut self) -> Done {
         if !self.is_on_node() {
             return Ok(());
@@ -739,11 +738,11 @@ impl Session {
         Err(Hold::Fresh.into())
     }
 
-    /// Has the service do commands where the cluster is led, and waits for what becomes of them. What they answer is
-    /// among the replies then; where each reply of a transaction ends is returned.
+    /// Runs commands through the service, which may forward them to the leader. The first call starts the request. A
+    /// later call appends its replies to the output, and returns the end offset of each reply of a transaction.
     ///
     /// # Errors
-    /// They are on their way; or those of the service.
+    /// A hold while the request is in flight, or an error of the service.
     pub fn call(
         &mut self,
         is_transaction: bool,
@@ -780,32 +779,32 @@ impl Session {
             self.out.bytes.append(&mut answer.reply);
             self.add_events(answer.events);
             if answer.db != self.db && !self.choose(answer.db) {
-                // Whatever follows would go to another database.
+                // Close, because later commands would otherwise use the wrong database.
                 self.closing = true;
             }
         }
-        // The answer may rest on more than this node had when it was found that it may be read.
+        // The leader's reply may reflect writes after this node's last read barrier.
         self.fresh &= answer.index.is_some();
         Ok((answer.verdict, answer.ends))
     }
 
-    /// Whether `args` is a command that may wait for an element.
+    /// Whether `args` is a blocking command.
     pub fn may_block(&self, args: Args<'_>) -> bool {
         let row = self.table.find(args.get(0));
         row.is_some_and(|row| self.table.rows[usize::from(row)].flags.blocks)
     }
 
-    /// Whether the service does something for this connection.
+    /// Whether a request of this connection is in flight in the service.
     pub fn is_waiting(&self) -> bool {
         self.waiting.is_some()
     }
 
-    /// What is waited for in [`Hold::Outcome`].
+    /// Takes the request that [`Hold::Outcome`] waits for.
     pub fn take_call(&mut self) -> Option<Arc<Call>> {
         self.waiting.as_mut()?.call.take()
     }
 
-    /// What became of it.
+    /// Records the result of the request from [`Session::take_call`].
     pub fn called(&mut self, outcome: Result<Answer, Stop>) {
         if let Some(waiting) = &mut self.waiting {
             waiting.outcome = Some(outcome);
@@ -814,12 +813,12 @@ impl Session {
 
     // ---- reading ahead --------------------------------------------------------------------------
 
-    /// Before a `GET` runs: reads its key and those of the `GET`s that follow it in `rest`, the bytes
-    /// received after it, together. Does nothing where that would not pay, or not be the same.
+    /// Before a `GET` runs, prefetches its key together with those of the `GET`s that follow in `rest`, the remaining
+    /// input. Does nothing if that would not help, or would change the results.
     pub fn look_ahead_of(&mut self, args: Args<'_>, rest: &[u8]) {
         let is_plain = self.queue.is_none()
             && !self.is_on_node()
-            // A key is noted before it is read.
+            // Tracking must register a key before it is read.
             && self.tracking.is_none()
             && self.may_look_ahead();
         if !is_plain || args.len() != 2 || !self.service().reads_are_cheap() {
@@ -869,12 +868,12 @@ impl Session {
     }
 }
 
-/// What waits is known already.
+/// Placeholder for a request that is already in flight.
 fn no_program(_: &Session) -> (Program, Vec<Watched>) {
     (Program::default(), Vec::new())
 }
 
-/// Runs a command on data.
+/// Runs a data command.
 #[inline]
 fn run_data(context: &mut Context, command: &Command, args: Args<'_>) -> Done {
     match command.run {
@@ -905,12 +904,12 @@ fn runs_in_multi(command: &Command) -> bool {
     )
 }
 
-/// A container without a subcommand of that name answers `HELP` itself.
+/// Whether `args` invoke the `HELP` subcommand, which the container handles itself.
 pub(crate) fn is_help(args: Args<'_>) -> bool {
     args.len() == 2 && args.get(1).eq_ignore_ascii_case(b"help")
 }
 
-/// What some containers say to too many arguments.
+/// The error that some containers return for too many arguments.
 pub(crate) fn bad_subcommand(container: &str, args: Args<'_>) -> Stop {
     let name = String::from_utf8_lossy(args.get(1)).into_owned();
     refuse_with(format!(

@@ -1,5 +1,5 @@
-//! What the connections of the door share: the service, who is connected, who listens, the slow log,
-//! the positions of scans, and the parameters that `CONFIG SET` changes.
+//! State shared by all RESP connections: the service, clients, subscriptions, stats, the slow log, and the parameters
+//! of `CONFIG SET`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -25,7 +25,7 @@ use crate::resp::parse::Args;
 use crate::resp::pause::Pause;
 use crate::resp::tracking::table::Trackers;
 
-/// Arguments, and bytes of each, that a line of the slow log keeps.
+/// Maximum number of arguments in a slow log entry, and maximum bytes of each.
 const SLOW_ARGS: usize = 32;
 const SLOW_ARG_BYTES: usize = 128;
 
@@ -47,7 +47,7 @@ pub const NOTIFY: &[(u8, u32)] = &[
     (b'n', notify::NEW),
 ];
 
-/// Parameters of `CONFIG SET` that mean nothing here, and their values in Redis.
+/// Parameters that `CONFIG SET` accepts but that have no effect here, with their initial values.
 const KEPT: [(&str, &str); 4] = [
     ("client-query-buffer-limit", "1073741824"),
     ("maxmemory-clients", "0"),
@@ -64,56 +64,56 @@ pub struct Shared {
     pub cluster: Option<Arc<Cluster>>,
     /// Errors by their codes, since the start or the last `CONFIG RESETSTAT`.
     pub errors: Mutex<BTreeMap<String, u64>>,
-    /// What is counted.
+    /// The server's metrics.
     pub metrics: Arc<Metrics>,
-    /// Who is connected, by number.
+    /// Connected clients, by ID.
     pub clients: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// Who listens.
+    /// The pub/sub broker.
     pub hub: Hub,
-    /// Who is shown all commands.
+    /// The clients in `MONITOR` mode.
     pub monitors: Monitors,
-    /// Who is told of changed keys.
+    /// The tracking table for client-side caching.
     pub trackers: Trackers,
-    /// Whether commands wait.
+    /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
-    /// Slow commands.
+    /// The slow log.
     pub slow_log: SlowLog,
-    /// Chance.
+    /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
-    /// Longest argument.
+    /// Maximum size of an argument, in bytes.
     pub max_bulk: usize,
-    /// Largest request.
+    /// Maximum size of a request, in bytes.
     pub max_request: usize,
-    /// Most connections.
+    /// Maximum number of connections.
     pub max_clients: u64,
-    /// When the door opened: monotonic, and by the wall clock.
+    /// The start time, on the monotonic clock and in Unix milliseconds.
     pub started: (Duration, u64),
-    /// Where it listens.
+    /// The listening port.
     pub port: u16,
-    /// The directory of the data.
+    /// The data directory.
     pub dir: String,
-    /// Names this run of the server.
+    /// A random ID of this server process.
     pub run_id: String,
     /// When `SAVE` last ended, in Unix seconds.
     pub last_save: AtomicU64,
-    /// The newest version then.
+    /// The newest version at the last `SAVE`.
     pub saved: AtomicU64,
-    /// Parameters that programs set and that mean nothing here.
+    /// The values of the parameters that have no effect here.
     pub kept: Mutex<BTreeMap<&'static str, String>>,
-    /// Connections so far.
+    /// Total accepted connections.
     pub accepted: AtomicU64,
-    /// Commands so far.
+    /// Total processed commands.
     pub commands: AtomicU64,
     /// The names of the commands, by row.
     pub names: Vec<&'static str>,
     next_client: AtomicU64,
-    /// Since this version somebody wants to know what expires.
+    /// The first version written after `expired` notifications were enabled.
     pub expired_from: AtomicU64,
     notify: AtomicU32,
-    /// As it was set, though nothing is told.
+    /// The flags as the client set them, even if they enable no notification.
     notify_asked: AtomicU32,
     counters: Vec<[OnceLock<Counter>; 2]>,
-    /// How long what was received at once took: one command, by row, or several.
+    /// Latency histograms of pipelines: by row for those of a single command type, and one for mixed pipelines.
     durations: Vec<OnceLock<Histogram>>,
     pipelines: OnceLock<Histogram>,
     nanos: Vec<AtomicU64>,
@@ -121,25 +121,25 @@ pub struct Shared {
     forgotten: Mutex<Forgotten>,
 }
 
-/// What a row of the table did.
+/// One connection's pending stats for a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
-    /// How often, and how it ended.
+    /// The row, and the number of calls by outcome.
     pub ran: Ran,
-    /// How long it took in all.
+    /// Total duration, in nanoseconds.
     pub ns: u64,
 }
 
-/// What a row did.
+/// The server's stats for a command.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Calls {
-    /// How often it ran well.
+    /// Successful calls.
     pub ok: u64,
-    /// How often it failed.
+    /// Failed calls.
     pub bad: u64,
-    /// How often a script was refused it.
+    /// Rejected calls from scripts.
     pub refused: u64,
-    /// How long it took in all.
+    /// Total duration, in nanoseconds.
     pub ns: u64,
 }
 
@@ -154,18 +154,18 @@ impl Calls {
     }
 }
 
-/// What `INFO stats` counts.
+/// The counters of `INFO stats`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
-    /// Connections.
+    /// Accepted connections.
     pub accepted: u64,
-    /// Connections that were too many.
+    /// Connections rejected by the connection limit.
     pub refused: u64,
-    /// Commands.
+    /// Processed commands.
     pub commands: u64,
-    /// Reads that found something.
+    /// Reads that found their key.
     pub hits: u64,
-    /// Reads that found nothing.
+    /// Reads that did not find their key.
     pub misses: u64,
     /// Expired entries that were dropped.
     pub expired: u64,
@@ -184,7 +184,7 @@ impl Totals {
     }
 }
 
-/// What was counted before the last `CONFIG RESETSTAT`.
+/// The counter values at the last `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
 struct Forgotten {
     calls: Vec<Calls>,
@@ -192,7 +192,7 @@ struct Forgotten {
 }
 
 impl Shared {
-    /// The state of a door that listens at `port` and knows the commands of these `names`.
+    /// Creates the state of a front end on `port`. `names` holds the command names by row.
     pub fn new(
         (core, cluster): (Core, Option<Arc<Cluster>>),
         metrics: Arc<Metrics>,
@@ -245,13 +245,13 @@ impl Shared {
         }
     }
 
-    /// The number of the next connection.
+    /// Counts a new connection and allocates its client ID.
     pub fn next_client(&self) -> u64 {
         self.accepted.fetch_add(1, Ordering::Relaxed);
         self.next_client.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Counts commands, by row.
+    /// Drains a connection's pending stats into the shared counters and metrics.
     pub fn count(&self, counts: &mut Vec<Count>, took: Duration) {
         let (times, op) = match counts[..] {
             [] => return,
@@ -287,7 +287,7 @@ impl Shared {
         }
     }
 
-    /// What a row did, since the start or the last `CONFIG RESETSTAT`.
+    /// The stats of a command since the start or the last `CONFIG RESETSTAT`.
     pub fn calls(&self, row: usize) -> Calls {
         let before = self.forgotten.lock().calls.get(row).copied();
         self.all_calls(row).since(before.unwrap_or_default())
@@ -313,7 +313,7 @@ impl Shared {
 
     /// Counts errors of one code.
     pub fn note_errors(&self, code: &str, count: u64) {
-        /// Codes that are counted: clients could make more of them.
+        /// Maximum number of distinct codes, because clients can make up their own.
         const MOST_CODES: usize = 128;
         let mut errors = self.errors.lock();
         if count > 0 && (errors.len() < MOST_CODES || errors.contains_key(code)) {
@@ -339,7 +339,7 @@ impl Shared {
         }
     }
 
-    /// `INFO` counts from here on. The metrics go on: who scrapes them wants them to grow.
+    /// Resets the counters of `INFO`. The metrics are not reset, because scrapers expect monotonic counters.
     pub fn reset_stats(&self) {
         let (calls, totals) = (
             (0..self.names.len())
@@ -351,7 +351,7 @@ impl Shared {
         self.errors.lock().clear();
     }
 
-    /// Notes that all that there is was saved.
+    /// Records a completed `SAVE` or `BGSAVE`.
     pub fn note_save(&self) {
         let now = self.core.clock().unix_ms() / 1_000;
         self.last_save.store(now, Ordering::Relaxed);
@@ -361,13 +361,13 @@ impl Shared {
 
     // ---- events ---------------------------------------------------------------------------------
 
-    /// Which key events somebody wants.
+    /// The mask of enabled keyspace notifications.
     #[inline]
     pub fn notify(&self) -> u32 {
         self.notify.load(Ordering::Relaxed)
     }
 
-    /// Reads the value of `notify-keyspace-events`.
+    /// Sets `notify-keyspace-events`. Returns `false` if `text` contains an unknown flag.
     pub fn set_notify(&self, text: &[u8]) -> bool {
         let mut flags = 0;
         for letter in text {
@@ -378,7 +378,7 @@ impl Shared {
             }
         }
         self.notify_asked.store(flags, Ordering::Relaxed);
-        // Without a place to tell it, nothing is told.
+        // Without `K` or `E`, no notification is sent.
         if flags & (notify::KEYSPACE | notify::KEYEVENT) == 0 {
             flags = 0;
         }
@@ -390,7 +390,7 @@ impl Shared {
         true
     }
 
-    /// Prints it.
+    /// The value of `notify-keyspace-events`, formatted as in Redis.
     pub fn notify_text(&self) -> String {
         let flags = self.notify_asked.load(Ordering::Relaxed);
         let mut text = String::new();
@@ -398,7 +398,7 @@ impl Shared {
         if all {
             text.push('A');
         }
-        // Redis prints the places last.
+        // Redis prints `K` and `E` after the classes of `A`.
         let (places, classes) = NOTIFY.split_at(2);
         for (letter, flag) in classes[..10].iter().chain(places).chain(&classes[10..]) {
             if flags & flag != 0 && !(all && notify::ALL & flag != 0) {
@@ -408,7 +408,7 @@ impl Shared {
         text
     }
 
-    /// Tells those who listen.
+    /// Delivers events to subscribers and monitors.
     pub fn publish_events(&self, events: &[Event]) {
         let flags = self.notify();
         for event in events {
@@ -447,21 +447,21 @@ impl Shared {
 /// A slow command.
 #[derive(Debug)]
 pub struct SlowCommand {
-    /// Counts them.
+    /// The sequential ID of the entry.
     pub id: u64,
-    /// When it ended, in Unix seconds.
+    /// When the command ended, in Unix seconds.
     pub at: u64,
-    /// How long it took, in microseconds.
+    /// The duration, in microseconds.
     pub micros: u64,
-    /// Its arguments, shortened.
+    /// The arguments, redacted and truncated.
     pub args: Vec<Vec<u8>>,
-    /// Whose it was.
+    /// The client's address.
     pub address: String,
-    /// What that connection is called.
+    /// The connection name.
     pub name: String,
 }
 
-/// The last slow commands.
+/// The most recent slow commands.
 #[derive(Debug)]
 pub struct SlowLog {
     threshold: AtomicI64,
@@ -480,29 +480,29 @@ impl Default for SlowLog {
 }
 
 impl SlowLog {
-    /// From how many microseconds on a command is slow.
+    /// The duration in microseconds from which a command is logged.
     #[inline]
     pub fn threshold(&self) -> u64 {
-        // A negative one turns the log off.
+        // A negative threshold turns the log off.
         u64::try_from(self.threshold.load(Ordering::Relaxed)).unwrap_or(u64::MAX)
     }
 
-    /// The same as it was set.
+    /// The threshold as it was set, which may be negative.
     pub fn given_threshold(&self) -> i64 {
         self.threshold.load(Ordering::Relaxed)
     }
 
-    /// Sets it.
+    /// Sets the threshold, in microseconds.
     pub fn set_threshold(&self, micros: i64) {
         self.threshold.store(micros, Ordering::Relaxed);
     }
 
-    /// How many are kept.
+    /// The maximum number of entries.
     pub fn max_len(&self) -> u64 {
         self.max_len.load(Ordering::Relaxed)
     }
 
-    /// Sets it.
+    /// Sets the maximum number of entries, capped at 100,000.
     pub fn set_max_len(&self, len: u64) {
         self.max_len.store(len.min(100_000), Ordering::Relaxed);
         let mut entries = self.entries.lock();
@@ -550,12 +550,12 @@ impl SlowLog {
         }
     }
 
-    /// Looks at them, the last one first.
+    /// Calls `look` with the entries, newest first.
     pub fn with<T>(&self, look: impl FnOnce(&VecDeque<SlowCommand>) -> T) -> T {
         look(&self.entries.lock().1)
     }
 
-    /// Forgets them.
+    /// Removes all entries.
     pub fn reset(&self) {
         self.entries.lock().1.clear();
     }

@@ -1,7 +1,7 @@
-//! The one table of commands: those on data ([`firn_service::data::table`]), and here those about connections and
-//! the server. Dispatch, the check of arguments and permissions, `COMMAND` and `docs/api/resp.md` come from it.
+//! The RESP command table: the data commands ([`firn_service::data::table`]), plus the connection and server commands
+//! defined here. Dispatch, arity and permission checks, `COMMAND` and `docs/api/resp.md` all use it.
 //!
-//! Behind how a command is run stands which channels it uses ([`Channels`]), if it does.
+//! In a row, the execution mode is optionally followed by which arguments are channels ([`Channels`]).
 
 use std::sync::LazyLock;
 
@@ -23,7 +23,7 @@ macro_rules! commands {
     };
 }
 
-/// Every command. Those on data come first, in the order of their own table.
+/// All commands. The data commands come first, in the order of their own table.
 pub static COMMANDS: LazyLock<Table<Run>> = LazyLock::new(|| {
     let data = data::table::COMMANDS.rows.iter();
     let rows = data.map(|command| command.with(Run::Data(command.run)));
@@ -229,7 +229,7 @@ commands! {
     "cluster|nodes" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
         "Describes the nodes." topology::nodes;
 
-    // Messages.
+    // Pub/sub.
     "subscribe" -2 "pubsub noscript loading stale" Direct Names (0 0 0) "pubsub" "2.0.0" "channel [channel ...]"
         "Listens to channels; key events come this way too." pubsub::subscribe;
     "unsubscribe" -1 "pubsub noscript loading stale" Direct (0 0 0) "pubsub" "2.0.0" "[channel ...]"
@@ -281,10 +281,10 @@ mod tests {
                     Some(row as u16)
                 );
             }
-            // What locks or prefetches keys must know them.
+            // Commands that latch or prefetch keys must declare their positions.
             let decides = matches!(command.how, How::Modify | How::Blind);
             let walks = matches!(command.how, How::Thread | How::Sweep);
-            // A script that only reads depends on all that it has read.
+            // A read-only script is a transaction too: its read set is validated.
             let is_script = command.group == "scripting";
             assert!(decides == (command.flags.writes && !walks) || is_script);
             assert!(!decides || command.keys.0 > 0);

@@ -1,8 +1,8 @@
-//! What a cluster looks like to clients of Redis: `CLUSTER`, `ROLE`, `INFO replication`.
+//! The cluster topology as reported to Redis clients: `CLUSTER`, `ROLE`, `INFO replication`.
 //!
-//! Every node takes every write and passes it on to the leader. So each says that it is the master of all slots, and
-//! names the others as replicas. A client that writes to masters only can use any node, and one that knows clusters
-//! goes on with another node when its own is gone. Who leads is in the fields `raft_*` of `INFO replication`.
+//! Every node accepts writes and forwards them to the leader. Each node therefore reports itself as the master of all
+//! slots, and the others as replicas. A client that writes only to masters can use any node, and a cluster-aware client
+//! fails over to another node. The `raft_*` fields of `INFO replication` show the actual leader.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use crate::resp::shared::Shared;
 
 const SLOTS: i64 = 16_384;
 
-/// Host and port of an address; what is not one is a host.
+/// Splits an address into host and port. A missing or invalid port is 0.
 fn split(address: &str) -> (&str, i64) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
     (host, port.parse().unwrap_or(0))
@@ -24,9 +24,9 @@ struct Replica {
     id: String,
     host: String,
     port: i64,
-    /// What it has of the log, if this node leads.
+    /// The node's last replicated log index. Known only on the leader.
     offset: u64,
-    /// When the leader heard of it last, if that is this node.
+    /// Milliseconds since this node last heard from the other node, if known.
     heard_ms: Option<u64>,
 }
 
@@ -39,7 +39,7 @@ struct View {
     replicas: Vec<Replica>,
 }
 
-/// The id of a node: 40 digits, as in Redis.
+/// Formats a node ID as 40 hexadecimal digits, as in Redis.
 fn node_id(node: u64) -> String {
     format!("{node:040x}")
 }
@@ -89,10 +89,10 @@ fn number(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// The section of `INFO`.
+/// Writes the `replication` section of `INFO`.
 pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
     let view = view(shared);
-    // Who does not lead hears of nobody, and names all.
+    // List the nodes that this node has heard from, or all nodes if it has no such information.
     let hears = view.replicas.iter().any(|r| r.heard_ms.is_some());
     let heard = view
         .replicas
@@ -173,7 +173,7 @@ pub(crate) fn myid(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-/// CRC-16 (XMODEM) of the key, or of what is in its first braces.
+/// The hash slot of a key: CRC-16 (XMODEM) of its hash tag in braces, or else of the whole key.
 fn slot_of(key: &[u8]) -> i64 {
     let tag = key.iter().position(|&b| b == b'{').and_then(|open| {
         let rest = &key[open + 1..];
@@ -209,7 +209,7 @@ fn is_reachable(host: &str, here: &str) -> bool {
     let is_here = address(here).is_some_and(|ip| ip.is_loopback());
     match address(host) {
         Some(ip) => !ip.is_unspecified() && (is_here || !ip.is_loopback()),
-        // A name.
+        // A host name.
         None => !host.is_empty(),
     }
 }
@@ -265,7 +265,7 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> Done {
     };
     node(&view.id, (&host, port), "master", view.is_well, view.offset);
     for r in &view.replicas {
-        // Who does not lead hears of the leader only.
+        // A follower has no information about other followers, so assume that they are healthy.
         let is_well = r.heard_ms.is_none_or(|ms| ms < 5_000);
         node(&r.id, (&r.host, r.port), "replica", is_well, r.offset);
     }

@@ -1,11 +1,11 @@
 //! Transactions: `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 //!
-//! `WATCH` notes the version of a key as it is published. `EXEC` has the service run the queued commands on data as one
-//! transaction ([`firn_service::data::program`]). If a watched key has changed the reply is null. Queued commands about
-//! the connection or the server run after it, and only if it was done.
+//! `WATCH` records the published version of a key. `EXEC` runs the queued data commands as one transaction
+//! ([`firn_service::data::program`]), and replies null if a watched key has changed. Queued connection and server
+//! commands run afterwards, and only if the transaction committed.
 //!
-//! A watched key that did not exist, was made by somebody else and is gone again counts as
-//! unchanged, where Redis would refuse; nothing that the transaction can see tells the difference.
+//! Unlike in Redis, a watched key that was absent, then created and deleted by another client, counts as unchanged. The
+//! transaction cannot observe the difference.
 
 use firn_api::code::Code;
 use firn_engine::SeqNo;
@@ -17,7 +17,7 @@ use crate::resp::parse::Args;
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::session::{Done, Hold, Session, Stop, refuse, refuse_with};
 
-/// Keys that a connection may watch: each command of its own looks through them, and large ones take
+/// Maximum number of watched keys per connection. The connection's commands search the list, and large keys take
 /// memory.
 const MAX_WATCHED: usize = 1_000;
 
@@ -44,8 +44,7 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> Done {
     if s.queue.is_some() {
         return Err(refuse("ERR WATCH inside MULTI is not allowed"));
     }
-    // What this connection wrote must count as before; what others wrote and nobody was told of
-    // yet, as after.
+    // This connection's earlier writes must precede the watch, and other clients' unpublished writes must follow it.
     s.need_settled()?;
     s.need_fresh()?;
     let id = s.ns.id();
@@ -116,7 +115,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
     let mut ends = Vec::new();
     let has_own = has_own(s, queue);
     if !has_own {
-        // All replies come from the service, one behind the other.
+        // All replies come from the service in order, so the array header can be written now.
         let commands = queue.len();
         s.out.array(commands);
     }
@@ -161,13 +160,13 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
     )
 }
 
-/// Whether commands of the door are among those that wait.
+/// Whether the queue contains connection or server commands.
 fn has_own(s: &Session, queue: &Queue) -> bool {
     let mut rows = queue.program.rows();
     rows.any(|(row, _)| !matches!(s.table.rows[usize::from(row)].run, Run::Data(_)))
 }
 
-/// Has the commands on data done, all or none.
+/// Runs the queued data commands atomically.
 fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
     let Some(queue) = s.queue.take() else {
         return Ok(Verdict::Done);
@@ -176,7 +175,7 @@ fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
         true => Err(Hold::Outcome.into()),
         false => run_here(s, &queue.program, ends),
     };
-    // On a node, or if a script takes long.
+    // The service runs the transaction on a cluster node, or if a script takes long.
     let outcome = if matches!(here, Err(Stop::Hold(Hold::Outcome))) {
         let called = s.call(true, |s| (queue.program.clone(), s.watched.clone()));
         called.map(|(verdict, of)| {
@@ -191,19 +190,19 @@ fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
 }
 
 fn run_here(s: &mut Session, program: &Program, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
-    // What walks or asks for much needs a thread; so does what may go to disk.
+    // Scans, large requests and reads that may go to disk need the blocking pool.
     if program.is_slow() || !s.service().reads_are_cheap() {
         s.need_settled()?;
         s.need_thread()?;
     }
-    // Its own writes are no reason to refuse.
+    // The transaction's own writes must not count as changes of watched keys.
     let watched = std::mem::take(&mut s.watched);
     let outcome = program.run(s, &watched, ends);
     s.watched = watched;
     outcome
 }
 
-/// Puts the replies together, and runs the door's commands where it is their turn.
+/// Assembles the reply of `EXEC`, running the connection and server commands in their queued order.
 fn go_on(s: &mut Session, executed: Executed) -> Done {
     let Executed {
         queue,

@@ -1,4 +1,4 @@
-//! Whom a request comes from.
+//! The identity and permissions of the client that sent a request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,13 +10,14 @@ use crate::access::rights::{Grant, Right, Scope};
 use crate::access::user::User;
 use crate::error::{Error, Result};
 
-/// Namespaces for which a caller's permissions are remembered. Names that do not exist could fill the memory.
+/// Maximum number of cached scopes per caller. Without a limit, requests for nonexistent namespaces could exhaust
+/// memory.
 const KNOWN_SCOPES: usize = 64;
 
-/// The name of nodes. No user can have it.
+/// Caller name of cluster nodes. It is not a valid user name.
 const NODE: &str = "node:";
 
-/// Somebody who sends requests, and what they may do. Cheap to clone.
+/// A client's identity and permissions. Cheap to clone.
 #[derive(Clone)]
 pub struct Caller(Option<Arc<Known>>, Option<Login>);
 
@@ -45,10 +46,10 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    /// Whoever connects, where nobody is asked who they are: they may do everything.
+    /// The caller when access control is off. It has every permission.
     pub const ANYBODY: Self = Self(None, None);
 
-    /// Somebody who has not said yet who they are, and may do nothing.
+    /// An unauthenticated caller. It has no permissions.
     pub fn stranger() -> Self {
         let enabled = false;
         let user = User {
@@ -58,7 +59,7 @@ impl Caller {
         Self::of("", Arc::new(user), Vec::new())
     }
 
-    /// A user with these permissions, those of its roles among them.
+    /// A user with the given grants, which must include those of its roles.
     pub fn of(name: &str, user: Arc<User>, grants: Vec<Grant>) -> Self {
         let all = Right::ALL.map(Grant::everywhere);
         let is_free = all.iter().all(|grant| grants.contains(grant));
@@ -88,22 +89,22 @@ impl Caller {
         self.user().is_some_and(|user| !user.enabled)
     }
 
-    /// The name of the user; `default` where nobody is asked, as Redis calls it.
+    /// The user name, or `default` when access control is off, as in Redis.
     pub fn name(&self) -> &str {
         self.0.as_ref().map_or("default", |known| &known.name)
     }
 
-    /// Another node of the cluster, or one that wants to belong to it.
+    /// Another node of the cluster, or a node that asks to join.
     pub fn node() -> Self {
         Self::of(NODE, Arc::default(), Vec::new())
     }
 
-    /// Whether it is that.
+    /// Whether the caller is a node; see [`Caller::node`].
     pub fn is_node(&self) -> bool {
         self.0.as_ref().is_some_and(|known| &*known.name == NODE)
     }
 
-    /// Writes name and permissions for another node, which trusts this one.
+    /// Encodes the name and grants for another node, which trusts this node.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let Some(known) = &self.0 else {
             return put_u8(out, 0);
@@ -130,7 +131,7 @@ impl Caller {
         Some(Self::of(name, Arc::default(), grants))
     }
 
-    /// What is known of the user; `None` where nobody is asked.
+    /// The user's record, or `None` when access control is off.
     pub fn user(&self) -> Option<&User> {
         self.0.as_ref().map(|known| &*known.user)
     }
@@ -154,7 +155,7 @@ impl Caller {
         }
     }
 
-    /// Whether the caller may do everything everywhere.
+    /// Whether the caller has every permission in every namespace.
     pub fn is_free(&self) -> bool {
         self.0.as_ref().is_none_or(|known| known.is_free)
     }
@@ -170,7 +171,7 @@ impl Caller {
         self.0.as_ref().is_none_or(|known| known.is_admin)
     }
 
-    /// What the caller may do in a namespace.
+    /// The caller's permissions in a namespace.
     #[inline]
     pub fn scope(&self, namespace: &str) -> Scope {
         match &self.0 {
@@ -179,7 +180,7 @@ impl Caller {
         }
     }
 
-    /// Refuses unless the caller may do this in every namespace and to the server.
+    /// Checks that the caller has `right` on the server and in every namespace.
     ///
     /// # Errors
     /// Permission denied.
@@ -232,7 +233,7 @@ mod tests {
         assert!(caller.need_everywhere(Right::Write).is_err());
         let refused = caller.need_everywhere(Right::Admin).unwrap_err();
         assert!(refused.detail.contains("ada may not"), "{refused}");
-        // The second time it is remembered.
+        // The second iteration uses the cached scopes.
         for _ in 0..2 {
             assert!(caller.scope("a").need(Right::Write, b"xy").is_ok());
             assert!(caller.scope("b").need(Right::Write, b"xy").is_err());

@@ -1,4 +1,4 @@
-//! Who there is, and how they show who they are.
+//! The users in effect on this server, and the lookup of their credentials.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,33 +18,33 @@ use crate::access::secret::{Digest, Verified};
 use crate::access::user::{Book, User};
 use crate::error::{Error, Result};
 
-/// The administrator whose secret is in a file beside the data.
+/// Name of the built-in administrator, whose secret is in a file in the data directory.
 pub const ADMIN: &str = "admin";
-/// Who connects without a name, if there is such a user without a password. Redis calls it so.
+/// The user of clients that give no name, if it exists and has `nopass`. The name is the one Redis uses.
 pub const DEFAULT_USER: &str = "default";
-/// Passwords that are compared with their hashes at the same time: each takes 19 MiB.
+/// Maximum number of concurrent password hash computations. Each takes 19 MiB.
 const HASHING_AT_ONCE: usize = 2;
 
-/// The users were not looked up yet.
+/// Value of `Access::loaded` before the users are first loaded.
 pub(crate) const UNKNOWN: u64 = u64::MAX;
 
-/// What a server is told about access when it starts.
+/// Access control settings at startup.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// Everybody has to say who they are, even if there are no users yet.
+    /// Whether authentication is required even if no users exist.
     pub is_required: bool,
-    /// The secret of [`ADMIN`].
+    /// Digest of the secret of [`ADMIN`].
     pub admin: Option<Digest>,
-    /// The secret by which nodes know each other before they belong together.
+    /// Digest of the join token, with which nodes authenticate before they are members of one cluster.
     pub join: Option<Digest>,
-    /// Users that come from a file; those that are stored do not count then.
+    /// Users from the users file. If set, the stored users are ignored.
     pub file: Option<Book>,
 }
 
-/// How somebody shows who they are.
+/// The credentials that a client presents.
 #[derive(Clone)]
 pub enum Credentials {
-    /// A name and a password. A token, too, may be given as the password.
+    /// A user name and a password. The password may be a token.
     Password {
         /// The name of the user.
         user: String,
@@ -64,12 +64,12 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Users and roles as of a moment.
+/// An immutable snapshot of users and roles.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     pub(crate) book: Book,
     callers: BTreeMap<String, Caller>,
-    /// The callers over RESP, where they may do something else there.
+    /// Callers for Redis commands, for users whose key patterns add grants there.
     over_resp: BTreeMap<String, Caller>,
     tokens: HashMap<Digest, String>,
     /// For the key of each valid credential: its number, and the version of its marker (0 without a marker).
@@ -143,23 +143,23 @@ impl Directory {
     }
 }
 
-/// Who may use the server. Shared by all connections.
+/// Authentication state of the server, shared by all connections.
 #[derive(Debug)]
 pub struct Access {
     settings: Settings,
     administrator: Caller,
     administrators_secret: RwLock<Option<Digest>>,
     is_on: AtomicBool,
-    /// Grows with every change.
+    /// Incremented whenever the users change.
     generation: AtomicU64,
-    /// The version of the stored users that are in force.
+    /// Version of the stored users that are in effect.
     pub(crate) loaded: AtomicU64,
     directory: RwLock<Arc<Directory>>,
     /// Notified when the generation changes.
     changed: Notify,
-    /// Passwords that were recently found to be right.
+    /// Cache of recently verified passwords.
     pub(crate) verified: Verified,
-    /// Passwords that were recently found to be wrong.
+    /// Cache of recently rejected passwords.
     pub(crate) rejected: Verified,
     pub(crate) failures: Failures,
     /// Password checks, queued by address and user name.
@@ -171,7 +171,7 @@ pub struct Access {
     pub(crate) hashing: Semaphore,
     /// Duration of the last Argon2 comparison, in microseconds; 0 before the first one.
     pub(crate) hashing_micros: AtomicU64,
-    /// Held while users are looked up.
+    /// Held while the users are reloaded from the store.
     pub(crate) refreshing: Mutex<()>,
 }
 
@@ -182,7 +182,7 @@ impl Access {
         let access = Self {
             administrator: Caller::of(ADMIN, Arc::new(User::default()), all),
             administrators_secret: RwLock::new(settings.admin),
-            // Until it is known who there is, nobody is let in.
+            // Fail closed until the users are loaded.
             is_on: AtomicBool::new(true),
             settings,
             generation: AtomicU64::new(0),
@@ -205,22 +205,22 @@ impl Access {
         access
     }
 
-    /// Whether users come from a file, and can be changed only there.
+    /// Whether users come from the users file. If so, they can be changed only there.
     pub fn is_from_file(&self) -> bool {
         self.settings.file.is_some()
     }
 
-    /// Whether there is an administrator's secret.
+    /// Whether an administrator secret is set.
     pub fn has_administrator(&self) -> bool {
         self.administrators_secret.read().is_some()
     }
 
-    /// From now on this is the administrator's secret.
+    /// Sets the digest of the administrator secret.
     pub fn set_administrator(&self, secret: Digest) {
         *self.administrators_secret.write() = Some(secret);
     }
 
-    /// Users cannot be read: lets in the administrator, and nobody else.
+    /// Fails closed when the stored users cannot be read at startup, so that only the administrator can log in.
     pub fn close(&self) {
         self.is_on.store(true, Ordering::Release);
         self.loaded.store(0, Ordering::Release);
@@ -228,7 +228,7 @@ impl Access {
         self.changed.notify_waiters();
     }
 
-    /// From now on these are the users.
+    /// Replaces the users and roles.
     pub fn set(&self, book: Book) {
         self.set_with_markers(book, &Markers::new());
     }
@@ -254,18 +254,18 @@ impl Access {
         }
     }
 
-    /// Whether callers have to say who they are.
+    /// Whether authentication is required.
     #[inline]
     pub fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Acquire)
     }
 
-    /// Whether it is known who there is. A new node of a cluster knows when it has caught up.
+    /// Whether the users have been loaded. A new cluster node loads them once it has caught up.
     pub fn is_known(&self) -> bool {
         self.is_from_file() || self.loaded.load(Ordering::Acquire) != UNKNOWN
     }
 
-    /// Differs whenever users have changed: what a connection knows of its caller is to be asked again.
+    /// A counter that changes whenever the users change. A connection must then look up its caller again.
     #[inline]
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
@@ -275,8 +275,8 @@ impl Access {
         Arc::clone(&self.directory.read())
     }
 
-    /// Who a request without credentials comes from: `user`, if the listener has one; else [`DEFAULT_USER`], if
-    /// it needs no password. `None`: credentials are needed.
+    /// The caller of a request without credentials: the listener's `user` if there is one, else [`DEFAULT_USER`] if it
+    /// has `nopass`. Returns `None` if credentials are required.
     pub fn without_credentials(&self, user: Option<&str>) -> Option<Caller> {
         if !self.is_on() {
             return Some(Caller::ANYBODY);
@@ -286,7 +286,7 @@ impl Access {
             .or_else(|| directory.log_in(DEFAULT_USER, Credential::NoPassword))
     }
 
-    /// The user of this name, who has shown to be that by other means, as by a certificate.
+    /// Logs in a user that was authenticated by other means, such as a client certificate.
     pub fn known(&self, name: &str) -> Option<Caller> {
         self.directory().log_in(name, Credential::Name)
     }
@@ -342,7 +342,7 @@ impl Access {
         self.again(caller).map(Some).ok_or_else(ended)
     }
 
-    /// Who has this token.
+    /// Logs in the owner of a token, of the administrator secret or of the join token.
     pub(crate) fn by_token(&self, token: &[u8]) -> Option<Caller> {
         let digest = Digest::of(token);
         if self
@@ -389,7 +389,7 @@ mod tests {
             "ada"
         );
         assert!(access.without_credentials(Some("bob")).is_none());
-        // Whoever was let in before there were users has to say who they are.
+        // A client that connected before any user existed must now authenticate.
         assert!(access.again(&Caller::ANYBODY).is_none());
     }
 

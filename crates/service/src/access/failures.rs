@@ -1,8 +1,8 @@
-//! Slows down those who guess passwords.
+//! Slows down password guessing.
 //!
-//! Who failed a few times waits before the next try is looked at, longer each time. That counts for an address, and
-//! for a name whoever tries it; a password that was right lately is not looked at again, so those who know it seldom
-//! wait for those who guess.
+//! After a few failed logins, further attempts are delayed with exponential backoff. Failures are counted per address
+//! and per user name. Recently verified passwords skip the check, so legitimate clients are seldom delayed by an
+//! attacker.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 
 use crate::access::rate::Client;
 
-/// Failures without consequences.
+/// Number of failures before attempts are delayed.
 const FREE: u32 = 5;
 const SHORTEST: Duration = Duration::from_millis(100);
-/// The wait is doubled so often. It stays well below the time after which clients give up and ask again: 5 s, for many.
+/// Maximum number of times that the delay doubles. It stays well below 5 s, the timeout of many clients.
 const DOUBLINGS: u32 = 4;
-/// How long a failure counts, at least; at most it is twice as long.
+/// Length of one generation of counts. A failure is counted for two generations.
 const MEMORY: Duration = Duration::from_secs(60);
-/// Addresses and names of one generation.
+/// Maximum number of addresses and names in one generation.
 const MOST: usize = 50_000;
 
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl State {
 }
 
 impl Failures {
-    /// How long these have to wait now.
+    /// The current delay for the client with the most failures among `who`.
     pub(crate) fn pause(&self, who: &[&Client], now: Duration) -> Duration {
         let mut state = self.0.lock();
         state.turn(now);
@@ -57,7 +57,7 @@ impl Failures {
         }
     }
 
-    /// Notes a failure.
+    /// Records a failed login for each client in `who`.
     pub(crate) fn note(&self, who: &[&Client], now: Duration) {
         let mut state = self.0.lock();
         state.turn(now);
@@ -92,7 +92,7 @@ mod tests {
         }
         assert_eq!(pauses[..6], [100, 200, 400, 800, 1600, 1600]);
         assert_eq!(pauses[9], 1600);
-        // From elsewhere, under that name; and another from elsewhere.
+        // The same name is delayed from another address, but that address alone is not.
         let other = Client::at("10.0.0.2".parse().unwrap());
         assert!(failures.pause(&[&other, &name], now) > Duration::ZERO);
         assert_eq!(failures.pause(&[&other], now), Duration::ZERO);

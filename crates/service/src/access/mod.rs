@@ -1,10 +1,10 @@
-//! Who calls, what they may do, and how often.
+//! Authentication, permissions and rate limits.
 //!
-//! A [`Caller`] is made once for a connection. What it may do in a namespace is a [`Scope`], made once for
-//! each pair of both: a request then costs a comparison, and no walk over rules.
+//! A [`Caller`] is created once per connection, and its [`Scope`] once per namespace. A request then costs one
+//! comparison instead of a pass over the rules.
 
-//! Users are in the store itself, so that every node has them and backups carry them, or in a file. Where there are
-//! none, nobody is asked, and everybody may do everything.
+//! Users are kept in a file or in the store itself, where they are replicated and backed up. If there are no users,
+//! authentication is off and every client has every permission.
 
 pub mod caller;
 pub(crate) mod credential;
@@ -23,5 +23,5 @@ pub use need::Need;
 pub use rights::{Grant, Right, Scope};
 pub use user::{Book, Role, User};
 
-/// The namespace of users.
+/// The system namespace that stores users and roles.
 pub(crate) const USERS: &str = "\u{1}access";

@@ -1,4 +1,4 @@
-//! What requests need: each door has a table of them, and none can be in it without.
+//! The permissions that requests require. Each protocol's table of requests must declare them for every entry.
 
 use std::fmt;
 
@@ -6,43 +6,43 @@ use crate::access::caller::Caller;
 use crate::access::rights::Right;
 use crate::error::Result;
 
-/// To read.
+/// The `read` permission.
 pub const READ: &[Right] = &[Right::Read];
-/// To write.
+/// The `write` permission.
 pub const WRITE: &[Right] = &[Right::Write];
-/// Both.
+/// The `read` and `write` permissions.
 pub const READ_AND_WRITE: &[Right] = &[Right::Read, Right::Write];
 
-/// What whoever sends a request needs. Printed in the words of `docs/security.md`.
+/// The permission that a request requires. It is displayed in the terms of `docs/security.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing: whoever connects may ask.
+    /// No authentication.
     Open,
-    /// To be known, unless `metrics_open` is set.
+    /// Authentication, unless `metrics_open` is set.
     Metrics,
-    /// To be known.
+    /// Authentication, but no permission.
     Known,
-    /// These permissions for each key that the request names.
+    /// These permissions on each key of the request.
     Keys(&'static [Right]),
-    /// To write the keys, and to read them if an option asks for their values.
+    /// `write` on the keys, and `read` if an option reveals their values.
     KeysAsked,
-    /// These permissions for the first key, and these for the second.
+    /// One set of permissions on the first key, and another on the second.
     Pair(&'static [Right], &'static [Right]),
-    /// The permission for all keys of the range that the request is about.
+    /// This permission on all keys in the request's range.
     Range(Right),
-    /// The permission to use the channels that the request names.
+    /// Access to the channels of the request.
     Channels,
-    /// The permission to administrate the namespace that it names.
+    /// `admin` on the namespace of the request.
     Namespace,
-    /// The permission to administrate the server.
+    /// `admin` on the server.
     Admin,
-    /// To be a node that has the join token, or the permission to administrate the server.
+    /// The join token, or `admin` on the server.
     Join,
 }
 
 impl Need {
-    /// Refuses a caller who lacks what can be told before the request is read. What is about keys, channels and
-    /// namespaces is decided where it is known which they are.
+    /// Checks the permissions that do not depend on the request's arguments. Keys, channels and namespaces are checked
+    /// later, once they are known.
     ///
     /// # Errors
     /// Permission denied.

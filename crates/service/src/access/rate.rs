@@ -1,15 +1,13 @@
-//! How many requests a second a client may send, the same through every door.
+//! Per-client rate limit, shared by all protocols.
 //!
-//! A client is an address, or who it says it is where that is known. Each has a bucket of
-//! `limits.rate_burst` requests that refills with `limits.rate` a second (the generic cell rate
-//! algorithm: eight bytes a client, no timer). An IPv6 host owns a whole /64 and could send each
-//! request from another address of it: the /64 is the client.
+//! A client is an IP address or, where known, a user. Each client has a bucket of `limits.rate_burst` requests that
+//! refills at `limits.rate` per second. The generic cell rate algorithm needs eight bytes per client and no timer. An
+//! IPv6 host owns a whole /64 and could use a new address for each request, so a /64 counts as one client.
 //!
-//! The table has room for `limits.rate_clients`. When it is full those that were not seen for the
-//! longest are forgotten, and begin with a full bucket when they come back: somebody with that many
-//! addresses cannot be held by a limit of addresses, but neither can they fill the memory. Each
-//! shard of it has two generations; a client that is seen joins the young one, and when that has its
-//! half of the room the old one goes and the young one is the old one.
+//! The table holds at most `limits.rate_clients` clients. When it is full, the least recently seen are evicted, and
+//! start with a full bucket if they return. An attacker with that many addresses evades the limit, but cannot exhaust
+//! memory. Each shard of the table has two generations. A client moves to the young generation on every request. When
+//! that generation reaches half of the shard's capacity, it replaces the old one.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,15 +26,15 @@ use governor::{Quota, RateLimiter};
 
 use crate::error::{Error, Result};
 
-/// Parts of the table with a lock each.
+/// Number of independently locked shards of the table.
 const SHARDS: usize = 16;
 
-/// Whose requests are counted together.
+/// The key under which requests are counted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Client {
     /// A host.
     Address(IpAddr),
-    /// A user, wherever it comes from.
+    /// A user, from any address.
     Identity(Arc<str>),
 }
 
@@ -50,7 +48,7 @@ impl fmt::Display for Client {
 }
 
 impl Client {
-    /// The client behind this address.
+    /// The client for an address. IPv6 addresses are truncated to their /64.
     pub fn at(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(v6) => {
@@ -62,14 +60,14 @@ impl Client {
     }
 }
 
-/// What a client may still do.
+/// The state of a client's bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
-    /// Requests that it may send at once after a rest.
+    /// Capacity of the bucket, in requests.
     pub burst: u32,
-    /// How many of them are left.
+    /// Requests left in the bucket.
     pub remaining: u32,
-    /// Until they are all back.
+    /// Time until the bucket is full again.
     pub full_in: Duration,
 }
 
@@ -82,9 +80,9 @@ pub(crate) struct Rate {
     per_second: u32,
     clock: Ticks,
     shards: [Mutex<Shard>; SHARDS],
-    /// Seeded by the system: nobody can choose clients that fall into one shard.
+    /// Randomly seeded, so that an attacker cannot choose clients that fall into one shard.
     hasher: RandomState,
-    /// Clients that a generation of a shard has room for.
+    /// Maximum number of clients in one generation of a shard.
     room: usize,
 }
 
@@ -98,7 +96,7 @@ fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The server's clock, as the limiter wants it.
+/// Adapts the server's clock to the rate limiter.
 #[derive(Clone, Debug)]
 struct Ticks(Arc<dyn Clock>);
 
@@ -111,7 +109,7 @@ impl governor::clock::Clock for Ticks {
 }
 
 impl Rate {
-    /// Buckets, if the limits ask for them.
+    /// Returns `None` if `limits.rate` is 0.
     pub(crate) fn new(limits: &Limits, clock: Arc<dyn Clock>) -> Option<Self> {
         let count = |n: u64| NonZeroU32::new(u32::try_from(n).unwrap_or(u32::MAX));
         let per_second = count(limits.rate)?;
@@ -143,7 +141,7 @@ impl Rate {
         drop(shard);
         let burst = self.quota.burst_size().get();
         match checked.transpose() {
-            // It was put there if it was not.
+            // Unreachable: the bucket was inserted above.
             Ok(None) => Err(Error::new(Code::Internal, "a bucket was lost")),
             Ok(Some(state)) => {
                 let remaining = state.remaining_burst_capacity();
@@ -222,7 +220,7 @@ mod tests {
         assert_eq!(refused.code, Code::RateLimited);
         assert_eq!(refused.limit, Some(10));
         assert_eq!(refused.retry_after_ms, Some(100));
-        // Refusals cost nothing, and others are not held.
+        // Rejected requests consume nothing, and other clients are not affected.
         assert!(rate.admit(&host(2)).is_ok());
         clock.advance(Duration::from_millis(99));
         assert_eq!(rate.admit(&host(1)).unwrap_err().retry_after_ms, Some(1));
@@ -248,7 +246,7 @@ mod tests {
         assert!(rate.admit(&host(0)).is_ok());
         for n in 1..20_000 {
             assert!(rate.admit(&host(n)).is_ok());
-            // Who keeps coming is not forgotten.
+            // An active client is not evicted.
             assert!(n % 100 != 0 || rate.admit(&host(0)).is_err());
         }
         assert!(rate.len() > 400 && rate.len() <= 1_000, "{}", rate.len());

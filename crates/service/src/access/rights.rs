@@ -14,15 +14,15 @@ pub enum Right {
     Read,
     /// Writing and deleting keys.
     Write,
-    /// What is about a whole namespace or the server: create, drop, compact, checkpoint, members, users.
+    /// Operations on a whole namespace or on the server: create, drop, compact, checkpoint, members, users.
     Admin,
 }
 
 impl Right {
-    /// All of them.
+    /// All rights.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
-    /// Its name.
+    /// The name used in the text form of a grant.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -38,23 +38,22 @@ impl fmt::Display for Right {
     }
 }
 
-/// A permission: a right, where, and for which keys.
+/// A right on a key prefix in one namespace, or in all namespaces.
 ///
-/// As text: `read` (everywhere), `write:orders` (in the namespace `orders`), `read:default/app:` (keys that
-/// begin with `app:`). Bytes outside of printable ASCII, `%`, and a slash in the name of a namespace are
-/// written `%XX`.
+/// Text form: `read` (everywhere), `write:orders` (namespace `orders`), `read:default/app:` (keys with the prefix
+/// `app:`). Bytes outside printable ASCII, `%`, and `/` in a namespace name are escaped as `%XX`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Grant {
-    /// What may be done.
+    /// The permitted kind of operation.
     pub right: Right,
-    /// Where; `None`: in every namespace, and to the server.
+    /// The namespace. `None` means every namespace and the server.
     pub namespace: Option<String>,
-    /// What the keys begin with.
+    /// The key prefix. An empty prefix covers all keys.
     pub prefix: Vec<u8>,
 }
 
 impl Grant {
-    /// The permission to do this everywhere.
+    /// A grant of `right` on the server and in every namespace.
     pub fn everywhere(right: Right) -> Self {
         let (namespace, prefix) = (None, Vec::new());
         Self {
@@ -64,10 +63,10 @@ impl Grant {
         }
     }
 
-    /// Reads what [`fmt::Display`] prints.
+    /// Parses the text form, as printed by [`fmt::Display`].
     ///
     /// # Errors
-    /// A sentence that names the text.
+    /// A message that quotes the invalid text.
     pub fn parse(text: &str) -> std::result::Result<Self, String> {
         let (name, place) = match text.split_once(':') {
             Some((name, place)) => (name, Some(place)),
@@ -132,11 +131,11 @@ impl fmt::Display for Grant {
     }
 }
 
-/// Keys of a namespace.
+/// A set of keys in one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Keys {
     All,
-    /// Those that begin with one of these: sorted, and none begins with another.
+    /// Keys with one of these prefixes. The list is sorted, and no entry is a prefix of another.
     Under(Vec<Vec<u8>>),
 }
 
@@ -150,20 +149,20 @@ impl Keys {
         Self::Under(prefixes)
     }
 
-    /// The prefix that a key has, if one of them.
+    /// The prefix in this set that covers `key`, if any.
     fn above(&self, key: &[u8]) -> Option<&[u8]> {
         let prefixes = match self {
             Self::All => return Some(&[]),
             Self::Under(prefixes) => prefixes,
         };
-        // The greatest that is no greater than the key: between a prefix and a key that has it, there are
-        // only keys that have it too.
+        // Only the greatest prefix that is <= `key` can match, because every key between a prefix and one of its
+        // extensions also has that prefix.
         let behind = prefixes.partition_point(|prefix| prefix.as_slice() <= key);
         let prefix = prefixes.get(behind.checked_sub(1)?)?;
         key.starts_with(prefix).then_some(prefix)
     }
 
-    /// Whether all keys from `start` on and before `end` are among them.
+    /// Whether the set contains every key in `start..end`.
     fn have_range(&self, start: &[u8], end: Option<&[u8]>) -> bool {
         if end.is_some_and(|end| end <= start) {
             return true;
@@ -179,7 +178,7 @@ impl Keys {
     }
 }
 
-/// What somebody may do in a namespace, if it is not everything.
+/// The permissions of a restricted caller in one namespace.
 #[derive(Debug, PartialEq, Eq)]
 struct Rights {
     who: Arc<str>,
@@ -189,15 +188,15 @@ struct Rights {
     admin: bool,
 }
 
-/// What a caller may do in a namespace. Cheap to clone.
+/// A caller's permissions in one namespace. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope(Option<Arc<Rights>>);
 
 impl Scope {
-    /// Everything.
+    /// The unrestricted scope.
     pub const EVERYTHING: Self = Self(None);
 
-    /// What these permissions mean in a namespace.
+    /// Computes the scope that `grants` give in `namespace`.
     pub(super) fn of(who: &Arc<str>, grants: &[Grant], namespace: &str) -> Self {
         let here = |right| {
             let grants = grants.iter().filter(move |grant| {
@@ -228,7 +227,7 @@ impl Scope {
         rights.is_none_or(|rights| all(&rights.read) && all(&rights.write))
     }
 
-    /// Refuses unless this may be done to the key.
+    /// Checks that the caller has `right` on `key`.
     ///
     /// # Errors
     /// Permission denied.
@@ -240,7 +239,7 @@ impl Scope {
         }
     }
 
-    /// Refuses unless this may be done to every key from `start` on and before `end`.
+    /// Checks that the caller has `right` on every key in `start..end`.
     ///
     /// # Errors
     /// Permission denied.
@@ -258,7 +257,7 @@ impl Scope {
         }
     }
 
-    /// Refuses unless the namespace may be administrated.
+    /// Checks that the caller has `admin` on the namespace.
     ///
     /// # Errors
     /// Permission denied.
@@ -272,7 +271,7 @@ impl Scope {
         }
     }
 
-    /// Whether there is anything that may be done.
+    /// Whether the caller has no permission at all in the namespace.
     pub fn is_empty(&self) -> bool {
         let nothing = Keys::Under(Vec::new());
         self.0.as_ref().is_some_and(|rights| {
@@ -393,7 +392,7 @@ mod tests {
         assert!(!may(&some, "w", Some("y")) && !may(&some, "", None));
         let all = scope(&["read:a"], "a");
         assert!(may(&all, "", None));
-        // Nothing is greater than all keys that begin with this one.
+        // The prefix 0xff has no upper bound.
         let last = scope(&["read:a/%FF"], "a");
         assert!(last.need_range(Right::Read, b"\xff", None).is_ok());
     }

@@ -1,9 +1,8 @@
-//! Passwords and tokens: how they are kept, and how they are compared.
+//! Hashing and verification of passwords and tokens.
 //!
-//! A password is chosen by people, so only its Argon2id hash is kept, which takes a processor some 20 ms to compare
-//! with. That a password was right is remembered by a hash under a key of this process
-//! (`Verified`), so that the next request costs a look-up. A token is 256 random bits, which nobody can guess: its
-//! SHA-256 is kept.
+//! People choose passwords, so only an Argon2id hash is stored. Verifying one takes about 20 ms of CPU time. A
+//! successful check is cached as a digest under a per-process key (`Verified`), so the next request costs only a
+//! lookup. A token is 256 random bits and cannot be guessed, so its SHA-256 is stored.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -17,11 +16,11 @@ use subtle::ConstantTimeEq as _;
 
 use crate::error::{Error, Result};
 
-/// What tokens begin with, so that people and scanners know them.
+/// Prefix of all tokens, so that people and secret scanners recognize them.
 const TOKEN_PREFIX: &str = "firn_";
-/// Pairs that are remembered.
+/// Maximum number of entries in a `Verified` cache.
 const MOST_VERIFIED: usize = 10_000;
-/// How a SHA-256 is written where a password's hash is expected.
+/// Prefix that marks a stored password hash as plain SHA-256.
 const SHA256: &str = "sha256:";
 
 /// The SHA-256 of a secret.
@@ -41,12 +40,12 @@ impl fmt::Display for Digest {
 }
 
 impl Digest {
-    /// That of a secret.
+    /// Computes the digest of a secret.
     pub fn of(secret: &[u8]) -> Self {
         Self(Sha256::digest(secret).into())
     }
 
-    /// Reads 64 hexadecimal digits.
+    /// Parses 64 hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         let is_hex = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
         let mut bytes = [0; 32];
@@ -56,7 +55,7 @@ impl Digest {
         is_hex.then_some(Self(bytes))
     }
 
-    /// Whether both are the same, in a time that tells nothing.
+    /// Compares two digests in constant time.
     pub fn is(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }
@@ -71,26 +70,26 @@ fn random() -> Result<[u8; 32]> {
     Ok(bytes)
 }
 
-/// A new token.
+/// Generates a random token.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The system's random number generator failed.
 pub fn new_token() -> Result<String> {
     let secret = firn_api::text::base64url_encode(&random()?);
     Ok(format!("{TOKEN_PREFIX}{secret}"))
 }
 
-/// What is kept of a password. Takes a while.
+/// Hashes a password with Argon2id. CPU-intensive.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The system's random number generator failed.
 pub fn hash(password: &[u8]) -> Result<String> {
     let hashed: std::result::Result<PasswordHash, _> = Argon2::default().hash_password(password);
     let hashed = hashed.map_err(|error| Error::invalid(format!("the password: {error}")))?;
     Ok(hashed.to_string())
 }
 
-/// Whether a text can be what is kept of a password: that of [`hash`], or `sha256:` and 64 digits.
+/// Whether `text` is a valid stored hash: the output of [`hash`], or `sha256:` and 64 hexadecimal digits.
 pub fn is_hash(text: &str) -> bool {
     match text.strip_prefix(SHA256) {
         Some(digits) => Digest::parse(digits).is_some(),
@@ -98,7 +97,7 @@ pub fn is_hash(text: &str) -> bool {
     }
 }
 
-/// Whether this is the password that was kept so. Takes a while.
+/// Whether `password` matches the stored hash `kept`. CPU-intensive.
 pub fn matches(password: &[u8], kept: &str) -> bool {
     if let Some(digits) = kept.strip_prefix(SHA256) {
         return Digest::parse(digits).is_some_and(|digest| digest.is(&Digest::of(password)));
@@ -115,10 +114,10 @@ pub fn is_token(text: &[u8]) -> bool {
 }
 
 /// The hash to store for `password`: the one among `existing` that it matches, or a new one. Logins are bound to the
-/// stored hash, so setting the same password again must not replace it. Takes a while.
+/// stored hash, so setting the same password again must not replace it. CPU-intensive.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The system's random number generator failed.
 pub fn reuse_or_hash(password: &[u8], existing: &[String]) -> Result<String> {
     let found = existing.iter().find(|kept| matches(password, kept));
     found.map_or_else(|| hash(password), |kept| Ok(kept.clone()))
@@ -149,7 +148,7 @@ impl fmt::Debug for Verified {
 
 impl Default for Verified {
     fn default() -> Self {
-        // Without random numbers nothing is remembered, see `note`.
+        // Without a random key the cache is disabled; see `note`.
         let key = random().unwrap_or_default();
         let known = Mutex::default();
         Self { key, known }

@@ -1,4 +1,4 @@
-//! What is known of a user, as it is stored and as files have it.
+//! User and role records, as kept in the store and in the users file.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::rights::{Grant, Right};
 use crate::access::secret;
 
-/// The form of stored records.
+/// Format version of stored records.
 const VERSION: u8 = 1;
 
 /// A user.
@@ -16,34 +16,34 @@ const VERSION: u8 = 1;
 pub struct User {
     /// Whether the user may log in.
     pub enabled: bool,
-    /// Whether any password will do, and none.
+    /// Whether the user can log in with any password, or without one.
     #[serde(skip_serializing_if = "is_false")]
     pub nopass: bool,
-    /// Hashes of passwords; any of them will do. See [`secret::hash`].
+    /// Password hashes. A password that matches any of them is accepted. See [`secret::hash`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub passwords: Vec<String>,
-    /// Tokens by their labels, as SHA-256.
+    /// SHA-256 digests of tokens, by label.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: BTreeMap<String, String>,
-    /// Roles, whose permissions the user has too.
+    /// Roles whose grants the user inherits.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<String>,
-    /// Permissions.
+    /// The user's own grants.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<Grant>,
-    /// Patterns of keys, as `ACL SETUSER` takes them.
+    /// Key patterns, in the syntax of `ACL SETUSER`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// Rules for RESP commands, as `ACL SETUSER` takes them. None: whatever the permissions allow.
+    /// Command rules, in the syntax of `ACL SETUSER`. If empty, only the grants restrict commands.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<String>,
-    /// Patterns of channels.
+    /// Channel patterns.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub channels: Vec<String>,
-    /// The permissions that `keys` come to over RESP, where `commands` has its say too.
+    /// Grants derived from `keys` for Redis commands, where `commands` is checked too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub over_resp: Vec<Grant>,
-    /// Those that `keys` and `commands` come to elsewhere.
+    /// Grants derived from `keys` and `commands` for all other requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<Grant>,
 }
@@ -72,18 +72,18 @@ impl Default for User {
 }
 
 impl User {
-    /// Whether there is anything with which the user may log in.
+    /// Whether the user is enabled and has a password, a token or `nopass`.
     pub(crate) fn can_log_in(&self) -> bool {
         let has_secret = !self.passwords.is_empty() || !self.tokens.is_empty();
         self.enabled && (self.nopass || has_secret)
     }
 }
 
-/// Permissions with a name.
+/// A named set of grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Role {
-    /// Its permissions.
+    /// The grants of the role.
     pub grants: Vec<Grant>,
 }
 
@@ -100,7 +100,7 @@ impl<'de> Deserialize<'de> for Grant {
     }
 }
 
-/// Users and roles by name: what a file for generated deployments holds.
+/// Users and roles by name. This is also the schema of the users file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Book {
@@ -111,7 +111,7 @@ pub struct Book {
 }
 
 impl Book {
-    /// Whether somebody may change users.
+    /// Whether at least one user can log in and manage users.
     pub(crate) fn has_admin(&self) -> bool {
         let may_all = Grant::everywhere(Right::Admin);
         self.user.values().any(|user| {
@@ -122,10 +122,10 @@ impl Book {
         })
     }
 
-    /// Refuses what cannot be meant.
+    /// Validates names, hashes, token digests and role references.
     ///
     /// # Errors
-    /// The user, and what is wrong.
+    /// A message that names the user and the problem.
     pub fn check(&self) -> Result<(), String> {
         for (name, user) in &self.user {
             check_name(name).map_err(|what| format!("user {name:?}: {what}"))?;
@@ -159,10 +159,10 @@ impl Book {
     }
 }
 
-/// Refuses names that could not be sent, or not be read in a log.
+/// Rejects names that a protocol cannot carry, or that would be unreadable in a log.
 ///
 /// # Errors
-/// A sentence.
+/// A message that states the rule.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |c: char| !c.is_control() && !c.is_whitespace() && c != ':' && c != '/';
     if name.is_empty() || name.len() > 128 || !name.chars().all(is_plain) {
@@ -171,15 +171,15 @@ pub fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A record as it is stored: a byte with the version, then JSON.
+/// Encodes a record as a version byte followed by JSON.
 pub(crate) fn encode(record: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![VERSION];
-    // Texts, flags and maps with text keys: cannot fail.
+    // Cannot fail: records hold only strings, booleans, lists and maps with string keys.
     let _ = serde_json::to_writer(&mut bytes, record);
     bytes
 }
 
-/// Reads what [`encode`] makes.
+/// Decodes the output of [`encode`].
 pub(crate) fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
     match bytes.split_first() {
         Some((&VERSION, json)) => serde_json::from_slice(json).map_err(|error| error.to_string()),

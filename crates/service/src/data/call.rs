@@ -1,22 +1,21 @@
-//! Commands that read and decide, in a cluster: where they run, and how they get there.
+//! Runs commands as optimistic transactions, and forwards them to the leader in a cluster.
 //!
-//! What such a command writes depends on what it read, and that is newest where the cluster is led. So a node that does
-//! not lead sends the whole [`Call`], with its caller, to the one that does. There it is decided, written on the
-//! condition of what was read, and answered when a majority has it. If others came before, it is decided again; keys
-//! on which that happens are changed one round after the other for a while ([`crate::locks`]).
+//! The writes of a read-modify-write command depend on its reads, and the leader has the newest data. A follower
+//! therefore forwards the whole [`Call`], with its caller. The leader executes it, commits on the condition that the
+//! read set is unchanged, and replies once a quorum has the write. A conflict causes a retry, and commits on the
+//! conflicting keys are serialized for a while ([`crate::locks`]).
 //!
-//! A call that did not reach the leader was not done: then it is decided here, by what this node has, on the same
-//! conditions. So it is where the leader is of a build that takes no calls. A call that got no answer may have been
-//! done, and is not repeated.
+//! A request that did not reach the leader was not applied, so it is executed locally, under the same conditions. That
+//! also happens if the leader's build does not accept forwarded requests. A request without a reply may have been
+//! applied, and is retried only if it can be deduplicated ([`crate::once`]).
 //!
 //! ```text
-//! call   := version u8 (1) | caller | flags u8 (1: a transaction, 2: what the leader has may be old,
-//!           4: it was made before) | proto u8
+//! call   := version u8 (1) | caller | flags u8 (1: transaction, 2: stale reads allowed, 4: retry) | proto u8
 //!           | db u8 | wanted events u32 | at least index varint (0: any) | n varint | n * watched
-//!           | n varint | n * command
-//! caller := 0 u8: anybody | 1 u8, name bytes, n varint, n * permission bytes
-//! watched:= db's namespace bytes | its number varint | key bytes | version varint, plus 1 (0: it did not exist)
-//! command:= n varint | n * argument bytes    (0: one of the door)
+//!           | n varint | n * command | optional request ID
+//! caller := 0 u8: unrestricted | 1 u8, name bytes, n varint, n * permission bytes
+//! watched:= namespace name bytes | namespace ID varint | key bytes | version varint, plus 1 (0: key absent)
+//! command:= n varint | n * argument bytes    (n = 0: a command that the front end runs)
 //! answer := version u8 (1) | kind u8 | kind 0: index varint | db u8 | n varint | n * end of a reply varint
 //!           | replies bytes | n varint | n * event   | kind 1: a watched key has changed
 //!           | kind 2: reply bytes, an error          | kind 3: error
@@ -24,7 +23,7 @@
 //! error  := code bytes | detail bytes | 6 * (number varint, plus 1; 0: none)
 //! ```
 //!
-//! *bytes* are a varint and so many bytes.
+//! *bytes* is a varint length followed by that many bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -55,45 +54,45 @@ use crate::store::Node;
 use crate::txn::Placed;
 
 const VERSION: u8 = 1;
-/// How often it is looked for the next leader.
+/// Interval between polls for a new leader.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
-/// In its place: a message for whoever listens.
+/// First byte of a forwarded `PUBLISH`, instead of the version.
 const MESSAGE: u8 = 0xff;
 const IS_TRANSACTION: u8 = 1;
 const MAY_BE_OLD: u8 = 2;
 const IS_REPEATED: u8 = 4;
 
-/// Commands, and the client's state on which they depend.
+/// Commands to execute, with the client state that they depend on.
 #[derive(Clone, Debug)]
 pub struct Call {
     /// The commands.
     pub program: Program,
-    /// Whether they are a transaction, or one command.
+    /// Whether the commands are a transaction instead of a single command.
     pub is_transaction: bool,
-    /// Keys that must be as they were.
+    /// Watched keys, which must be unchanged.
     pub watched: Vec<Watched>,
-    /// The database.
+    /// The selected database.
     pub db: usize,
-    /// The namespace, if it is no database.
+    /// A namespace to use instead of a numbered database.
     pub namespace: Option<String>,
-    /// How replies are written.
+    /// The RESP version of the replies.
     pub proto: Proto,
-    /// Which key events somebody wants.
+    /// Mask of the event classes to collect.
     pub wanted: u32,
-    /// Up to this entry the state must reach: the client wrote it.
+    /// Log index of the client's last write, which must be applied before the commands read.
     pub at_least: Option<u64>,
-    /// Whether what a node has may be read although it may be old.
+    /// Whether stale reads are allowed.
     pub is_stale: bool,
-    /// Whether this node was found to be no older than it may be.
+    /// Whether this node has already passed a read barrier for these commands.
     pub is_fresh: bool,
-    /// What tells it from all others, if it comes from another node.
+    /// The request ID, if the request was forwarded.
     pub once: Option<Once>,
-    /// Whether it was made before, and may still be decided elsewhere.
+    /// Whether this is a retry, whose earlier attempt may still be running on another node.
     pub is_repeated: bool,
 }
 
 impl Call {
-    /// One command, by a client of whom nothing else is known.
+    /// A request with default client state. Several commands form a transaction.
     pub fn of(program: Program) -> Self {
         let (is_transaction, watched, db) = (program.len() != 1, Vec::new(), 0);
         Self {
@@ -113,20 +112,20 @@ impl Call {
     }
 }
 
-/// What became of a call.
+/// The result of a [`Call`].
 #[derive(Debug)]
 pub struct Answer {
-    /// Whether it was done.
+    /// Whether the commands committed, or a watched key had changed.
     pub verdict: Verdict,
     /// The replies.
     pub reply: Vec<u8>,
-    /// Where each reply of a transaction ends.
+    /// The end offset in `reply` of each reply of a transaction.
     pub ends: Vec<usize>,
-    /// What was done to keys.
+    /// The events to publish, such as keyspace notifications.
     pub events: Vec<Event>,
-    /// The database afterwards.
+    /// The selected database after the commands.
     pub db: usize,
-    /// The place in the log of what it wrote.
+    /// Raft log index of the write.
     pub index: Option<u64>,
 }
 
@@ -142,7 +141,7 @@ impl Answer {
         }
     }
 
-    /// Whether it has a reply for each command.
+    /// Whether the result has one reply for each command of `call`.
     fn is_for(&self, call: &Call) -> bool {
         let ends = &self.ends;
         let replies = match call.is_transaction && self.verdict == Verdict::Done {
@@ -167,17 +166,16 @@ impl Answer {
 }
 
 impl Service {
-    /// Runs commands, here or where the cluster is led, and answers when what they wrote is acknowledged.
+    /// Runs commands, locally or on the leader, and returns when their writes are acknowledged.
     ///
     /// # Errors
-    /// One command's, as its reply; what keeps the store from reading or writing. If the outcome is not known the code
-    /// says so.
+    /// The error reply of a single command, or a read or write failure. The error code says if the outcome is unknown.
     pub async fn call(&self, call: Arc<Call>) -> Result<Answer, Stop> {
         if call.program.scripts().next().is_some() {
-            // Also if the leader would run them.
+            // This node's setting applies even if the leader would run the scripts.
             self.scripts().need_enabled()?;
         }
-        // What walks or is large is better done here: it would take the leader's time, and the way there.
+        // Scans and large requests run locally, to save the leader's time and the transfer.
         if let Some(node) = self.inner.store.node()
             && !call.program.is_slow()
             && call.namespace.is_none()
@@ -193,7 +191,7 @@ impl Service {
         self.decide_here(call).await
     }
 
-    /// Has the leader do a call, or does it here if nobody else leads.
+    /// Forwards a request to the leader, or executes it locally if no other node accepts it as leader.
     async fn call_by_leader(
         &self,
         node: &dyn Node,
@@ -210,13 +208,13 @@ impl Service {
                 scripts.for_each(|script| self.scripts().record_completed(script));
             }
             match answer {
-                // It leads no more, or not yet.
+                // The receiver is no longer the leader, or not yet.
                 Some(Err(Stop::Failed(error))) if error.code == Code::NoLeader => {}
                 Some(Ok(answer)) if !answer.is_for(&call) => return Err(unreadable()),
                 Some(Ok(answer)) => {
                     if answer.verdict == Verdict::Done && answer.db != call.db {
-                        // This node may not have heard of the database yet. The call is done whether it does or
-                        // not: an error here would have it done again.
+                        // Catch up, because this node may not know the selected database yet. Ignore errors: the
+                        // request is applied, and an error would make the client repeat it.
                         let _ = self.read_point(false, answer.index).await;
                     }
                     return Ok(answer);
@@ -225,7 +223,7 @@ impl Service {
                 None => return Err(unreadable()),
             }
         }
-        // An old leader that still lives may have an earlier try in hand.
+        // An old leader may still be running an earlier attempt.
         let call = match is_repeated {
             true => Arc::new(Call {
                 once,
@@ -237,8 +235,8 @@ impl Service {
         self.decide_here(call).await
     }
 
-    /// Sends a call to the leader, and again to the next one if nobody knows what became of it; whether it was. Without
-    /// an answer it was not done by the last one.
+    /// Sends a request to the leader, and retries with the next leader if the first fails without applying it. Returns
+    /// the reply and whether there was a retry. No reply means that the last attempt was not delivered.
     async fn call_leader(
         &self,
         node: &dyn Node,
@@ -256,7 +254,7 @@ impl Service {
             let (Err(ReplicaError::Unknown(_)), Some(once)) = (&called, once) else {
                 return Ok((called?, is_repeated));
             };
-            // Who else may have been called?
+            // If the leader changed in the meantime, the receiver of the request is unknown.
             let callee = status.leader.filter(|id| node.status().leader == Some(*id));
             let found = match callee {
                 Some(callee) => self.find_answer(node, callee, &once).await,
@@ -286,7 +284,8 @@ impl Service {
         Err(Error::new(Code::NoLeader, detail))
     }
 
-    /// The answer to a call whose leader is gone. `Some(None)`: it was not done yet; `None`: nobody knows.
+    /// Looks for the cached reply of a request whose leader failed. Returns `Some(None)` if the request has not been
+    /// applied, and `None` if the outcome is unknown.
     async fn find_answer(
         &self,
         node: &dyn Node,
@@ -295,7 +294,7 @@ impl Service {
     ) -> Option<Option<Bytes>> {
         let begun = self.clock().monotonic();
         while self.clock().monotonic().saturating_sub(begun) < node.patience() {
-            // What the next leader has when it begins is all that there will ever be of the one before.
+            // Once a new leader is established, no further entry of the old leader can commit.
             let barrier = node.read_barrier(ReadLevel::Linearizable).await;
             if barrier.is_ok() && node.status().leader.is_some_and(|id| id != callee) {
                 let Some(place) = self.system_place(once::ANSWERS) else {
@@ -303,7 +302,7 @@ impl Service {
                 };
                 let entry = self.row(&place, &once.key()).ok()?;
                 return match entry.as_ref().map(|entry| once.said(&entry.value)) {
-                    // Done, but the answer was not known before.
+                    // The request may have been applied, but its reply is not available.
                     Some(Said::Done([]) | Said::Over) => None,
                     Some(Said::Done(answer)) => Some(Some(Bytes::copy_from_slice(answer))),
                     Some(Said::Nothing) | None => Some(None),
@@ -314,7 +313,7 @@ impl Service {
         None
     }
 
-    /// What became of a call if it was done already; else how its slot is.
+    /// Returns the condition that the request's slot is unchanged or, as `Err`, the result of a duplicate request.
     fn look_for_answer(&self, once: &Once) -> Result<Condition, Result<Answer, Stop>> {
         let unknown = |why| Err(Error::new(Code::OutcomeUnknown, why).into());
         let Some(place) = self.system_place(once::ANSWERS) else {
@@ -334,7 +333,8 @@ impl Service {
         }
     }
 
-    /// Adds the answer to what is written, for a node that may not hear it. Of an error only that there was one.
+    /// Adds the reply to the batch, in case the forwarding node does not receive it. An error is stored as an empty
+    /// reply.
     async fn keep_answer(
         &self,
         (once, slot): (&Once, Condition),
@@ -344,13 +344,13 @@ impl Service {
     ) -> Result<(), Stop> {
         let place = self.agree_on_system_place(once::ANSWERS).await?;
         let answer = match context.answers_version() || is_error {
-            // It is not known yet.
+            // No reply to cache: it is an error, or contains the version of this write, which is not known yet.
             true => Vec::new(),
             false => encode_answer(&Ok(Answer {
                 verdict: Verdict::Done,
                 reply: context.out.bytes.clone(),
                 ends: ends.to_vec(),
-                // What somebody is shown who looks on is not worth a place in the log.
+                // Do not store `MONITOR` events with the cached reply.
                 events: {
                     let events = context.events.iter();
                     let events = events.filter(|event| event.class != notify::COMMAND);
@@ -367,7 +367,7 @@ impl Service {
         Ok(context.batch.put(row.0, &row.1, &value, Some(expiry))?)
     }
 
-    /// The commands, once, on a thread that may wait if they must.
+    /// Executes the commands once, on the blocking pool if necessary.
     async fn attempt(
         &self,
         call: &Arc<Call>,
@@ -420,7 +420,7 @@ impl Service {
             is_fresh = true;
         }
         let mut held = None;
-        // Who sent it waits no longer than that, and would do it again.
+        // The sender retries after this timeout, so give up well before it.
         let patience = self.inner.store.node().map(|node| node.patience());
         let begun = self.clock().monotonic();
         let is_late = || {
@@ -447,7 +447,7 @@ impl Service {
             let (mut context, ends, done) = self.attempt(&call, tries > 0, moment).await?;
             moment = context.moment;
             let (reads, writes) = (context.batch.conditions(), !context.batch.is_empty());
-            // What this node has will do if it may be read.
+            // A single read needs no validation: a read barrier is enough.
             let is_simple = call.watched.is_empty() && reads <= 1 && !context.reads_rows;
             let only_reads = !is_own && !writes && is_simple;
             if matches!(&done, Err(Stop::Error(text)) if limits::is_final(text)) {
@@ -461,7 +461,7 @@ impl Service {
                 continue;
             }
             if is_own && done.is_err() {
-                // An error, too, may rest on what is not acknowledged yet.
+                // An error reply may also depend on unacknowledged writes, so wait for them.
                 context.batch.clear();
                 let ticket = self.submit(&mut context.batch, context.durability)?;
                 ticket.acked().await?;
@@ -485,7 +485,7 @@ impl Service {
                     }
                     ticket.acked().await?
                 }
-                // A server by itself knows at once.
+                // A standalone server checks conditions on submission.
                 Err(error) if error.code == Code::ConditionFailed => Placed {
                     index: 0,
                     commit: Err(error),
@@ -495,7 +495,7 @@ impl Service {
             match placed.commit {
                 Ok(commit) => {
                     self.note_round(stripes, false);
-                    // The answer that is kept is the last thing written.
+                    // The cached reply is the last write of the batch.
                     let kept = u64::from(once.is_some());
                     done?;
                     context.write_version(SeqNo(commit.last.0 - kept));
@@ -531,12 +531,12 @@ fn run_once(call: &Call, context: &mut Context, ends: &mut Vec<usize>) -> Done {
 }
 
 impl Core {
-    /// From now on this node does the calls of others when it leads.
+    /// Starts serving the requests that other nodes forward to this node when it is the leader.
     pub fn serve_calls(&self) {
         self.take_calls(|core, request| async move { core.answer_call(&request).await });
     }
 
-    /// Tells the other nodes of a message that a client has published here.
+    /// Broadcasts a message that a local client has published to the other nodes.
     pub fn publish_elsewhere(&self, message: Message<'_>) {
         if let Some(node) = self.inner.store.node() {
             let mut told = vec![MESSAGE];
@@ -547,7 +547,7 @@ impl Core {
         }
     }
 
-    /// Tells whoever listens of a message, here and elsewhere.
+    /// Publishes a message to the subscribers on all nodes.
     pub(crate) fn publish(&self, message: Message<'_>) {
         if let Some(take) = self.inner.listener.get() {
             take(message);
@@ -555,7 +555,7 @@ impl Core {
         self.publish_elsewhere(message);
     }
 
-    /// From now on `take` is given the messages that clients of other nodes publish. Only the first one is.
+    /// Registers the callback for messages that are published on other nodes. Only the first registration takes effect.
     pub fn on_message(&self, take: impl Fn(Message<'_>) + Send + Sync + 'static) {
         let _ = self.inner.listener.set(Box::new(take));
     }
@@ -565,16 +565,16 @@ impl Core {
         self.inner.listener.get()?(Message {
             channel: r.bytes()?,
             text: r.bytes()?,
-            // Older builds have no such messages.
+            // Older builds have no sharded messages and omit this byte.
             is_sharded: r.u8() == Some(1),
         });
         Some(())
     }
 
-    /// Does a call of another node, on which this one leads.
+    /// Handles a request that another node forwarded.
     async fn answer_call(&self, request: &[u8]) -> Vec<u8> {
         if let Some((&MESSAGE, told)) = request.split_first() {
-            // Nobody waits for an answer.
+            // A broadcast gets no reply.
             let _ = self.take_message(told);
             return Vec::new();
         }
@@ -590,7 +590,7 @@ impl Core {
             _ if !node.is_some_and(|node| node.leads()) => {
                 Err(Error::new(Code::NoLeader, "this node does not lead").into())
             }
-            // A watched namespace was made anew.
+            // The namespace of a watched key was dropped or recreated.
             None => Ok(Answer::changed()),
             Some(call) => self.serve(caller).decide_here(Arc::new(call)).await,
         };
@@ -632,7 +632,8 @@ fn encode_call(caller: &Caller, call: &Call, is_repeated: bool) -> Vec<u8> {
     out
 }
 
-/// `None`: it cannot be read. Without a call: a watched key has changed, as its namespace was made anew.
+/// Returns `None` for malformed input. The call is `None` if the namespace of a watched key was dropped or recreated,
+/// which counts as a change of the key.
 fn decode_call(core: &Core, bytes: &[u8]) -> Option<(Caller, Option<Call>)> {
     let mut r = Reader::new(bytes);
     if r.u8()? != VERSION {
@@ -881,7 +882,7 @@ mod tests {
         let grants = vec![Grant::parse("write:default/a%20b").unwrap()];
         let caller = Caller::of("ada", Arc::default(), grants);
         let mut sent = call(&[&["object", "encoding", "k"], &["set", "a b", "v"]]);
-        // One of the door in between.
+        // A placeholder for a command that the front end runs.
         sent.program.push(u16::MAX, Joined::default().args());
         sent.watched.push(Watched {
             ns: core.serve(caller.clone()).default_place(),
@@ -901,7 +902,7 @@ mod tests {
         for cut in 0..bytes.len() {
             assert!(decode_call(&core, &bytes[..cut]).is_none(), "{cut}");
         }
-        // Its namespace was made anew since.
+        // The watched key's namespace no longer exists.
         sent.watched[0].ns = core.serve(Caller::ANYBODY).place_or_create("db4").unwrap();
         let bytes = encode_call(&caller, &sent, false);
         core.engine().drop_namespace("db4").unwrap();

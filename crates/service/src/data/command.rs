@@ -1,4 +1,4 @@
-//! What a command is, and how it is found by its name.
+//! Command specifications, and their lookup by name.
 
 use crate::access::need::{READ, READ_AND_WRITE, WRITE};
 use crate::access::{Caller, Need, Right};
@@ -6,52 +6,52 @@ use crate::data::args::{Args, integer};
 use crate::data::context::Context;
 use crate::data::stop::Done;
 
-/// The version of Redis that clients and scripts think they talk to.
+/// The Redis version reported to clients and scripts.
 pub const REDIS_VERSION: &str = "7.4.0";
 
-/// What runs a command on data.
+/// The handler of a data command.
 pub type Run = fn(&mut Context, Args<'_>) -> Done;
 
-/// A command on data.
+/// The specification of a data command.
 pub type DataCommand = Command<Run>;
 
-/// How a command is run.
+/// How a command is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
-    /// As it stands: it touches no data, or sees to it itself.
+    /// Runs directly: the command accesses no data, or synchronizes itself.
     Direct,
-    /// Reads a key.
+    /// Reads keys.
     Read,
-    /// Reads, decides and writes, with its keys locked.
+    /// Read-modify-write, with the keys latched.
     Modify,
-    /// Joins the run of plain writes if it decides nothing, and else is as `Modify`.
+    /// Joins the batch of pipelined plain writes if it reads nothing. Otherwise like `Modify`.
     Blind,
-    /// Runs one of its subcommands.
+    /// Dispatches to a subcommand.
     Container,
-    /// Waits for what the connection wrote, then runs on a thread that may wait.
+    /// Waits for the connection's earlier writes, then runs on the blocking pool.
     Thread,
-    /// The same for one that writes ranges, with all keys locked.
+    /// Like `Thread`, for range writes. Holds all latches.
     Sweep,
 }
 
-/// What a command that writes tells of the values that were there. Whoever runs it must be allowed to read them.
+/// What a write command reveals about existing values. The caller needs `read` on the keys that are revealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tells {
-    /// Nothing: at most whether there was one, its length and its expiry.
+    /// Nothing beyond the existence, length and expiry of a value.
     Nothing,
-    /// Those of all its keys, or whether they are like this.
+    /// The values of all its keys, or the result of a comparison with them.
     Values,
-    /// The same, if one of its options asks for that: `GET`, or one that compares.
+    /// Like `Values`, but only with `GET` or an option that compares.
     Asked,
-    /// It moves that of its first key to the second one.
+    /// Moves the value of the first key to the second.
     Moves,
-    /// It copies it, perhaps to another database.
+    /// Copies the value of the first key, possibly to another database.
     Copies,
-    /// It writes to its first key what it makes of the others.
+    /// Writes to the first key a result computed from the others.
     Gathers,
 }
 
-/// Options that ask what a value was. (Whether it was this one tells it, too.)
+/// Options that reveal the old value, directly or through a comparison.
 const ASKING: [&str; 9] = [
     "get", "ifeq", "ifne", "ifdeq", "ifdne", "incr", "ch", "gt", "lt",
 ];
@@ -71,7 +71,7 @@ const DANGEROUS: [&str; 10] = [
     "firn.delprefix",
 ];
 
-/// The categories, without the `@`.
+/// The ACL categories, without the `@`.
 pub const CATEGORIES: [&str; 23] = [
     "keyspace",
     "read",
@@ -98,21 +98,21 @@ pub const CATEGORIES: [&str; 23] = [
     "all",
 ];
 
-/// The flags of a command, as `COMMAND` shows them. Those that every call asks for are found when it is compiled.
+/// The flags of a command, as `COMMAND` shows them. Those checked on every call are parsed at compile time.
 #[derive(Clone, Copy, Debug)]
 pub struct Flags {
-    /// All of them, separated by spaces.
+    /// All flags, separated by spaces.
     pub text: &'static str,
-    /// `write`: it may change data.
+    /// `write`: the command may modify data.
     pub writes: bool,
-    /// `no_auth`: everybody may run it.
+    /// `no_auth`: the command needs no authentication.
     pub is_open: bool,
-    /// `blocking`: it may wait for an element.
+    /// `blocking`: the command may block until data arrives.
     pub blocks: bool,
 }
 
 impl Flags {
-    /// Reads them.
+    /// Parses space-separated flags.
     pub const fn of(text: &'static str) -> Self {
         Self {
             text,
@@ -134,7 +134,7 @@ const fn has_word(text: &[u8], word: &[u8]) -> bool {
         } else if same < word.len() && text[at] == word[same] {
             same += 1;
         } else {
-            // No word is this long.
+            // Mismatch: set a length that no word can have.
             same = usize::MAX - text.len();
         }
         at += 1;
@@ -142,29 +142,29 @@ const fn has_word(text: &[u8], word: &[u8]) -> bool {
     false
 }
 
-/// A row of a table of commands; `R` is what runs one.
+/// An entry of a command table. `R` is the type of the handler.
 pub struct Command<R> {
     /// The name in lower case.
     pub name: &'static str,
-    /// How many arguments.
+    /// The number of arguments, including the name. A negative arity is a minimum.
     pub arity: i64,
-    /// What it is like.
+    /// The command flags.
     pub flags: Flags,
-    /// How it is run.
+    /// The execution mode.
     pub how: How,
-    /// What it tells if it writes.
+    /// What the command reveals about existing values, if it writes.
     pub tells: Tells,
     /// First and last key, and the step between keys.
     pub keys: (i64, i64, i64),
     /// The group of Redis's documentation.
     pub group: &'static str,
-    /// The version of Redis (or Valkey, or Firn) that had it first.
+    /// The version of Redis, Valkey or FirnDB that introduced the command.
     pub since: &'static str,
-    /// The arguments, as documentation writes them.
+    /// The argument syntax, for the documentation.
     pub syntax: &'static str,
-    /// One sentence.
+    /// A short description, for the documentation.
     pub summary: &'static str,
-    /// What runs it.
+    /// The handler.
     pub run: R,
 }
 
@@ -177,7 +177,7 @@ impl<R> std::fmt::Debug for Command<R> {
 }
 
 impl<R> Command<R> {
-    /// The same row with something else that runs it.
+    /// A copy of this entry with another handler.
     pub const fn with<T>(&self, run: T) -> Command<T> {
         Command {
             name: self.name,
@@ -194,7 +194,7 @@ impl<R> Command<R> {
         }
     }
 
-    /// Whether it may be called with so many arguments.
+    /// Whether the arity allows `args` arguments.
     #[inline]
     pub fn takes(&self, args: usize) -> bool {
         let args = args as i64;
@@ -205,23 +205,23 @@ impl<R> Command<R> {
         }
     }
 
-    /// Whether it has this flag.
+    /// Whether the command has `flag`.
     pub fn is(&self, flag: &str) -> bool {
         self.flags.text.split(' ').any(|f| f == flag)
     }
 
-    /// Whether it tells of the value of every key that it looks at. Whoever may only write keys may not run it.
+    /// Whether the command reveals the value of every key that it accesses. If so, `write` alone is not enough.
     pub fn shows_values(&self, args: Args<'_>) -> bool {
         match self.tells {
             Tells::Values => true,
             Tells::Asked => self.asks(args),
-            // Of one key, which `uses` has.
+            // These reveal only their source keys, which `uses` covers.
             Tells::Moves | Tells::Copies | Tells::Gathers => false,
             Tells::Nothing => !self.flags.writes,
         }
     }
 
-    /// What is needed for its first key, and for the others.
+    /// The permissions required on the first key, and on the other keys.
     fn rights(&self, is_asked: bool) -> [&'static [Right]; 2] {
         match self.tells {
             _ if !self.flags.writes => [READ; 2],
@@ -234,7 +234,7 @@ impl<R> Command<R> {
         }
     }
 
-    /// The keys of the chosen database among these arguments, with what whoever runs it needs for each.
+    /// The keys of the selected database in `args`, paired with each permission that they require.
     pub fn uses<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (Right, &'a [u8])> + use<'a, R> {
         let [first, others] = self.rights(self.tells == Tells::Asked && self.asks(args));
         let is_db = |arg: &[u8]| arg.eq_ignore_ascii_case(b"db");
@@ -247,16 +247,16 @@ impl<R> Command<R> {
         })
     }
 
-    /// What whoever runs it needs for its first argument, if that is the only key: most commands are so.
+    /// Fast path of `uses` for the common case that the first argument is the only key.
     #[inline]
     pub(crate) fn rights_on_one(&self, args: Args<'_>) -> Option<&'static [Right]> {
         let is_one = self.keys == (1, 1, 1) && self.tells != Tells::Copies;
         is_one.then(|| self.rights(self.tells == Tells::Asked && self.asks(args))[0])
     }
 
-    /// Whether an option asks what a value was.
+    /// Whether an option in `args` reveals the old value.
     fn asks(&self, args: Args<'_>) -> bool {
-        // Behind the key, or the key and the value.
+        // Options follow the key, or the key and the value.
         let options = args.from(if self.name == "zadd" { 2 } else { 3 });
         let is_asking = |arg: &[u8]| {
             let mut options = ASKING.iter();
@@ -265,7 +265,7 @@ impl<R> Command<R> {
         options.iter().any(is_asking)
     }
 
-    /// Whether it belongs to a category of access control.
+    /// Whether the command belongs to an ACL category.
     pub fn is_in(&self, category: &str) -> bool {
         match category {
             "all" => true,
@@ -316,7 +316,7 @@ impl<R> Command<R> {
         }
     }
 
-    /// Whether it changes or ends what others run.
+    /// Whether the command changes or kills scripts or functions that other clients use.
     fn changes_scripts(&self) -> bool {
         self.group == "scripting"
             && self.keys.0 == 0
@@ -324,7 +324,7 @@ impl<R> Command<R> {
             && self.name != "script|load"
     }
 
-    /// Refuses who may not do what concerns all databases.
+    /// Requires `write` everywhere for commands that affect other clients' scripts.
     pub(crate) fn need_everywhere(&self, caller: &Caller) -> crate::error::Result<()> {
         match self.changes_scripts() {
             true => caller.need_everywhere(Right::Write),
@@ -332,14 +332,14 @@ impl<R> Command<R> {
         }
     }
 
-    /// What whoever runs it needs, by what is checked.
+    /// The permission that the command requires, as enforced and documented.
     pub fn need(&self) -> Need {
         let walks = matches!(self.how, How::Thread | How::Sweep);
         let has_keys = self.keys.0 > 0;
         match self.rights(false) {
             _ if self.flags.is_open => Need::Open,
             _ if self.is("admin") => Need::Admin,
-            // Anybody may load a script: its name says what it does. A function may be replaced by another one.
+            // Any user may load a script, because its name is its hash. A function can be replaced under the same name.
             _ if self.group == "scripting" && !has_keys => match self.changes_scripts() {
                 true => Need::Range(Right::Write),
                 false => Need::Known,
@@ -358,15 +358,20 @@ impl<R> Command<R> {
         self.name.split_once('|').map(|(container, _)| container)
     }
 
-    /// The positions of the keys among these arguments. If the last position is 0, the first is that of their number,
-    /// which they follow; with a step of 2 that of a key, which the number follows; with one of 3 they follow the word
-    /// `STREAMS`; with one of 4 a key stands there, and one behind the word `STORE`.
+    /// The positions of the keys in `args`.
+    ///
+    /// If `keys` has a first position but a last position of 0, the step selects a layout:
+    ///
+    /// * 1: a key count at the first position, followed by the keys.
+    /// * 2: a destination key, then a key count and the keys.
+    /// * 3: the keys follow `STREAMS`.
+    /// * 4: one key at the first position, and one after `STORE`.
     pub fn key_positions(&self, args: Args<'_>) -> impl Iterator<Item = usize> + Clone + use<R> {
         let (mut first, mut last, mut step) = self.keys;
         let len = args.len() as i64;
         let mut target = None;
         if step == 4 {
-            // And the one behind the last word `STORE`.
+            // The destination follows the last `STORE`.
             let word = args
                 .iter()
                 .enumerate()
@@ -378,7 +383,7 @@ impl<R> Command<R> {
             target = Some(first as usize);
             (first, last, step) = at.map_or((0, 0, 0), |at| (at, at, 1));
         } else if step == 3 {
-            // Behind the word are as many keys as ids.
+            // `STREAMS` is followed by the keys and as many IDs.
             let word = args
                 .iter()
                 .position(|arg| arg.eq_ignore_ascii_case(b"streams"));
@@ -408,14 +413,14 @@ impl<R> Command<R> {
     }
 }
 
-/// Places in the index of a table.
+/// Number of slots in a table's hash index.
 pub const SLOTS: usize = 1024;
 
-/// Commands, found by their names.
+/// A command table with lookup by name.
 pub struct Table<R: 'static> {
-    /// A row for each.
+    /// One row per command.
     pub rows: &'static [Command<R>],
-    /// Names to rows: open addressing, half empty at most.
+    /// Hash index from name to row. Uses open addressing and is less than half full.
     index: [u16; SLOTS],
 }
 
@@ -425,7 +430,7 @@ impl<R> std::fmt::Debug for Table<R> {
     }
 }
 
-/// FNV-1a of the lower case.
+/// FNV-1a hash of the lowercase name.
 fn hash(name: &[u8]) -> usize {
     let mix = |hash: u32, byte: &u8| {
         (hash ^ u32::from(byte.to_ascii_lowercase())).wrapping_mul(0x0100_0193)
@@ -435,7 +440,7 @@ fn hash(name: &[u8]) -> usize {
 }
 
 impl<R> Table<R> {
-    /// The table of these.
+    /// Builds the index for `rows`.
     pub fn new(rows: &'static [Command<R>]) -> Self {
         let mut index = [u16::MAX; SLOTS];
         for (row, command) in rows.iter().enumerate() {
@@ -448,7 +453,7 @@ impl<R> Table<R> {
         Self { rows, index }
     }
 
-    /// The row of a name in any case.
+    /// Finds the row of a command name, ignoring case.
     #[inline]
     pub fn find(&self, name: &[u8]) -> Option<u16> {
         if name.len() > 32 {
@@ -474,7 +479,7 @@ impl<R> Table<R> {
         self.find(&whole)
     }
 
-    /// The row of the command that these arguments are, if they are one.
+    /// Finds the row of the command or subcommand that `args` invoke.
     pub fn row_of(&self, args: Args<'_>) -> Option<u16> {
         let name = args.get(0);
         let found = self.find(name);

@@ -1,9 +1,10 @@
-//! The one table of commands on data. A door adds those about connections and the server.
+//! The table of data commands. The RESP front end adds the connection and server commands.
 //!
-//! A subcommand is a row of its own, called `container|name`. Arity counts the name (and that of the container); a
-//! negative one is a minimum. Key positions are first, last (negative: from the end) and step; no keys: zeros; a last
-//! one of 0: [`Command::key_positions`]. Behind how a command is run stands what it tells of values that it changes
-//! ([`Tells`]), if it does. The permission that a command needs follows from its row ([`Command::need`]).
+//! A subcommand has its own row, named `container|name`. Arity includes the name and that of the container; a negative
+//! arity is a minimum. Key positions are first, last (negative counts from the end) and step, or zeros if there are no
+//! keys. For a last position of 0, see [`Command::key_positions`]. The execution mode is optionally followed by what
+//! the command reveals about existing values ([`Tells`]). The required permission is derived from the row
+//! ([`Command::need`]).
 
 use std::sync::LazyLock;
 
@@ -18,7 +19,7 @@ use crate::data::{
     zset,
 };
 
-// A command runs only after what it needs for its keys was asked for.
+// Wraps every handler in the permission check of its keys.
 macro_rules! commands {
     ($($name:literal $arity:literal $flags:literal $how:ident $($tells:ident)?
        ($first:literal $last:literal $step:literal)
@@ -42,7 +43,7 @@ macro_rules! commands {
     };
 }
 
-/// Whether a command may read what it has written.
+/// Whether a command may read its own uncommitted writes.
 const fn works_on_collections(command: &Command<()>) -> bool {
     matches!(command.how, How::Modify)
         && matches!(
@@ -52,10 +53,10 @@ const fn works_on_collections(command: &Command<()>) -> bool {
         || matches!(command.name.as_bytes(), b"sort" | b"bitop" | b"restore")
 }
 
-/// Refuses keys that the caller may not use so.
+/// Checks the caller's permissions on the keys of a command.
 #[inline]
 fn need_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> Done {
-    // The store asks, too, but for what a transaction has written and reads again.
+    // The store checks reads itself, except those served from a transaction's write set.
     let is_asked_below = command.how == How::Read && context.overlay.is_none();
     if is_asked_below || !context.ns.is_limited() {
         return Ok(());
@@ -68,7 +69,7 @@ fn need_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> Done {
     Ok(uses.try_for_each(|(right, key)| context.ns.need(right, key))?)
 }
 
-/// Every command.
+/// All data commands.
 pub static COMMANDS: LazyLock<Table<Run>> = LazyLock::new(|| Table::new(ROWS));
 
 commands! {
@@ -453,7 +454,7 @@ commands! {
     "xinfo|consumers" 4 "readonly" Read (2 2 1) "stream" "5.0.0" "key group"
         "Describes the consumers of a group." info::consumers;
 
-    // Bits.
+    // Bitmaps.
     "setbit" 4 "write denyoom" Modify Values (1 1 1) "bitmap" "2.2.0" "key offset value"
         "Sets a bit of a string." bits::setbit;
     "getbit" 3 "readonly fast" Read (1 1 1) "bitmap" "2.2.0" "key offset"
@@ -469,7 +470,7 @@ commands! {
     "bitfield_ro" -2 "readonly fast" Read (1 1 1) "bitmap" "6.0.0" "key [GET encoding offset [GET encoding offset ...]]"
         "Reads whole numbers of some bits." bits::bitfield_ro;
 
-    // About how many.
+    // HyperLogLog.
     "pfadd" -2 "write denyoom fast" Modify Values (1 1 1) "hyperloglog" "2.8.9" "key [element [element ...]]"
         "Adds elements to what is counted." hyperloglog::pfadd;
     "pfcount" -2 "readonly" Read (1 -1 1) "hyperloglog" "2.8.9" "key [key ...]"
@@ -482,7 +483,7 @@ commands! {
     "pfselftest" 1 "admin" Direct (0 0 0) "hyperloglog" "2.8.9" ""
         "Counts, and compares the counts with what they should be." hyperloglog::pfselftest;
 
-    // Places.
+    // Geospatial indexes.
     "geoadd" -5 "write denyoom" Modify Asked (1 1 1) "geo" "3.2.0" "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]"
         "Adds members with their places." geo::geoadd;
     "geopos" -2 "readonly" Read (1 1 1) "geo" "3.2.0" "key [member [member ...]]"
@@ -504,7 +505,7 @@ commands! {
     "georadiusbymember_ro" -5 "readonly" Read (1 1 1) "geo" "3.2.10" "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]"
         "The same without storing." geo::georadiusbymember_ro;
 
-    // Across types.
+    // Commands on several types.
     "sort" -2 "write denyoom movablekeys" Modify Copies (1 0 4) "generic" "1.0.0" "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]"
         "Returns or stores the elements of a list, a set or a sorted set in order." sort::sort;
     "sort_ro" -2 "readonly movablekeys" Read (1 1 1) "generic" "7.0.0" "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]"
@@ -552,7 +553,7 @@ commands! {
     "function|kill" 2 "noscript write" Sweep (0 0 0) "scripting" "7.0.0" ""
         "Ends the functions that run; nothing of them is in force." script::kill_function;
 
-    // Our own.
+    // FirnDB extensions.
     "firn.hpurge" -3 "write fast" Modify (1 1 1) "hash" "0.1.0" "key field [field ...]"
         "Deletes the fields that have expired, as the server does by itself within two seconds." hash_expiry::purge;
     "firn.range" -3 "readonly" Thread (0 0 0) "firn" "0.1.0" "start end [REV] [LIMIT count] [KEYSONLY]"

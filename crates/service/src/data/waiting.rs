@@ -1,10 +1,10 @@
-//! Who waits for a key: `BLPOP` and its kin.
+//! Blocking commands such as `BLPOP`: registering and waking clients.
 //!
-//! A door runs such a command as it stands. If that finds nothing, the client is noted here, and the command is run
-//! once more: what came in between is found so. Then the client waits for a change of one of its keys, through
-//! whichever door and node it came: one task for all follows the changefeed, and wakes who has waited longest. Whoever
-//! takes an element, or goes away, wakes the next one. So a wake is never lost; one for nothing costs a look. Who comes
-//! last does not look before the others.
+//! The front end first runs the command without blocking. If that finds nothing, the client is registered here and the
+//! command runs again, to catch writes that arrived in between. The client then waits for one of its keys to change,
+//! through any protocol or node. One shared task follows the changefeed and wakes the client that has waited longest. A
+//! client that takes an element or leaves wakes the next one. No wakeup is lost, and a spurious one costs only a retry.
+//! A new client does not overtake those already waiting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::service::{Core, Service};
 use crate::store::Place;
 use crate::waiters::{Waiter, wake};
 
-/// The changefeed is followed for so long after the last client has gone.
+/// How long the changefeed is still followed after the last blocked client has left.
 const LINGER: Duration = Duration::from_secs(10);
-/// If it cannot be followed it is tried again after this.
+/// Delay before the changefeed is reopened after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A client that waits. Dropping it wakes the next.
+/// The registration of a blocked client. Dropping it wakes the next client.
 #[derive(Debug)]
 pub struct Waiting {
     core: Core,
@@ -33,14 +33,14 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Resolves when no change can be missed any more: look once more then.
+    /// Resolves when no further change can be missed. The caller must then retry its command.
     pub async fn ready(&self) {
         let mut hears = self.core.waiters().hears.subscribe();
-        // The sender lives as long as the core.
+        // Cannot fail: the core owns the sender.
         let _ = hears.wait_for(|hears| *hears).await;
     }
 
-    /// Whether nobody has waited longer for one of its keys.
+    /// Whether this client may retry now: one of its queues starts with this client or with a shared waiter.
     pub fn is_next(&self) -> bool {
         let state = self.core.waiters().state.lock();
         let mut queues = self
@@ -54,7 +54,7 @@ impl Waiting {
         })
     }
 
-    /// Has those before it look: what there is may be nothing for them, who then pass it on.
+    /// Wakes the clients at the head of this client's queues. If they cannot use the data, they pass the wakeup on.
     pub fn nudge(&self) {
         let state = self.core.waiters().state.lock();
         let queues = self.keys.iter();
@@ -68,7 +68,7 @@ impl Waiting {
         self.wake.notified().await;
     }
 
-    /// What has changed was nothing for this client: perhaps it is for the next.
+    /// Wakes the next client in each queue, because this client could not use the change.
     pub fn pass_on(&self) {
         let state = self.core.waiters().state.lock();
         for key in &self.keys {
@@ -103,7 +103,7 @@ impl Drop for Waiting {
 }
 
 impl Service {
-    /// Whether somebody waits for one of these keys already.
+    /// Whether a client is already blocked on one of `keys`.
     pub fn is_waited_for<'a>(
         &self,
         place: &Place,
@@ -113,7 +113,7 @@ impl Service {
         state.count > 0 && keys.any(|key| state.queue(place.name(), key).is_some())
     }
 
-    /// Notes a client that waits for one of these keys.
+    /// Registers a client that blocks until one of `keys` changes.
     pub fn wait_for(&self, place: &Place, mut keys: Vec<Vec<u8>>, shares: bool) -> Waiting {
         keys.sort();
         keys.dedup();
@@ -143,7 +143,7 @@ impl Service {
 }
 
 impl Core {
-    /// Has those who wait for these keys look again.
+    /// Wakes the clients that are blocked on these keys.
     pub(crate) fn wake(&self, keys: &[(String, Vec<u8>)]) {
         let state = self.waiters().state.lock();
         for (namespace, key) in keys {
@@ -151,13 +151,13 @@ impl Core {
         }
     }
 
-    /// How many clients wait for a key.
+    /// The number of blocked clients.
     pub fn waiting_clients(&self) -> usize {
         self.waiters().state.lock().count
     }
 }
 
-/// Follows the changefeed while somebody waits.
+/// Follows the changefeed while clients are blocked.
 async fn follow(core: Core) {
     loop {
         let opener = core.clone();
@@ -167,7 +167,7 @@ async fn follow(core: Core) {
         let waiters = core.waiters();
         if let Ok(mut watch) = opened {
             waiters.hears.send_replace(true);
-            // Whoever came before could not hear.
+            // Clients that registered earlier may have missed changes.
             waiters.state.lock().wake_all();
             while let Some(back) = tell(&core, watch).await {
                 watch = back;
@@ -189,12 +189,12 @@ async fn follow(core: Core) {
             waiters.state.lock().is_followed = false;
             return;
         }
-        // A node whose state is replaced has no changefeed for a moment.
+        // The changefeed is briefly unavailable while a Raft snapshot replaces the database.
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Wakes those for whom there is something new. `None`: the changefeed has ended.
+/// Wakes the clients whose keys have changed. Returns `None` if the changefeed has ended.
 async fn tell(core: &Core, mut watch: Watch) -> Option<Watch> {
     let own = core.clone();
     let told = core.elsewhere(move || {

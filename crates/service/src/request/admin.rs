@@ -1,4 +1,4 @@
-//! What an operator asks for: flush, compact, checkpoint, verify, statistics.
+//! Administrative requests: flush, compact, checkpoint, verify, statistics.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl Service {
         Ok(self.engine().flush()?)
     }
 
-    /// Returns when everything that was written here is on this server's disk. Blocks.
+    /// Blocks until all writes on this server are synced to its disk.
     ///
     /// # Errors
     /// I/O.
@@ -45,7 +45,7 @@ impl Service {
         }
     }
 
-    /// Compacts a range of a namespace to the bottom.
+    /// Compacts a range of a namespace into the bottom level.
     ///
     /// # Errors
     /// Namespace not found, I/O.
@@ -61,10 +61,10 @@ impl Service {
         .await
     }
 
-    /// Makes a checkpoint called `name` under the checkpoint directory and returns its path.
+    /// Creates a checkpoint called `name` in the checkpoint directory and returns its path.
     ///
     /// # Errors
-    /// A name that is not one plain component, or that is taken; I/O.
+    /// The name is not a single plain path component, or already exists; I/O.
     pub async fn checkpoint(&self, name: Option<String>) -> Result<String> {
         self.caller().need_everywhere(Right::Admin)?;
         let name = name.unwrap_or_else(|| format!("checkpoint-{}", self.clock().unix_ms()));
@@ -94,10 +94,10 @@ impl Service {
         .await
     }
 
-    /// Reads everything and checks every checksum and invariant, while the server goes on.
+    /// Reads the whole store and verifies every checksum and invariant, while the server keeps serving.
     ///
     /// # Errors
-    /// I/O. Damage is not an error here but the answer.
+    /// I/O. Corruption is reported in the reply, not as an error.
     pub async fn verify(&self) -> Result<VerifyReply> {
         self.caller().need_everywhere(Right::Admin)?;
         let service = self.clone();
@@ -126,20 +126,20 @@ impl Service {
         .await
     }
 
-    /// The engine's gauges and counters. The door adds what only it knows.
+    /// The engine's gauges and counters. The front end fills in uptime and connections.
     ///
     /// # Errors
-    /// Only if the server is about to stop.
+    /// Permission denied, or the server is shutting down.
     pub async fn stats(&self) -> Result<StatsReply> {
         self.caller().need_everywhere(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || Ok(service.stats_now())).await
     }
 
-    /// The namespaces with their levels, also those that the server keeps for itself.
+    /// The LSM levels of every namespace, including system namespaces.
     ///
     /// # Errors
-    /// Permission denied, or the server is about to stop.
+    /// Permission denied, or the server is shutting down.
     pub async fn trees(&self) -> Result<Vec<TreeBody>> {
         self.caller().need_everywhere(Right::Admin)?;
         let service = self.clone();

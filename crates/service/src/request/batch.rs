@@ -1,4 +1,4 @@
-//! Many writes, all or nothing, with conditions.
+//! Atomic batches of conditional writes.
 
 use bytes::Bytes;
 use firn_api::code::Code;
@@ -22,27 +22,27 @@ pub enum Action {
     Put {
         /// The value.
         value: Bytes,
-        /// When it expires.
+        /// The expiry, if any.
         expiry: Option<Expiry>,
     },
     /// Deletes a key.
     Delete,
     /// Deletes every key of a range; `key` and `condition` are unused.
     DeleteRange(Range),
-    /// Nothing but its condition.
+    /// Only checks the operation's condition.
     Check,
 }
 
 /// An operation of a batch.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// The namespace; `None`: that of the batch.
+    /// The namespace, or `None` for that of the batch.
     pub namespace: Option<String>,
     /// The key.
     pub key: Bytes,
-    /// What to do.
+    /// The action to perform.
     pub action: Action,
-    /// What must hold before the batch.
+    /// A condition on the key's state before the batch.
     pub condition: Option<Condition>,
 }
 
@@ -51,12 +51,12 @@ pub struct Op {
 pub struct BatchWritten {
     /// The version that each operation wrote.
     pub versions: Vec<Option<u64>>,
-    /// What was promised.
+    /// The durability that the write received.
     pub durability: Durability,
 }
 
 impl Service {
-    /// Writes all of `ops`, or nothing.
+    /// Applies `ops` atomically.
     ///
     /// # Errors
     /// As [`Service::write`]; [`Error::index`] is the operation that failed.
@@ -92,7 +92,7 @@ impl Service {
                 .and_then(|()| limits::value(self.limits(), value as u64))
                 .map_err(|e| e.at(index))?;
             let found = match resolved.last() {
-                // Most batches have one: it is not looked up a hundred thousand times.
+                // Most batches use one namespace, so avoid a lookup per operation.
                 Some((before, found)) if before.namespace == op.namespace => found.clone(),
                 _ => {
                     let name = op.namespace.as_deref().unwrap_or(namespace);
@@ -102,7 +102,7 @@ impl Service {
             };
             resolved.push((op, found));
         }
-        // Where the engine numbers conditions and operations, we number what the caller sent.
+        // Map the engine's indexes of conditions and operations to the indexes of the request.
         let conditions: Vec<usize> = (0..resolved.len())
             .filter(|&i| resolved[i].0.condition.is_some())
             .collect();
@@ -172,7 +172,7 @@ impl Service {
         )))
     }
 
-    /// Deletes every key of a range, at once.
+    /// Atomically deletes every key in a range.
     ///
     /// # Errors
     /// As [`Service::batch`].
@@ -196,7 +196,7 @@ impl Service {
 }
 
 impl Action {
-    /// How many of the engine's operations it takes.
+    /// The number of engine operations that the action takes.
     fn width(&self) -> u64 {
         match self {
             Self::Put { .. } | Self::Delete => 1,

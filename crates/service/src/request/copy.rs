@@ -1,4 +1,4 @@
-//! Hands out the files of the store, for who backs it up.
+//! Serves the files of a temporary checkpoint to a backup client.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::copies::{Copied, clear, dir_of};
 use crate::error::{Error, Result};
 use crate::service::{Core, Service};
 
-/// Most bytes of a file that are asked for at once.
+/// Maximum size of one read, in bytes.
 const MOST_BYTES: u64 = 16 << 20;
 
 fn disk(error: firn_io::error::Error) -> Error {
@@ -25,7 +25,7 @@ fn missing(name: &str) -> Error {
 }
 
 impl Service {
-    /// Makes a copy, and says what is in it.
+    /// Creates a temporary checkpoint and lists its files.
     ///
     /// # Errors
     /// Permission denied, I/O.
@@ -71,10 +71,10 @@ impl Service {
         .await
     }
 
-    /// Reads a part of a file of a copy.
+    /// Reads `bytes` bytes at offset `from` of a file in a temporary checkpoint.
     ///
     /// # Errors
-    /// Permission denied; there is no such copy, file or part; I/O.
+    /// Permission denied; unknown checkpoint or file; invalid range; I/O.
     pub async fn copied(
         &self,
         name: &str,
@@ -84,7 +84,7 @@ impl Service {
         self.caller().need_everywhere(Right::Admin)?;
         let copied = self.inner.copies.get(name, self.clock().monotonic());
         let copied = copied.ok_or_else(|| missing(name))?;
-        // Nothing else in the directory, or beside it, has a name here.
+        // Accept only listed names, so that no other file can be read.
         let found = copied.reply.files.iter().find(|known| known.name == file);
         let known = found
             .ok_or_else(|| Error::new(Code::NotFound, format!("the copy has no file {file:?}")))?;
@@ -106,10 +106,10 @@ impl Service {
         .await
     }
 
-    /// Removes a copy.
+    /// Removes a temporary checkpoint.
     ///
     /// # Errors
-    /// Permission denied; there is none of this name; I/O.
+    /// Permission denied; unknown checkpoint; I/O.
     pub async fn forget_copy(&self, name: &str) -> Result<()> {
         self.caller().need_everywhere(Right::Admin)?;
         let copied = self.inner.copies.take(name).ok_or_else(|| missing(name))?;
@@ -119,7 +119,7 @@ impl Service {
 }
 
 impl Core {
-    /// Removes copies that nobody asks for any more, or, at a start, those that were left. Blocks.
+    /// Removes idle temporary checkpoints or, at startup, those left by an earlier process. Blocks.
     ///
     /// # Errors
     /// I/O.

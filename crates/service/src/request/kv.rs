@@ -1,4 +1,4 @@
-//! One key: read, write, delete.
+//! Point reads, writes and deletes.
 
 use bytes::Bytes;
 use firn_api::code::Code;
@@ -16,17 +16,17 @@ use crate::service::{Consistency, Core, Service};
 use crate::store::{Node, read_error};
 use crate::txn::{Batch, OPERATION_BYTES};
 
-/// Reads under a lease that did not last are made again so often; then a majority is asked.
+/// Attempts of a lease read before it falls back to a linearizable read.
 const LEASE_TRIES: usize = 2;
 
-/// What must hold for a write to happen.
+/// A precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The key does not exist.
     Absent,
-    /// It does.
+    /// The key exists.
     Exists,
-    /// It has this version.
+    /// The key has this version.
     Version(u64),
 }
 
@@ -47,20 +47,20 @@ pub struct Write {
     pub key: Bytes,
     /// The value; `None` deletes.
     pub value: Option<Bytes>,
-    /// When it expires.
+    /// The expiry, if any.
     pub expiry: Option<Expiry>,
-    /// What must hold.
+    /// The precondition, if any.
     pub condition: Option<Condition>,
-    /// When it is acknowledged.
+    /// The requested durability.
     pub durability: Durability,
 }
 
 /// An acknowledged write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// The version of the key from now on, and of the deletion for a delete.
+    /// The key's new version, or the version of the delete.
     pub version: u64,
-    /// What was promised.
+    /// The durability that the write received.
     pub durability: Durability,
 }
 
@@ -92,10 +92,10 @@ impl Service {
             .await
     }
 
-    /// The entries of many keys at one instant, in their order.
+    /// Reads many keys from one snapshot, and returns their entries in request order.
     ///
     /// # Errors
-    /// As [`Service::get`]; more keys than allowed, or more bytes in reply than `limits.body_bytes`.
+    /// As [`Service::get`]; too many keys, or a reply larger than `limits.body_bytes`.
     pub async fn multi_get(
         &self,
         namespace: &str,
@@ -123,8 +123,8 @@ impl Service {
             .await
     }
 
-    /// Reads with `work` what the node has when it may be read; again if the lease did not last. `inline`: `work`
-    /// is a point read, which seldom waits for a disk.
+    /// Runs `work` after a read barrier, and retries if the lease expired in the meantime. `inline` marks a point read,
+    /// which seldom waits for the disk.
     async fn read_replicated<T, F>(
         &self,
         node: &dyn Node,
@@ -144,8 +144,8 @@ impl Service {
             }
             let point = node.read_barrier(level).await?;
             let namespace = point.db.namespace(namespace).map_err(read_error)?;
-            // Asked now and not before the wait: many who waited together go on together, and when the first of
-            // them find the disk slow the others must not follow them.
+            // Check the read cost after the barrier. Many requests resume together, and if the first ones find the disk
+            // slow, the others must move to the blocking pool.
             let value = if inline && self.reads_are_cheap() {
                 work(self, &point.db, &namespace)
             } else {
@@ -153,7 +153,7 @@ impl Service {
                 self.blocking(move || work(&core, &db, &namespace)).await
             };
             let value = value.map_err(|error| match error.code {
-                // The database was closed under it, and not by us.
+                // A snapshot replaced the database during the read. The server is not shutting down.
                 Code::ShuttingDown if !self.is_draining() => {
                     read_error(firn_engine::Error::Closed("replaced"))
                 }
@@ -172,8 +172,8 @@ impl Service {
     /// Writes or deletes a key. Deleting a key that does not exist succeeds.
     ///
     /// # Errors
-    /// Permission denied, limits, a failed condition, namespace not found, and everything that keeps the engine from
-    /// writing: overload, full disk, poisoned log.
+    /// Permission denied, limit exceeded, condition failed, namespace not found, or a write failure such as overload, a
+    /// full disk or a poisoned log.
     pub async fn write(&self, namespace: &str, write: Write) -> Result<Written> {
         limits::key(self.limits(), &write.key)?;
         limits::value(
@@ -198,7 +198,7 @@ impl Service {
                 Ok(batch)
             })
             .await
-            // The only condition of the only operation: no position to speak of.
+            // The request has a single operation, so the error needs no index.
             .map_err(|error| {
                 let detail = match (error.code, error.version) {
                     (Code::ConditionFailed, Some(version)) => {
@@ -220,7 +220,7 @@ impl Service {
     }
 }
 
-/// What lies under a collection's key means something to its own commands only.
+/// Rejects a collection: only the commands of its type can interpret its metadata.
 fn need_string(entry: Option<&Entry>) -> Result<()> {
     match entry {
         Some(entry) if entry.value.is_typed() => {
@@ -240,7 +240,7 @@ impl Core {
         Ok(entry)
     }
 
-    /// One by one, so that it ends where the reply would outgrow what it may take.
+    /// Reads the keys one by one, in order to stop as soon as the reply exceeds its limit.
     fn multi_get_now(
         &self,
         db: &Db,

@@ -172,7 +172,7 @@ impl Core {
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
-        // A task of its own holds the permits and counts the failure, even if the client cancels its request.
+        // A separate task holds the permits and counts the failure, even if the client cancels its request.
         let (core, attempt) = (self.clone(), attempt.clone());
         let check = tokio::spawn(async move {
             let _turn = turn;

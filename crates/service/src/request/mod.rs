@@ -1,4 +1,4 @@
-//! What clients ask for. Each request checks what its caller may do before it touches the store.
+//! Client requests. Each checks the caller's permissions before it accesses the store.
 
 pub mod admin;
 pub mod batch;

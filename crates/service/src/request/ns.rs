@@ -18,10 +18,10 @@ fn unexpected(outcome: &Outcome) -> Error {
 }
 
 impl Service {
-    /// All namespaces, by name, with what they hold.
+    /// The namespaces that the caller can access, with their sizes, sorted by name.
     ///
     /// # Errors
-    /// Only if the server is about to stop.
+    /// The server is shutting down, or the cluster has no leader.
     pub async fn namespaces(&self) -> Result<Vec<NamespaceBody>> {
         self.inner.store.may_scan(Consistency::Linearizable).await?;
         let service = self.clone();
@@ -45,7 +45,7 @@ impl Service {
         list
     }
 
-    /// What one namespace holds.
+    /// The size of one namespace.
     ///
     /// # Errors
     /// Namespace not found.
@@ -63,15 +63,15 @@ impl Service {
         })
     }
 
-    /// Creates a namespace; `false` if it was there already. Durable on return.
+    /// Creates a namespace, durably. Returns `false` if it already exists.
     ///
     /// # Errors
-    /// A bad name; what keeps the engine from writing.
+    /// An invalid name, or a write failure.
     pub async fn create_namespace(&self, name: &str) -> Result<bool> {
         if name.is_empty() {
             return Err(Error::invalid("the name of a namespace cannot be empty"));
         }
-        // They would break every listing and log line that shows the name.
+        // Control characters would corrupt listings and log lines.
         if let Some((at, c)) = name.char_indices().find(|(_, c)| c.is_control()) {
             let c = c.escape_unicode();
             return Err(Error::invalid(format!(
@@ -107,7 +107,7 @@ impl Service {
             .await
     }
 
-    /// Returns when it can be used through this node.
+    /// Creates a namespace through Raft, and waits until this node has applied the change.
     async fn create_namespace_replicated(&self, node: &dyn Node, name: &str) -> Result<bool> {
         let most = MAX_NAMESPACE_BYTES as u64;
         let code = Code::LimitExceeded;
@@ -141,10 +141,10 @@ impl Service {
         }
     }
 
-    /// A namespace, made if it is not there. Waits for the disk then.
+    /// Looks up a namespace and creates it if it is missing. Creating it blocks on the disk.
     ///
     /// # Errors
-    /// What keeps the store from writing; whoever may do nothing there may not make it.
+    /// A write failure, or permission denied if the caller has no permission in the namespace.
     pub fn place_or_create(&self, name: &str) -> Result<Place> {
         match self.place(name) {
             Err(error) if error.code == Code::NamespaceNotFound => {
@@ -156,7 +156,7 @@ impl Service {
                     let made = self.engine().namespace_or_create(name)?;
                     return Ok(self.place_of(made));
                 }
-                // On a thread that may wait.
+                // This code runs on the blocking pool.
                 let made = self.serve(Caller::ANYBODY);
                 tokio::runtime::Handle::current().block_on(made.create_namespace(name))?;
                 self.place(name)

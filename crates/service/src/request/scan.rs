@@ -1,10 +1,10 @@
-//! Ranges: pages, cursors and streams.
+//! Range scans: pages, cursors and streams.
 //!
-//! A [`Walk`] is a scan in progress. It runs on blocking threads one chunk at a time and rests,
-//! holding no thread, while the door sends the chunk; dropping it frees the engine's scan. Entries
-//! go to a [`Sink`] of the door, which renders them where they are, without a copy between.
+//! A [`Walk`] is a scan in progress. It runs on the blocking pool one chunk at a time, and holds no thread while the
+//! front end sends the chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which
+//! encodes them without an intermediate copy.
 //!
-//! A page sees one instant; the next page sees a later one. A stream sees one instant throughout.
+//! Each page reads its own snapshot. A stream reads one snapshot throughout.
 
 use std::ops::Bound;
 
@@ -21,45 +21,45 @@ use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::Place;
 
-/// What to walk.
+/// The parameters of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct RangeQuery {
     /// The namespace.
     pub namespace: String,
-    /// The keys.
+    /// The key range.
     pub range: Range,
-    /// From the end to the start.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// Without values.
+    /// Whether to omit values.
     pub keys_only: bool,
-    /// At most so many entries.
+    /// Maximum number of entries.
     pub limit: Option<u64>,
-    /// At most so many bytes of keys and values; the first entry always fits.
+    /// Maximum total bytes of keys and values. The first entry is always returned.
     pub max_bytes: Option<u64>,
-    /// Continues after another page.
+    /// The cursor of the previous page.
     pub cursor: Option<String>,
-    /// What it may miss.
+    /// The consistency level of the read.
     pub consistency: Consistency,
 }
 
-/// Where entries go.
+/// Receives the entries of a scan.
 pub trait Sink: Send + 'static {
-    /// Takes an entry.
+    /// Receives one entry.
     ///
     /// # Errors
-    /// Ends the walk.
+    /// An error ends the scan.
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()>;
-    /// The bytes that wait in the sink.
+    /// The number of bytes buffered in the sink.
     fn waiting_bytes(&self) -> usize;
 }
 
 /// A scan in progress.
 pub struct Walk<S> {
-    /// Where the entries go.
+    /// The receiver of the entries.
     pub sink: S,
     query: RangeQuery,
     steps: Option<Steps<'static>>,
-    /// Reads what is no string; not for keys alone.
+    /// Serializes collections. `None` for a keys-only scan.
     shown: Option<Shown>,
     entries_left: u64,
     bytes_left: u64,
@@ -85,20 +85,20 @@ impl<S: Sink> Walk<S> {
         self.count
     }
 
-    /// Whether there are no more.
+    /// Whether the scan has finished.
     pub fn is_done(&self) -> bool {
         self.steps.is_none()
     }
 
-    /// Continues after a limit ended the walk.
+    /// The cursor of the next page, if a limit ended the scan.
     pub fn next_cursor(&self) -> Option<&str> {
         self.next_cursor.as_deref()
     }
 
-    /// Walks until the sink holds `chunk_bytes`, or to the end. Blocks.
+    /// Scans until the sink holds `chunk_bytes` or the scan ends. Blocks.
     ///
     /// # Errors
-    /// The engine's, and the sink's.
+    /// Any error of the engine or of the sink.
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<()> {
         let Some(steps) = &mut self.steps else {
             return Ok(());
@@ -149,7 +149,7 @@ impl RangeQuery {
 }
 
 impl Service {
-    /// One page into `sink`; the walk that comes back is done and has the cursor.
+    /// Reads one page into `sink`. The returned scan is finished and holds the next cursor.
     ///
     /// # Errors
     /// Limits, a bad cursor, namespace not found, corruption, I/O.
@@ -181,7 +181,7 @@ impl Service {
         .await
     }
 
-    /// A walk at its beginning, for streams: without limits unless the query has them.
+    /// Starts a streaming scan. Only the query's own limits apply.
     ///
     /// # Errors
     /// As [`Service::page`].

@@ -1,10 +1,10 @@
-//! Users and roles in the store.
+//! Storage of users and roles.
 //!
-//! They are entries of a namespace that clients cannot name: `user/NAME`, `role/NAME`, and `changed`, which every
-//! change writes anew. A server looks at the version of `changed` twice a second ([`Core::refresh_access`]), so that a
-//! change is in force on every node soon, and at once on the node that took it. A change is one batch, on the
-//! condition that nobody changed the same user or role meanwhile. The batch also updates the markers of the user's
-//! credentials (`access::credential`).
+//! A system namespace holds the entries `user/NAME` and `role/NAME`, and the entry `changed`, which every change
+//! rewrites. Each server polls the version of `changed` twice a second ([`Core::refresh_access`]). A change therefore
+//! takes effect soon on every node, and immediately on the node that received it. A change is one batch, conditional on
+//! no concurrent change of users or roles. The batch also updates the markers of the user's credentials
+//! (`access::credential`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -27,22 +27,22 @@ use crate::txn::Batch;
 const CHANGED: &[u8] = b"changed";
 const USER: &str = "user/";
 const ROLE: &str = "role/";
-/// Formats of this level came with users: an older build would let everybody in.
+/// The format version that introduced users. An older build would ignore them and admit every client.
 const LEVEL: u16 = 2;
-/// How long clients of a node wait until it knows its users.
+/// How long a client waits for the node to load its users.
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// Tries of a change that others come before.
+/// Maximum attempts of a change that conflicts with other changes.
 const TRIES: usize = 16;
 
-/// Whether users and roles were read anew.
+/// Whether users and roles were reloaded.
 type IsNew = bool;
 
 impl Core {
-    /// Waits until it is known who may use the server, which a new node of a cluster learns from the others.
+    /// Waits until the users are loaded. A new cluster node must first replicate them.
     ///
     /// # Errors
-    /// That takes too long.
+    /// The wait timed out, or the server is shutting down.
     pub async fn until_users_are_known(&self) -> Result<()> {
         let begun = self.clock().monotonic();
         while !self.access().is_known() {
@@ -58,7 +58,7 @@ impl Core {
         Ok(())
     }
 
-    /// The users of the store, as this server has them now.
+    /// Reads the users from the local store, with the version of `changed` and the credential markers.
     fn stored_users(&self) -> Result<(u64, Book, Markers)> {
         let db = self.engine();
         let namespace = match db.namespace(USERS) {
@@ -81,7 +81,7 @@ impl Core {
                     Ok(user) => drop(book.user.insert(name.to_owned(), user)),
                     Err(detail) => {
                         broken(detail);
-                        // So that nobody is let in because there seem to be no users.
+                        // Keep a disabled user, because an empty list of users would turn authentication off.
                         let enabled = false;
                         let user = User {
                             enabled,
@@ -102,16 +102,16 @@ impl Core {
         Ok((changed.map_or(0, |entry| entry.version.0), book, markers))
     }
 
-    /// Reads users and roles anew if they have changed. Blocks.
+    /// Reloads users and roles if they have changed. Blocks.
     ///
     /// # Errors
-    /// Corruption, I/O; what was in force stays.
+    /// Corruption, I/O. The previous users stay in effect.
     pub fn refresh_access(&self) -> Result<IsNew> {
         let access = self.access();
         if access.is_from_file() {
             return Ok(false);
         }
-        // Who looked first must not put what it saw in place of what another one saw later.
+        // Serialize reloads, so that an older read cannot overwrite a newer one.
         let _turn = access.refreshing.lock();
         let now = {
             let db = self.engine();
@@ -135,7 +135,7 @@ impl Core {
 }
 
 impl Service {
-    /// Users and roles by name. Hashes of secrets are among them: doors leave them out.
+    /// All users and roles. They include the hashes of secrets, which front ends must omit.
     ///
     /// # Errors
     /// Permission denied, I/O; on a node of a cluster: no leader.
@@ -150,10 +150,11 @@ impl Service {
         self.blocking(move || Ok(core.stored_users()?.1)).await
     }
 
-    /// Makes or changes a user: `change` gets what there is. Durable on return, and in force on this server.
+    /// Creates, updates or deletes a user. `change` receives the current record. On return the change is durable and in
+    /// effect on this server.
     ///
     /// # Errors
-    /// Permission denied; those of `change`; users come from a file; what keeps the store from writing.
+    /// Permission denied; an error of `change`; users come from a file; a write failure.
     pub async fn change_user(
         &self,
         name: &str,
@@ -191,7 +192,7 @@ impl Service {
             .await
     }
 
-    /// The same for a role.
+    /// Creates, updates or deletes a role.
     ///
     /// # Errors
     /// As [`Service::change_user`].
@@ -215,7 +216,7 @@ impl Service {
             .await
     }
 
-    /// Refuses users of whom nobody could change users.
+    /// Rejects a set of users in which none could manage users.
     fn need_admin_in(&self, book: &Book) -> Result<()> {
         let access = self.access();
         if book.user.is_empty() || access.has_administrator() || book.has_admin() {
@@ -276,7 +277,7 @@ impl Service {
             let build = move || {
                 let mut batch = Batch::default();
                 batch.require(&at, owned.as_bytes(), condition)?;
-                // What was judged together with the others rests on them.
+                // The change was validated against all users and roles, so none of them may have changed.
                 let others = match version {
                     0 => Condition::Absent,
                     version => Condition::VersionEquals(SeqNo(version)),
@@ -295,7 +296,7 @@ impl Service {
                 batch.put(&at, CHANGED, &[], None)?;
                 Ok(batch)
             };
-            // A task of its own audits the change and puts it in force, even if the client cancels its request.
+            // A separate task audits and applies the change, even if the client cancels its request.
             let (service, key) = (self.clone(), key.to_owned());
             let apply = tokio::spawn(async move {
                 service.commit(0, true, Durability::Sync, build).await?;
@@ -316,7 +317,7 @@ impl Service {
         ))
     }
 
-    /// The namespace of users, made if it is not there.
+    /// The system namespace of users, created if it is missing.
     async fn system(&self) -> Result<Place> {
         let core = Core::clone(self);
         self.blocking(move || {

@@ -1,16 +1,13 @@
-//! Watches: what the engine's changefeed means to doors.
+//! Watches: the engine's changefeed, adapted for the front ends.
 //!
-//! A [`Feed`] is a watch in progress, as a [`crate::request::scan::Walk`] is a scan: it reads on
-//! blocking threads, one chunk at a time, and rests without a thread while the door sends the chunk
-//! or while there is nothing new. Changes go to a [`Sink`] of the door, which renders them where they
-//! are. Between chunks a feed holds one batch of the log at most (large ones are shared by all feeds),
-//! so a client that reads slowly costs what one that reads quickly costs; if it falls behind what is
-//! kept, it gets the code `version_too_old`.
+//! A [`Feed`] is a watch in progress. Like a [`crate::request::scan::Walk`], it reads on the blocking pool one chunk at
+//! a time, and holds no thread while the front end sends the chunk or nothing changes. Changes go to the front end's
+//! [`Sink`], which encodes them in place. Between chunks a feed holds at most one log batch (feeds share large ones),
+//! so a slow client costs no more than a fast one. A client that falls behind the retained log gets `version_too_old`.
 //!
-//! [`tell`] is the loop of every door: [`Feed::fill`]; send; and when the feed has caught up,
-//! [`Feed::changed`], [`Core::draining`] or the time for a sign of life, whichever is first. What
-//! it says besides changes, the door's [`Story`] puts into words. There are at most `limits.watches`
-//! feeds.
+//! [`tell`] is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught up, it
+//! waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`Story`] encodes the
+//! progress, end and error events. At most `limits.watches` feeds are open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,63 +27,63 @@ use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
 use crate::store::{is_hidden, read_error};
 
-/// What to watch.
+/// The parameters of a watch.
 #[derive(Clone, Debug, Default)]
 pub struct WatchQuery {
-    /// The namespace; `None`: all of them.
+    /// The namespace, or `None` for all namespaces.
     pub namespace: Option<String>,
-    /// The keys.
+    /// The key range.
     pub range: Range,
-    /// The first version; `None`: from now on.
+    /// The first version to deliver, or `None` for new changes only.
     pub from: Option<u64>,
 }
 
-/// A change on its way to a sink.
+/// A change, as passed to a sink.
 #[derive(Clone, Copy, Debug)]
 pub struct ChangeRef<'a> {
-    /// Its sequence number.
+    /// The sequence number of the change.
     pub version: u64,
     /// The last sequence number of its batch.
     pub commit: u64,
     /// Another change of the same batch follows.
     pub more: bool,
-    /// In which namespace.
+    /// The namespace of the change.
     pub namespace: &'a str,
-    /// What. Of a value that is no string nothing is told but what it is.
+    /// The change. For a collection the value is empty, and `kind` gives its type.
     pub change: Change<'a>,
-    /// What a put value is, if it is no string.
+    /// The type name, if the change writes a collection.
     pub kind: Option<&'static str>,
 }
 
-/// Where changes go.
+/// Receives the changes of a watch.
 pub trait Sink: Send + 'static {
-    /// Takes a change.
+    /// Receives one change.
     ///
     /// # Errors
-    /// Ends the watch.
+    /// An error ends the watch.
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()>;
-    /// The bytes that wait in the sink.
+    /// The number of bytes buffered in the sink.
     fn waiting_bytes(&self) -> usize;
 }
 
 /// A sink whose changes become chunks of a stream.
 pub trait Story: Sink {
-    /// What is sent at a time.
+    /// The unit that is sent to the client.
     type Chunk: Send + 'static;
-    /// Everything up to `version` was told, and there is no more now.
+    /// Reports that all changes up to `version` were delivered.
     fn progress(&mut self, version: u64);
-    /// The server stops; everything up to `version` was told.
+    /// Reports that the server is shutting down, and that all changes up to `version` were delivered.
     fn end(&mut self, version: u64);
-    /// The watch cannot go on.
+    /// Reports an error that ends the watch.
     fn failed(&mut self, error: Error);
-    /// What is to be sent next.
+    /// Removes and returns the next chunk to send.
     fn take(&mut self) -> Option<Self::Chunk>;
 }
 
-/// Bytes of a chunk, unless a single change is larger. One more may wait for the client.
+/// Size of a chunk in bytes, unless a single change is larger. One more chunk may be queued for the client.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// How often there is a sign of life without changes.
+/// Interval between progress events while nothing changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat(Duration);
 
@@ -94,10 +91,10 @@ impl Heartbeat {
     const LEAST: Duration = Duration::from_millis(100);
     const MOST: Duration = Duration::from_secs(300);
 
-    /// As often as the client wishes.
+    /// Validates the interval that the client requested. The default is 15 seconds.
     ///
     /// # Errors
-    /// If that is too often, or so seldom that proxies hang up.
+    /// The interval is too short, or so long that proxies would close the connection.
     pub fn every(wish: Option<Duration>) -> Result<Self> {
         let Some(wish) = wish else {
             return Ok(Self(Duration::from_secs(15)));
@@ -111,20 +108,20 @@ impl Heartbeat {
 
 /// A watch in progress.
 pub struct Feed<S> {
-    /// Where the changes go.
+    /// The receiver of the changes.
     pub sink: S,
     watch: Watch,
-    /// What is being told, and how far.
+    /// The partly delivered batch, and the position in it.
     batch: Option<(WatchBatch, Place)>,
-    /// Everything up to here was told or passed over: a watch from the next version on follows without
-    /// gap or repetition.
+    /// All changes up to this version were delivered or filtered out. A watch that starts at the next version continues
+    /// without gaps or duplicates.
     progress: u64,
     permit: Permit,
     _place: OwnedSemaphorePermit,
 }
 
 impl Permit {
-    /// What a caller who may see some keys only is told of a deleted range.
+    /// Clips a range delete to the watched range if the caller's permissions are restricted.
     fn clipped<'a>(&'a self, change: Change<'a>) -> Change<'a> {
         match (change, &self.namespace) {
             (Change::DeleteRange { start, end }, Some(name))
@@ -150,15 +147,15 @@ impl<S> std::fmt::Debug for Feed<S> {
     }
 }
 
-/// Batches that the filter leaves out, passed over in one go.
+/// Maximum number of filtered-out batches that one `Feed::fill` skips.
 const PASSED_AT_ONCE: usize = 10_000;
 
 impl<S: Sink> Feed<S> {
-    /// Tells changes until the sink holds `chunk_bytes`, or there are no more; `true` if there are
-    /// none now. Blocks.
+    /// Delivers changes until the sink holds `chunk_bytes` or the feed has caught up. Returns `true` if it has caught
+    /// up. Blocks.
     ///
     /// # Errors
-    /// The engine's, and the sink's.
+    /// Any error of the engine or of the sink.
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
         let mut passed = 0;
         loop {
@@ -220,7 +217,7 @@ impl<S: Sink> Feed<S> {
     }
 }
 
-/// Tells a client what there is until one of them ends.
+/// Streams changes to a client until it disconnects, the watch fails or the server shuts down.
 pub async fn tell<S: Story>(
     core: Core,
     mut feed: Feed<S>,
@@ -234,13 +231,13 @@ pub async fn tell<S: Story>(
     let mut said = Instant::now();
     loop {
         let looked = Instant::now();
-        // It is never closed.
+        // The semaphore is never closed.
         let turn = core.inner.watches.looking.acquire().await;
         let filling = core.elsewhere(move || {
             let outcome = feed.fill(CHUNK_BYTES);
             (feed, outcome)
         });
-        // Without a result the server stops: a stream without an end.
+        // No result means that the server is shutting down. The stream closes without an end event.
         let Some((back, outcome)) = filling.await else {
             return;
         };
@@ -252,7 +249,7 @@ pub async fn tell<S: Story>(
                 (false, true)
             }
             Ok(caught_up) => (caught_up, false),
-            // Who reads on while the server stops is told that it stops.
+            // During shutdown, report the shutdown instead of the read error.
             Err(error) if error.code == Code::ShuttingDown || core.is_draining() => {
                 feed.sink.end(feed.progress);
                 (false, true)
@@ -269,7 +266,7 @@ pub async fn tell<S: Story>(
             send(&mut feed, &chunks).await;
             return;
         }
-        // Much may be passed over before there is something to tell.
+        // Skipping filtered-out batches can take long, so keep sending heartbeats.
         if !caught_up && !ended && said.elapsed() >= heartbeat {
             feed.sink.progress(feed.progress);
         }
@@ -304,7 +301,7 @@ pub async fn tell<S: Story>(
     }
 }
 
-/// Sends what there is: how many chunks. `None` if nobody is there to take them.
+/// Sends all buffered chunks and returns their number, or `None` if the receiver is gone.
 async fn send<S: Story>(feed: &mut Feed<S>, chunks: &mpsc::Sender<S::Chunk>) -> Option<usize> {
     let mut sent = 0;
     while let Some(chunk) = feed.sink.take() {
@@ -322,7 +319,7 @@ async fn send<S: Story>(feed: &mut Feed<S>, chunks: &mpsc::Sender<S::Chunk>) -> 
 }
 
 impl Service {
-    /// A feed at its beginning.
+    /// Opens a watch.
     ///
     /// # Errors
     /// There is no leader; version too old, with the oldest there is; a version that does not exist
@@ -348,7 +345,7 @@ impl Service {
                 ..Error::overloaded(detail, 1_000)
             });
         };
-        // A version that another node told of is here too then.
+        // After the barrier this node has every version that another node may have reported.
         self.inner.store.may_scan(Consistency::Linearizable).await?;
         let service = self.clone();
         self.blocking(move || {

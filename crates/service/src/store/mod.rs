@@ -1,19 +1,19 @@
-//! Where the data is: in a database of this server alone, or on the nodes of a cluster.
+//! One interface to the data, whether it is in a local database or replicated in a cluster.
 //!
-//! Nothing above this module asks which, but for what only one of them can do.
+//! Higher layers distinguish the two only for operations that differ between them.
 //!
-//! On a node of a cluster:
+//! On a cluster node:
 //!
-//! * *Writes* go to the leader, from whichever node took them, and are answered when a majority has them on
-//!   disk and they are applied. Their conditions are decided where they are applied, in the order of the log.
-//! * *Reads* ask up to which entry the state must reach ([`Consistency`]), wait until it does, and read what
-//!   this node has. One question serves all who wait for one.
-//! * *Scans* ask once and then walk over one instant of this node; `lease` is answered as `linearizable`. A
-//!   cursor is a place among the keys, nothing of this node: the next page may be asked of any node, and sees
-//!   an instant at or after that of the page before.
+//! * *Writes* are forwarded to the leader, and acknowledged once a quorum has synced them and they are applied. Their
+//!   conditions are evaluated at apply time, in log order.
+//! * *Reads* obtain a read index ([`Consistency`]), wait until this node has applied it, and then read locally.
+//!   Concurrent reads share one request for the index.
+//! * *Scans* pass one read barrier and then read a local snapshot; `lease` is treated as `linearizable`. A cursor holds
+//!   a key and no node-local state, so any node can serve the next page, from a state at least as new as that of the
+//!   previous page.
 //!
-//! The database may be replaced by a snapshot at any time. Nothing of it is kept from one request to the next,
-//! and handles of namespaces are looked up again (`Store::pinned`).
+//! A Raft snapshot can replace the database at any time. No reference to the database is kept between requests, and
+//! namespace handles are looked up again (`Store::pinned`).
 
 use std::fmt;
 use std::ops::Deref;
@@ -30,20 +30,20 @@ use firn_replica::{Error as ReplicaError, ReadLevel, Replicator, Written};
 use crate::access::{Right, Scope};
 use crate::error::{Error, Result};
 
-/// What a read may return.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Every write acknowledged before the read began.
+    /// The read sees every write acknowledged before it began.
     #[default]
     Linearizable,
-    /// The same while the leader's lease holds.
+    /// Linearizable as long as the leader's lease is valid.
     Lease,
-    /// Possibly an older state.
+    /// The read may see an older state.
     Stale,
 }
 
 impl Consistency {
-    /// Reads its name.
+    /// Parses the name of a level.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text {
             "linearizable" => Self::Linearizable,
@@ -53,7 +53,7 @@ impl Consistency {
         })
     }
 
-    /// Its name.
+    /// The name of the level.
     pub fn name(self) -> &'static str {
         match self {
             Self::Linearizable => "linearizable",
@@ -71,34 +71,34 @@ impl Consistency {
     }
 }
 
-/// A node of a cluster, as the service needs it.
+/// The operations that the service needs from a cluster node.
 pub trait Node: Replicator + fmt::Debug {
-    /// The database, as it is now.
+    /// The current database.
     fn db(&self) -> Db;
     /// The cluster's time, in Unix milliseconds.
     fn time_ms(&self) -> u64;
-    /// Whether the entry is in the state.
+    /// Whether the log entry at `index` has been applied.
     fn is_applied(&self, index: u64) -> bool;
-    /// Resolves when it is.
+    /// Resolves when the log entry at `index` has been applied.
     fn wait_applied(&self, index: u64) -> BoxFuture<'_, firn_replica::Result<()>>;
-    /// Returns when this node's log is on its disk. Blocks.
+    /// Blocks until this node's log is synced to disk.
     ///
     /// # Errors
-    /// The disk's.
+    /// I/O.
     fn sync_log(&self) -> firn_replica::Result<()>;
-    /// Whether it leads.
+    /// Whether this node is the leader.
     fn leads(&self) -> bool;
-    /// How long a request may wait for the cluster.
+    /// The timeout of requests to the cluster.
     fn patience(&self) -> Duration;
-    /// Raises the cluster to the latest level of formats, if it leads and all members know it.
+    /// Upgrades the cluster to the latest format version, if this node is the leader and all members support it.
     fn upgrade(&self) -> BoxFuture<'_, firn_replica::Result<u16>>;
-    /// Whether another node leads that takes calls.
+    /// Whether another node is the leader and accepts forwarded requests.
     fn may_call_leader(&self) -> bool;
-    /// Sends a call to the node that leads. `None`: it did not get there, and was not done.
+    /// Forwards a request to the leader. `None` means that it was not delivered, and so not applied.
     fn call_leader(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
-    /// Tells all other nodes something. Who cannot be reached misses it.
+    /// Broadcasts a message to all other nodes. Unreachable nodes miss it.
     fn tell_all(&self, call: &Bytes);
-    /// From now on it does the calls of other nodes with this.
+    /// Registers the handler of requests that other nodes forward.
     fn take_calls(&self, serve: ServeCall);
 }
 
@@ -152,20 +152,20 @@ impl Node for firn_replica::Node {
     }
 }
 
-/// See the module's page.
+/// The storage backend of a server.
 pub(crate) enum Store {
-    /// A database of this server alone.
+    /// The database of a standalone server.
     Own { db: Db, default: Namespace },
     /// A node of a cluster.
     Node(Arc<dyn Node>),
 }
 
-/// A database to read now.
+/// A short-lived reference to the database.
 #[derive(Debug)]
 pub enum DbRef<'a> {
-    /// This server's own.
+    /// The database of a standalone server.
     Own(&'a Db),
-    /// A node's, as it is now.
+    /// The current database of a cluster node.
     Node(Db),
 }
 
@@ -181,7 +181,7 @@ impl Deref for DbRef<'_> {
     }
 }
 
-/// A namespace as a caller may use it.
+/// A namespace together with a caller's permissions in it.
 #[derive(Clone, Debug)]
 pub struct Place {
     pub(crate) namespace: Namespace,
@@ -189,29 +189,29 @@ pub struct Place {
 }
 
 impl Place {
-    /// The number of the namespace.
+    /// The ID of the namespace.
     #[inline]
     pub fn id(&self) -> u32 {
         self.namespace.id().0
     }
 
-    /// Its name.
+    /// The name of the namespace.
     pub fn name(&self) -> &str {
         self.namespace.name()
     }
 
-    /// Whether the server keeps it for itself.
+    /// Whether this is a system namespace.
     pub(crate) fn is_hidden(&self) -> bool {
         is_hidden(self.name())
     }
 
-    /// Whether there is something here that the caller may not do to a key.
+    /// Whether the caller lacks `read` or `write` on some keys of the namespace.
     #[inline]
     pub fn is_limited(&self) -> bool {
         !self.scope.has_all_keys()
     }
 
-    /// Refuses unless the caller may do this to the key.
+    /// Checks that the caller has `right` on `key`.
     ///
     /// # Errors
     /// Permission denied.
@@ -220,8 +220,8 @@ impl Place {
     }
 }
 
-/// Whether the name is that of a namespace which the server keeps for itself. Clients can neither make one nor
-/// see it: their names have no control characters.
+/// Whether `name` is that of a system namespace. Clients can neither create nor see one, because their namespace names
+/// cannot contain control characters.
 pub(crate) fn is_hidden(name: &str) -> bool {
     name.starts_with(char::is_control)
 }
@@ -257,7 +257,7 @@ impl Store {
         }
     }
 
-    /// A namespace to write to. One that this node does not know may be new.
+    /// Looks up a namespace for a write. If it is missing on this node, catches up first, because it may be new.
     pub(crate) async fn namespace_to_write(&self, name: &str) -> Result<Namespace> {
         match (self.namespace(name), self) {
             (Err(error), Self::Node(node)) if error.code == Code::NamespaceNotFound => {
@@ -268,7 +268,7 @@ impl Store {
         }
     }
 
-    /// A namespace in the database as it is now, by a handle that may be of one before it.
+    /// Resolves a namespace handle against the current database, which a Raft snapshot may have replaced.
     pub(crate) fn pinned(&self, namespace: &Namespace) -> Result<(DbRef<'_>, Namespace)> {
         match self {
             Self::Own { db, .. } => Ok((DbRef::Own(db), namespace.clone())),
@@ -280,7 +280,7 @@ impl Store {
         }
     }
 
-    /// Returns when this node may be read for a scan.
+    /// Waits for the read barrier that a scan requires.
     pub(crate) async fn may_scan(&self, consistency: Consistency) -> Result<()> {
         if let Self::Node(node) = self
             && consistency != Consistency::Stale
@@ -291,8 +291,7 @@ impl Store {
     }
 }
 
-/// What a failed read of a node's database means: while a snapshot takes its place it is closed for a
-/// moment.
+/// Converts a read error on a cluster node. The database is briefly closed while a Raft snapshot replaces it.
 pub(crate) fn read_error(error: firn_engine::Error) -> Error {
     match error {
         firn_engine::Error::Closed(_) => Error {
@@ -327,7 +326,7 @@ impl From<ReplicaError> for Error {
     }
 }
 
-/// What became of a batch, as the engine says it of its own writes.
+/// Converts the outcome of a replicated batch to the result of a local write.
 pub(crate) fn commit_of(written: Written) -> Result<Commit> {
     match written.outcome {
         Outcome::Written { first, last } => Ok(Commit { first, last }),

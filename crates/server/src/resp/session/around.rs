@@ -1,4 +1,4 @@
-//! What goes on around a command: who looks on, who keeps what it reads, whether it has to wait.
+//! Hooks around command execution: `CLIENT PAUSE`, `MONITOR` and `CLIENT TRACKING`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::resp::parse::Args;
 use crate::resp::session::{Done, Hold, Session};
 use crate::resp::tracking::wish::Wish;
 
-/// How often it is looked at a key that changes all the time.
+/// Maximum attempts to read the version of a tracked key that keeps changing.
 const TRIES: usize = 4;
 
 impl Session {
     // ---- CLIENT PAUSE ---------------------------------------------------------------------------
 
-    /// Whether a command may change something, here or for those who listen.
+    /// Whether a command may write data or publish a message.
     fn changes(&self, command: &Command) -> bool {
         let is_one = |command: &Command| {
             command.flags.writes || matches!(command.name, "publish" | "spublish" | "pfcount")
@@ -27,19 +27,19 @@ impl Session {
                 let mut rows = queue.program.rows();
                 rows.any(|(row, _)| is_one(&self.table.rows[usize::from(row)]))
             }
-            // It is only queued.
+            // Inside `MULTI` the command is only queued.
             Some(_) => false,
             None => is_one(command),
         }
     }
 
-    /// How long a command that has not begun waits before it is looked again.
+    /// How long `CLIENT PAUSE` delays a command before the next check, or `None` if the command may run.
     #[cold]
     pub(super) fn pause_before(&self, row: u16, args: Args<'_>) -> Option<Duration> {
         let command = &self.table.rows[usize::from(row)];
         let has_begun = self.waiting.is_some() || self.executed.is_some();
         let is_refused = || !command.takes(args.len()) || !self.may_run(row);
-        // Nobody could end it without `CLIENT`.
+        // `CLIENT` is exempt, so that `CLIENT UNPAUSE` works.
         if has_begun || command.name == "client" || is_refused() {
             return None;
         }
@@ -49,13 +49,13 @@ impl Session {
 
     // ---- MONITOR --------------------------------------------------------------------------------
 
-    /// Whether a command is none for those who look on.
+    /// Whether a command accesses the keyspace, which monitors must not do.
     #[cold]
     pub(super) fn uses_data(&self, command: &Command) -> bool {
         command.keys.0 > 0 || command.is("readonly") || self.changes(command)
     }
 
-    /// Shows a command to those who look on. Those about administration are nobody's business.
+    /// Sends a command to the monitors. Administrative commands are omitted.
     #[cold]
     pub(crate) fn show(&self, command: &Command, args: Args<'_>, has_failed: bool) {
         if !command.is("admin") {
@@ -68,7 +68,7 @@ impl Session {
 
     // ---- CLIENT TRACKING ------------------------------------------------------------------------
 
-    /// Notes the keys that a command reads, before it does.
+    /// Registers the keys that a command will read, for tracking.
     #[cold]
     pub(crate) fn note_reads(&mut self, command: &Command, args: Args<'_>) -> Done {
         let notes = self.tracking.as_ref().is_some_and(Wish::notes_reads);
@@ -85,7 +85,7 @@ impl Session {
                 continue;
             }
             for tries in 1..=TRIES {
-                // Who may not read it is told so by the command.
+                // The command itself reports a denied permission.
                 let Ok(entry) = self.service().read(&self.ns, key, SeqNo::ZERO) else {
                     break;
                 };
@@ -100,7 +100,7 @@ impl Session {
         Ok(())
     }
 
-    /// `CLIENT CACHING` is for one command, or one transaction.
+    /// Resets `CLIENT CACHING`, which applies to one command or one transaction.
     #[cold]
     pub(super) fn end_exception(&mut self, command: &Command) {
         let is_over = self.queue.is_none() && command.container() != Some("client");
@@ -109,7 +109,7 @@ impl Session {
         }
     }
 
-    /// The client wants to hear nothing more.
+    /// Turns tracking off.
     pub(crate) fn stop_tracking(&mut self) {
         if self.tracking.take().is_some() {
             self.shared.trackers.leave(self.client.id);

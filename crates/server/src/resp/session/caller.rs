@@ -1,4 +1,4 @@
-//! Who the client of a connection is, and what it may do.
+//! Authentication and permission checks of a connection.
 
 use firn_api::code::Code;
 use firn_service::Caller;
@@ -17,10 +17,10 @@ const MAY_NOT_LISTEN: &str = "NOPERM The user of this connection may not see wha
                               monitors or tracks. Connect again.";
 
 impl Session {
-    /// Goes on when the credentials turned out to be right.
+    /// Authenticates the connection. The first call starts the check, and the second applies its result.
     ///
     /// # Errors
-    /// They are wrong.
+    /// A hold while the check is pending, or wrong credentials.
     pub fn log_in(&mut self, credentials: Credentials) -> Result<(), Stop> {
         let Some(outcome) = self.logged_in.take() else {
             self.login = Some(credentials);
@@ -48,7 +48,7 @@ impl Session {
         Ok(())
     }
 
-    /// What is waited for in [`Hold::Door`], and where the client is.
+    /// Takes the credentials that [`Hold::Door`] waits for, with the client's address.
     pub fn take_login(&mut self) -> Option<(Credentials, rate::Client)> {
         let from = self.rated_as.clone();
         let from =
@@ -56,12 +56,12 @@ impl Session {
         Some((self.login.take()?, from))
     }
 
-    /// What became of it.
+    /// Records the result of the login from [`Session::take_login`].
     pub fn answered(&mut self, outcome: Result<Caller, Error>) {
         self.logged_in = Some(outcome);
     }
 
-    /// The client is who it is without `AUTH`: the user of its certificate, `default`, or a stranger.
+    /// Resets the caller to its state before `AUTH`: the certificate's user, `default`, or unauthenticated.
     pub fn forget_caller(&mut self) {
         let access = self.shared.core.access();
         self.generation = access.generation();
@@ -71,7 +71,7 @@ impl Session {
         self.become_caller(caller.unwrap_or_else(Caller::stranger));
     }
 
-    /// From now on the connection is this caller's.
+    /// Sets the connection's caller.
     fn become_caller(&mut self, caller: Caller) {
         let caller = self.shared.core.access().for_commands(caller);
         self.allowed = allowed_for(self.table, &caller);
@@ -99,21 +99,21 @@ impl Session {
     /// Whether the client still has to authenticate.
     #[inline]
     pub fn is_unauthenticated(&mut self) -> bool {
-        // A stranger has no pending writes.
+        // An unauthenticated client has no pending writes.
         self.service().caller().is_stranger() && {
             self.check_login();
             self.service().caller().is_stranger()
         }
     }
 
-    /// Takes over the current permissions of the user, or revokes the connection.
+    /// Reloads the user's permissions, or revokes the connection.
     #[cold]
     pub(super) fn look_up_caller(&mut self) {
         let (access, before) = (self.shared.core.access(), self.context.service().caller());
         self.generation = access.generation();
         let now = access.again(before);
         let has_ended = now.is_none() && !before.is_stranger();
-        // A client that presented nothing can go on like a new connection, unless it has work in progress.
+        // An anonymous client can continue like a new connection, unless it has work in progress.
         let has_state = self.queue.is_some() || self.blocked.is_some() || self.is_listening();
         match now {
             None if has_ended && (has_state || !self.is_anonymous) => {

@@ -23,7 +23,7 @@ fn id_of(s: &Session, text: &[u8]) -> Result<u64, Stop> {
     ))
 }
 
-/// Refuses prefixes of which one begins with another one: of some keys it would be told twice.
+/// Rejects overlapping prefixes, which would cause duplicate invalidations.
 fn check_prefixes(prefixes: &[Vec<u8>], new: &[Vec<u8>]) -> Done {
     let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();
     let others = |at: usize| prefixes.iter().chain(&new[..at]);
@@ -40,7 +40,7 @@ fn check_prefixes(prefixes: &[Vec<u8>], new: &[Vec<u8>]) -> Done {
     Ok(())
 }
 
-/// The options as they were given.
+/// The parsed arguments of `CLIENT TRACKING`.
 #[derive(Debug, Default)]
 struct Options {
     wish: Wish,
@@ -81,7 +81,7 @@ fn read(s: &Session, args: Args<'_>) -> Result<Options, Stop> {
     Ok(options)
 }
 
-/// What they ask for, given what the client has now.
+/// Validates the options and merges them with the client's current tracking state.
 fn wish_of(s: &Session, options: Options) -> Result<Wish, Stop> {
     let Options {
         mut wish,
@@ -152,7 +152,7 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> Done {
     }
     let wish = wish_of(s, options)?;
     if matches!(wish.keys, Keys::Prefixes(_)) {
-        // It hears the names of all keys.
+        // `BCAST` reveals the names of all keys.
         s.service().caller().need_everywhere(Right::Read)?;
     }
     let target = wish.redirect.and_then(|id| {

@@ -1,4 +1,4 @@
-//! The changefeed, for those who keep keys.
+//! Turns the changefeed into invalidations for tracking clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::drain::{Phase, reached};
 use crate::resp::shared::Shared;
 use crate::resp::tracking::table::Key;
 
-/// How often it is looked whether a key has expired.
+/// Interval between checks for expired keys.
 const LOOK: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 struct Changes {
     keys: Vec<(Key, u64)>,
-    /// A range was deleted.
+    /// A range or a namespace was deleted, so all keys are invalidated.
     is_all: bool,
     bytes: usize,
 }
@@ -47,7 +47,7 @@ impl Sink for Changes {
     }
 }
 
-/// Tells of one change after the other until nobody wants to hear.
+/// Follows the changefeed and sends invalidations until no client is tracking.
 async fn follow(shared: &Shared, from: u64) -> Result<()> {
     let service = shared.core.serve(Caller::ANYBODY);
     let query = WatchQuery {
@@ -79,7 +79,7 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
     Ok(())
 }
 
-/// Tells clients of what they keep, while there are any.
+/// The background task that sends invalidations until shutdown.
 pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
     let work = async {
         loop {

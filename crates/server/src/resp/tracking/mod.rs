@@ -1,19 +1,18 @@
-//! `CLIENT TRACKING`: whoever keeps what it has read is told when that is no longer so.
+//! `CLIENT TRACKING`: invalidations for client-side caching.
 //!
-//! Before a client reads a key it is noted with the version that the key has. What changes is taken from the
-//! changefeed: it does not matter who wrote, through which door or on which node. Of a key that was noted a client is
-//! told once, and again when it has read it again. Who wants to hear of prefixes (`BCAST`) is told of every change.
+//! Before a client reads a key, the key and its version are registered for that client. Changes come from the
+//! changefeed, so writes through every protocol and node are covered. A client gets one invalidation per key, and
+//! another only after it has read the key again. A `BCAST` client gets one for every change under its prefixes.
 //!
-//! Too much is told rather than too little. When a range was deleted, or the feed cannot be followed any more, all that
-//! clients keep is old. Keys expire without a change; that is told by the time that was noted, or by
-//! `resp::expired`.
+//! When in doubt, too much is invalidated. A range delete or a failure of the changefeed invalidates every client's
+//! whole cache. Expiry causes no change, so it is detected from the registered expiry time, or by `resp::expired`.
 //!
 //! | Module | Owns |
 //! |---|---|
-//! | [`wish`] | what a client wants to hear |
-//! | [`table`] | who has read what |
-//! | `follow` | the changefeed |
-//! | `commands` | `CLIENT TRACKING` and its kin |
+//! | [`wish`] | a client's tracking options |
+//! | [`table`] | the readers of each key |
+//! | `follow` | the changefeed task |
+//! | `commands` | `CLIENT TRACKING` and related commands |
 
 pub(crate) mod commands;
 pub(crate) mod follow;

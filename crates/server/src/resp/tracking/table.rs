@@ -1,4 +1,4 @@
-//! Who has read which key, and who is told when it changes.
+//! The tracking table: which clients have read which keys, and where their invalidations go.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,36 +12,36 @@ use crate::resp::changed::{Changed, News};
 use crate::resp::mailbox::{Client, Mail};
 use crate::resp::tracking::wish::{Keys, Wish};
 
-/// Keys that are noted at a time, as many as in Redis. For a further one another one counts as changed.
+/// Maximum number of tracked keys, as in Redis. Adding another key invalidates an arbitrary one.
 const MOST: usize = 1_000_000;
-/// From so many readers of a key on it is looked now and then who is gone.
+/// From this many readers of a key on, departed readers are pruned whenever their number reaches a power of two.
 const FEW: usize = 8;
 
 /// A key in a database.
 pub(super) type Key = (usize, Vec<u8>);
 
-/// Which version a reader has.
+/// The version of a key that a reader has cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    /// It looks just now; the newest change since it began to.
+    /// The read is in progress. Holds the version of the newest change since it began.
     Looking(u64),
-    /// This one, at least.
+    /// The reader has at least this version.
     Version(u64),
 }
 
-/// A key that somebody keeps.
+/// A tracked key.
 #[derive(Debug, Default)]
 struct Noted {
-    /// Who has read it.
+    /// The client ID and the cached version of each reader.
     readers: Vec<(u64, Seen)>,
     expires_at_ms: Option<u64>,
 }
 
-/// Who wants to hear of changes.
+/// A client with tracking enabled.
 #[derive(Debug)]
 pub(super) struct Tracker {
     pub(super) client: Arc<Client>,
-    /// Who is told.
+    /// The receiver of the invalidations: the client itself, or its redirect target.
     pub(super) target: Arc<Client>,
     pub(super) wish: Wish,
     pub(super) wrote: Option<Arc<Wrote>>,
@@ -64,7 +64,7 @@ impl Tracker {
     }
 }
 
-/// What each tracker is told: of which keys.
+/// Pending invalidations: the changed keys and their versions, by client ID.
 type Told = BTreeMap<u64, Vec<(Vec<u8>, u64)>>;
 
 #[derive(Debug, Default)]
@@ -72,26 +72,26 @@ struct State {
     trackers: BTreeMap<u64, Tracker>,
     keys: HashMap<Key, Noted>,
     due: BTreeSet<(u64, Key)>,
-    /// From this version on changes are followed, while they are.
+    /// The version from which the changefeed is followed, or `None` if it is not followed.
     from: Option<u64>,
 }
 
-/// See the module's page.
+/// All tracking clients and the keys that they have read.
 #[derive(Debug, Default)]
 pub struct Trackers {
     state: Mutex<State>,
     has_prefixes: AtomicBool,
-    /// Somebody is there.
+    /// Notified when a client enables tracking.
     pub(super) begun: Notify,
 }
 
 impl State {
-    /// Takes a changed key from those who have read an older version.
+    /// Invalidates a changed key for the readers that have an older version.
     fn change(&mut self, (key, version): (&Key, u64), told: &mut Told) {
         if let Some(noted) = self.keys.get_mut(key) {
             noted.readers.retain_mut(|(reader, seen)| {
                 let is_old = match seen {
-                    // It may well see that.
+                    // The read in progress may still see this change, so `refine` decides.
                     Seen::Looking(newest) if version < u64::MAX => {
                         *newest = version;
                         return self.trackers.contains_key(reader);
@@ -127,7 +127,7 @@ impl State {
 }
 
 impl Trackers {
-    /// Whether somebody wants to hear of keys that nobody has read.
+    /// Whether any client is in `BCAST` mode.
     pub(crate) fn has_prefixes(&self) -> bool {
         self.has_prefixes.load(Ordering::Relaxed)
     }
@@ -138,7 +138,7 @@ impl Trackers {
         self.has_prefixes.store(has, Ordering::Relaxed);
     }
 
-    /// A client wants to hear of changes from now on; `version` is the newest one.
+    /// Registers a tracking client. `version` is the store's newest version.
     pub(super) fn join(&self, tracker: Tracker, version: u64) {
         let state = &mut *self.state.lock();
         state.trackers.insert(tracker.client.id, tracker);
@@ -147,7 +147,7 @@ impl Trackers {
         self.begun.notify_one();
     }
 
-    /// It wants to hear nothing more. What it has read is forgotten when it changes.
+    /// Unregisters a client. Its keys are removed when they change, or when the last client leaves.
     pub(crate) fn leave(&self, id: u64) {
         let state = &mut *self.state.lock();
         state.trackers.remove(&id);
@@ -158,7 +158,7 @@ impl Trackers {
         }
     }
 
-    /// From which version on changes are to be followed. `None`: nobody wants to know, and they need not be.
+    /// The version from which to follow the changefeed, or `None` if no client is tracking.
     pub(super) fn from(&self) -> Option<u64> {
         let state = &mut *self.state.lock();
         if state.trackers.is_empty() {
@@ -167,7 +167,7 @@ impl Trackers {
         state.from
     }
 
-    /// Notes that a client is about to read a key. `false`: it was noted.
+    /// Registers a key that a client is about to read. Returns `false` if its version is already registered.
     pub(crate) fn note(&self, db: usize, key: &[u8], reader: u64) -> bool {
         let state = &mut *self.state.lock();
         let key = (db, key.to_vec());
@@ -179,7 +179,7 @@ impl Trackers {
             state.change((&other, u64::MAX), &mut told);
         }
         let readers = &mut state.keys.entry(key).or_default().readers;
-        // One that was looking when it was refused the key looks again.
+        // A reader whose earlier read was denied is still `Looking`, and must read again.
         let known = readers.iter().find(|(id, _)| *id == reader);
         let is_new = !matches!(known, Some((_, Seen::Version(_))));
         if known.is_none() {
@@ -192,7 +192,8 @@ impl Trackers {
         is_new
     }
 
-    /// Notes what the key was like after that. `false`: it has changed since; look again. Whoever does not is told.
+    /// Records the version and expiry that a reader found after `note`. Returns `false` if the key has changed since,
+    /// so that the caller must read it again. If `is_last`, sends an invalidation instead.
     pub(crate) fn refine(
         &self,
         (db, key): (usize, &[u8]),
@@ -235,7 +236,7 @@ impl Trackers {
         true
     }
 
-    /// Tells of keys that have changed, or have expired.
+    /// Sends invalidations for changed keys and for keys that have expired.
     pub(super) fn changed(&self, keys: &[(Key, u64)], now_ms: u64) {
         let state = &mut *self.state.lock();
         let mut told = Told::new();
@@ -247,7 +248,7 @@ impl Trackers {
             let Some((at, key)) = state.due.pop_first() else {
                 break;
             };
-            // It may have another time by now.
+            // The key may have a different expiry by now.
             let expires = state.keys.get(&key).and_then(|noted| noted.expires_at_ms);
             if expires == Some(at) {
                 state.change((&key, u64::MAX), &mut told);
@@ -256,7 +257,7 @@ impl Trackers {
         tell(state, told);
     }
 
-    /// Tells those of a key that has expired who want to hear of all.
+    /// Sends invalidations for an expired key to `BCAST` clients.
     pub(crate) fn expired(&self, key: &[u8]) {
         let state = &*self.state.lock();
         let mut told = Told::new();
@@ -264,7 +265,7 @@ impl Trackers {
         tell(state, told);
     }
 
-    /// Whatever clients keep may be old. Changes are followed from `version` on.
+    /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there.
     pub(super) fn all_changed(&self, version: Option<u64>) {
         let state = &mut *self.state.lock();
         state.keys = HashMap::new();
@@ -280,7 +281,7 @@ impl Trackers {
 
 fn tell(state: &State, told: Told) {
     for (id, keys) in told {
-        // Who is gone has left its notes.
+        // A client that has left may still be listed as a reader.
         if let Some(tracker) = state.trackers.get(&id) {
             tracker.tell(News::Keys(keys));
         }
@@ -342,7 +343,7 @@ mod tests {
         assert_eq!(trackers.from(), Some(10));
         assert!(trackers.has_prefixes());
         for (reader, version) in [(1, 10), (2, 12)] {
-            // One that was refused the key looks again.
+            // A reader whose first read was denied must read again.
             assert!(trackers.note(0, b"a", reader));
             assert!(trackers.note(0, b"a", reader));
             assert!(trackers.refine((0, b"a"), reader, (version, None), false));
@@ -359,7 +360,7 @@ mod tests {
         trackers.changed(&[change(0, "a", 15), change(0, "a", 16)], 0);
         assert_eq!(told(&mut hears_one), [""; 0], "it has not read it again");
         assert_eq!(told(&mut hears_two), ["a"]);
-        // What changes between the note and the look at the key is seen, or looked at again.
+        // A change between `note` and `refine` is either seen by the read or causes a retry.
         assert!(trackers.note(0, b"a", 1));
         trackers.changed(&[change(0, "a", 17)], 0);
         assert!(!trackers.refine((0, b"a"), 1, (16, None), false));

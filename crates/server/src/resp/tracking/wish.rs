@@ -1,34 +1,34 @@
-//! What a client wants to hear of keys that it keeps.
+//! The options of `CLIENT TRACKING`.
 
-/// Of which keys a client wants to hear.
+/// Which keys are tracked for a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Keys {
-    /// Those it reads.
+    /// Default mode: all keys that the client reads.
     #[default]
     Read,
-    /// Those it reads right after `CLIENT CACHING YES`.
+    /// `OPTIN`: keys read directly after `CLIENT CACHING YES`.
     Chosen,
-    /// Those it reads, but for right after `CLIENT CACHING NO`.
+    /// `OPTOUT`: all keys read, except directly after `CLIENT CACHING NO`.
     NotRefused,
-    /// All that begin so, read or not.
+    /// `BCAST`: all keys with these prefixes, whether read or not.
     Prefixes(Vec<Vec<u8>>),
 }
 
-/// What a client wants to hear.
+/// The tracking options of a client.
 #[derive(Clone, Debug, Default)]
 pub struct Wish {
-    /// Of which keys.
+    /// The tracking mode.
     pub keys: Keys,
-    /// The connection that is told in its place.
+    /// `REDIRECT`: the client ID that receives the invalidations instead.
     pub redirect: Option<u64>,
-    /// Not of its own writes.
+    /// `NOLOOP`: no invalidations for the client's own writes.
     pub no_loop: bool,
-    /// `CLIENT CACHING` was said: the next command is the exception.
+    /// Whether `CLIENT CACHING` applies to the next command.
     pub is_exception: bool,
 }
 
 impl Wish {
-    /// Whether the keys are noted that the next command reads.
+    /// Whether the keys that the next command reads are tracked.
     pub fn notes_reads(&self) -> bool {
         match self.keys {
             Keys::Read => true,
