@@ -10,37 +10,37 @@ use std::time::Duration;
 use firn_engine::Stats;
 
 /// How long the result of a size check is cached.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
-const FLUSH_AGAIN: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The `maxmemory` limit and the cached result of its last check.
 #[derive(Debug, Default)]
 pub struct Ceiling {
     /// The limit, or 0 for none.
-    most_bytes: AtomicU64,
+    max_bytes: AtomicU64,
     is_reached: AtomicBool,
-    looked_ms: AtomicU64,
+    checked_ms: AtomicU64,
     flushed_ms: AtomicU64,
 }
 
 impl Ceiling {
     /// Sets the limit. 0 removes it.
     pub fn set(&self, bytes: u64) {
-        self.looked_ms.store(0, Ordering::Relaxed);
-        self.most_bytes.store(bytes, Ordering::Relaxed);
+        self.checked_ms.store(0, Ordering::Relaxed);
+        self.max_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// The limit in bytes, if one is set.
     pub fn bytes(&self) -> Option<u64> {
-        let most = self.most_bytes.load(Ordering::Relaxed);
-        (most > 0).then_some(most)
+        let max = self.max_bytes.load(Ordering::Relaxed);
+        (max > 0).then_some(max)
     }
 
     /// Whether a limit is set and the store exceeds it.
-    pub(crate) fn is_reached(&self, now: Duration, figures: impl FnOnce() -> Stats) -> bool {
+    pub(crate) fn is_reached(&self, now: Duration, get_stats: impl FnOnce() -> Stats) -> bool {
         match self.bytes() {
             None => false,
-            Some(most) => self.look(most, now, figures),
+            Some(max) => self.check(max, now, get_stats),
         }
     }
 
@@ -48,7 +48,7 @@ impl Ceiling {
     pub(crate) fn wants_flush(&self, now: Duration) -> bool {
         let now = now.as_millis() as u64 + 1;
         let last = self.flushed_ms.load(Ordering::Relaxed);
-        let is_time = last == 0 || now.saturating_sub(last) >= FLUSH_AGAIN.as_millis() as u64;
+        let is_time = last == 0 || now.saturating_sub(last) >= FLUSH_INTERVAL.as_millis() as u64;
         is_time
             && self
                 .flushed_ms
@@ -57,15 +57,15 @@ impl Ceiling {
     }
 
     #[cold]
-    fn look(&self, most: u64, now: Duration, figures: impl FnOnce() -> Stats) -> bool {
+    fn check(&self, max: u64, now: Duration, get_stats: impl FnOnce() -> Stats) -> bool {
         let now = now.as_millis() as u64 + 1;
-        let looked = self.looked_ms.load(Ordering::Relaxed);
-        if looked == 0 || now.saturating_sub(looked) >= LOOK_AGAIN.as_millis() as u64 {
-            let stats = figures();
+        let checked = self.checked_ms.load(Ordering::Relaxed);
+        if checked == 0 || now.saturating_sub(checked) >= CHECK_INTERVAL.as_millis() as u64 {
+            let stats = get_stats();
             // The WAL is not counted, because its files are preallocated.
             let size = stats.disk_bytes + stats.memory.memtables;
-            self.is_reached.store(size > most, Ordering::Relaxed);
-            self.looked_ms.store(now, Ordering::Relaxed);
+            self.is_reached.store(size > max, Ordering::Relaxed);
+            self.checked_ms.store(now, Ordering::Relaxed);
         }
         self.is_reached.load(Ordering::Relaxed)
     }
@@ -85,13 +85,16 @@ mod tests {
                 ..Stats::default()
             }
         };
-        assert!(!ceiling.is_reached(at(0), of(1_000)), "there is none");
+        assert!(!ceiling.is_reached(at(0), of(1_000)), "no limit is set");
         ceiling.set(100);
         assert!(ceiling.is_reached(at(1), of(101)));
-        assert!(ceiling.is_reached(at(50), of(99)), "it was just looked at");
+        assert!(ceiling.is_reached(at(50), of(99)), "the result is cached");
         assert!(!ceiling.is_reached(at(200), of(100)));
         ceiling.set(99);
-        assert!(ceiling.is_reached(at(201), of(100)), "it is another one");
+        assert!(
+            ceiling.is_reached(at(201), of(100)),
+            "the limit has changed"
+        );
         ceiling.set(0);
         assert!(!ceiling.is_reached(at(400), of(1_000)));
     }

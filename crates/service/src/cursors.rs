@@ -6,9 +6,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 /// Maximum number of cursors. The oldest is evicted first.
-const CURSORS: usize = 65_536;
+const MAX_CURSORS: usize = 65_536;
 /// Maximum total size of the cursors' keys, in bytes.
-const CURSOR_BYTES: usize = 16 << 20;
+const MAX_CURSOR_BYTES: usize = 16 << 20;
 
 /// The cursors of all scans.
 #[derive(Debug, Default)]
@@ -23,13 +23,13 @@ struct State {
 
 impl Cursors {
     /// Stores the key after which a scan resumes. Returns a nonzero cursor derived from `random`.
-    pub(crate) fn remember(&self, after: Vec<u8>, chance: u64) -> u64 {
-        let id = (chance >> 1).max(1);
+    pub(crate) fn remember(&self, after: Vec<u8>, random: u64) -> u64 {
+        let id = (random >> 1).max(1);
         let mut state = self.0.lock();
         state.bytes += after.len();
         state.order.push_back(id);
         state.keys.insert(id, Arc::from(after));
-        while state.order.len() > CURSORS || state.bytes > CURSOR_BYTES {
+        while state.order.len() > MAX_CURSORS || state.bytes > MAX_CURSOR_BYTES {
             let Some(oldest) = state.order.pop_front() else {
                 break;
             };

@@ -65,7 +65,7 @@ impl Error {
 
     /// The server is shutting down.
     pub fn shutting_down() -> Self {
-        let detail = "the server is about to stop";
+        let detail = "the server is shutting down";
         Self {
             retry_after_ms: Some(1_000),
             ..Self::new(Code::ShuttingDown, detail)

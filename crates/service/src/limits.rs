@@ -10,12 +10,12 @@ use tokio::sync::Semaphore;
 use crate::error::{Error, Result};
 
 /// Maximum number of watches that read the log concurrently. They read the same records, so more would only contend.
-const LOOKING_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_POLLS: usize = 4;
 /// Backoff per open watch after a poll that found nothing. Every WAL fsync wakes every watch, and most find nothing.
 /// Scaling the backoff with their number keeps their total CPU time small and constant.
-const REST_FOR_EACH: Duration = Duration::from_micros(100);
+const BACKOFF_PER_WATCH: Duration = Duration::from_micros(100);
 /// Maximum backoff, and so the maximum extra latency of the first change after a quiet period.
-const LONGEST_REST: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Rejects a key that exceeds `limits.key_bytes`.
 ///
@@ -59,26 +59,26 @@ pub fn within(code: Code, name: &str, limit: u64, actual: u64) -> Result<()> {
 #[derive(Debug)]
 pub(crate) struct Watches {
     pub(crate) places: Arc<Semaphore>,
-    most: usize,
+    max: usize,
     /// Permits to read the log.
     pub(crate) looking: Semaphore,
 }
 
 impl Watches {
-    pub(crate) fn new(most: u64) -> Self {
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        let most = most.min(Semaphore::MAX_PERMITS);
+    pub(crate) fn new(max: u64) -> Self {
+        let max = usize::try_from(max).unwrap_or(usize::MAX);
+        let max = max.min(Semaphore::MAX_PERMITS);
         Self {
-            places: Arc::new(Semaphore::new(most)),
-            most,
-            looking: Semaphore::new(LOOKING_AT_ONCE),
+            places: Arc::new(Semaphore::new(max)),
+            max,
+            looking: Semaphore::new(MAX_CONCURRENT_POLLS),
         }
     }
 
     /// How long a watch that found nothing waits before it polls again.
     pub(crate) fn rest(&self) -> Duration {
-        let open = self.most - self.places.available_permits().min(self.most);
+        let open = self.max - self.places.available_permits().min(self.max);
         let open = u32::try_from(open).unwrap_or(u32::MAX);
-        REST_FOR_EACH.saturating_mul(open).min(LONGEST_REST)
+        BACKOFF_PER_WATCH.saturating_mul(open).min(MAX_BACKOFF)
     }
 }

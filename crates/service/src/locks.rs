@@ -11,7 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 /// Number of stripes. A set of stripes is a 64-bit mask.
 pub const STRIPES: usize = 64;
 /// Number of commits for which a stripe stays hot after a conflict.
-const HEAT: u8 = 64;
+const HOT_COMMITS: u8 = 64;
 
 /// The latches of a server.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl Locks {
             let heat = &self.heat[i];
             let before = heat.load(Ordering::Relaxed);
             let after = if has_conflict {
-                HEAT
+                HOT_COMMITS
             } else {
                 before.saturating_sub(1)
             };

@@ -129,9 +129,9 @@ impl Slot<'_> {
     }
 
     /// The ID of this slot's request. `random` supplies the ID of the process on first use.
-    pub(crate) fn call(&self, chance: impl FnOnce() -> u64) -> Once {
+    pub(crate) fn call(&self, random: impl FnOnce() -> u64) -> Once {
         Once {
-            caller: *self.slots.caller.get_or_init(chance),
+            caller: *self.slots.caller.get_or_init(random),
             slot: self.slot,
             number: self.number,
         }

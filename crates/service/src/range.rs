@@ -100,9 +100,9 @@ pub(crate) type Own<'w> = (&'w [u8], Option<EntryRef<'w>>);
 
 /// The position of the engine's scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stand {
+enum Position {
     /// Before the first entry, or at an entry that was already consumed.
-    Behind,
+    Consumed,
     /// At an entry that has not been consumed yet.
     At,
     End,
@@ -111,7 +111,7 @@ enum Stand {
 /// An iterator that merges a scan of the store with a transaction's uncommitted writes.
 pub(crate) struct Steps<'w> {
     scan: Option<Scan>,
-    stand: Stand,
+    position: Position,
     reverse: bool,
     keys_only: bool,
     /// The remaining uncommitted writes, with the next one at the end.
@@ -126,7 +126,7 @@ impl<'w> Steps<'w> {
         }
         Self {
             scan: None,
-            stand: Stand::End,
+            position: Position::End,
             reverse,
             keys_only,
             own,
@@ -137,7 +137,7 @@ impl<'w> Steps<'w> {
     pub(crate) fn with(self, scan: Scan) -> Self {
         Self {
             scan: Some(scan),
-            stand: Stand::Behind,
+            position: Position::Consumed,
             ..self
         }
     }
@@ -149,15 +149,15 @@ impl<'w> Steps<'w> {
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<EntryRef<'_>>> {
         loop {
-            if let (Stand::Behind, Some(scan)) = (self.stand, &mut self.scan) {
-                self.stand = match scan.next()? {
-                    true => Stand::At,
-                    false => Stand::End,
+            if let (Position::Consumed, Some(scan)) = (self.position, &mut self.scan) {
+                self.position = match scan.next()? {
+                    true => Position::At,
+                    false => Position::End,
                 };
             }
-            let stored = match self.stand {
-                Stand::At => self.scan.as_ref().map(Scan::key),
-                Stand::Behind | Stand::End => None,
+            let stored = match self.position {
+                Position::At => self.scan.as_ref().map(Scan::key),
+                Position::Consumed | Position::End => None,
             };
             // An uncommitted write goes first if its key comes first, and replaces a stored entry with the same key.
             let order = match (stored, self.own.last()) {
@@ -168,7 +168,7 @@ impl<'w> Steps<'w> {
                 (Some(stored), Some((own, _))) => (*own).cmp(stored),
             };
             if order.is_ge() {
-                self.stand = Stand::Behind;
+                self.position = Position::Consumed;
             }
             if order.is_gt() {
                 return Ok(self.scan.as_ref().map(|scan| EntryRef {

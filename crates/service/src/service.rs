@@ -304,7 +304,7 @@ impl Core {
             let core = self.clone();
             let flush = move || {
                 if let Err(error) = core.engine().flush() {
-                    tracing::debug!(%error, "no flush at the limit of the store");
+                    tracing::debug!(%error, "flush at maxmemory failed");
                 }
             };
             self.inner
@@ -386,7 +386,8 @@ impl Core {
             .try_acquire_many_owned(amount)
             .map_err(|_| {
                 let limit = self.inner.parts.limits.inflight_bytes;
-                let detail = format!("requests in flight take limits.inflight_bytes ({limit})");
+                let detail =
+                    format!("requests in flight have reached limits.inflight_bytes ({limit})");
                 Error {
                     limit: Some(limit),
                     ..Error::overloaded(detail, 1_000)
@@ -493,7 +494,7 @@ impl Core {
             None if self.is_draining() => Err(Error::shutting_down()),
             None => Err(Error::new(
                 Code::Internal,
-                "the work ended without a result",
+                "a blocking task ended without a result",
             )),
         }
     }
@@ -559,7 +560,7 @@ impl Service {
         let scope = self.caller.scope(name);
         if scope.is_empty() {
             let who = self.caller.name();
-            let detail = format!("{who} may do nothing in the namespace {name:?}");
+            let detail = format!("{who} has no permissions in the namespace {name:?}");
             return Err(Error::denied(detail));
         }
         Ok(scope)
@@ -614,7 +615,7 @@ mod tests {
         }
         assert!(cost.is_low());
         cost.note(Duration::from_secs(1));
-        assert!(cost.is_low(), "one is not many");
+        assert!(cost.is_low(), "a single slow read is ignored");
         for _ in 0..16 {
             cost.note(Duration::from_micros(100));
         }

@@ -32,7 +32,7 @@ fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
     let (prefix, is_prefix) = glob::literal_prefix(keys.as_bytes());
     if !is_prefix || !keys.ends_with('*') {
         return Err(format!(
-            "ERR Error in ACL SETUSER modifier '{pattern}': permissions are for keys that begin alike: write \
+            "ERR Error in ACL SETUSER modifier '{pattern}': only prefix patterns are supported: use \
              PREFIX* with no other special characters"
         ));
     }
@@ -43,7 +43,7 @@ fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
 }
 
 /// Derives a user's grants from its key patterns and command rules.
-fn work_out(table: &Table, user: &mut User) -> Result<(), String> {
+fn derive_grants(table: &Table, user: &mut User) -> Result<(), String> {
     let allowed = Allowed::by(table, &user.commands).map_err(|error| format!("ERR {error}"))?;
     (user.over_resp, user.elsewhere) = (Vec::new(), Vec::new());
     for pattern in &user.keys {
@@ -161,7 +161,7 @@ fn apply(
                     user.commands.push(lower.to_owned());
                 }
             },
-            Some('(') => return wrong("selectors are not supported: make a user for each"),
+            Some('(') => return wrong("selectors are not supported: create a user for each"),
             _ => return wrong("Syntax error"),
         },
     }
@@ -178,13 +178,15 @@ fn fresh() -> User {
 }
 
 fn text(bytes: &[u8]) -> Result<&str, Stop> {
-    std::str::from_utf8(bytes).map_err(|_| refuse("ERR names and rules of users are UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| refuse("ERR user names and rules must be valid UTF-8"))
 }
 
 /// Blocks on a request for users. Must run on the blocking pool.
 fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<T, Stop> {
     if s.is_in_exec {
-        return Err(refuse("ERR users are not changed in a transaction"));
+        return Err(refuse(
+            "ERR users cannot be listed or changed inside a transaction",
+        ));
     }
     Ok(tokio::runtime::Handle::current().block_on(work)?)
 }
@@ -198,7 +200,7 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
         // The name was left out. Names are listed and logged, so the password must not become one.
         if before.is_none() && name.starts_with('>') {
             return Err(Error::invalid(
-                "the name of the user is missing before the password",
+                "the user name is missing before the password",
             ));
         }
         let mut user = before.unwrap_or_else(fresh);
@@ -206,11 +208,11 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
         let done = (1..)
             .zip(&rules)
             .try_for_each(|(at, rule)| apply(&mut user, rule, at, &old_hashes));
-        match done.and_then(|()| work_out(table, &mut user)) {
+        match done.and_then(|()| derive_grants(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
             Err(what) => {
                 problem = Some(what);
-                Err(Error::invalid("a rule"))
+                Err(Error::invalid("invalid ACL rule"))
             }
         }
     };
@@ -424,7 +426,7 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
 
 pub(crate) fn reload(s: &mut Session, _: Args<'_>) -> Done {
     Err(refuse(if s.shared.core.access().is_from_file() {
-        "ERR the file of users is read anew at SIGHUP, and written by nobody but you"
+        "ERR the server never writes the users file; edit it, then send SIGHUP to reload it"
     } else {
         "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store users in the Redis configuration."
     }))
@@ -442,7 +444,7 @@ mod tests {
         rules
             .split(' ')
             .try_for_each(|rule| apply(&mut user, rule, 1, &[]))?;
-        work_out(&COMMANDS, &mut user)?;
+        derive_grants(&COMMANDS, &mut user)?;
         Ok(user)
     }
 

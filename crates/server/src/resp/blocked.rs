@@ -44,10 +44,10 @@ pub enum Phase {
 }
 
 /// Longer timeouts are capped to this value.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The timeout of a command: `Some(None)` blocks forever, and `None` does not block.
-fn patience(command: &Command, args: Args<'_>) -> Option<Option<Duration>> {
+fn timeout(command: &Command, args: Args<'_>) -> Option<Option<Duration>> {
     let number = |at: usize| std::str::from_utf8(args.get(at)).ok()?.parse::<f64>().ok();
     let seconds = match command.name {
         "xread" | "xreadgroup" => {
@@ -63,7 +63,7 @@ fn patience(command: &Command, args: Args<'_>) -> Option<Option<Duration>> {
     }
     // The command itself rejects an invalid timeout.
     let time = Duration::try_from_secs_f64(seconds.max(0.001)).ok()?;
-    Some(Some(time.min(LONGEST)))
+    Some(Some(time.min(MAX_TIMEOUT)))
 }
 
 fn is(args: Args<'_>, at: usize, word: &[u8]) -> bool {
@@ -137,7 +137,7 @@ fn run_with(
     let is_late = s.blocked.is_none()
         && !s.is_in_exec
         && command.flags.writes
-        && patience(command, args).is_some()
+        && timeout(command, args).is_some()
         && s.service().is_waited_for(&s.ns, keys());
     let done = match is_late && s.is_settled() {
         true => {
@@ -164,7 +164,7 @@ fn run_with(
         Err(Stop::Hold(_)) => return done,
         Err(_) => false,
     };
-    let Some(patience) = patience(command, args).filter(|_| finds_nothing && !s.is_in_exec) else {
+    let Some(timeout) = timeout(command, args).filter(|_| finds_nothing && !s.is_in_exec) else {
         s.blocked = None;
         return done;
     };
@@ -193,7 +193,7 @@ fn run_with(
     let fixed = fixed(s, command, args)?;
     s.blocked = Some(Blocked {
         waiting: s.service().wait_for(&s.ns, keys, shares),
-        until: patience.map(|patience| Instant::now() + patience),
+        until: timeout.map(|timeout| Instant::now() + timeout),
         phase: Phase::Deaf,
         fixed,
     });

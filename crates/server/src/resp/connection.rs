@@ -40,9 +40,9 @@ pub const OUT_BYTES: usize = 1 << 20;
 const UNAUTHENTICATED_OUT_BYTES: usize = 4 << 10;
 /// The initial capacity of a buffer, and the largest capacity that an idle connection keeps, in bytes.
 const SMALL_BUFFER: usize = 2 << 10;
-const KEPT_BUFFER: usize = 64 << 10;
+const MAX_IDLE_BUFFER: usize = 64 << 10;
 /// Maximum number of bytes reserved for one read.
-const READ_BYTES: usize = 1 << 20;
+const MAX_READ_BYTES: usize = 1 << 20;
 /// Input buffers larger than this many bytes count against `limits.inflight_bytes`.
 const FREE_BYTES: usize = 256 << 10;
 
@@ -120,7 +120,7 @@ impl Connection {
             if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
                 tracing::warn!(
                     client = self.session.client.address,
-                    "a browser spoke to the RESP port"
+                    "closed a connection that sent HTTP to the RESP port"
                 );
                 return Next::Close;
             }
@@ -147,17 +147,17 @@ impl Connection {
     ///
     /// # Errors
     /// `limits.inflight_bytes` is exhausted.
-    fn make_room(&mut self) -> Result<(), Error> {
+    fn reserve_input(&mut self) -> Result<(), Error> {
         if self.parser.consumed() > 0 {
             self.buffer.drain(..self.parser.consumed());
             self.parser.removed();
         }
-        if self.buffer.is_empty() && self.buffer.capacity() > KEPT_BUFFER {
+        if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_BUFFER {
             self.buffer = Vec::new();
             self.permit = None;
             self.want = SMALL_BUFFER;
         }
-        let lacks = self.parser.lacks(&self.buffer).min(READ_BYTES);
+        let lacks = self.parser.lacks(&self.buffer).min(MAX_READ_BYTES);
         let want = self.want.max(lacks);
         if self.buffer.capacity() - self.buffer.len() < want.min(SMALL_BUFFER).max(lacks) {
             self.buffer.reserve(want);
@@ -172,13 +172,13 @@ impl Connection {
 }
 
 /// Guard that unregisters the client, however the connection ends.
-struct Listed {
+struct Registration {
     shared: Arc<Shared>,
     client: Arc<Client>,
     _place: Place,
 }
 
-impl Drop for Listed {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.shared.clients.lock().remove(&self.client.id);
     }
@@ -204,7 +204,7 @@ pub(crate) async fn serve_connection(
     let (id, certified) = (shared.next_client(), stream.certified());
     let client = Arc::new(Client::new(id, ends, certified, now, mailbox));
     shared.clients.lock().insert(client.id, Arc::clone(&client));
-    let listed = Listed {
+    let registration = Registration {
         shared: Arc::clone(&shared),
         client: Arc::clone(&client),
         _place: place,
@@ -228,7 +228,7 @@ pub(crate) async fn serve_connection(
     });
     let mut socket = Socket {
         stream,
-        client: Arc::clone(&listed.client),
+        client: Arc::clone(&registration.client),
         mail,
         pace,
         ahead,
@@ -239,7 +239,7 @@ pub(crate) async fn serve_connection(
     if let Err(error) = talk(connection, &mut socket).await {
         tracing::debug!(%error, "connection ended");
     }
-    drop(listed);
+    drop(registration);
     drop(alive);
 }
 
@@ -354,13 +354,13 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
         let shared = Arc::clone(&session.shared);
         shared.count(&mut session.counts, took);
         socket.write(session).await?;
-        if session.out.bytes.capacity() > KEPT_BUFFER {
+        if session.out.bytes.capacity() > MAX_IDLE_BUFFER {
             session.out.bytes = Vec::new();
         }
         if closing {
             return socket.close().await;
         }
-        if let Err(error) = connection.make_room() {
+        if let Err(error) = connection.reserve_input() {
             connection.session.write_failure(&error);
             socket.write(&mut connection.session).await?;
             return socket.close().await;
@@ -372,7 +372,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
         {
             0 => return Ok(()),
             // The read filled the buffer, so read more next time.
-            read if read == room => connection.want = (connection.want * 2).min(KEPT_BUFFER),
+            read if read == room => connection.want = (connection.want * 2).min(MAX_IDLE_BUFFER),
             _ => {}
         }
         connection.session.received();
@@ -418,7 +418,7 @@ struct Socket {
 }
 
 fn killed() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "closed by order")
+    io::Error::new(io::ErrorKind::ConnectionAborted, "closed by the server")
 }
 
 fn disconnected() -> io::Error {

@@ -19,11 +19,11 @@ pub(crate) fn may_use_all(caller: &Caller, command: &Command, args: Args<'_>) ->
         return true;
     };
     let names = args.from(if command.container().is_some() { 2 } else { 1 });
-    let most = match channels {
+    let max = match channels {
         Channels::Name => 1,
         Channels::Names | Channels::Patterns => usize::MAX,
     };
-    let mut names = names.iter().take(most);
+    let mut names = names.iter().take(max);
     names.all(|name| may_use(caller, name, channels == Channels::Patterns))
 }
 

@@ -24,28 +24,28 @@ use crate::drain::{Phase, reached};
 use crate::resp::shared::Shared;
 
 /// Maximum number of keys with a pending expiry. Further keys cause no event.
-const MOST: usize = 1 << 20;
+const MAX_KEYS: usize = 1 << 20;
 /// Interval between checks whether the notification is enabled.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 1 << 20;
 
 type Key = (usize, Vec<u8>);
 
 /// Keys with an expiry, indexed by time and by key.
 #[derive(Debug, Default)]
-struct Noted {
+struct Expiries {
     due: BTreeSet<(u64, Key)>,
     at: HashMap<Key, u64>,
     /// Estimated bytes of changes since the last poll.
     bytes: usize,
 }
 
-impl Noted {
+impl Expiries {
     fn note(&mut self, key: Key, expires_at_ms: Option<u64>) {
         if let Some(at) = self.at.remove(&key) {
             self.due.remove(&(at, key.clone()));
         }
-        if let Some(at) = expires_at_ms.filter(|_| self.at.len() < MOST) {
+        if let Some(at) = expires_at_ms.filter(|_| self.at.len() < MAX_KEYS) {
             self.due.insert((at, key.clone()));
             self.at.insert(key, at);
         }
@@ -68,7 +68,7 @@ impl Noted {
     }
 }
 
-impl watch::Sink for Noted {
+impl watch::Sink for Expiries {
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
         let Some(db) = database_of(change.namespace) else {
             return Ok(());
@@ -93,16 +93,16 @@ impl watch::Sink for Noted {
 }
 
 /// Collects the expiring keys that a database already contains.
-struct Found {
+struct ExistingKeys {
     db: usize,
-    noted: Noted,
+    expiries: Expiries,
 }
 
-impl scan::Sink for Found {
+impl scan::Sink for ExistingKeys {
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
         if entry.expires_at_ms.is_some() {
             let key = (self.db, entry.key.to_vec());
-            self.noted.note(key, entry.expires_at_ms);
+            self.expiries.note(key, entry.expires_at_ms);
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ fn is_wanted(shared: &Shared) -> bool {
     shared.notify() & notify::EXPIRED != 0 || shared.trackers.has_prefixes()
 }
 
-async fn begin(shared: &Shared) -> Result<Feed<Noted>> {
+async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
     let service = shared.core.serve(Caller::ANYBODY);
     // Start at the version at which the notification was enabled: keys written since may already have expired.
     let from = shared.expired_from.swap(0, Ordering::Relaxed);
@@ -125,22 +125,22 @@ async fn begin(shared: &Shared) -> Result<Feed<Noted>> {
         from: (from > 0).then_some(from),
         ..WatchQuery::default()
     };
-    let mut feed = service.watch(query, Noted::default()).await?;
+    let mut feed = service.watch(query, Expiries::default()).await?;
     for db in 0..DATABASES {
         let query = RangeQuery {
             namespace: database_name(db),
             keys_only: true,
             ..RangeQuery::default()
         };
-        let noted = Noted::default();
+        let expiries = Expiries::default();
         // Most databases do not exist.
-        let Ok(mut walk) = service.stream(query, Found { db, noted }).await else {
+        let Ok(mut walk) = service.stream(query, ExistingKeys { db, expiries }).await else {
             continue;
         };
         walk = service
             .blocking(move || walk.fill(usize::MAX).map(|()| walk))
             .await?;
-        for (at, key) in walk.sink.noted.due {
+        for (at, key) in walk.sink.expiries.due {
             feed.sink.note(key, Some(at));
         }
     }
@@ -148,7 +148,7 @@ async fn begin(shared: &Shared) -> Result<Feed<Noted>> {
 }
 
 /// Follows the changefeed and publishes expirations while they are needed.
-async fn follow(shared: &Shared, mut feed: Feed<Noted>) -> Result<()> {
+async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
     while is_wanted(shared) {
         let core = shared.core.clone();
         feed.sink.bytes = 0;
@@ -172,7 +172,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Noted>) -> Result<()> {
         let rest = Duration::from_millis(next.saturating_sub(core.clock().unix_ms()).max(1));
         tokio::select! {
             () = feed.changed() => {}
-            () = tokio::time::sleep(rest.min(LOOK)) => {}
+            () = tokio::time::sleep(rest.min(POLL_INTERVAL)) => {}
         }
     }
     Ok(())
@@ -182,7 +182,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Noted>) -> Result<()> {
 pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
     let work = async {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if !is_wanted(&shared) {
                 continue;
             }
@@ -191,7 +191,7 @@ pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
                 Err(error) => Err(error),
             };
             if let Err(error) = followed {
-                tracing::debug!(%error.detail, "the event expired is not told for a moment");
+                tracing::debug!(%error.detail, "expired notifications are interrupted; retrying");
             }
         }
     };
@@ -207,17 +207,17 @@ mod tests {
 
     #[test]
     fn keys_are_told_of_once_and_only_if_they_expired() {
-        let mut noted = Noted::default();
+        let mut expiries = Expiries::default();
         let key = |name: &str| (0, name.as_bytes().to_vec());
         for (name, at) in [("a", 10), ("b", 20), ("c", 30), ("d", 10)] {
-            noted.note(key(name), Some(at));
+            expiries.note(key(name), Some(at));
         }
-        noted.note(key("a"), Some(25));
-        noted.note(key("d"), None);
-        assert_eq!(noted.take(9), []);
-        assert_eq!(noted.take(20), [key("b")]);
-        noted.forget(|(_, name)| name == b"c");
-        assert_eq!(noted.take(100), [key("a")]);
-        assert!(noted.at.is_empty() && noted.due.is_empty());
+        expiries.note(key("a"), Some(25));
+        expiries.note(key("d"), None);
+        assert_eq!(expiries.take(9), []);
+        assert_eq!(expiries.take(20), [key("b")]);
+        expiries.forget(|(_, name)| name == b"c");
+        assert_eq!(expiries.take(100), [key("a")]);
+        assert!(expiries.at.is_empty() && expiries.due.is_empty());
     }
 }

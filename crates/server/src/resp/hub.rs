@@ -53,16 +53,16 @@ impl Hub {
         };
         let mut receivers = 0;
         if let Some(listeners) = names.read().get(channel) {
-            let forms = Forms::of(&[message.kind().as_bytes(), channel, text]);
-            receivers += forms.send(listeners);
+            let encoded = Encoded::of(&[message.kind().as_bytes(), channel, text]);
+            receivers += encoded.send(listeners);
         }
         if message.is_sharded {
             return receivers;
         }
         for (pattern, listeners) in &*self.patterns.read() {
             if glob::matches(pattern, channel) {
-                let forms = Forms::of(&[b"pmessage", pattern, channel, text]);
-                receivers += forms.send(listeners);
+                let encoded = Encoded::of(&[b"pmessage", pattern, channel, text]);
+                receivers += encoded.send(listeners);
             }
         }
         receivers
@@ -103,9 +103,9 @@ pub(super) fn remove(names: &mut Names, name: &[u8], id: u64) {
 }
 
 /// A message encoded in RESP2 and in RESP3.
-struct Forms([bytes::Bytes; 2]);
+struct Encoded([bytes::Bytes; 2]);
 
-impl Forms {
+impl Encoded {
     fn of(parts: &[&[u8]]) -> Self {
         Self([Proto::V2, Proto::V3].map(|proto| {
             let mut out = Out::new();

@@ -129,7 +129,7 @@ impl Client {
         tracing::warn!(
             client = self.id,
             address = self.address,
-            "too slow a listener"
+            "closing a client that reads its messages too slowly"
         );
         self.send(Mail::Close);
     }

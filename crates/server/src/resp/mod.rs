@@ -75,8 +75,7 @@ use crate::resp::watchdog::Heartbeat;
 /// The reply to a connection beyond the connection limit.
 const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
 /// The reply to a plaintext client on a TLS port.
-const PLAIN: &str =
-    "-ERR this port speaks TLS only: connect with it (redis-cli --tls, a URL with rediss://)\r\n";
+const PLAIN: &str = "-ERR this port speaks TLS only: use redis-cli --tls or a rediss:// URL\r\n";
 
 /// The RESP listener and the state that its connections share.
 #[derive(Debug)]
@@ -138,7 +137,7 @@ impl Door {
         let heartbeats: Vec<_> = (0..worker_count()).map(|_| Heartbeat::default()).collect();
         let worker =
             |beat: &Heartbeat| start_worker(&shared, pace, &handshake, &phase, beat.clone());
-        tokio::spawn(look_after_listeners(Arc::clone(&shared), phase.clone()));
+        tokio::spawn(watch_user_changes(Arc::clone(&shared), phase.clone()));
         tokio::spawn(expired::tell(Arc::clone(&shared), phase.clone()));
         tokio::spawn(tracking::follow::tell(Arc::clone(&shared), phase.clone()));
         let workers: Vec<_> = heartbeats.iter().map(worker).collect();
@@ -178,7 +177,7 @@ impl Door {
 }
 
 /// Wakes all connections when users change. A subscriber runs no commands, so it would not notice otherwise.
-async fn look_after_listeners(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
+async fn watch_user_changes(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
     let mut generation = shared.core.access().generation();
     loop {
         tokio::select! {
@@ -197,7 +196,7 @@ fn worker_count() -> usize {
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
-type Dealt = (std::net::TcpStream, Place, mpsc::Sender<()>);
+type Accepted = (std::net::TcpStream, Place, mpsc::Sender<()>);
 
 /// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
@@ -206,8 +205,8 @@ fn start_worker(
     handshake: &Arc<Handshake>,
     phase: &watch::Receiver<Phase>,
     heartbeat: Heartbeat,
-) -> mpsc::UnboundedSender<Dealt> {
-    let (deal, mut dealt) = mpsc::unbounded_channel::<Dealt>();
+) -> mpsc::UnboundedSender<Accepted> {
+    let (deal, mut dealt) = mpsc::unbounded_channel::<Accepted>();
     let (shared, handshake) = (Arc::clone(shared), Arc::clone(handshake));
     let phase = phase.clone();
     let serve = async move {
@@ -243,7 +242,7 @@ fn start_worker(
             .build();
         match runtime {
             Ok(runtime) => runtime.block_on(serve),
-            Err(error) => tracing::error!(%error, "cannot start a thread of the RESP door"),
+            Err(error) => tracing::error!(%error, "cannot start a RESP worker thread"),
         }
     });
     deal

@@ -461,15 +461,15 @@ fn info_clients(shared: &Shared, page: &mut String) {
 fn info_memory(shared: &Shared, page: &mut String) {
     let memory = shared.core.figures().memory;
     let used = memory.memtables + memory.block_cache + memory.tables;
-    let most = shared.core.ceiling().bytes().unwrap_or(memory.budget);
+    let max = shared.core.ceiling().bytes().unwrap_or(memory.budget);
     lines! { page,
         "used_memory": used,
         "used_memory_human": human(used),
         "used_memory_rss": used,
         "used_memory_peak": used,
         "used_memory_dataset": used,
-        "maxmemory": most,
-        "maxmemory_human": human(most),
+        "maxmemory": max,
+        "maxmemory_human": human(max),
         "maxmemory_policy": "noeviction",
         "mem_fragmentation_ratio": "1.00",
         "mem_allocator": "firn",
@@ -618,7 +618,7 @@ pub(crate) fn lolwut(s: &mut Session, _: Args<'_>) -> Done {
 fn parameters(s: &Session) -> Vec<(&'static str, String)> {
     let shared = &s.shared;
     let budget = || shared.core.figures().memory.budget;
-    let most = shared.core.ceiling().bytes().unwrap_or_else(budget);
+    let max = shared.core.ceiling().bytes().unwrap_or_else(budget);
     vec![
         (
             "appendfsync",
@@ -635,7 +635,7 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
         ("hz", "10".into()),
         ("maxclients", shared.max_clients.to_string()),
         ("daemonize", "no".into()),
-        ("maxmemory", most.to_string()),
+        ("maxmemory", max.to_string()),
         ("maxmemory-policy", "noeviction".into()),
         ("maxmemory-samples", "5".into()),
         ("notify-keyspace-events", shared.notify_text()),

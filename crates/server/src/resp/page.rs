@@ -14,17 +14,17 @@ const GROUPS: &[(&str, &str)] = &[
     ("set", "Sets"),
     ("sorted-set", "Sorted sets"),
     ("stream", "Streams"),
-    ("bitmap", "Bits"),
+    ("bitmap", "Bitmaps"),
     ("hyperloglog", "HyperLogLogs"),
-    ("geo", "Places"),
+    ("geo", "Geospatial indexes"),
     ("generic", "Keys"),
     ("transactions", "Transactions"),
     ("scripting", "Scripts and functions"),
     ("connection", "Connections"),
     ("server", "Server"),
-    ("pubsub", "Messages and key events"),
+    ("pubsub", "Pub/sub"),
     ("cluster", "Cluster"),
-    ("firn", "FirnDB's own"),
+    ("firn", "FirnDB extensions"),
 ];
 
 const HEAD: &str = include_str!("page.md");
@@ -43,7 +43,7 @@ pub fn page() -> String {
     for (group, title) in GROUPS {
         let _ = write!(
             page,
-            "\n### {title}\n\n| command | permission | since | what it does |\n|---|---|---|---|\n"
+            "\n### {title}\n\n| Command | Permission | Since | Description |\n|---|---|---|---|\n"
         );
         for command in commands().filter(|c| c.group == *group) {
             let name = command.name.to_uppercase().replace('|', " ");

@@ -77,8 +77,11 @@ impl std::fmt::Display for ProtocolError {
                 write!(f, "Protocol error: expected '$', got '{shown}'")
             }
             Self::Quotes => f.write_str("Protocol error: unbalanced quotes in request"),
-            Self::BigRequest(most) => {
-                write!(f, "Protocol error: a request has at most {most} bytes")
+            Self::BigRequest(max) => {
+                write!(
+                    f,
+                    "Protocol error: request exceeds the limit of {max} bytes"
+                )
             }
             Self::Tls => f.write_str("Protocol error: this port does not speak TLS"),
         }
@@ -118,8 +121,8 @@ pub struct Parser {
 /// Appends the keys of the `GET` requests at the start of `buffer` to `keys`, up to a total of `max`. Stops at the
 /// first request that is incomplete or not in the usual encoding. The keys are only used for prefetching; [`Parser`]
 /// still decides what is a request.
-pub fn gets_ahead<'a>(mut buffer: &'a [u8], most: usize, keys: &mut Vec<&'a [u8]>) {
-    while keys.len() < most {
+pub fn gets_ahead<'a>(mut buffer: &'a [u8], max: usize, keys: &mut Vec<&'a [u8]>) {
+    while keys.len() < max {
         let Some((key, rest)) = get_ahead(buffer) else {
             return;
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 /// Interval between checks whether the pause has ended.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The deadline and mode of a pause.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +53,7 @@ impl Pause {
             self.is_on.store(false, Ordering::Relaxed);
         }
         let Until { time, is_for_all } = (*until)?;
-        (is_for_all || changes()).then(|| (time - now).min(LOOK))
+        (is_for_all || changes()).then(|| (time - now).min(POLL_INTERVAL))
     }
 }
 

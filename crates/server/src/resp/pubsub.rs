@@ -74,7 +74,7 @@ fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     let names = args.from(1);
     if kind.own(&mut s.subscriptions).len() + names.len() > MAX_SUBSCRIPTIONS {
         return Err(refuse_with(format!(
-            "ERR a connection listens to at most {MAX_SUBSCRIPTIONS} channels, and to as many patterns"
+            "ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels and as many patterns"
         )));
     }
     for name in names.iter() {

@@ -13,7 +13,7 @@ pub struct Queue {
     pub failed: bool,
     pub(crate) program: Program,
     /// The memory reserved beyond [`FREE_BYTES`], in multiples of that size.
-    room: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Queued commands beyond this many bytes count against `limits.inflight_bytes`.
@@ -31,21 +31,24 @@ impl Queue {
     }
 
     /// Queues a command. `max` limits the total bytes of the queue.
-    pub fn add(&mut self, core: &Core, row: u16, args: Args<'_>, most: usize) -> Result<(), Stop> {
+    pub fn add(&mut self, core: &Core, row: u16, args: Args<'_>, max: usize) -> Result<(), Stop> {
         let after = self.program.bytes_with(args);
-        if after > most {
+        if after > max {
             return Err(refuse_with(format!(
-                "ERR a transaction has at most {most} bytes of commands"
+                "ERR a transaction can hold at most {max} bytes of commands"
             )));
         }
-        let has = self.room.as_ref().map_or(0, |room| room.num_permits());
+        let has = self
+            .permit
+            .as_ref()
+            .map_or(0, |permit| permit.num_permits());
         let lacks = after.next_multiple_of(FREE_BYTES) - FREE_BYTES;
         if lacks > has {
-            let room = core.reserve_body(lacks - has);
-            let room = room.map_err(|error| refuse_with(format!("OOM {}", error.detail)))?;
-            match &mut self.room {
-                Some(held) => held.merge(room),
-                None => self.room = Some(room),
+            let permit = core.reserve_body(lacks - has);
+            let permit = permit.map_err(|error| refuse_with(format!("OOM {}", error.detail)))?;
+            match &mut self.permit {
+                Some(held) => held.merge(permit),
+                None => self.permit = Some(permit),
             }
         }
         self.program.push(row, args);

@@ -50,14 +50,14 @@ pub use firn_service::data::stop::{
 };
 
 /// A batch of plain writes is submitted when it exceeds this many bytes.
-const RUN_BYTES: usize = 96 << 10;
+const MAX_BATCH_BYTES: usize = 96 << 10;
 /// The approximate cost of an in-memory update of a collection, in point reads.
-const READS_OF_OTHERS: u32 = 4;
+const READS_PER_COLLECTION_UPDATE: u32 = 4;
 /// Commands with replies of at least this many bytes are not used to estimate the read cost.
 const SHORT_REPLY: usize = 4 << 10;
 /// A request that the service is running for this connection.
 #[derive(Debug)]
-struct Waiting {
+struct PendingCall {
     call: Option<Arc<Call>>,
     outcome: Option<Result<Answer, Stop>>,
 }
@@ -115,7 +115,7 @@ pub struct Session {
     pub stale: bool,
     /// Log index of this connection's last write, which must be applied before the connection reads.
     written: Option<u64>,
-    waiting: Option<Waiting>,
+    waiting: Option<PendingCall>,
     /// Per-command stats that have not been added to the shared counters yet.
     pub counts: Vec<Count>,
     /// The commands that the client may run, or `None` for all commands.
@@ -297,7 +297,10 @@ impl Session {
             }
         }
         self.finish(row, args, before, failed);
-        if self.plain_bytes().is_some_and(|bytes| bytes > RUN_BYTES) {
+        if self
+            .plain_bytes()
+            .is_some_and(|bytes| bytes > MAX_BATCH_BYTES)
+        {
             // This command already has its reply. If the flush must wait, the next flush reports it.
             let _ = self.flush_run();
         }
@@ -382,8 +385,13 @@ impl Session {
                 && self.out.bytes.len() < before + SHORT_REPLY
             {
                 let is_one_read = command.how == How::Read || command.group == "string";
-                self.service()
-                    .note_read(took / if is_one_read { 1 } else { READS_OF_OTHERS });
+                self.service().note_read(
+                    took / if is_one_read {
+                        1
+                    } else {
+                        READS_PER_COLLECTION_UPDATE
+                    },
+                );
             }
             let (ok, bad) = (u32::from(!failed), u32::from(failed));
             let ns = took.as_nanos() as u64;
@@ -495,7 +503,7 @@ impl Session {
             return Err(refuse("ERR Replica can't interact with the keyspace"));
         }
         if self.shared.core.is_full() {
-            self.need_room(command)?;
+            self.check_maxmemory(command)?;
         }
         if self.queue.is_some() && !runs_in_multi(command) {
             return self.enqueue(*row, args);
@@ -505,7 +513,7 @@ impl Session {
 
     /// Rejects commands that add data while the store exceeds `maxmemory`.
     #[cold]
-    fn need_room(&mut self, command: &Command) -> Done {
+    fn check_maxmemory(&mut self, command: &Command) -> Done {
         let adds = |command: &Command| command.is("denyoom");
         let Some(queue) = &mut self.queue else {
             return match adds(command) {
@@ -766,7 +774,7 @@ impl Session {
                 is_repeated: false,
             };
             let (call, outcome) = (Some(Arc::new(call)), None);
-            self.waiting = Some(Waiting { call, outcome });
+            self.waiting = Some(PendingCall { call, outcome });
             return Err(Hold::Outcome.into());
         };
         let Some(outcome) = waiting.outcome else {
@@ -833,11 +841,11 @@ impl Session {
     // ---- transactions ---------------------------------------------------------------------------
 
     fn enqueue(&mut self, row: u16, args: Args<'_>) -> Result<(), Stop> {
-        let most = self.shared.max_request;
+        let max = self.shared.max_request;
         let command = &self.table.rows[usize::from(row)];
         if command.flags.is_open && args.len() > 2 && self.shared.core.access().is_on() {
             self.fail_queue();
-            return Err(refuse("ERR credentials are not taken in a transaction"));
+            return Err(refuse("ERR cannot authenticate inside a transaction"));
         }
         if command.name == "save" {
             self.fail_queue();
@@ -851,7 +859,7 @@ impl Session {
             }
         }
         if let Some(queue) = &mut self.queue {
-            if let Err(stop) = queue.add(&self.shared.core, row, args, most) {
+            if let Err(stop) = queue.add(&self.shared.core, row, args, max) {
                 queue.failed = true;
                 return Err(stop);
             }
@@ -918,8 +926,8 @@ pub(crate) fn bad_subcommand(container: &str, args: Args<'_>) -> Stop {
 }
 
 fn unknown_command(args: Args<'_>, has_users: bool) -> Stop {
-    let shown = |bytes: &[u8], most: usize| {
-        String::from_utf8_lossy(bytes.get(..most).unwrap_or(bytes)).into_owned()
+    let shown = |bytes: &[u8], max: usize| {
+        String::from_utf8_lossy(bytes.get(..max).unwrap_or(bytes)).into_owned()
     };
     let mut args = redact::of_unknown(args, has_users);
     let (name, mut list) = (args.next().unwrap_or_default(), String::new());

@@ -48,7 +48,7 @@ pub const NOTIFY: &[(u8, u32)] = &[
 ];
 
 /// Parameters that `CONFIG SET` accepts but that have no effect here, with their initial values.
-const KEPT: [(&str, &str); 4] = [
+const IGNORED_PARAMETERS: [(&str, &str); 4] = [
     ("client-query-buffer-limit", "1073741824"),
     ("maxmemory-clients", "0"),
     ("repl-backlog-size", "1048576"),
@@ -118,7 +118,7 @@ pub struct Shared {
     pipelines: OnceLock<Histogram>,
     nanos: Vec<AtomicU64>,
     refused: Vec<AtomicU64>,
-    forgotten: Mutex<Forgotten>,
+    baseline: Mutex<Baseline>,
 }
 
 /// One connection's pending stats for a command.
@@ -186,7 +186,7 @@ impl Totals {
 
 /// The counter values at the last `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
-struct Forgotten {
+struct Baseline {
     calls: Vec<Calls>,
     totals: Totals,
 }
@@ -228,7 +228,11 @@ impl Shared {
             run_id,
             last_save: AtomicU64::new(unix_ms / 1_000),
             saved: AtomicU64::new(saved),
-            kept: Mutex::new(KEPT.map(|(name, value)| (name, value.to_owned())).into()),
+            kept: Mutex::new(
+                IGNORED_PARAMETERS
+                    .map(|(name, value)| (name, value.to_owned()))
+                    .into(),
+            ),
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             next_client: AtomicU64::new(1),
@@ -240,7 +244,7 @@ impl Shared {
             pipelines: OnceLock::new(),
             nanos: names.iter().map(|_| AtomicU64::new(0)).collect(),
             refused: names.iter().map(|_| AtomicU64::new(0)).collect(),
-            forgotten: Mutex::default(),
+            baseline: Mutex::default(),
             names,
         }
     }
@@ -289,7 +293,7 @@ impl Shared {
 
     /// The stats of a command since the start or the last `CONFIG RESETSTAT`.
     pub fn calls(&self, row: usize) -> Calls {
-        let before = self.forgotten.lock().calls.get(row).copied();
+        let before = self.baseline.lock().calls.get(row).copied();
         self.all_calls(row).since(before.unwrap_or_default())
     }
 
@@ -314,16 +318,16 @@ impl Shared {
     /// Counts errors of one code.
     pub fn note_errors(&self, code: &str, count: u64) {
         /// Maximum number of distinct codes, because clients can make up their own.
-        const MOST_CODES: usize = 128;
+        const MAX_CODES: usize = 128;
         let mut errors = self.errors.lock();
-        if count > 0 && (errors.len() < MOST_CODES || errors.contains_key(code)) {
+        if count > 0 && (errors.len() < MAX_CODES || errors.contains_key(code)) {
             *errors.entry(code.to_owned()).or_default() += count;
         }
     }
 
     /// Totals, since the start or the last `CONFIG RESETSTAT`.
     pub fn totals(&self) -> Totals {
-        let before = self.forgotten.lock().totals;
+        let before = self.baseline.lock().totals;
         self.all_totals().since(before)
     }
 
@@ -347,7 +351,7 @@ impl Shared {
                 .collect(),
             self.all_totals(),
         );
-        *self.forgotten.lock() = Forgotten { calls, totals };
+        *self.baseline.lock() = Baseline { calls, totals };
         self.errors.lock().clear();
     }
 

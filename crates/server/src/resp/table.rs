@@ -33,231 +33,231 @@ pub static COMMANDS: LazyLock<Table<Run>> = LazyLock::new(|| {
 
 commands! {
     "object" -2 "" Container (0 0 0) "generic" "2.2.3" "subcommand"
-        "About how a value is kept." operate::container;
+        "Commands that inspect stored values." operate::container;
     "script" -2 "noscript" Container (0 0 0) "scripting" "2.6.0" "subcommand"
-        "About scripts." operate::container;
+        "Commands that manage Lua scripts." operate::container;
     "function" -2 "noscript" Container (0 0 0) "scripting" "7.0.0" "subcommand"
-        "About libraries of functions." operate::container;
+        "Commands that manage function libraries." operate::container;
     "xgroup" -2 "" Container (0 0 0) "stream" "5.0.0" "subcommand"
-        "About groups of consumers." operate::container;
+        "Commands that manage consumer groups." operate::container;
     "xinfo" -2 "" Container (0 0 0) "stream" "5.0.0" "subcommand"
-        "About streams." operate::container;
+        "Commands that inspect streams." operate::container;
     "memory" -2 "" Container (0 0 0) "server" "4.0.0" "subcommand"
-        "About memory." operate::container;
+        "Commands that report memory use." operate::container;
 
     "memory|purge" 2 "" Direct (0 0 0) "server" "4.0.0" ""
-        "Accepted; there is nothing to purge." operate::accept;
+        "Accepted for compatibility; has no effect." operate::accept;
     "memory|stats" 2 "" Direct (0 0 0) "server" "4.0.0" ""
-        "Returns where the memory is." operate::memory_stats;
+        "Returns a breakdown of the server's memory use." operate::memory_stats;
     "module" -2 "admin noscript" Container (0 0 0) "server" "4.0.0" "subcommand"
-        "About modules, of which there are none." operate::container;
+        "Module commands. FirnDB does not support modules." operate::container;
     "module|list" 2 "admin noscript" Direct (0 0 0) "server" "4.0.0" ""
-        "Returns nothing." operate::empty_array;
+        "Returns an empty list, because modules are not supported." operate::empty_array;
 
     // Transactions.
     "multi" 1 "noscript loading stale fast" Direct (0 0 0) "transactions" "1.2.0" ""
-        "Starts a transaction." txn::multi;
+        "Begins a transaction; later commands are queued until EXEC." txn::multi;
     "exec" 1 "noscript loading stale" Direct (0 0 0) "transactions" "1.2.0" ""
-        "Runs what was queued, all or nothing." txn::exec;
+        "Runs the queued commands atomically." txn::exec;
     "discard" 1 "noscript loading stale fast" Direct (0 0 0) "transactions" "2.0.0" ""
-        "Forgets what was queued." txn::discard;
+        "Aborts the transaction and drops its queued commands." txn::discard;
     "watch" -2 "noscript loading stale fast" Read (1 -1 1) "transactions" "2.2.0" "key [key ...]"
-        "Makes the next transaction depend on keys staying as they are." txn::watch;
+        "Watches keys, so that the next EXEC aborts if any of them changes." txn::watch;
     "unwatch" 1 "noscript loading stale fast" Direct (0 0 0) "transactions" "2.2.0" ""
-        "Forgets what was watched." txn::unwatch;
+        "Stops watching all keys." txn::unwatch;
 
     // Connection.
     "ping" -1 "fast" Direct (0 0 0) "connection" "1.0.0" "[message]"
-        "Answers PONG, or the message." client::ping;
+        "Returns PONG, or the given message." client::ping;
     "echo" 2 "loading stale fast" Direct (0 0 0) "connection" "1.0.0" "message"
-        "Returns the message." client::echo;
+        "Returns the given message." client::echo;
     "quit" -1 "noscript loading stale fast no_auth" Direct (0 0 0) "connection" "1.0.0" ""
         "Closes the connection." client::quit;
     "reset" 1 "noscript loading stale fast no_auth" Direct (0 0 0) "connection" "6.2.0" ""
-        "Makes the connection as it was when it was opened." client::reset;
+        "Restores the connection to its initial state." client::reset;
     "hello" -1 "noscript loading stale fast no_auth" Direct (0 0 0) "connection" "6.0.0"
         "[protover [AUTH username password] [SETNAME clientname]]"
-        "Chooses the protocol and describes the server." client::hello;
+        "Selects the protocol version, optionally authenticates, and returns server properties." client::hello;
     "auth" -2 "noscript loading stale fast no_auth" Direct (0 0 0) "connection" "1.0.0" "[username] password"
-        "Says who the client is. The password may be a token." client::auth;
+        "Authenticates with a password or a token." client::auth;
     "client" -2 "noscript loading stale" Container (0 0 0) "connection" "2.4.0" "subcommand"
-        "About connections." operate::container;
+        "Commands that inspect and manage connections." operate::container;
     "client|id" 2 "noscript loading stale" Direct (0 0 0) "connection" "5.0.0" ""
-        "Returns the number of the connection." client::id;
+        "Returns the ID of this connection." client::id;
     "client|getname" 2 "noscript loading stale" Direct (0 0 0) "connection" "2.6.9" ""
-        "Returns the name of the connection." client::getname;
+        "Returns the name of this connection." client::getname;
     "client|setname" 3 "noscript loading stale" Direct (0 0 0) "connection" "2.6.9" "connection-name"
-        "Names the connection." client::setname;
+        "Sets the name of this connection." client::setname;
     "client|setinfo" 4 "noscript loading stale" Direct (0 0 0) "connection" "7.2.0" "LIB-NAME name | LIB-VER version"
-        "Names the client's library." client::setinfo;
+        "Records the name or version of the client library." client::setinfo;
     "client|info" 2 "noscript loading stale" Direct (0 0 0) "connection" "6.2.0" ""
-        "Describes this connection." client::info;
+        "Returns the properties of this connection." client::info;
     "client|list" -2 "admin noscript loading stale" Direct (0 0 0) "connection" "2.4.0" "[TYPE type] [ID client-id [client-id ...]]"
-        "Describes the connections." client::list;
+        "Lists the connections and their properties." client::list;
     "client|kill" -3 "admin noscript loading stale" Direct (0 0 0) "connection" "2.4.0"
         "ip:port | [ID client-id] [ADDR ip:port] [LADDR ip:port] [TYPE type] [SKIPME YES|NO]"
-        "Closes connections." client::kill;
+        "Closes the connections that match the filters." client::kill;
     "client|unblock" -3 "admin noscript loading stale" Direct (0 0 0) "connection" "5.0.0" "client-id [TIMEOUT | ERROR]"
-        "Ends the waiting of a client for an element." client::unblock;
+        "Ends another client's blocking command." client::unblock;
     "client|reply" 3 "noscript loading stale" Direct (0 0 0) "connection" "3.2.0" "ON | OFF | SKIP"
-        "Chooses whether commands are answered." client::reply;
+        "Turns replies on or off, or skips the next one." client::reply;
     "client|pause" -3 "admin noscript loading stale" Direct (0 0 0) "connection" "3.0.0" "timeout [WRITE | ALL]"
-        "Has the commands of all clients of this server wait, or those that write." client::pause;
+        "Suspends all commands, or only writes, for this server's RESP clients." client::pause;
     "client|unpause" 2 "admin noscript loading stale" Direct (0 0 0) "connection" "6.2.0" ""
-        "Ends that." client::unpause;
+        "Ends a CLIENT PAUSE early." client::unpause;
     "client|tracking" -3 "noscript loading stale" Direct (0 0 0) "connection" "6.0.0"
         "ON | OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]"
-        "Has the client told when keys change that it has read." tracking::commands::tracking;
+        "Turns invalidation messages for client-side caching on or off." tracking::commands::tracking;
     "client|caching" 3 "noscript loading stale" Direct (0 0 0) "connection" "6.0.0" "YES | NO"
-        "Says whether the client keeps what the next command reads." tracking::commands::caching;
+        "Opts the next command in to, or out of, key tracking." tracking::commands::caching;
     "client|trackinginfo" 2 "noscript loading stale" Direct (0 0 0) "connection" "6.2.0" ""
-        "Returns what the client is told of." tracking::commands::trackinginfo;
+        "Returns the tracking options of this connection." tracking::commands::trackinginfo;
     "client|getredir" 2 "noscript loading stale" Direct (0 0 0) "connection" "6.0.0" ""
-        "Returns which connection is told in this one's place." tracking::commands::getredir;
+        "Returns the ID of the connection that receives this connection's invalidations." tracking::commands::getredir;
     "client|no-evict" 3 "admin noscript loading stale" Direct (0 0 0) "connection" "7.0.0" "ON | OFF"
-        "Accepted; connections are not evicted." client::on_off;
+        "Accepted for compatibility; connections are never evicted." client::on_off;
     "client|no-touch" 3 "noscript loading stale" Direct (0 0 0) "connection" "7.2.0" "ON | OFF"
-        "Accepted; times of access are not kept." client::on_off;
+        "Accepted for compatibility; access times are not recorded." client::on_off;
 
     // Server.
     "monitor" 1 "admin noscript loading stale" Direct (0 0 0) "server" "1.0.0" ""
-        "Shows the commands that this server runs for clients of this protocol." client::monitor;
+        "Streams the commands that this server runs for RESP clients." client::monitor;
     "command" -1 "loading stale" Container (0 0 0) "server" "2.8.13" "[subcommand]"
-        "Describes the commands." operate::command;
+        "Returns the metadata of all commands." operate::command;
     "command|count" 2 "loading stale" Direct (0 0 0) "server" "2.8.13" ""
-        "Counts the commands." operate::command_count;
+        "Returns the number of commands." operate::command_count;
     "command|list" -2 "loading stale" Direct (0 0 0) "server" "7.0.0" "[FILTERBY MODULE name | ACLCAT category | PATTERN pattern]"
-        "Returns the names of the commands." operate::command_list;
+        "Lists command names, optionally filtered." operate::command_list;
     "command|info" -2 "loading stale" Direct (0 0 0) "server" "2.8.13" "[name ...]"
-        "Describes commands for programs." operate::command_info;
+        "Returns the arity, flags and key positions of commands." operate::command_info;
     "command|docs" -2 "loading stale" Direct (0 0 0) "server" "7.0.0" "[name ...]"
-        "Describes commands for people." operate::command_docs;
+        "Returns the summary and syntax of commands." operate::command_docs;
     "command|getkeys" -3 "loading stale" Direct (0 0 0) "server" "2.8.13" "command [arg ...]"
-        "Returns the keys among the arguments of a command." operate::command_getkeys;
+        "Returns the keys in a command's arguments." operate::command_getkeys;
     "command|getkeysandflags" -3 "loading stale" Direct (0 0 0) "server" "7.0.0" "command [arg ...]"
-        "The same with what the command does to each." operate::command_getkeysandflags;
+        "Returns the keys in a command's arguments, with their access flags." operate::command_getkeysandflags;
     "info" -1 "loading stale" Direct (0 0 0) "server" "1.0.0" "[section ...]"
-        "Describes the server." operate::info;
+        "Returns server information and statistics, by section." operate::info;
     "time" 1 "loading stale fast" Direct (0 0 0) "server" "2.6.0" ""
-        "Returns the time: seconds, and microseconds of the second." operate::time;
+        "Returns the current Unix time as seconds and microseconds." operate::time;
     "lolwut" -1 "readonly fast" Direct (0 0 0) "server" "5.0.0" "[VERSION version]"
-        "Snow." operate::lolwut;
+        "Returns a small picture and the FirnDB version." operate::lolwut;
     "config" -2 "admin noscript loading stale" Container (0 0 0) "server" "2.0.0" "subcommand"
-        "About the configuration." operate::container;
+        "Commands that read and change runtime parameters." operate::container;
     "config|get" -3 "admin noscript loading stale" Direct (0 0 0) "server" "2.0.0" "parameter [parameter ...]"
-        "Returns parameters by pattern, with Redis's names." operate::config_get;
+        "Returns the parameters that match the patterns, under their Redis names." operate::config_get;
     "config|set" -4 "admin noscript loading stale" Direct (0 0 0) "server" "2.0.0" "parameter value [parameter value ...]"
-        "Changes parameters of the slow log and of key events." operate::config_set;
+        "Changes runtime parameters until the next restart." operate::config_set;
     "config|rewrite" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.0" ""
-        "Refused: what CONFIG SET changes lasts until the server stops." operate::config_rewrite;
+        "Not supported: changes by CONFIG SET are not persisted." operate::config_rewrite;
     "config|resetstat" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.0.0" ""
-        "Makes the counters of INFO start again; metrics go on." operate::config_resetstat;
+        "Resets the counters of INFO. Prometheus metrics are not reset." operate::config_resetstat;
     "slowlog" -2 "admin loading stale" Container (0 0 0) "server" "2.2.12" "subcommand"
-        "About slow commands." operate::container;
+        "Commands that read and reset the slow log." operate::container;
     "slowlog|get" -2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" "[count]"
-        "Returns the last slow commands." operate::slowlog_get;
+        "Returns the most recent entries of the slow log." operate::slowlog_get;
     "slowlog|len" 2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" ""
-        "Counts the slow commands that are kept." operate::slowlog_len;
+        "Returns how many entries the slow log has." operate::slowlog_len;
     "slowlog|reset" 2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" ""
-        "Forgets the slow commands." operate::slowlog_reset;
+        "Clears the slow log." operate::slowlog_reset;
     "latency" -2 "admin noscript loading stale" Container (0 0 0) "server" "2.8.13" "subcommand"
-        "About latency spikes, of which none are recorded: see /metrics." operate::container;
+        "Latency monitor commands. No events are recorded; see /metrics." operate::container;
     "latency|latest" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" ""
-        "Returns nothing." operate::empty_array;
+        "Returns an empty list, because latency events are not recorded." operate::empty_array;
     "latency|history" 3 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "event"
-        "Returns nothing." operate::empty_array;
+        "Returns an empty list, because latency events are not recorded." operate::empty_array;
     "latency|histogram" -2 "admin noscript loading stale" Direct (0 0 0) "server" "7.0.0" "[command ...]"
-        "Returns nothing." operate::empty_map;
+        "Returns an empty map. Latency histograms are at /metrics." operate::empty_map;
     "latency|reset" -2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "[event ...]"
-        "Returns 0." operate::zero;
+        "Returns 0, because latency events are not recorded." operate::zero;
     "role" 1 "noscript loading stale fast" Direct (0 0 0) "server" "2.8.12" ""
-        "Returns the role in replication: master, as every node takes writes." topology::role;
+        "Returns the replication role, which is always master because every node accepts writes." topology::role;
     "wait" 3 "noscript" Direct (0 0 0) "generic" "3.0.0" "numreplicas timeout"
-        "Waits for replicas, of which there are none." operate::wait;
+        "Waits for replicas to have this connection's writes, or for the timeout, and returns their number." operate::wait;
     "waitaof" 4 "noscript" Thread (0 0 0) "generic" "7.2.0" "numlocal numreplicas timeout"
-        "Syncs what was written, here." operate::waitaof;
+        "Syncs this server's log to disk, and returns the local and replica counts." operate::waitaof;
     "save" 1 "admin noscript" Thread (0 0 0) "server" "1.0.0" ""
         "Flushes memtables to disk." operate::save;
     "bgsave" -1 "admin noscript" Direct (0 0 0) "server" "1.0.0" "[SCHEDULE]"
-        "Flushes memtables to disk, in the background." operate::bgsave;
+        "Flushes memtables to disk in the background." operate::bgsave;
     "bgrewriteaof" 1 "admin noscript" Direct (0 0 0) "server" "1.0.0" ""
-        "Accepted; the log needs no rewriting." operate::bgrewriteaof;
+        "Accepted for compatibility; the log needs no rewriting." operate::bgrewriteaof;
     "lastsave" 1 "loading stale fast" Direct (0 0 0) "server" "1.0.0" ""
-        "Returns when SAVE or BGSAVE last ended, or the server started." operate::lastsave;
+        "Returns the Unix time of the last SAVE or BGSAVE, or else of the server's start." operate::lastsave;
     "debug" -2 "admin noscript loading stale" Direct (0 0 0) "server" "1.0.0" "subcommand"
-        "Refused, as Redis does by default." operate::debug;
+        "Always rejected, as in the default configuration of Redis." operate::debug;
     "acl" -2 "noscript loading stale" Container (0 0 0) "server" "6.0.0" "subcommand"
-        "About users and what they may do." operate::container;
+        "Commands that manage users and their permissions." operate::container;
     "acl|whoami" 2 "noscript loading stale" Direct (0 0 0) "server" "6.0.0" ""
         "Returns the name of the connection's user." acl::whoami;
     "acl|cat" -2 "noscript loading stale" Direct (0 0 0) "server" "6.0.0" "[category]"
-        "Returns the categories of commands, or the commands of one." acl::cat;
+        "Lists the command categories, or the commands in one category." acl::cat;
     "acl|genpass" -2 "noscript loading stale" Direct (0 0 0) "server" "6.0.0" "[bits]"
-        "Returns a random password." acl::genpass;
+        "Generates a random password." acl::genpass;
     "acl|list" 2 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" ""
-        "Returns the users as rules." acl::list;
+        "Lists the users and their ACL rules." acl::list;
     "acl|users" 2 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" ""
-        "Returns the names of the users." acl::users;
+        "Lists the user names." acl::users;
     "acl|getuser" 3 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" "username"
-        "Describes a user." acl::getuser;
+        "Returns the flags, passwords and rules of a user." acl::getuser;
     "acl|setuser" -3 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" "username [rule [rule ...]]"
-        "Makes or changes a user, on every node." acl::setuser;
+        "Creates or changes a user on every node." acl::setuser;
     "acl|deluser" -3 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" "username [username ...]"
-        "Deletes users." acl::deluser;
+        "Deletes the given users." acl::deluser;
     "acl|dryrun" -4 "admin noscript loading stale" Direct (0 0 0) "server" "7.0.0" "username command [arg [arg ...]]"
-        "Says whether a user might run a command." acl::dryrun;
+        "Checks whether a user may run a command, without running it." acl::dryrun;
     "acl|load" 2 "admin noscript loading stale" Direct (0 0 0) "server" "6.0.0" ""
-        "Refused: users are in the store, or read from their file at SIGHUP." acl::reload;
+        "Not supported: users are kept in the store, or reloaded from the users file on SIGHUP." acl::reload;
     "acl|save" 2 "admin noscript loading stale" Direct (0 0 0) "server" "6.0.0" ""
-        "Refused: users are in the store, or in a file that you write." acl::reload;
+        "Not supported: users are kept in the store, and the server never writes the users file." acl::reload;
     "readonly" 1 "loading stale fast" Direct (0 0 0) "cluster" "3.0.0" ""
-        "On a node of a cluster: reads answer with what it has, which may be old." operate::readonly;
+        "Allows stale reads on this connection: a cluster node then reads its local state." operate::readonly;
     "readwrite" 1 "loading stale fast" Direct (0 0 0) "cluster" "3.0.0" ""
-        "The end of that: reads miss nothing." operate::readwrite;
+        "Restores linearizable reads on this connection." operate::readwrite;
     "cluster" -2 "loading stale" Container (0 0 0) "cluster" "3.0.0" "subcommand"
-        "About the cluster, seen as one shard." operate::container;
+        "Commands that describe the cluster, which appears as a single shard." operate::container;
     "cluster|info" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
-        "Describes the cluster." topology::info;
+        "Returns the state of the cluster." topology::info;
     "cluster|myid" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
-        "Returns this node's id." topology::myid;
+        "Returns this node's ID." topology::myid;
     "cluster|keyslot" 3 "loading stale" Direct (0 0 0) "cluster" "3.0.0" "key"
-        "Returns the slot of a key." topology::keyslot;
+        "Returns the hash slot of a key." topology::keyslot;
     "cluster|slots" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
-        "Returns the nodes: each takes all slots." topology::slots;
+        "Returns the slot map, in which every node serves all slots." topology::slots;
     "cluster|shards" 2 "loading stale" Direct (0 0 0) "cluster" "7.0.0" ""
-        "Describes the one shard." topology::shards;
+        "Returns the single shard and its nodes." topology::shards;
     "cluster|nodes" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
-        "Describes the nodes." topology::nodes;
+        "Lists the nodes of the cluster." topology::nodes;
 
     // Pub/sub.
     "subscribe" -2 "pubsub noscript loading stale" Direct Names (0 0 0) "pubsub" "2.0.0" "channel [channel ...]"
-        "Listens to channels; key events come this way too." pubsub::subscribe;
+        "Subscribes to channels, including those of keyspace notifications." pubsub::subscribe;
     "unsubscribe" -1 "pubsub noscript loading stale" Direct (0 0 0) "pubsub" "2.0.0" "[channel ...]"
-        "Stops listening to channels." pubsub::unsubscribe;
+        "Unsubscribes from the given channels, or from all." pubsub::unsubscribe;
     "psubscribe" -2 "pubsub noscript loading stale" Direct Patterns (0 0 0) "pubsub" "2.0.0" "pattern [pattern ...]"
-        "Listens to channels whose names match." pubsub::psubscribe;
+        "Subscribes to channel patterns." pubsub::psubscribe;
     "punsubscribe" -1 "pubsub noscript loading stale" Direct (0 0 0) "pubsub" "2.0.0" "[pattern ...]"
-        "Stops listening to patterns." pubsub::punsubscribe;
+        "Unsubscribes from the given patterns, or from all." pubsub::punsubscribe;
     "publish" 3 "pubsub loading stale fast" Direct Name (0 0 0) "pubsub" "2.0.0" "channel message"
-        "Sends a message to those who listen; it is not kept." pubsub::publish;
+        "Sends a message to a channel's subscribers. The message is not stored." pubsub::publish;
     "ssubscribe" -2 "pubsub noscript loading stale" Direct Names (0 0 0) "pubsub" "7.0.0" "shardchannel [shardchannel ...]"
-        "Listens to channels of SPUBLISH." pubsub::ssubscribe;
+        "Subscribes to shard channels." pubsub::ssubscribe;
     "sunsubscribe" -1 "pubsub noscript loading stale" Direct (0 0 0) "pubsub" "7.0.0" "[shardchannel ...]"
-        "Stops listening to them." pubsub::sunsubscribe;
+        "Unsubscribes from the given shard channels, or from all." pubsub::sunsubscribe;
     "spublish" 3 "pubsub loading stale fast" Direct Name (0 0 0) "pubsub" "7.0.0" "shardchannel message"
-        "Sends a message to those who listen with SSUBSCRIBE. There is one shard: on every node." pubsub::spublish;
+        "Sends a message to a shard channel's subscribers on every node." pubsub::spublish;
     "pubsub" -2 "" Container (0 0 0) "pubsub" "2.8.0" "subcommand"
-        "About channels." operate::container;
+        "Commands that inspect subscriptions." operate::container;
     "pubsub|channels" -2 "pubsub loading stale" Direct (0 0 0) "pubsub" "2.8.0" "[pattern]"
-        "Returns the channels that somebody listens to and the user may use." pubsub::channels;
+        "Lists the channels that have subscribers and that the user may access." pubsub::channels;
     "pubsub|numsub" -2 "pubsub loading stale" Direct Names (0 0 0) "pubsub" "2.8.0" "[channel ...]"
-        "Counts who listens to channels." pubsub::numsub;
+        "Returns the number of subscribers of each given channel." pubsub::numsub;
     "pubsub|shardchannels" -2 "pubsub loading stale" Direct (0 0 0) "pubsub" "7.0.0" "[pattern]"
-        "The same for channels of SPUBLISH." pubsub::shardchannels;
+        "Lists the shard channels that have subscribers and that the user may access." pubsub::shardchannels;
     "pubsub|shardnumsub" -2 "pubsub loading stale" Direct Names (0 0 0) "pubsub" "7.0.0" "[shardchannel ...]"
-        "Counts who listens to them." pubsub::shardnumsub;
+        "Returns the number of subscribers of each given shard channel." pubsub::shardnumsub;
     "pubsub|numpat" 2 "pubsub loading stale" Direct (0 0 0) "pubsub" "2.8.0" ""
-        "Counts the patterns." pubsub::numpat;
+        "Returns the number of patterns that have subscribers." pubsub::numpat;
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ struct Replica {
 struct View {
     id: String,
     offset: u64,
-    is_well: bool,
+    is_healthy: bool,
     term: u64,
     replicas: Vec<Replica>,
 }
@@ -49,7 +49,7 @@ fn view(shared: &Shared) -> View {
         return View {
             id: shared.run_id.clone(),
             offset: 0,
-            is_well: true,
+            is_healthy: true,
             term: 0,
             replicas: Vec::new(),
         };
@@ -71,7 +71,7 @@ fn view(shared: &Shared) -> View {
     View {
         id: node_id(known.node),
         offset: known.applied_index.unwrap_or(0),
-        is_well: known.trouble.is_none(),
+        is_healthy: known.trouble.is_none(),
         term: known.term,
         replicas: replicas.collect(),
     }
@@ -153,7 +153,7 @@ pub(crate) fn role(s: &mut Session, _: Args<'_>) -> Done {
 
 pub(crate) fn info(s: &mut Session, _: Args<'_>) -> Done {
     let view = view(&s.shared);
-    let state = if view.is_well { "ok" } else { "fail" };
+    let state = if view.is_healthy { "ok" } else { "fail" };
     let page = format!(
         "cluster_enabled:0\r\ncluster_state:{state}\r\ncluster_slots_assigned:16384\r\n\
          cluster_slots_ok:16384\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n\
@@ -245,9 +245,9 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> Done {
     s.out.int(SLOTS - 1);
     s.out.bulk(b"nodes");
     s.out.array(1 + view.replicas.len());
-    let mut node = |id: &str, (host, port): (&str, i64), role: &str, is_well: bool, has: u64| {
+    let mut node = |id: &str, (host, port): (&str, i64), role: &str, is_healthy: bool, has: u64| {
         s.out.map(7);
-        let health = if is_well { "online" } else { "fail" };
+        let health = if is_healthy { "online" } else { "fail" };
         for (name, value) in [
             ("id", id),
             ("ip", host),
@@ -263,11 +263,17 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> Done {
             s.out.int(value);
         }
     };
-    node(&view.id, (&host, port), "master", view.is_well, view.offset);
+    node(
+        &view.id,
+        (&host, port),
+        "master",
+        view.is_healthy,
+        view.offset,
+    );
     for r in &view.replicas {
         // A follower has no information about other followers, so assume that they are healthy.
-        let is_well = r.heard_ms.is_none_or(|ms| ms < 5_000);
-        node(&r.id, (&r.host, r.port), "replica", is_well, r.offset);
+        let is_healthy = r.heard_ms.is_none_or(|ms| ms < 5_000);
+        node(&r.id, (&r.host, r.port), "replica", is_healthy, r.offset);
     }
     Ok(())
 }

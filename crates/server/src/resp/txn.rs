@@ -51,7 +51,7 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> Done {
     for key in args.from(1).iter() {
         if s.watched.len() >= MAX_WATCHED {
             return Err(refuse_with(format!(
-                "ERR at most {MAX_WATCHED} keys are watched"
+                "ERR cannot watch more than {MAX_WATCHED} keys"
             )));
         }
         if s.watched.iter().any(|w| w.key == key && w.ns.id() == id) {
@@ -78,7 +78,7 @@ pub(crate) fn unwatch(s: &mut Session, _: Args<'_>) -> Done {
 
 pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
     if let Some(executed) = s.executed.take() {
-        return go_on(s, executed);
+        return finish_exec(s, executed);
     }
     let Some(queue) = &s.queue else {
         return Err(refuse("ERR EXEC without MULTI"));
@@ -148,7 +148,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
     let replies = s.out.bytes.split_off(before);
     s.out.array(queue.len());
     let done = s.out.bytes.split_off(before);
-    go_on(
+    finish_exec(
         s,
         Executed {
             queue,
@@ -203,7 +203,7 @@ fn run_here(s: &mut Session, program: &Program, ends: &mut Vec<usize>) -> Result
 }
 
 /// Assembles the reply of `EXEC`, running the connection and server commands in their queued order.
-fn go_on(s: &mut Session, executed: Executed) -> Done {
+fn finish_exec(s: &mut Session, executed: Executed) -> Done {
     let Executed {
         queue,
         replies,

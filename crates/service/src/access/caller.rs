@@ -12,14 +12,14 @@ use crate::error::{Error, Result};
 
 /// Maximum number of cached scopes per caller. Without a limit, requests for nonexistent namespaces could exhaust
 /// memory.
-const KNOWN_SCOPES: usize = 64;
+const MAX_CACHED_SCOPES: usize = 64;
 
 /// Caller name of cluster nodes. It is not a valid user name.
 const NODE: &str = "node:";
 
 /// A client's identity and permissions. Cheap to clone.
 #[derive(Clone)]
-pub struct Caller(Option<Arc<Known>>, Option<Login>);
+pub struct Caller(Option<Arc<Identity>>, Option<Login>);
 
 /// Binds a caller to the credential that it presented.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub(crate) struct Login {
     pub(crate) generation: u64,
 }
 
-struct Known {
+struct Identity {
     name: Arc<str>,
     user: Arc<User>,
     grants: Vec<Grant>,
@@ -63,7 +63,7 @@ impl Caller {
     pub fn of(name: &str, user: Arc<User>, grants: Vec<Grant>) -> Self {
         let all = Right::ALL.map(Grant::everywhere);
         let is_free = all.iter().all(|grant| grants.contains(grant));
-        let known = Known {
+        let known = Identity {
             is_admin: grants.contains(&Grant::everywhere(Right::Admin)),
             name: name.into(),
             user,
@@ -162,7 +162,7 @@ impl Caller {
 
     /// Whether the caller has this right on any key.
     pub(crate) fn has_anywhere(&self, right: Right) -> bool {
-        let has = |known: &Arc<Known>| known.grants.iter().any(|grant| grant.right == right);
+        let has = |known: &Arc<Identity>| known.grants.iter().any(|grant| grant.right == right);
         self.0.as_ref().is_none_or(has)
     }
 
@@ -192,14 +192,14 @@ impl Caller {
             return Ok(());
         }
         let what = match right {
-            Right::Admin => "administrate the server".to_owned(),
+            Right::Admin => "administer the server".to_owned(),
             right => format!("{right} in every namespace"),
         };
         Err(Error::denied(format!("{} may not {what}", known.name)))
     }
 }
 
-impl Known {
+impl Identity {
     fn scope(&self, namespace: &str) -> Scope {
         if self.is_free {
             return Scope::EVERYTHING;
@@ -213,7 +213,7 @@ impl Known {
         }
         let scope = Scope::of(&self.name, &self.grants, namespace);
         let mut scopes = self.scopes.write();
-        if scopes.len() < KNOWN_SCOPES && of(&scopes).is_none() {
+        if scopes.len() < MAX_CACHED_SCOPES && of(&scopes).is_none() {
             scopes.push((namespace.into(), scope.clone()));
         }
         scope
@@ -242,7 +242,7 @@ mod tests {
         for n in 0..1_000 {
             caller.scope(&n.to_string());
         }
-        assert!(caller.0.unwrap().scopes.read().len() <= KNOWN_SCOPES);
+        assert!(caller.0.unwrap().scopes.read().len() <= MAX_CACHED_SCOPES);
         assert_eq!(Caller::ANYBODY.scope("a"), Scope::EVERYTHING);
     }
 }

@@ -23,7 +23,7 @@ pub const ADMIN: &str = "admin";
 /// The user of clients that give no name, if it exists and has `nopass`. The name is the one Redis uses.
 pub const DEFAULT_USER: &str = "default";
 /// Maximum number of concurrent password hash computations. Each takes 19 MiB.
-const HASHING_AT_ONCE: usize = 2;
+const MAX_CONCURRENT_HASHES: usize = 2;
 
 /// Value of `Access::loaded` before the users are first loaded.
 pub(crate) const UNKNOWN: u64 = u64::MAX;
@@ -148,7 +148,7 @@ impl Directory {
 pub struct Access {
     settings: Settings,
     administrator: Caller,
-    administrators_secret: RwLock<Option<Digest>>,
+    admin_secret: RwLock<Option<Digest>>,
     is_on: AtomicBool,
     /// Incremented whenever the users change.
     generation: AtomicU64,
@@ -181,7 +181,7 @@ impl Access {
         let file = settings.file.clone();
         let access = Self {
             administrator: Caller::of(ADMIN, Arc::new(User::default()), all),
-            administrators_secret: RwLock::new(settings.admin),
+            admin_secret: RwLock::new(settings.admin),
             // Fail closed until the users are loaded.
             is_on: AtomicBool::new(true),
             settings,
@@ -196,7 +196,7 @@ impl Access {
             address_queues: Queues::default(),
             refresh_queue: Queues::default(),
             hashing_micros: AtomicU64::new(0),
-            hashing: Semaphore::new(HASHING_AT_ONCE),
+            hashing: Semaphore::new(MAX_CONCURRENT_HASHES),
             refreshing: Mutex::default(),
         };
         if let Some(book) = file {
@@ -212,12 +212,12 @@ impl Access {
 
     /// Whether an administrator secret is set.
     pub fn has_administrator(&self) -> bool {
-        self.administrators_secret.read().is_some()
+        self.admin_secret.read().is_some()
     }
 
     /// Sets the digest of the administrator secret.
     pub fn set_administrator(&self, secret: Digest) {
-        *self.administrators_secret.write() = Some(secret);
+        *self.admin_secret.write() = Some(secret);
     }
 
     /// Fails closed when the stored users cannot be read at startup, so that only the administrator can log in.
@@ -346,7 +346,7 @@ impl Access {
     pub(crate) fn by_token(&self, token: &[u8]) -> Option<Caller> {
         let digest = Digest::of(token);
         if self
-            .administrators_secret
+            .admin_secret
             .read()
             .is_some_and(|secret| secret.is(&digest))
         {
@@ -377,7 +377,10 @@ mod tests {
     #[test]
     fn nobody_is_asked_until_there_are_users() {
         let access = Access::new(Settings::default());
-        assert!(access.is_on() && !access.is_known(), "it is not known yet");
+        assert!(
+            access.is_on() && !access.is_known(),
+            "users are not loaded yet"
+        );
         access.set(Book::default());
         assert!(!access.is_on() && access.without_credentials(None).is_some());
         let before = access.generation();

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use crate::access::rate::Client;
 
 /// Number of failures before attempts are delayed.
-const FREE: u32 = 5;
-const SHORTEST: Duration = Duration::from_millis(100);
+const FREE_FAILURES: u32 = 5;
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of times that the delay doubles. It stays well below 5 s, the timeout of many clients.
-const DOUBLINGS: u32 = 4;
+const MAX_DOUBLINGS: u32 = 4;
 /// Length of one generation of counts. A failure is counted for two generations.
-const MEMORY: Duration = Duration::from_secs(60);
+const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses and names in one generation.
-const MOST: usize = 50_000;
+const MAX_CLIENTS: usize = 50_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Failures(Mutex<State>);
@@ -32,8 +32,9 @@ struct State {
 }
 
 impl State {
-    fn turn(&mut self, now: Duration) {
-        if now.saturating_sub(self.since) >= MEMORY || self.young.len() >= MOST {
+    fn rotate(&mut self, now: Duration) {
+        if now.saturating_sub(self.since) >= GENERATION_INTERVAL || self.young.len() >= MAX_CLIENTS
+        {
             self.old = std::mem::take(&mut self.young);
             self.since = now;
         }
@@ -49,18 +50,18 @@ impl Failures {
     /// The current delay for the client with the most failures among `who`.
     pub(crate) fn pause(&self, who: &[&Client], now: Duration) -> Duration {
         let mut state = self.0.lock();
-        state.turn(now);
+        state.rotate(now);
         let worst = who.iter().map(|client| state.count(client)).max();
-        match worst.unwrap_or(0).checked_sub(FREE) {
+        match worst.unwrap_or(0).checked_sub(FREE_FAILURES) {
             None => Duration::ZERO,
-            Some(more) => SHORTEST * (1 << more.min(DOUBLINGS)),
+            Some(more) => MIN_BACKOFF * (1 << more.min(MAX_DOUBLINGS)),
         }
     }
 
     /// Records a failed login for each client in `who`.
     pub(crate) fn note(&self, who: &[&Client], now: Duration) {
         let mut state = self.0.lock();
-        state.turn(now);
+        state.rotate(now);
         for &client in who {
             let count = state.young.entry(client.clone()).or_default();
             *count = count.saturating_add(1);
@@ -81,7 +82,7 @@ mod tests {
         );
         let who = [&host, &name];
         let mut now = Duration::from_secs(1);
-        for _ in 0..FREE {
+        for _ in 0..FREE_FAILURES {
             assert_eq!(failures.pause(&who, now), Duration::ZERO);
             failures.note(&who, now);
         }
@@ -96,14 +97,17 @@ mod tests {
         let other = Client::at("10.0.0.2".parse().unwrap());
         assert!(failures.pause(&[&other, &name], now) > Duration::ZERO);
         assert_eq!(failures.pause(&[&other], now), Duration::ZERO);
-        now += 2 * MEMORY;
-        failures.turn_for_test(now);
-        assert_eq!(failures.pause(&who, now + MEMORY), Duration::ZERO);
+        now += 2 * GENERATION_INTERVAL;
+        failures.rotate_for_test(now);
+        assert_eq!(
+            failures.pause(&who, now + GENERATION_INTERVAL),
+            Duration::ZERO
+        );
     }
 
     impl Failures {
-        fn turn_for_test(&self, now: Duration) {
-            self.0.lock().turn(now);
+        fn rotate_for_test(&self, now: Duration) {
+            self.0.lock().rotate(now);
         }
     }
 }

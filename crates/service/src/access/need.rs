@@ -68,7 +68,7 @@ impl fmt::Display for Need {
             Self::Known => f.write_str("none"),
             Self::Keys(rights) => write!(f, "{} on the keys", names(rights)),
             Self::KeysAsked => {
-                f.write_str("`write` on the keys, and `read` with an option that tells of values")
+                f.write_str("`write` on the keys, and `read` with an option that reveals values")
             }
             Self::Pair(first, second) => {
                 let (first, second) = (names(first), names(second));

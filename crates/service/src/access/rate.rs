@@ -71,19 +71,19 @@ pub struct Allowance {
     pub full_in: Duration,
 }
 
-type Bucket = RateLimiter<NotKeyed, InMemoryState, Ticks, StateInformationMiddleware>;
+type Bucket = RateLimiter<NotKeyed, InMemoryState, LimiterClock, StateInformationMiddleware>;
 
 /// The buckets of all clients.
 #[derive(Debug)]
 pub(crate) struct Rate {
     quota: Quota,
     per_second: u32,
-    clock: Ticks,
+    clock: LimiterClock,
     shards: [Mutex<Shard>; SHARDS],
     /// Randomly seeded, so that an attacker cannot choose clients that fall into one shard.
     hasher: RandomState,
     /// Maximum number of clients in one generation of a shard.
-    room: usize,
+    capacity: usize,
 }
 
 #[derive(Debug, Default)]
@@ -98,9 +98,9 @@ fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
 
 /// Adapts the server's clock to the rate limiter.
 #[derive(Clone, Debug)]
-struct Ticks(Arc<dyn Clock>);
+struct LimiterClock(Arc<dyn Clock>);
 
-impl governor::clock::Clock for Ticks {
+impl governor::clock::Clock for LimiterClock {
     type Instant = Duration;
 
     fn now(&self) -> Duration {
@@ -114,14 +114,14 @@ impl Rate {
         let count = |n: u64| NonZeroU32::new(u32::try_from(n).unwrap_or(u32::MAX));
         let per_second = count(limits.rate)?;
         let burst = count(limits.rate_burst).unwrap_or(per_second);
-        let room = usize::try_from(limits.rate_clients).unwrap_or(usize::MAX);
+        let capacity = usize::try_from(limits.rate_clients).unwrap_or(usize::MAX);
         Some(Self {
             quota: Quota::per_second(per_second).allow_burst(burst),
             per_second: per_second.get(),
-            clock: Ticks(clock),
+            clock: LimiterClock(clock),
             shards: Default::default(),
             hasher: RandomState::new(),
-            room: (room / SHARDS / 2).max(1),
+            capacity: (capacity / SHARDS / 2).max(1),
         })
     }
 
@@ -132,7 +132,7 @@ impl Rate {
             let bucket = shard.old.remove(client).unwrap_or_else(|| {
                 RateLimiter::direct_with_clock(self.quota, self.clock.clone()).with_middleware()
             });
-            if shard.young.len() >= self.room {
+            if shard.young.len() >= self.capacity {
                 shard.old = std::mem::take(&mut shard.young);
             }
             shard.young.insert(client.clone(), bucket);
@@ -142,7 +142,7 @@ impl Rate {
         let burst = self.quota.burst_size().get();
         match checked.transpose() {
             // Unreachable: the bucket was inserted above.
-            Ok(None) => Err(Error::new(Code::Internal, "a bucket was lost")),
+            Ok(None) => Err(Error::new(Code::Internal, "rate limiter bucket is missing")),
             Ok(Some(state)) => {
                 let remaining = state.remaining_burst_capacity();
                 let missing = f64::from(burst.saturating_sub(remaining));
@@ -156,7 +156,7 @@ impl Rate {
                 let wait = refused.wait_time_from(self.clock.0.monotonic());
                 let ms = u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
                 let detail = format!(
-                    "limits.rate is {} requests a second, {burst} at once, for each client",
+                    "limits.rate is {} requests per second per client, with a burst of {burst}",
                     self.per_second
                 );
                 Err(Error {

@@ -74,8 +74,8 @@ impl Grant {
         };
         let Some(right) = Right::ALL.into_iter().find(|right| right.name() == name) else {
             return Err(format!(
-                "{text:?} is no permission: write read, write or admin, with :NAMESPACE or :NAMESPACE/PREFIX \
-                 behind it where it is not for everything"
+                "{text:?} is not a valid permission: expected read, write or admin, optionally followed by \
+                 :NAMESPACE or :NAMESPACE/PREFIX"
             ));
         };
         let Some(place) = place else {
@@ -86,14 +86,14 @@ impl Grant {
         };
         let (namespace, prefix) = place.split_once('/').unwrap_or((place, ""));
         let namespace = String::from_utf8(decode(namespace)?)
-            .map_err(|_| format!("{text:?}: the name of the namespace is not UTF-8"))?;
+            .map_err(|_| format!("{text:?}: the namespace name is not valid UTF-8"))?;
         let prefix = decode(prefix)?;
         if namespace.is_empty() {
-            return Err(format!("{text:?}: the name of the namespace is missing"));
+            return Err(format!("{text:?}: the namespace name is missing"));
         }
         if right == Right::Admin && !prefix.is_empty() {
             return Err(format!(
-                "{text:?}: admin is for a whole namespace, not for keys"
+                "{text:?}: admin applies to a whole namespace and cannot have a key prefix"
             ));
         }
         Ok(Self {
@@ -150,7 +150,7 @@ impl Keys {
     }
 
     /// The prefix in this set that covers `key`, if any.
-    fn above(&self, key: &[u8]) -> Option<&[u8]> {
+    fn covering_prefix(&self, key: &[u8]) -> Option<&[u8]> {
         let prefixes = match self {
             Self::All => return Some(&[]),
             Self::Under(prefixes) => prefixes,
@@ -163,11 +163,11 @@ impl Keys {
     }
 
     /// Whether the set contains every key in `start..end`.
-    fn have_range(&self, start: &[u8], end: Option<&[u8]>) -> bool {
+    fn contains_range(&self, start: &[u8], end: Option<&[u8]>) -> bool {
         if end.is_some_and(|end| end <= start) {
             return true;
         }
-        let Some(prefix) = self.above(start) else {
+        let Some(prefix) = self.covering_prefix(start) else {
             return false;
         };
         match (prefix_end(prefix), end) {
@@ -249,7 +249,7 @@ impl Scope {
             Some(rights)
                 if rights
                     .keys(right)
-                    .is_some_and(|keys| keys.have_range(start, end)) =>
+                    .is_some_and(|keys| keys.contains_range(start, end)) =>
             {
                 Ok(())
             }
@@ -264,7 +264,7 @@ impl Scope {
     pub fn need_admin(&self) -> Result<()> {
         match &self.0 {
             Some(rights) if !rights.admin => Err(Error::denied(format!(
-                "{} may not administrate the namespace {:?}",
+                "{} may not administer the namespace {:?}",
                 rights.who, rights.namespace
             ))),
             _ => Ok(()),
@@ -290,7 +290,11 @@ impl Rights {
     }
 
     fn need(&self, right: Right, key: &[u8]) -> Result<()> {
-        if self.keys(right).and_then(|keys| keys.above(key)).is_some() {
+        if self
+            .keys(right)
+            .and_then(|keys| keys.covering_prefix(key))
+            .is_some()
+        {
             return Ok(());
         }
         Err(Error::denied(format!(
@@ -387,7 +391,7 @@ mod tests {
             scope.need_range(Right::Read, start.as_bytes(), end).is_ok()
         };
         assert!(may(&some, "x", Some("y")) && may(&some, "x1", Some("x2")));
-        assert!(may(&some, "z", Some("b")), "there is nothing in it");
+        assert!(may(&some, "z", Some("b")), "the range is empty");
         assert!(!may(&some, "x", Some("y\0")) && !may(&some, "x", None));
         assert!(!may(&some, "w", Some("y")) && !may(&some, "", None));
         let all = scope(&["read:a"], "a");

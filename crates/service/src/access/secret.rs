@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 /// Prefix of all tokens, so that people and secret scanners recognize them.
 const TOKEN_PREFIX: &str = "firn_";
 /// Maximum number of entries in a `Verified` cache.
-const MOST_VERIFIED: usize = 10_000;
+const MAX_VERIFIED: usize = 10_000;
 /// Prefix that marks a stored password hash as plain SHA-256.
 const SHA256: &str = "sha256:";
 
@@ -64,7 +64,7 @@ impl Digest {
 fn random() -> Result<[u8; 32]> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|error| {
-        let detail = format!("the system gives no random numbers: {error}");
+        let detail = format!("cannot get random numbers from the system: {error}");
         Error::new(firn_api::code::Code::IoError, detail)
     })?;
     Ok(bytes)
@@ -85,7 +85,8 @@ pub fn new_token() -> Result<String> {
 /// The system's random number generator failed.
 pub fn hash(password: &[u8]) -> Result<String> {
     let hashed: std::result::Result<PasswordHash, _> = Argon2::default().hash_password(password);
-    let hashed = hashed.map_err(|error| Error::invalid(format!("the password: {error}")))?;
+    let hashed =
+        hashed.map_err(|error| Error::invalid(format!("cannot hash the password: {error}")))?;
     Ok(hashed.to_string())
 }
 
@@ -176,7 +177,7 @@ impl Verified {
         }
         let digest = self.digest(kept, password);
         let mut known = self.known.lock();
-        if known.len() >= MOST_VERIFIED {
+        if known.len() >= MAX_VERIFIED {
             known.clear();
         }
         known.insert(digest);

@@ -48,7 +48,10 @@ pub struct User {
     pub elsewhere: Vec<Grant>,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde requires this signature"
+)]
 fn is_false(flag: &bool) -> bool {
     !flag
 }
@@ -135,7 +138,7 @@ impl Book {
                 .position(|kept| !secret::is_hash(kept))
             {
                 return Err(format!(
-                    "user {name:?}: passwords[{at}] is no hash: `firn user hash` makes one of a password"
+                    "user {name:?}: passwords[{at}] is not a password hash; create one with `firn user hash`"
                 ));
             }
             if let Some((label, _)) = user
@@ -144,7 +147,7 @@ impl Book {
                 .find(|(_, kept)| secret::Digest::parse(kept).is_none())
             {
                 return Err(format!(
-                    "user {name:?}: tokens.{label} is no SHA-256 of a token: 64 hexadecimal digits"
+                    "user {name:?}: tokens.{label} is not the SHA-256 of a token; expected 64 hexadecimal digits"
                 ));
             }
             if let Some(role) = user
@@ -166,7 +169,9 @@ impl Book {
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |c: char| !c.is_control() && !c.is_whitespace() && c != ':' && c != '/';
     if name.is_empty() || name.len() > 128 || !name.chars().all(is_plain) {
-        return Err("a name has 1 to 128 bytes, and no spaces, colons or slashes".into());
+        return Err(
+            "a name must have 1 to 128 bytes and cannot contain spaces, colons or slashes".into(),
+        );
     }
     Ok(())
 }
@@ -183,8 +188,10 @@ pub(crate) fn encode(record: &impl Serialize) -> Vec<u8> {
 pub(crate) fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
     match bytes.split_first() {
         Some((&VERSION, json)) => serde_json::from_slice(json).map_err(|error| error.to_string()),
-        Some((version, _)) => Err(format!("its form is {version}, this build knows {VERSION}")),
-        None => Err("it is empty".into()),
+        Some((version, _)) => Err(format!(
+            "record version is {version}, but this build supports {VERSION}"
+        )),
+        None => Err("the record is empty".into()),
     }
 }
 
@@ -210,9 +217,12 @@ mod tests {
         assert_eq!(decode::<User>(golden.as_bytes()).unwrap(), user);
         for (bad, named) in [
             ("", "empty"),
-            ("\u{2}{}", "its form is 2"),
+            ("\u{2}{}", "record version is 2"),
             ("\u{1}{\"grant\":[]}", "unknown field `grant`"),
-            ("\u{1}{\"grants\":[\"eat\"]}", "\"eat\" is no permission"),
+            (
+                "\u{1}{\"grants\":[\"eat\"]}",
+                "\"eat\" is not a valid permission",
+            ),
         ] {
             let error = decode::<User>(bad.as_bytes()).unwrap_err();
             assert!(error.contains(named), "{error}");

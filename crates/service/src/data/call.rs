@@ -55,11 +55,11 @@ use crate::txn::Placed;
 
 const VERSION: u8 = 1;
 /// Interval between polls for a new leader.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// First byte of a forwarded `PUBLISH`, instead of the version.
 const MESSAGE: u8 = 0xff;
 const IS_TRANSACTION: u8 = 1;
-const MAY_BE_OLD: u8 = 2;
+const IS_STALE: u8 = 2;
 const IS_REPEATED: u8 = 4;
 
 /// Commands to execute, with the client state that they depend on.
@@ -184,15 +184,15 @@ impl Service {
             && node.may_call_leader()
         {
             let slot = self.inner.slots.take();
-            let done = self.call_by_leader(&**node, call, &slot).await;
+            let done = self.forward(&**node, call, &slot).await;
             slot.free();
             return done;
         }
-        self.decide_here(call).await
+        self.execute_locally(call).await
     }
 
     /// Forwards a request to the leader, or executes it locally if no other node accepts it as leader.
-    async fn call_by_leader(
+    async fn forward(
         &self,
         node: &dyn Node,
         call: Arc<Call>,
@@ -232,7 +232,7 @@ impl Service {
             }),
             false => call,
         };
-        self.decide_here(call).await
+        self.execute_locally(call).await
     }
 
     /// Sends a request to the leader, and retries with the next leader if the first fails without applying it. Returns
@@ -257,7 +257,7 @@ impl Service {
             // If the leader changed in the meantime, the receiver of the request is unknown.
             let callee = status.leader.filter(|id| node.status().leader == Some(*id));
             let found = match callee {
-                Some(callee) => self.find_answer(node, callee, &once).await,
+                Some(callee) => self.recover_reply(node, callee, &once).await,
                 None => None,
             };
             match found {
@@ -271,7 +271,7 @@ impl Service {
         }
     }
 
-    /// Refuses to retry a script that was running when its leader failed, unless it has completed before. The script may
+    /// Refuses to retry a script that was running when its leader failed, unless it completed before. The script may
     /// have caused the failure, and retries would then stop one node after the other.
     fn need_safe_retry(&self, call: &Call) -> Result<(), Error> {
         let mut scripts = call.program.scripts();
@@ -286,7 +286,7 @@ impl Service {
 
     /// Looks for the cached reply of a request whose leader failed. Returns `Some(None)` if the request has not been
     /// applied, and `None` if the outcome is unknown.
-    async fn find_answer(
+    async fn recover_reply(
         &self,
         node: &dyn Node,
         callee: NodeId,
@@ -308,13 +308,13 @@ impl Service {
                     Some(Said::Nothing) | None => Some(None),
                 };
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
         None
     }
 
     /// Returns the condition that the request's slot is unchanged or, as `Err`, the result of a duplicate request.
-    fn look_for_answer(&self, once: &Once) -> Result<Condition, Result<Answer, Stop>> {
+    fn check_duplicate(&self, once: &Once) -> Result<Condition, Result<Answer, Stop>> {
         let unknown = |why| Err(Error::new(Code::OutcomeUnknown, why).into());
         let Some(place) = self.system_place(once::ANSWERS) else {
             return Ok(Condition::Absent);
@@ -326,16 +326,18 @@ impl Service {
         match once.said(&entry.value) {
             Said::Nothing => Ok(Condition::VersionEquals(entry.version)),
             Said::Done(answer) => {
-                let lost = || unknown("it was done, and its answer is lost");
+                let lost = || unknown("the request was applied, but its reply is lost");
                 Err(decode_answer(answer).unwrap_or_else(lost))
             }
-            Said::Over => Err(unknown("nobody waits for this call any more")),
+            Said::Over => Err(unknown(
+                "the forwarding node no longer waits for this request",
+            )),
         }
     }
 
     /// Adds the reply to the batch, in case the forwarding node does not receive it. An error is stored as an empty
     /// reply.
-    async fn keep_answer(
+    async fn cache_reply(
         &self,
         (once, slot): (&Once, Condition),
         context: &mut Context,
@@ -410,7 +412,7 @@ impl Service {
         Ok(self.blocking(job).await?)
     }
 
-    async fn decide_here(&self, call: Arc<Call>) -> Result<Answer, Stop> {
+    async fn execute_locally(&self, call: Arc<Call>) -> Result<Answer, Stop> {
         let stripes = call.program.stripes(&call.watched);
         let is_own = !self.is_node();
         let (mut at_least, mut is_fresh) =
@@ -433,13 +435,13 @@ impl Service {
                 held = Some(self.hold(stripes).await);
             }
             if is_late() {
-                let detail = "the commands waited too long for their turn, and were not done";
+                let detail = "timed out waiting for contended keys; the commands were not applied";
                 return Err(Error::overloaded(detail, 100).into());
             }
             if at_least.is_some_and(|index| !self.has_applied(index)) {
                 self.read_point(true, at_least).await?;
             }
-            let slot = match call.once.as_ref().map(|once| self.look_for_answer(once)) {
+            let slot = match call.once.as_ref().map(|once| self.check_duplicate(once)) {
                 Some(Err(answer)) => return answer,
                 Some(Ok(slot)) => slot,
                 None => Condition::Absent,
@@ -475,7 +477,7 @@ impl Service {
                 context.batch.clear();
             }
             if let Some(once) = once {
-                self.keep_answer((once, slot), &mut context, &ends, done.is_err())
+                self.cache_reply((once, slot), &mut context, &ends, done.is_err())
                     .await?;
             }
             let placed = match self.submit(&mut context.batch, context.durability) {
@@ -502,8 +504,11 @@ impl Service {
                     return Ok(Answer::of(context, ends, Some(placed.index)));
                 }
                 Err(error) if error.code == Code::ConditionFailed => {
-                    let musts = call.watched.len();
-                    if error.index.is_some_and(|index| (index as usize) < musts) {
+                    let watched_keys = call.watched.len();
+                    if error
+                        .index
+                        .is_some_and(|index| (index as usize) < watched_keys)
+                    {
                         return Ok(Answer::changed());
                     }
                     self.note_round(stripes, true);
@@ -512,12 +517,12 @@ impl Service {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(Error::overloaded("the keys are changed all the time", 1).into())
+        Err(Error::overloaded("too many write conflicts", 1).into())
     }
 }
 
 fn unreadable() -> Stop {
-    Error::new(Code::OutcomeUnknown, "the leader's answer cannot be read").into()
+    Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply").into()
 }
 
 fn run_once(call: &Call, context: &mut Context, ends: &mut Vec<usize>) -> Done {
@@ -533,7 +538,7 @@ fn run_once(call: &Call, context: &mut Context, ends: &mut Vec<usize>) -> Done {
 impl Core {
     /// Starts serving the requests that other nodes forward to this node when it is the leader.
     pub fn serve_calls(&self) {
-        self.take_calls(|core, request| async move { core.answer_call(&request).await });
+        self.take_calls(|core, request| async move { core.handle_forwarded(&request).await });
     }
 
     /// Broadcasts a message that a local client has published to the other nodes.
@@ -572,14 +577,14 @@ impl Core {
     }
 
     /// Handles a request that another node forwarded.
-    async fn answer_call(&self, request: &[u8]) -> Vec<u8> {
+    async fn handle_forwarded(&self, request: &[u8]) -> Vec<u8> {
         if let Some((&MESSAGE, told)) = request.split_first() {
             // A broadcast gets no reply.
             let _ = self.take_message(told);
             return Vec::new();
         }
         let Some((mut caller, call)) = decode_call(self, request) else {
-            let detail = "the call cannot be read: the calling node is of another build";
+            let detail = "cannot decode the forwarded request: its sender runs another build";
             return encode_answer(&Err(Error::new(Code::NoLeader, detail).into()));
         };
         if planted::is(Bug::ForgottenCaller) {
@@ -588,11 +593,11 @@ impl Core {
         let node = self.inner.store.node();
         let answer = match call {
             _ if !node.is_some_and(|node| node.leads()) => {
-                Err(Error::new(Code::NoLeader, "this node does not lead").into())
+                Err(Error::new(Code::NoLeader, "this node is not the leader").into())
             }
             // The namespace of a watched key was dropped or recreated.
             None => Ok(Answer::changed()),
-            Some(call) => self.serve(caller).decide_here(Arc::new(call)).await,
+            Some(call) => self.serve(caller).execute_locally(Arc::new(call)).await,
         };
         encode_answer(&answer)
     }
@@ -603,7 +608,7 @@ fn encode_call(caller: &Caller, call: &Call, is_repeated: bool) -> Vec<u8> {
     caller.encode(&mut out);
     let flags = [
         (call.is_transaction, IS_TRANSACTION),
-        (call.is_stale, MAY_BE_OLD),
+        (call.is_stale, IS_STALE),
         (is_repeated, IS_REPEATED),
     ];
     let flags = flags.iter().filter(|(is_set, _)| *is_set);
@@ -680,7 +685,7 @@ fn decode_call(core: &Core, bytes: &[u8]) -> Option<(Caller, Option<Call>)> {
         proto,
         wanted,
         at_least: Some(at_least).filter(|&index| index > 0),
-        is_stale: flags & MAY_BE_OLD != 0,
+        is_stale: flags & IS_STALE != 0,
         is_fresh: false,
         once: match r.is_empty() {
             true => None,
@@ -718,7 +723,7 @@ fn encode_answer(answer: &Result<Answer, Stop>) -> Vec<u8> {
         }
         Err(Stop::Failed(error)) => encode_error(&mut out, error),
         Err(Stop::Lock | Stop::Hold(_)) => {
-            let detail = "the commands did not come to an end";
+            let detail = "the commands did not complete";
             encode_error(&mut out, &Error::new(Code::Internal, detail));
         }
     }

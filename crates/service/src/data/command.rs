@@ -52,7 +52,7 @@ pub enum Tells {
 }
 
 /// Options that reveal the old value, directly or through a comparison.
-const ASKING: [&str; 9] = [
+const REVEALING_OPTIONS: [&str; 9] = [
     "get", "ifeq", "ifne", "ifdeq", "ifdne", "incr", "ch", "gt", "lt",
 ];
 
@@ -259,7 +259,7 @@ impl<R> Command<R> {
         // Options follow the key, or the key and the value.
         let options = args.from(if self.name == "zadd" { 2 } else { 3 });
         let is_asking = |arg: &[u8]| {
-            let mut options = ASKING.iter();
+            let mut options = REVEALING_OPTIONS.iter();
             options.any(|option| arg.eq_ignore_ascii_case(option.as_bytes()))
         };
         options.iter().any(is_asking)

@@ -20,7 +20,7 @@ use crate::waiters::{Waiter, wake};
 /// How long the changefeed is still followed after the last blocked client has left.
 const LINGER: Duration = Duration::from_secs(10);
 /// Delay before the changefeed is reopened after a failure.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The registration of a blocked client. Dropping it wakes the next client.
 #[derive(Debug)]
@@ -190,7 +190,7 @@ async fn follow(core: Core) {
             return;
         }
         // The changefeed is briefly unavailable while a Raft snapshot replaces the database.
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

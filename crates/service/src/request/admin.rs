@@ -73,7 +73,7 @@ impl Service {
         {
             let rule = "up to 100 letters, digits, '-', '_' or '.', not starting with '.'";
             return Err(Error::invalid(format!(
-                "{name:?} is no name of a checkpoint: {rule}"
+                "{name:?} is not a valid checkpoint name: use {rule}"
             )));
         }
         let service = self.clone();
@@ -85,7 +85,7 @@ impl Service {
                 .create_dir_all(&parts.checkpoint_dir)
                 .map_err(firn_engine::Error::from)?;
             if parts.fs.exists(&path).map_err(firn_engine::Error::from)? {
-                let detail = format!("{} exists already", path.display());
+                let detail = format!("{} already exists", path.display());
                 return Err(Error::new(Code::CheckpointExists, detail));
             }
             service.engine().checkpoint(&path)?;

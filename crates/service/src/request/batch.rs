@@ -66,11 +66,11 @@ impl Service {
         ops: Vec<Op>,
         durability: Durability,
     ) -> Result<BatchWritten> {
-        let most = self.limits().batch_ops;
+        let max = self.limits().batch_ops;
         limits::within(
             Code::LimitExceeded,
             "limits.batch_ops",
-            most,
+            max,
             ops.len() as u64,
         )?;
         if ops.is_empty() {
@@ -114,7 +114,9 @@ impl Service {
             next += width;
         }
         if next == 0 {
-            return Err(Error::invalid("the batch only checks: it must also write"));
+            return Err(Error::invalid(
+                "the batch has only checks; at least one write is required",
+            ));
         }
         let has_conditions = !conditions.is_empty();
         let outcome = self
@@ -166,7 +168,7 @@ impl Service {
             return Ok(());
         }
         Err(Error::denied(format!(
-            "this request does what the command {name} does, which the command rules of {user} do not allow; \
+            "this request is equivalent to the command {name}, which the command rules of {user} do not allow; \
              an administrator can allow it with ACL SETUSER {user} +{name}",
             user = caller.name()
         )))

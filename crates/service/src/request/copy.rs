@@ -13,14 +13,14 @@ use crate::error::{Error, Result};
 use crate::service::{Core, Service};
 
 /// Maximum size of one read, in bytes.
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_READ_BYTES: u64 = 16 << 20;
 
 fn disk(error: firn_io::error::Error) -> Error {
     firn_engine::Error::from(error).into()
 }
 
 fn missing(name: &str) -> Error {
-    let detail = format!("there is no copy {name:?}, or nobody asked for it in ten minutes");
+    let detail = format!("copy {name:?} does not exist, or expired after ten idle minutes");
     Error::new(Code::NotFound, detail)
 }
 
@@ -88,9 +88,9 @@ impl Service {
         let found = copied.reply.files.iter().find(|known| known.name == file);
         let known = found
             .ok_or_else(|| Error::new(Code::NotFound, format!("the copy has no file {file:?}")))?;
-        if bytes > MOST_BYTES || from.checked_add(bytes).is_none_or(|end| end > known.bytes) {
+        if bytes > MAX_READ_BYTES || from.checked_add(bytes).is_none_or(|end| end > known.bytes) {
             return Err(Error::invalid(format!(
-                "{file} has {} bytes, and at most {MOST_BYTES} are sent at once",
+                "invalid range: {file} has {} bytes, and one read is limited to {MAX_READ_BYTES}",
                 known.bytes
             )));
         }

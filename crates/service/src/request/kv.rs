@@ -17,7 +17,7 @@ use crate::store::{Node, read_error};
 use crate::txn::{Batch, OPERATION_BYTES};
 
 /// Attempts of a lease read before it falls back to a linearizable read.
-const LEASE_TRIES: usize = 2;
+const MAX_LEASE_ATTEMPTS: usize = 2;
 
 /// A precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +102,8 @@ impl Service {
         keys: Vec<Vec<u8>>,
         consistency: Consistency,
     ) -> Result<Vec<(Vec<u8>, Option<Entry>)>> {
-        let (code, most) = (Code::LimitExceeded, self.limits().mget_keys);
-        limits::within(code, "limits.mget_keys", most, keys.len() as u64)?;
+        let (code, max) = (Code::LimitExceeded, self.limits().mget_keys);
+        limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
         let scope = self.scope_of(namespace)?;
         for (index, key) in keys.iter().enumerate() {
             let allowed =
@@ -139,7 +139,7 @@ impl Service {
     {
         let mut level = consistency.level();
         for tries in 0.. {
-            if tries == LEASE_TRIES {
+            if tries == MAX_LEASE_ATTEMPTS {
                 level = ReadLevel::Linearizable;
             }
             let point = node.read_barrier(level).await?;
@@ -162,11 +162,11 @@ impl Service {
             match node.confirm_lease(&point).await {
                 Ok(()) => return Ok(value),
                 Err(ReplicaError::NotLeader { .. } | ReplicaError::NoQuorum)
-                    if tries < LEASE_TRIES => {}
+                    if tries < MAX_LEASE_ATTEMPTS => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(Error::new(Code::Internal, "a read without an end"))
+        Err(Error::new(Code::Internal, "the read did not complete"))
     }
 
     /// Writes or deletes a key. Deleting a key that does not exist succeeds.
@@ -248,16 +248,16 @@ impl Core {
         keys: Vec<Vec<u8>>,
     ) -> Result<Vec<(Vec<u8>, Option<Entry>)>> {
         let snapshot = db.snapshot();
-        let (most, mut bytes) = (self.limits().body_bytes, 0);
+        let (max, mut bytes) = (self.limits().body_bytes, 0);
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let entry = snapshot.get_entry(namespace, &key)?;
             need_string(entry.as_ref()).map_err(|e| e.at(found.len()))?;
             bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;
-            let within = limits::within(Code::LimitExceeded, "limits.body_bytes", most, bytes);
+            let within = limits::within(Code::LimitExceeded, "limits.body_bytes", max, bytes);
             within.map_err(|e| Error {
                 detail: format!(
-                    "{} bytes of reply so far: ask for fewer keys at a time",
+                    "{} bytes of reply so far; request fewer keys at a time",
                     e.detail
                 ),
                 ..e

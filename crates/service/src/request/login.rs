@@ -31,7 +31,7 @@ const UNMATCHABLE_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5bm9ib2R5$
 fn wrong() -> Error {
     Error::new(
         Code::Unauthenticated,
-        "there is no such user, or the password or token is wrong",
+        "invalid user name, password or token",
     )
 }
 

@@ -14,7 +14,7 @@ use crate::service::{Consistency, DEFAULT_NAMESPACE, Service};
 use crate::store::{Node, Place, is_hidden};
 
 fn unexpected(outcome: &Outcome) -> Error {
-    Error::new(Code::Internal, format!("it came to {outcome:?}"))
+    Error::new(Code::Internal, format!("unexpected outcome: {outcome:?}"))
 }
 
 impl Service {
@@ -69,13 +69,13 @@ impl Service {
     /// An invalid name, or a write failure.
     pub async fn create_namespace(&self, name: &str) -> Result<bool> {
         if name.is_empty() {
-            return Err(Error::invalid("the name of a namespace cannot be empty"));
+            return Err(Error::invalid("a namespace name cannot be empty"));
         }
         // Control characters would corrupt listings and log lines.
         if let Some((at, c)) = name.char_indices().find(|(_, c)| c.is_control()) {
             let c = c.escape_unicode();
             return Err(Error::invalid(format!(
-                "the name of a namespace cannot hold control characters, as {c} at offset {at}"
+                "a namespace name cannot contain control characters: found {c} at offset {at}"
             )));
         }
         self.caller().scope(name).need_admin()?;
@@ -109,9 +109,9 @@ impl Service {
 
     /// Creates a namespace through Raft, and waits until this node has applied the change.
     async fn create_namespace_replicated(&self, node: &dyn Node, name: &str) -> Result<bool> {
-        let most = MAX_NAMESPACE_BYTES as u64;
+        let max = MAX_NAMESPACE_BYTES as u64;
         let code = Code::LimitExceeded;
-        limits::within(code, "namespace_bytes", most, name.len() as u64)?;
+        limits::within(code, "namespace_bytes", max, name.len() as u64)?;
         let written = node.propose(Write::create_namespace(name)).await?;
         node.wait_applied(written.id.index).await?;
         match written.outcome {

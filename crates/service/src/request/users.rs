@@ -30,10 +30,10 @@ const ROLE: &str = "role/";
 /// The format version that introduced users. An older build would ignore them and admit every client.
 const LEVEL: u16 = 2;
 /// How long a client waits for the node to load its users.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum attempts of a change that conflicts with other changes.
-const TRIES: usize = 16;
+const MAX_ATTEMPTS: usize = 16;
 
 /// Whether users and roles were reloaded.
 type IsNew = bool;
@@ -46,14 +46,14 @@ impl Core {
     pub async fn until_users_are_known(&self) -> Result<()> {
         let begun = self.clock().monotonic();
         while !self.access().is_known() {
-            if self.clock().monotonic().saturating_sub(begun) > PATIENCE || self.is_draining() {
-                let detail = "this node does not know yet who may use it: it has to catch up first";
+            if self.clock().monotonic().saturating_sub(begun) > LOAD_TIMEOUT || self.is_draining() {
+                let detail = "this node has not loaded its users yet; retry when it has caught up";
                 return Err(Error {
                     retry_after_ms: Some(1_000),
                     ..Error::new(Code::NoLeader, detail)
                 });
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -74,7 +74,7 @@ impl Core {
         while scan.next()? {
             let key = String::from_utf8_lossy(scan.key()).into_owned();
             let broken = |detail: String| {
-                tracing::error!("{key}: {detail}: it counts for nothing");
+                tracing::error!("cannot decode {key}, so it grants no access: {detail}");
             };
             if let Some(name) = key.strip_prefix(USER) {
                 match decode::<User>(scan.value()) {
@@ -162,7 +162,7 @@ impl Service {
     ) -> Result<()> {
         check_name(name).map_err(|what| Error::invalid(format!("user {name:?}: {what}")))?;
         if name == ADMIN {
-            let detail = "the user admin is that of the file admin-secret in the data directory; give yours \
+            let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
                           another name";
             return Err(Error::invalid(detail));
         }
@@ -177,7 +177,7 @@ impl Service {
                     let is_missing =
                         |role: &&String| !book.role.contains_key(*role) && !had.contains(role);
                     if let Some(role) = user.roles.iter().find(is_missing) {
-                        let detail = format!("there is no role {role:?}: make it first");
+                        let detail = format!("there is no role {role:?}; create it first");
                         return Err(Error::invalid(detail));
                     }
                     book.user.insert(name.to_owned(), user.clone());
@@ -223,14 +223,12 @@ impl Service {
             return Ok(());
         }
         let when = match access.is_on() {
-            false => {
-                "with the first user everybody is asked for credentials, and nobody could change users then"
-            }
-            true => "nobody could change users any more",
+            false => "the first user turns on authentication, and no user could then manage users",
+            true => "this change would leave no user who can manage users",
         };
         Err(Error::invalid(format!(
-            "{when}: make a user first with the permission admin and a password or token, or start the server with \
-             --access-control, which makes an administrator"
+            "{when}: first create a user with the admin permission and a password or token, or start the server with \
+             --access-control, which creates an administrator"
         )))
     }
 
@@ -243,12 +241,11 @@ impl Service {
     ) -> Result<()> {
         self.caller().need_everywhere(Right::Admin)?;
         if self.access().is_from_file() {
-            let detail =
-                "users come from the file of users_file: change them there, then send SIGHUP";
+            let detail = "users are loaded from users_file; edit that file, then send SIGHUP";
             return Err(Error::new(Code::Unsupported, detail));
         }
         let place = self.system().await?;
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             self.inner.store.may_scan(Consistency::Linearizable).await?;
             let (core, at, owned) = (Core::clone(self), place.clone(), key.to_owned());
             let read = move || {
@@ -312,7 +309,7 @@ impl Service {
             }
         }
         Err(Error::overloaded(
-            format!("{key} is changed all the time"),
+            format!("cannot update {key}: too many write conflicts; retry later"),
             100,
         ))
     }

@@ -88,19 +88,19 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 pub struct Heartbeat(Duration);
 
 impl Heartbeat {
-    const LEAST: Duration = Duration::from_millis(100);
-    const MOST: Duration = Duration::from_secs(300);
+    const MIN: Duration = Duration::from_millis(100);
+    const MAX: Duration = Duration::from_secs(300);
 
     /// Validates the interval that the client requested. The default is 15 seconds.
     ///
     /// # Errors
     /// The interval is too short, or so long that proxies would close the connection.
-    pub fn every(wish: Option<Duration>) -> Result<Self> {
-        let Some(wish) = wish else {
+    pub fn every(interval: Option<Duration>) -> Result<Self> {
+        let Some(interval) = interval else {
             return Ok(Self(Duration::from_secs(15)));
         };
-        if (Self::LEAST..=Self::MOST).contains(&wish) {
-            return Ok(Self(wish));
+        if (Self::MIN..=Self::MAX).contains(&interval) {
+            return Ok(Self(interval));
         }
         Err(Error::invalid("heartbeat must be from 100ms to 5m"))
     }
@@ -148,7 +148,7 @@ impl<S> std::fmt::Debug for Feed<S> {
 }
 
 /// Maximum number of filtered-out batches that one `Feed::fill` skips.
-const PASSED_AT_ONCE: usize = 10_000;
+const MAX_SKIPPED_BATCHES: usize = 10_000;
 
 impl<S: Sink> Feed<S> {
     /// Delivers changes until the sink holds `chunk_bytes` or the feed has caught up. Returns `true` if it has caught
@@ -190,7 +190,7 @@ impl<S: Sink> Feed<S> {
                 }
                 self.progress = batch.version().0;
             }
-            if self.sink.waiting_bytes() >= chunk_bytes || passed >= PASSED_AT_ONCE {
+            if self.sink.waiting_bytes() >= chunk_bytes || passed >= MAX_SKIPPED_BATCHES {
                 return Ok(false);
             }
             match self.watch.step()? {
@@ -228,9 +228,9 @@ pub async fn tell<S: Story>(
     if send(&mut feed, &chunks).await.is_none() {
         return;
     }
-    let mut said = Instant::now();
+    let mut last_sent = Instant::now();
     loop {
-        let looked = Instant::now();
+        let last_poll = Instant::now();
         // The semaphore is never closed.
         let turn = core.inner.watches.looking.acquire().await;
         let filling = core.elsewhere(move || {
@@ -267,14 +267,14 @@ pub async fn tell<S: Story>(
             return;
         }
         // Skipping filtered-out batches can take long, so keep sending heartbeats.
-        if !caught_up && !ended && said.elapsed() >= heartbeat {
+        if !caught_up && !ended && last_sent.elapsed() >= heartbeat {
             feed.sink.progress(feed.progress);
         }
         let Some(sent) = send(&mut feed, &chunks).await else {
             return;
         };
         if sent > 0 {
-            said = Instant::now();
+            last_sent = Instant::now();
         }
         if ended || chunks.is_closed() {
             return;
@@ -286,7 +286,7 @@ pub async fn tell<S: Story>(
             () = feed.changed() => {
                 let rest = core.inner.watches.rest();
                 if sent == 0 && rest >= Duration::from_millis(1) {
-                    tokio::time::sleep_until(looked + rest).await;
+                    tokio::time::sleep_until(last_poll + rest).await;
                 }
             }
             () = core.access().changed_since(generation) => {}
@@ -296,7 +296,7 @@ pub async fn tell<S: Story>(
                 send(&mut feed, &chunks).await;
                 return;
             }
-            () = tokio::time::sleep_until(said + heartbeat) => feed.sink.progress(feed.progress),
+            () = tokio::time::sleep_until(last_sent + heartbeat) => feed.sink.progress(feed.progress),
         }
     }
 }
@@ -338,10 +338,10 @@ impl Service {
         };
         permit.check()?;
         let Ok(place) = Arc::clone(&self.inner.watches.places).try_acquire_owned() else {
-            let most = self.limits().watches;
-            let detail = format!("limits.watches ({most}) are open");
+            let max = self.limits().watches;
+            let detail = format!("too many open watches: limits.watches is {max}");
             return Err(Error {
-                limit: Some(most),
+                limit: Some(max),
                 ..Error::overloaded(detail, 1_000)
             });
         };

@@ -333,7 +333,7 @@ pub(crate) fn commit_of(written: Written) -> Result<Commit> {
         Outcome::ConditionFailed { index, actual } => Err(Error {
             version: actual.map(|version| version.0),
             index: Some(index),
-            ..Error::new(Code::ConditionFailed, "a condition did not hold")
+            ..Error::new(Code::ConditionFailed, "a condition failed")
         }),
         Outcome::NamespaceNotFound => Err(Error::new(
             Code::NamespaceNotFound,
@@ -341,7 +341,7 @@ pub(crate) fn commit_of(written: Written) -> Result<Commit> {
         )),
         other => Err(Error::new(
             Code::Internal,
-            format!("a batch came to {other:?}"),
+            format!("unexpected outcome of a batch: {other:?}"),
         )),
     }
 }

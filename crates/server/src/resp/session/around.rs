@@ -12,7 +12,7 @@ use crate::resp::session::{Done, Hold, Session};
 use crate::resp::tracking::wish::Wish;
 
 /// Maximum attempts to read the version of a tracked key that keeps changing.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 impl Session {
     // ---- CLIENT PAUSE ---------------------------------------------------------------------------
@@ -84,14 +84,14 @@ impl Session {
             if !shared.trackers.note(self.db, key, id) {
                 continue;
             }
-            for tries in 1..=TRIES {
+            for tries in 1..=MAX_ATTEMPTS {
                 // The command itself reports a denied permission.
                 let Ok(entry) = self.service().read(&self.ns, key, SeqNo::ZERO) else {
                     break;
                 };
                 let version = entry.as_ref().map_or(0, |entry| entry.version.0);
                 let found = (version, entry.and_then(|entry| entry.expires_at_ms));
-                let is_last = tries == TRIES;
+                let is_last = tries == MAX_ATTEMPTS;
                 if shared.trackers.refine((self.db, key), id, found, is_last) {
                     break;
                 }

@@ -15,7 +15,7 @@ use crate::resp::shared::Shared;
 use crate::resp::tracking::table::Key;
 
 /// Interval between checks for expired keys.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
@@ -72,7 +72,7 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
         if is_over {
             tokio::select! {
                 () = feed.changed() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -88,8 +88,8 @@ pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
                 continue;
             };
             if let Err(error) = follow(&shared, from).await {
-                tracing::debug!(%error.detail, "what clients keep counts as old");
-                tokio::time::sleep(LOOK).await;
+                tracing::debug!(%error.detail, "changefeed failed; invalidating all client caches");
+                tokio::time::sleep(POLL_INTERVAL).await;
                 let next = shared.core.figures().last_seqno.0 + 1;
                 shared.trackers.all_changed(Some(next));
             }

@@ -13,9 +13,9 @@ use crate::resp::mailbox::{Client, Mail};
 use crate::resp::tracking::wish::{Keys, Wish};
 
 /// Maximum number of tracked keys, as in Redis. Adding another key invalidates an arbitrary one.
-const MOST: usize = 1_000_000;
+const MAX_KEYS: usize = 1_000_000;
 /// From this many readers of a key on, departed readers are pruned whenever their number reaches a power of two.
-const FEW: usize = 8;
+const PRUNE_THRESHOLD: usize = 8;
 
 /// A key in a database.
 pub(super) type Key = (usize, Vec<u8>);
@@ -24,14 +24,14 @@ pub(super) type Key = (usize, Vec<u8>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
     /// The read is in progress. Holds the version of the newest change since it began.
-    Looking(u64),
+    Reading(u64),
     /// The reader has at least this version.
     Version(u64),
 }
 
 /// A tracked key.
 #[derive(Debug, Default)]
-struct Noted {
+struct TrackedKey {
     /// The client ID and the cached version of each reader.
     readers: Vec<(u64, Seen)>,
     expires_at_ms: Option<u64>,
@@ -65,12 +65,12 @@ impl Tracker {
 }
 
 /// Pending invalidations: the changed keys and their versions, by client ID.
-type Told = BTreeMap<u64, Vec<(Vec<u8>, u64)>>;
+type Invalidations = BTreeMap<u64, Vec<(Vec<u8>, u64)>>;
 
 #[derive(Debug, Default)]
 struct State {
     trackers: BTreeMap<u64, Tracker>,
-    keys: HashMap<Key, Noted>,
+    keys: HashMap<Key, TrackedKey>,
     due: BTreeSet<(u64, Key)>,
     /// The version from which the changefeed is followed, or `None` if it is not followed.
     from: Option<u64>,
@@ -87,16 +87,16 @@ pub struct Trackers {
 
 impl State {
     /// Invalidates a changed key for the readers that have an older version.
-    fn change(&mut self, (key, version): (&Key, u64), told: &mut Told) {
-        if let Some(noted) = self.keys.get_mut(key) {
-            noted.readers.retain_mut(|(reader, seen)| {
+    fn change(&mut self, (key, version): (&Key, u64), told: &mut Invalidations) {
+        if let Some(tracked) = self.keys.get_mut(key) {
+            tracked.readers.retain_mut(|(reader, seen)| {
                 let is_old = match seen {
                     // The read in progress may still see this change, so `refine` decides.
-                    Seen::Looking(newest) if version < u64::MAX => {
+                    Seen::Reading(newest) if version < u64::MAX => {
                         *newest = version;
                         return self.trackers.contains_key(reader);
                     }
-                    Seen::Looking(_) => true,
+                    Seen::Reading(_) => true,
                     Seen::Version(seen) => *seen < version,
                 };
                 if is_old {
@@ -106,16 +106,16 @@ impl State {
                 }
                 !is_old
             });
-            if noted.readers.is_empty()
-                && let Some(noted) = self.keys.remove(key)
-                && let Some(at) = noted.expires_at_ms
+            if tracked.readers.is_empty()
+                && let Some(tracked) = self.keys.remove(key)
+                && let Some(at) = tracked.expires_at_ms
             {
                 self.due.remove(&(at, key.clone()));
             }
         }
     }
 
-    fn change_prefix(&self, key: &[u8], version: u64, told: &mut Told) {
+    fn change_prefix(&self, key: &[u8], version: u64, told: &mut Invalidations) {
         for (id, tracker) in &self.trackers {
             if let Keys::Prefixes(prefixes) = &tracker.wish.keys
                 && prefixes.iter().any(|prefix| key.starts_with(prefix))
@@ -171,22 +171,22 @@ impl Trackers {
     pub(crate) fn note(&self, db: usize, key: &[u8], reader: u64) -> bool {
         let state = &mut *self.state.lock();
         let key = (db, key.to_vec());
-        let mut told = Told::new();
-        if state.keys.len() >= MOST
+        let mut told = Invalidations::new();
+        if state.keys.len() >= MAX_KEYS
             && !state.keys.contains_key(&key)
             && let Some(other) = state.keys.keys().next().cloned()
         {
             state.change((&other, u64::MAX), &mut told);
         }
         let readers = &mut state.keys.entry(key).or_default().readers;
-        // A reader whose earlier read was denied is still `Looking`, and must read again.
+        // A reader whose earlier read was denied is still `Reading`, and must read again.
         let known = readers.iter().find(|(id, _)| *id == reader);
         let is_new = !matches!(known, Some((_, Seen::Version(_))));
         if known.is_none() {
-            if readers.len() >= FEW && readers.len().is_power_of_two() {
+            if readers.len() >= PRUNE_THRESHOLD && readers.len().is_power_of_two() {
                 readers.retain(|(id, _)| state.trackers.contains_key(id));
             }
-            readers.push((reader, Seen::Looking(0)));
+            readers.push((reader, Seen::Reading(0)));
         }
         tell(state, told);
         is_new
@@ -203,28 +203,28 @@ impl Trackers {
     ) -> bool {
         let state = &mut *self.state.lock();
         let key = (db, key.to_vec());
-        let Some(noted) = state.keys.get_mut(&key) else {
+        let Some(tracked) = state.keys.get_mut(&key) else {
             return false;
         };
-        let Some((_, seen)) = noted.readers.iter_mut().find(|(id, _)| *id == reader) else {
+        let Some((_, seen)) = tracked.readers.iter_mut().find(|(id, _)| *id == reader) else {
             return false;
         };
         let newest = match seen {
-            Seen::Looking(newest) => *newest,
+            Seen::Reading(newest) => *newest,
             Seen::Version(_) => 0,
         };
         if newest > version && !is_last {
-            *seen = Seen::Looking(0);
+            *seen = Seen::Reading(0);
             return false;
         }
         *seen = Seen::Version(version);
         if newest > version {
-            let mut told = Told::new();
+            let mut told = Invalidations::new();
             state.change((&key, newest), &mut told);
             tell(state, told);
             return true;
         }
-        let old = std::mem::replace(&mut noted.expires_at_ms, expires_at_ms);
+        let old = std::mem::replace(&mut tracked.expires_at_ms, expires_at_ms);
         if old != expires_at_ms {
             if let Some(at) = old {
                 state.due.remove(&(at, key.clone()));
@@ -239,7 +239,7 @@ impl Trackers {
     /// Sends invalidations for changed keys and for keys that have expired.
     pub(super) fn changed(&self, keys: &[(Key, u64)], now_ms: u64) {
         let state = &mut *self.state.lock();
-        let mut told = Told::new();
+        let mut told = Invalidations::new();
         for (key, version) in keys {
             state.change((key, *version), &mut told);
             state.change_prefix(&key.1, *version, &mut told);
@@ -249,7 +249,10 @@ impl Trackers {
                 break;
             };
             // The key may have a different expiry by now.
-            let expires = state.keys.get(&key).and_then(|noted| noted.expires_at_ms);
+            let expires = state
+                .keys
+                .get(&key)
+                .and_then(|tracked| tracked.expires_at_ms);
             if expires == Some(at) {
                 state.change((&key, u64::MAX), &mut told);
             }
@@ -260,7 +263,7 @@ impl Trackers {
     /// Sends invalidations for an expired key to `BCAST` clients.
     pub(crate) fn expired(&self, key: &[u8]) {
         let state = &*self.state.lock();
-        let mut told = Told::new();
+        let mut told = Invalidations::new();
         state.change_prefix(key, u64::MAX, &mut told);
         tell(state, told);
     }
@@ -279,7 +282,7 @@ impl Trackers {
     }
 }
 
-fn tell(state: &State, told: Told) {
+fn tell(state: &State, told: Invalidations) {
     for (id, keys) in told {
         // A client that has left may still be listed as a reader.
         if let Some(tracker) = state.trackers.get(&id) {
