@@ -118,9 +118,9 @@ try {
     await fetch(`${alone.url}/v1/keys/order:07771`, { method: 'PUT', body: 'theirs', headers });
     await page.getByLabel('Value', { exact: true }).last().fill('mine');
     await page.getByRole('button', { name: 'Save' }).click();
-    await page.getByText('Somebody else was faster').waitFor();
+    await page.getByText('Write conflict').waitFor();
     await page.screenshot({ path: 'a-question.png' });
-    await page.getByRole('button', { name: 'Show theirs' }).click();
+    await page.getByRole('button', { name: 'Show current value' }).click();
     await until('the other value', async () => (await text()).includes('theirs'));
     const now = await (await fetch(`${alone.url}/v1/keys/order:07771`, { headers })).text();
     expect(now === 'theirs', `the value is ${now}`);
@@ -186,10 +186,10 @@ try {
     await watcher.goto(`${nodes[2].url}/ui#/cluster`);
     const { leader, members } = await cluster();
     expect(members.find((member) => member.node === leader).http.endsWith(String(nodes[0].http)), 'the first node leads');
-    await watcher.getByText(`Node ${leader} leads`).waitFor();
+    await watcher.getByText(`Node ${leader} is the leader`).waitFor();
     await watcher.screenshot({ path: 'cluster-before.png' });
     nodes[0].child.kill('SIGKILL');
-    await until('another one leads', async () => /Node (\d+) leads/.exec(await watcher.locator('main').innerText())?.[1] !== String(leader));
+    await until('another one leads', async () => /Node (\d+) is the leader/.exec(await watcher.locator('main').innerText())?.[1] !== String(leader));
     await until('it is in the history', async () => /leads, term/.test(await watcher.locator('main').innerText()));
   });
 } catch (error) {

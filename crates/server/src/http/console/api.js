@@ -58,7 +58,7 @@ export async function ask(path, options = {}) {
     reply = await fetch(path, { ...options, headers, credentials: 'omit', cache: 'no-store' });
   } catch (error) {
     if (error.name === 'AbortError') throw error;
-    throw new Refused(0, { detail: 'The server does not answer.' });
+    throw new Refused(0, { detail: 'Cannot reach the server.' });
   }
   if (!reply.ok) {
     const problem = await reply.json().catch(() => ({}));
@@ -81,7 +81,7 @@ export async function command(ns, ...words) {
 
 export function place(ns) {
   // Browsers take these for steps in the path.
-  if (ns === '.' || ns === '..') throw new Refused(0, { detail: `A browser cannot ask for the namespace ${ns}: use the command firn.` });
+  if (ns === '.' || ns === '..') throw new Refused(0, { detail: `A browser cannot open the namespace "${ns}". Use the firn command instead.` });
   return ns === 'default' ? '/v1' : `/v1/ns/${encodeURIComponent(ns)}`;
 }
 

@@ -24,13 +24,13 @@ function askWho(why) {
   const form = make('form', { class: 'card', onsubmit: (event) => {
     event.preventDefault();
     if (signIn(name.value.trim(), secret.value)) show();
-    else askWho('No token has such letters.');
+    else askWho('The token contains invalid characters.');
   } },
   make('h1', {}, 'Sign in'),
   why && note(why, 'bad'),
   make('div', { class: 'bar' }, make('label', {}, 'Name', name)),
   make('div', { class: 'bar' }, make('label', {}, 'Password', secret)),
-  make('p', { class: 'faint' }, 'With a token leave the name empty.'),
+  make('p', { class: 'faint' }, 'To sign in with a token, leave the name empty.'),
   make('button', { class: 'main' }, 'Sign in'));
   main.replaceChildren(form);
   name.focus();
@@ -84,7 +84,7 @@ async function look() {
     if (!verdict.classList.contains('good')) forget();
     say('● ready', 'good');
   } catch (error) {
-    say(error.status === 503 ? '● not ready: see Health' : '● does not answer', 'bad');
+    say(error.status === 503 ? '● not ready: see Health' : '● unreachable', 'bad');
   }
 }
 

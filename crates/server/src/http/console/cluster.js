@@ -5,10 +5,10 @@ import { button, count, make, note, question, table, time } from './page.js';
 
 // What can be done with a node, and what is asked before.
 const CHANGES = {
-  transfer: { text: 'Let it lead', ask: (node) => `Let node ${node} lead? Clients notice nothing but a moment's delay.` },
-  promote: { text: 'Give it a vote', ask: (node) => `Give node ${node} a vote? It must have caught up.` },
-  demote: { text: 'Take its vote', ask: (node) => `Take the vote of node ${node}? It keeps its copy, and counts for no majority.`, kind: 'danger' },
-  remove: { text: 'Remove', ask: (node) => `Remove node ${node} for good? Its number and its directory cannot be used again.`, kind: 'danger', typed: true },
+  transfer: { text: 'Transfer leadership', ask: (node) => `Transfer leadership to node ${node}? Clients see only a brief delay.` },
+  promote: { text: 'Promote', ask: (node) => `Promote node ${node} to a voter? It must have caught up with the leader.` },
+  demote: { text: 'Demote', ask: (node) => `Demote node ${node} to a learner? It keeps replicating, but no longer counts toward the quorum.`, kind: 'danger' },
+  remove: { text: 'Remove', ask: (node) => `Remove node ${node} permanently? Its ID and data directory cannot be reused.`, kind: 'danger', typed: true },
 };
 
 function changesOf(member) {
@@ -18,12 +18,12 @@ function changesOf(member) {
 
 async function change(name, node, again) {
   const { text, ask, kind, typed } = CHANGES[name];
-  const number = make('input', { 'aria-label': 'Number of the node', inputmode: 'numeric', size: '6' });
-  const content = [make('p', {}, ask(node)), typed && make('label', {}, 'To confirm type its number', number)].filter(Boolean);
+  const number = make('input', { 'aria-label': 'Node ID', inputmode: 'numeric', size: '6' });
+  const content = [make('p', {}, ask(node)), typed && make('label', {}, 'Type the node ID to confirm', number)].filter(Boolean);
   const answer = await question(text, content, [{ text, value: true, kind: kind || 'main' }]);
   if (!answer) return;
   if (typed && number.value.trim() !== String(node)) {
-    again(`Node ${node} was not removed: another number was typed.`);
+    again(`Node ${node} was not removed: the ID did not match.`);
     return;
   }
   try {
@@ -40,10 +40,10 @@ function page(cluster, events, again) {
     // Only the leader knows, of the others.
     const isKnown = cluster.leader === cluster.node && !isHere;
     const late = isKnown && (member.heard_ms === null || member.heard_ms > 3000);
-    const heard = member.heard_ms === null ? (late ? 'not at all' : '–') : `${count(member.heard_ms)} ms ago`;
+    const heard = member.heard_ms === null ? (late ? 'unreachable' : '–') : `${count(member.heard_ms)} ms ago`;
     const lag = member.lag === null ? '–' : count(member.lag);
     return [
-      `${member.node}${isHere ? ' (this one)' : ''}`,
+      `${member.node}${isHere ? ' (this node)' : ''}`,
       make('span', { class: member.role === 'leader' ? 'good' : null }, member.role),
       member.http || member.peer,
       make('span', { class: member.lag > 1000 ? 'warn' : null }, lag),
@@ -54,19 +54,19 @@ function page(cluster, events, again) {
   const knows = cluster.members.map((member) => member.knows_level || 0);
   const canRise = Math.min(...knows) > cluster.level;
   const raise = async () => {
-    const answer = await question('Raise the formats?', make('p', {}, 'Builds that do not know the new level are refused from then on. There is no way back but a copy.'),
-      [{ text: 'Raise', value: true, kind: 'danger' }]);
+    const answer = await question('Upgrade the format version?', make('p', {}, 'Builds that do not support the new version can no longer run in this cluster. To roll back, you must restore an earlier checkpoint or backup.'),
+      [{ text: 'Upgrade', value: true, kind: 'danger' }]);
     if (answer) await post('/v1/cluster/upgrade', {}).then(() => again(), (error) => again(error.message));
   };
   return [
     make('h1', {}, 'Cluster'),
-    cluster.leader === null ? note('Nobody leads: nothing can be written until a majority of the nodes is there.', 'bad') : make('p', { class: 'good' }, `● Node ${cluster.leader} leads, in term ${cluster.term}.`),
+    cluster.leader === null ? note('No leader: writes fail until a quorum of nodes is reachable.', 'bad') : make('p', { class: 'good' }, `● Node ${cluster.leader} is the leader (term ${cluster.term}).`),
     cluster.trouble && note(cluster.trouble, 'bad'),
-    cluster.leader !== cluster.node && make('p', { class: 'faint' }, 'How far the others are only the leader knows.'),
-    table(['Node', 'Role', 'Address', '#Entries behind', '#Heard of', 'Change'], rows),
-    make('p', {}, `Level of formats: ${cluster.level}. `, canRise && button('Raise it', raise)),
-    make('h2', {}, 'What has happened'),
-    table(['Time', 'What'], events.filter((event) => /leads|joined|left/.test(event.text)).map((event) => [time(event.at_ms), event.text]), 'Nothing in the last hour.'),
+    cluster.leader !== cluster.node && make('p', { class: 'faint' }, 'Open the console on the leader to see replication lag.'),
+    table(['Node', 'Role', 'Address', '#Lag (entries)', '#Last contact', 'Actions'], rows),
+    make('p', {}, `Format version: ${cluster.level}. `, canRise && button('Upgrade', raise)),
+    make('h2', {}, 'Events'),
+    table(['Time', 'Event'], events.filter((event) => /leads|joined|left/.test(event.text)).map((event) => [time(event.at_ms), event.text]), 'No events in the last hour.'),
   ].filter(Boolean);
 }
 
@@ -81,7 +81,7 @@ export async function show(main, _, failed) {
     await load();
   } catch (error) {
     if (error.status !== 409 && error.status !== 403) throw error;
-    main.replaceChildren(make('h1', {}, 'Cluster'), note(error.status === 409 ? 'This server stands alone.' : error.message));
+    main.replaceChildren(make('h1', {}, 'Cluster'), note(error.status === 409 ? 'This is a standalone server, not a cluster node.' : error.message));
     return () => {};
   }
   const timer = setInterval(() => {

@@ -74,7 +74,7 @@ function hexOf(bytes) {
 function viewOf(form, bytes) {
   if (form === 'picture') {
     const url = URL.createObjectURL(new Blob([bytes], { type: pictureOf(bytes) }));
-    return make('img', { src: url, alt: 'The value as a picture', onload: () => URL.revokeObjectURL(url) });
+    return make('img', { src: url, alt: 'Image preview of the value', onload: () => URL.revokeObjectURL(url) });
   }
   const text = { text: (b) => textOf(b, true), json: (b) => jsonOf(textOf(b)), hex: hexOf }[form](bytes);
   return make('pre', { class: form, tabindex: '0' }, text);
@@ -114,7 +114,7 @@ async function read(ns, key) {
 // What the field for the expiry means as a parameter; `kept` is the moment that the key has.
 function expiryOf(text, kept) {
   const given = text.trim();
-  if (given === 'as it is') return kept ? `&expires_at=${encodeURIComponent(kept)}` : '';
+  if (given === 'unchanged') return kept ? `&expires_at=${encodeURIComponent(kept)}` : '';
   return given && given !== 'never' ? `&ttl=${encodeURIComponent(given)}` : '';
 }
 
@@ -130,7 +130,7 @@ class Pane {
   close() {
     this.key = null;
     this.root.parentElement.classList.remove('open');
-    this.root.replaceChildren(make('p', { class: 'faint' }, 'Choose a key.'));
+    this.root.replaceChildren(make('p', { class: 'faint' }, 'Select a key.'));
   }
 
   async open(key) {
@@ -153,7 +153,7 @@ class Pane {
     if (error.status === 401) this.failed(error);
     else if (error.status === 404) {
       this.changed(this.key);
-      this.fill(make('h1', { class: 'key' }, readable(this.key)), note('The key does not exist any more.'));
+      this.fill(make('h1', { class: 'key' }, readable(this.key)), note('The key no longer exists.'));
     }
     else this.fill(note(error.message, 'bad'));
   }
@@ -174,17 +174,17 @@ class Pane {
     const ends = text !== null && text.includes('\r') ? (/[^\r]\n|^\n|\r(?!\n)/.test(text) ? null : '\r\n') : '\n';
     const edit = button('Edit', () => this.edit(found, text, ends), { disabled: text === null || ends === null || !found.isWhole });
     const facts = [size(found.length), `version ${version.replaceAll('"', '')}`, expires ? `expires ${until(expires * 1000)}` : 'does not expire',
-      !found.isWhole && `the first ${size(bytes.length)} are shown`];
+      !found.isWhole && `showing the first ${size(bytes.length)}`];
     this.fill(...this.head(facts),
-      make('div', { class: 'bar' }, make('label', {}, 'Shown as', choose), edit, button('Delete', () => this.remove(version), { class: 'danger' })),
+      make('div', { class: 'bar' }, make('label', {}, 'View as', choose), edit, button('Delete', () => this.remove(version), { class: 'danger' })),
       view);
   }
 
   edit(found, text, ends) {
     const { key } = this;
     const area = make('textarea', { 'aria-label': 'Value', spellcheck: 'false', value: text });
-    const expiry = make('input', { value: found.expires ? 'as it is' : 'never', size: '10', list: 'expiries' });
-    this.fill(...this.head(['Change it, then save. Nothing is written if somebody else has written the key meanwhile.']), area,
+    const expiry = make('input', { value: found.expires ? 'unchanged' : 'never', size: '10', list: 'expiries' });
+    this.fill(...this.head(['Saving fails if another client has changed the key since you opened it.']), area,
       make('div', { class: 'bar' }, make('label', {}, 'Expires in', expiry), make('span', { class: 'faint' }, '30s, 5m, 2h, 7d, never'),
         button('Save', () => this.save(key, found, encode(area.value.replaceAll('\n', ends)), expiry.value), { class: 'main' }),
         button('Cancel', () => this.value(found))));
@@ -212,9 +212,9 @@ class Pane {
 
   async conflict(key, found, bytes, expiry) {
     const now = await lookUp(this.ns, key);
-    const what = now ? 'The key has been written since you opened it.' : 'The key has been deleted since you opened it.';
-    const answers = [{ text: 'Write mine all the same', value: 'mine', kind: 'danger' }, now && { text: 'Show theirs', value: 'theirs', kind: 'main' }].filter(Boolean);
-    const answer = await question('Somebody else was faster', [make('p', { class: 'key' }, readable(key)), make('p', {}, `${what} Yours is not written.`)], answers);
+    const what = now ? 'The key has been modified since you opened it.' : 'The key has been deleted since you opened it.';
+    const answers = [{ text: 'Overwrite', value: 'mine', kind: 'danger' }, now && { text: 'Show current value', value: 'theirs', kind: 'main' }].filter(Boolean);
+    const answer = await question('Write conflict', [make('p', { class: 'key' }, readable(key)), make('p', {}, `${what} Your change was not saved.`)], answers);
     if (answer === 'theirs') await this.open(key);
     if (answer === 'mine') await this.save(key, { ...found, version: now && `"${now.version}"` }, bytes, expiry);
   }
@@ -228,7 +228,7 @@ class Pane {
     } catch (error) {
       const isThere = error.status !== 412 || (await lookUp(this.ns, key).catch(() => true));
       if (isThere) {
-        this.say(key, error.status === 412 ? 'Somebody else has written the key meanwhile. It is not deleted.' : error.message);
+        this.say(key, error.status === 412 ? 'The key was not deleted, because it has been modified since you opened it.' : error.message);
         return;
       }
     }
@@ -252,7 +252,7 @@ class Pane {
       rows.push(...found);
       next = after;
       more.hidden = next === null;
-      holder.replaceChildren(table(HEADS[kind], rows, 'It is empty.'));
+      holder.replaceChildren(table(HEADS[kind], rows, 'No elements.'));
     };
     await load();
     if (this.key !== key) return;
@@ -276,7 +276,7 @@ class Pane {
         out.textContent = error.message;
       }
     } }, make('h2', {}, 'Run a command'), make('div', { class: 'bar' }, make('span', { class: 'wide' }, line), make('button', {}, 'Run')),
-    make('p', { class: 'faint' }, 'KEY stands for the key.'), out);
+    make('p', { class: 'faint' }, 'KEY is replaced with the selected key.'), out);
   }
 }
 
@@ -284,7 +284,7 @@ class Pane {
 function wordsOf(line) {
   const escapes = { n: 10, r: 13, t: 9, a: 7, b: 8 };
   const words = line.match(/"(?:[^"\\]|\\.)*"(?!\S)|'(?:[^'\\]|\\.)*'(?!\S)|[^\s"']+(?!\S)/g) || [];
-  if (words.join('').replace(/\s/g, '') !== line.replace(/\s/g, '')) throw new Refused(0, { detail: 'Put quotes around a whole word, as in \'{"a": 1}\'.' });
+  if (words.join('').replace(/\s/g, '') !== line.replace(/\s/g, '')) throw new Refused(0, { detail: 'Quotes must enclose a whole argument, as in \'{"a": 1}\'.' });
   return words.map((word) => {
     if (word[0] === "'") return word.slice(1, -1).replaceAll("\\'", "'");
     if (word[0] !== '"') return word;
@@ -298,7 +298,7 @@ function wordsOf(line) {
 }
 
 const LENGTHS = { hash: 'HLEN', list: 'LLEN', set: 'SCARD', zset: 'ZCARD', stream: 'XLEN' };
-const HEADS = { hash: ['Field', 'Value'], list: ['#Position', 'Element'], set: ['Member'], zset: ['#Score', 'Member'], stream: ['Id', 'Fields'] };
+const HEADS = { hash: ['Field', 'Value'], list: ['#Index', 'Element'], set: ['Member'], zset: ['#Score', 'Member'], stream: ['ID', 'Fields'] };
 const EXAMPLES = { hash: 'HSET KEY field value', list: 'RPUSH KEY element', set: 'SADD KEY member', zset: 'ZADD KEY 1 member', stream: 'XADD KEY * field value' };
 
 const shown = (word) => {
@@ -350,10 +350,10 @@ export async function show(main, [ns = 'default', prefix = ''], failed) {
   };
   const choose = make('select', { 'aria-label': 'Namespace', onchange: () => go(choose.value, '') },
     names.map((name) => make('option', { value: name, selected: name === ns }, name)));
-  const search = make('input', { type: 'search', 'data-search': true, value: prefix, placeholder: 'beginning of a key  ( / )', 'aria-label': 'Keys that begin with' });
+  const search = make('input', { type: 'search', 'data-search': true, value: prefix, placeholder: 'key prefix  ( / )', 'aria-label': 'Key prefix' });
   const list = make('div', { class: 'list', role: 'group', 'aria-label': 'Keys', onkeydown: step });
   const more = button('More', () => load());
-  const root = make('section', { class: 'card', 'aria-label': 'Value', 'aria-live': 'polite' }, make('p', { class: 'faint' }, 'Choose a key.'));
+  const root = make('section', { class: 'card', 'aria-label': 'Value', 'aria-live': 'polite' }, make('p', { class: 'faint' }, 'Select a key.'));
   const stop = new AbortController();
   let [cursor, isLoading] = [null, false];
 
@@ -367,7 +367,7 @@ export async function show(main, [ns = 'default', prefix = ''], failed) {
       list.append(...page.entries.map(row));
       cursor = page.next_cursor;
       if (cursor) list.append(more);
-      else if (!list.children.length) list.append(make('p', { class: 'faint', style: null }, prefix ? 'No key begins so.' : 'There are no keys.'));
+      else if (!list.children.length) list.append(make('p', { class: 'faint', style: null }, prefix ? 'No keys have this prefix.' : 'No keys.'));
     } catch (error) {
       failed(error);
     } finally {
@@ -403,7 +403,7 @@ export async function show(main, [ns = 'default', prefix = ''], failed) {
         go(ns, prefix);
         return;
       } catch (error) {
-        said.replaceChildren(note(error.status === 412 ? 'There is such a key already.' : error.message, 'bad'));
+        said.replaceChildren(note(error.status === 412 ? 'The key already exists.' : error.message, 'bad'));
       }
     }
   };
@@ -413,7 +413,7 @@ export async function show(main, [ns = 'default', prefix = ''], failed) {
     live.disabled = true;
     const out = make('div', { class: 'list', style: null });
     changes.hidden = false;
-    changes.replaceChildren(make('h2', {}, 'Changes as they happen'), out);
+    changes.replaceChildren(make('h2', {}, 'Live changes'), out);
     try {
       for await (const line of lines(`${place(ns)}/watch?prefix=${encodeURIComponent(prefix)}&keys_only`, stop.signal)) {
         if (!line.op) continue;
@@ -421,12 +421,12 @@ export async function show(main, [ns = 'default', prefix = ''], failed) {
         out.prepend(make('div', { class: 'bar' }, make('span', { class: 'faint' }, new Date().toLocaleTimeString()), make('span', {}, line.op), make('span', { class: 'key' }, what)));
         while (out.children.length > 200) out.lastChild.remove();
       }
-      changes.append(note('The server has ended this. Press Live again.'));
+      changes.append(note('The server ended the watch. Press Live to restart it.'));
     } catch (error) {
-      if (error.name !== 'AbortError') changes.append(note(error instanceof Refused ? error.message : 'The connection is lost. Press Live again.', 'bad'));
+      if (error.name !== 'AbortError') changes.append(note(error instanceof Refused ? error.message : 'Connection lost. Press Live to reconnect.', 'bad'));
     }
     live.disabled = false;
-  }, { title: 'Show changes of these keys as they happen' });
+  }, { title: 'Watch these keys for changes' });
 
   const form = make('form', { class: 'bar', role: 'search', onsubmit: (event) => {
     event.preventDefault();

@@ -30,7 +30,7 @@ function plot(title, samples, series, print) {
     if (points.length) svg.append(drawn('path', { d: `M${points.join('L')}`, class: kind }));
   });
   const latest = series.map(([name, kind], nth) => make('span', { class: kind }, `${name} ${print(values[nth].at(-1) ?? 0)}`));
-  return make('figure', {}, make('figcaption', {}, title, latest), make('div', { class: 'axis' }, make('span', {}, print(most)), make('span', {}, 'at most')),
+  return make('figure', {}, make('figcaption', {}, title, latest), make('div', { class: 'axis' }, make('span', {}, print(most)), make('span', {}, 'max')),
     svg, make('div', { class: 'axis' }, make('span', {}, time(from)), make('span', {}, 'now')));
 }
 
@@ -49,19 +49,19 @@ function treesOf({ trees, merges }) {
   const depth = Math.max(1, ...trees.map(({ levels }) => 1 + levels.findLastIndex(({ files }) => files > 0)));
   const rows = trees.filter(({ name }) => !name.startsWith('\u0001') || depth > 0).map(({ id, name, levels }) => {
     const busy = merges.filter((merge) => merge.namespace === id).map((merge) => `L${merge.from} → L${merge.to}, ${size(merge.bytes)}`);
-    const cells = levels.slice(0, depth).map(({ files, bytes }) => (files ? `${size(bytes)} in ${count(files)}` : '–'));
-    return [name.replaceAll('\u0001', '(server) '), ...cells, busy.join('; ') || '–'];
+    const cells = levels.slice(0, depth).map(({ files, bytes }) => (files ? `${size(bytes)} (${count(files)})` : '–'));
+    return [name.replaceAll('\u0001', '(internal) '), ...cells, busy.join('; ') || '–'];
   });
-  return table(['Namespace', ...Array.from({ length: depth }, (_, level) => `#L${level}`), 'Merging now'], rows);
+  return table(['Namespace', ...Array.from({ length: depth }, (_, level) => `#L${level}`), 'Running compactions'], rows);
 }
 
 // One line: whether the store could be lost with this machine.
 function backups({ backup }) {
-  if (!backup) return make('p', { class: 'faint' }, 'No backups: the setting backup.to names a place for them.');
-  if (!backup.sends) return make('p', { class: 'faint' }, 'The node that leads sends the backups.');
+  if (!backup) return make('p', { class: 'faint' }, 'Backups are disabled. Set backup.to to enable them.');
+  if (!backup.sends) return make('p', { class: 'faint' }, 'The leader uploads the backups.');
   const ago = (ms) => (ms < 120e3 ? `${Math.ceil(ms / 1000)} s` : ms < 7200e3 ? `${Math.round(ms / 60e3)} min` : `${Math.round(ms / 3600e3)} h`);
-  const files = backup.age_ms == null ? 'no files were sent yet' : `files were sent ${ago(backup.age_ms)} ago`;
-  return make('p', { class: backup.late ? 'bad' : 'good' }, `● The backups are ${ago(backup.lag_ms)} behind; ${files}.`);
+  const files = backup.age_ms == null ? 'no files uploaded yet' : `files last uploaded ${ago(backup.age_ms)} ago`;
+  return make('p', { class: backup.late ? 'bad' : 'good' }, `● Backup lag: ${ago(backup.lag_ms)}; ${files}.`);
 }
 
 function page(history, stats, wrong) {
@@ -71,26 +71,26 @@ function page(history, stats, wrong) {
   const facts = [`version ${stats.server_version}`, `up since ${new Date(Date.now() - stats.uptime_ms).toLocaleString()}`,
     `${count(stats.connections)} connections`];
   const held = [['Memory budget', stats.memory.budget], ['· block cache', stats.memory.block_cache], ['· memtables', stats.memory.memtables], ['· indexes and filters', stats.memory.tables],
-    ['Tables on the disk', stats.disk_bytes], ['· of it values that are gone', stats.blobs.garbage_bytes], ['Log', stats.log.disk_bytes], ['To be merged', stats.compaction_debt_bytes]];
+    ['Data files', stats.disk_bytes], ['· blob garbage', stats.blobs.garbage_bytes], ['Write-ahead log', stats.log.disk_bytes], ['Compaction debt', stats.compaction_debt_bytes]];
   return [
     make('h1', {}, 'Health'),
-    wrong.length ? make('div', { class: 'note bad', role: 'alert' }, wrong.map((line) => make('p', {}, line))) : make('p', { class: 'good' }, '● Everything that is checked is well.'),
+    wrong.length ? make('div', { class: 'note bad', role: 'alert' }, wrong.map((line) => make('p', {}, line))) : make('p', { class: 'good' }, '● All checks pass.'),
     backups(history),
     make('p', { class: 'faint' }, facts.join(' · ')),
     make('div', { class: 'plots' },
-      plot('Requests', samples, [['all', 'one', rate((s) => s.requests)], ['failed', 'two-line', rate((s) => s.errors)]], perSecond),
-      plot('Answered within', samples, [['half', 'one', (s) => s.p50_us], ['99 of 100', 'two-line', (s) => s.p99_us]], duration),
-      plot('A sync of the log', samples, [['on average', 'one', (s) => s.sync_us]], duration),
+      plot('Requests', samples, [['total', 'one', rate((s) => s.requests)], ['failed', 'two-line', rate((s) => s.errors)]], perSecond),
+      plot('Latency', samples, [['p50', 'one', (s) => s.p50_us], ['p99', 'two-line', (s) => s.p99_us]], duration),
+      plot('WAL fsync latency', samples, [['mean', 'one', (s) => s.sync_us]], duration),
       plot('Memory', samples, [['in use', 'one', (s) => s.memory_bytes]], size),
       plot('Disk', samples, [['in use', 'one', (s) => s.disk_bytes]], size)),
     make('h2', {}, 'Events'),
-    table(['Time', 'What'], history.events.slice(0, 30).map((event) => [time(event.at_ms), make('span', { class: { error: 'bad', warning: 'warn' }[event.severity] }, event.text)]), 'Nothing has happened.'),
+    table(['Time', 'Event'], history.events.slice(0, 30).map((event) => [time(event.at_ms), make('span', { class: { error: 'bad', warning: 'warn' }[event.severity] }, event.text)]), 'No events.'),
     make('h2', {}, 'Slow requests'),
-    table(['Time', '#Took', 'Request', 'Answer'], history.slow.slice(0, 30).map((slow) => [time(slow.at_ms), `${count(slow.took_ms)} ms`, `${slow.proto} ${slow.op} ${slow.path}`, slow.code])),
-    make('h2', {}, 'Levels'),
+    table(['Time', '#Duration', 'Request', 'Status'], history.slow.slice(0, 30).map((slow) => [time(slow.at_ms), `${count(slow.took_ms)} ms`, `${slow.proto} ${slow.op} ${slow.path}`, slow.code])),
+    make('h2', {}, 'LSM levels: size (files)'),
     treesOf(history),
-    make('h2', {}, 'What holds memory and disk'),
-    table(['', '#Bytes'], held.map(([name, bytes]) => [name, size(bytes)])),
+    make('h2', {}, 'Memory and disk usage'),
+    table(['', '#Size'], held.map(([name, bytes]) => [name, size(bytes)])),
   ];
 }
 
@@ -104,7 +104,7 @@ export async function show(main, _, failed) {
   } catch (error) {
     if (error.status !== 403) throw error;
     const wrong = await troubles();
-    main.replaceChildren(make('h1', {}, 'Health'), ...wrong.map((line) => note(line, 'bad')), note('The rest needs the permission admin.'));
+    main.replaceChildren(make('h1', {}, 'Health'), ...wrong.map((line) => note(line, 'bad')), note('Metrics and events require the admin permission.'));
     return () => {};
   }
   const timer = setInterval(() => {
