@@ -190,7 +190,7 @@ try {
     await watcher.screenshot({ path: 'cluster-before.png' });
     nodes[0].child.kill('SIGKILL');
     await until('another one leads', async () => /Node (\d+) is the leader/.exec(await watcher.locator('main').innerText())?.[1] !== String(leader));
-    await until('it is in the history', async () => /leads, term/.test(await watcher.locator('main').innerText()));
+    await until('it is in the history', async () => /, term \d/.test(await watcher.locator('main').innerText()));
   });
 } catch (error) {
   failures += 1;

@@ -66,7 +66,7 @@ function page(cluster, events, again) {
     table(['Node', 'Role', 'Address', '#Lag (entries)', '#Last contact', 'Actions'], rows),
     make('p', {}, `Format version: ${cluster.level}. `, canRise && button('Upgrade', raise)),
     make('h2', {}, 'Events'),
-    table(['Time', 'Event'], events.filter((event) => /leads|joined|left/.test(event.text)).map((event) => [time(event.at_ms), event.text]), 'No events in the last hour.'),
+    table(['Time', 'Event'], events.filter((event) => /, term \d|joined|left/.test(event.text)).map((event) => [time(event.at_ms), event.text]), 'No events in the last hour.'),
   ].filter(Boolean);
 }
 
