@@ -1,0 +1,55 @@
+//! `cargo xtask ci`: the checks that `.ci/run` runs after `cargo test`. None of them changes the source.
+//!
+//! Steps select `--workspace`, which has the same features as `cargo test` and reuses its build. `--package` would
+//! compile the dependencies again with other features.
+
+use std::process::Command;
+
+use crate::{Result, cargo_command, fuzz, long, run, tools};
+
+/// Crates with their own dependencies, some of which (RocksDB) take longer to compile than all of FirnDB.
+const SEPARATE_CRATES: [&str; 4] = [
+    "bench/compare",
+    "bench/http",
+    "bench/micro",
+    "tests/clients/rust",
+];
+
+pub(crate) fn run_all() -> Result {
+    rustfmt(&["--check"])?;
+    dependencies()?;
+    let mut clippy = cargo_command("clippy --workspace --all-targets -- -D warnings");
+    run("clippy", &mut clippy)?;
+    let mut rustdoc = cargo_command("doc --workspace --no-deps");
+    run("rustdoc", rustdoc.env("RUSTDOCFLAGS", "-D warnings"))?;
+    long::REDIS.run(&["--commands", "4000"])?;
+    long::cluster(&["--seconds", "1"])?;
+    run("xtask", &mut cargo_command("test --workspace --bin xtask"))?;
+    simulator()?;
+    fuzz::fuzz(&["--seconds", "10"])?;
+    long::loom(&["--preemptions", "1"])?;
+    println!("== all checks passed");
+    Ok(())
+}
+
+pub(crate) fn rustfmt(args: &[&str]) -> Result {
+    run("rustfmt", cargo_command("fmt --all --").args(args))?;
+    for dir in SEPARATE_CRATES {
+        let mut format = cargo_command(&format!("fmt --manifest-path {dir}/Cargo.toml --"));
+        run(&format!("rustfmt {dir}"), format.args(args))?;
+    }
+    Ok(())
+}
+
+/// Checks deny.toml. Leaves out security advisories, because their database needs access to GitHub.
+fn dependencies() -> Result {
+    let mut deny = Command::new(tools::CARGO_DENY.find_or_install()?);
+    deny.args(["check", "--hide-inclusion-graph"]);
+    run("cargo-deny", deny.args(["bans", "licenses", "sources"]))
+}
+
+/// The exception to `--workspace`: unoptimized, a seed takes seconds, and the tests run about 300 of them.
+fn simulator() -> Result {
+    let mut test = cargo_command("test --profile sim --package firn-sim");
+    run("simulator", &mut test)
+}

@@ -1,0 +1,49 @@
+//! Tests with third-party clients, which are installed below the target directory.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::{Result, build_like_tests, file_error, run, target};
+
+/// The script builds the server unless `args` names a binary.
+pub(crate) fn clients(args: &[&str]) -> Result {
+    let mut script = Command::new("sh");
+    script.arg("tests/clients/run.sh").args(args);
+    run("clients", script.env("CLIENTS_DIR", target("clients")))
+}
+
+pub(crate) fn grpc() -> Result {
+    let packages = ["grpcio", "grpcio-reflection", "grpcio-health-checking"];
+    let mut script = Command::new(virtualenv("grpc-client", &packages)?);
+    script.arg("tests/clients/grpc_check.py");
+    run("grpc-client", script.arg(build_like_tests("firn")?))
+}
+
+pub(crate) fn http_fuzz(args: &[&str]) -> Result {
+    let examples = match *args {
+        [] => "200",
+        ["--examples", number] if number.parse::<u32>().is_ok() => number,
+        _ => return Err("http-fuzz takes --examples N".into()),
+    };
+    let mut script = Command::new(virtualenv("http-fuzz", &["schemathesis"])?);
+    script.arg("tests/clients/http_fuzz.py");
+    run(
+        "http-fuzz",
+        script.arg(build_like_tests("firn")?).arg(examples),
+    )
+}
+
+/// Creates a Python virtual environment with `packages` on first use, and returns its interpreter.
+fn virtualenv(name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let dir = target(name);
+    let (python, marker) = (dir.join("bin/python3"), dir.join("installed"));
+    if !marker.exists() {
+        let mut venv = Command::new("python3");
+        run("python", venv.args(["-m", "venv"]).arg(&dir))?;
+        let pip = ["-m", "pip", "install", "--quiet"];
+        run("pip", Command::new(&python).args(pip).args(packages))?;
+        fs::write(&marker, "").map_err(file_error(&marker))?;
+    }
+    Ok(python)
+}

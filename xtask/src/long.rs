@@ -1,0 +1,184 @@
+//! Tests that are too slow for `cargo test`, and longer runs of its randomized tests.
+
+use std::env;
+use std::process::Command;
+
+use crate::{Result, cargo_command, fuzz, run, take_flag, target};
+
+/// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
+const TIMEOUT_SECS: &str = "86400";
+
+/// Tests whose length or seed is set by environment variables.
+pub(crate) struct LongTest {
+    name: &'static str,
+    /// The arguments of `cargo test` that select the test binaries.
+    binaries: &'static str,
+    /// The arguments of the test binaries that select the tests.
+    filter: &'static str,
+    /// Command-line flag, environment variable, and default value.
+    settings: &'static [(&'static str, &'static str, Option<&'static str>)],
+}
+
+pub(crate) const CRASH: LongTest = LongTest {
+    name: "crash",
+    binaries: "--test engine",
+    filter: "crash::",
+    settings: &[
+        ("--points", "FIRN_CRASH_POINTS", Some("100000")),
+        ("--seed", "FIRN_CRASH_SEED", None),
+    ],
+};
+
+pub(crate) const MODEL: LongTest = LongTest {
+    name: "model",
+    binaries: "--test engine",
+    filter: "model::",
+    settings: &[
+        ("--seeds", "FIRN_MODEL_SEEDS", Some("300")),
+        ("--seed", "FIRN_MODEL_SEED", None),
+    ],
+};
+
+pub(crate) const FAULTS: LongTest = LongTest {
+    name: "faults",
+    binaries: "--test engine",
+    filter: "faults::",
+    settings: &[("--points", "FIRN_FAULT_POINTS", Some("100000"))],
+};
+
+pub(crate) const KILL: LongTest = LongTest {
+    name: "kill",
+    binaries: "--test command",
+    filter: "kill::",
+    settings: &[
+        ("--rounds", "FIRN_KILL_ROUNDS", Some("200")),
+        ("--seed", "FIRN_KILL_SEED", None),
+    ],
+};
+
+const CLUSTER: LongTest = LongTest {
+    name: "cluster",
+    binaries: "--test command",
+    filter: "--ignored cluster::faults::",
+    settings: &[("--seconds", "FIRN_CLUSTER_SECONDS", Some("5"))],
+};
+
+const PRIVILEGED_CLUSTER: LongTest = LongTest {
+    filter: "--ignored cluster::privileged::",
+    ..CLUSTER
+};
+
+/// Selects every ignored test whose name contains `_redis`.
+pub(crate) const REDIS: LongTest = LongTest {
+    name: "redis",
+    binaries: "--test server --test cluster",
+    filter: "--ignored _redis",
+    settings: &[
+        ("--commands", "RESP_COMMANDS", Some("200000")),
+        ("--seed", "RESP_SEED", None),
+    ],
+};
+
+/// The ignored unit tests, except those that need an object store.
+const SLOW_UNIT_TESTS: LongTest = LongTest {
+    name: "slow unit tests",
+    binaries: "--lib",
+    filter: "--ignored --skip cloud::tests::server::",
+    settings: &[],
+};
+
+impl LongTest {
+    pub(crate) fn run(&self, args: &[&str]) -> Result {
+        let (release, args) = take_flag(args, "--release");
+        let mut command = long_command(&format!("test {}", self.binaries));
+        command.args(release.then_some("--release"));
+        command
+            .args(["--", "--nocapture"])
+            .args(self.filter.split(' '));
+        for (_, variable, default) in self.settings {
+            command.envs(default.map(|value| (variable, value)));
+        }
+        for pair in args.chunks(2) {
+            let flag = pair[0];
+            let Some((_, variable, _)) = self.settings.iter().find(|row| row.0 == flag) else {
+                return Err(format!(
+                    "{} has no flag {flag}; see `cargo xtask help`",
+                    self.name
+                ));
+            };
+            let number = pair.get(1).filter(|text| text.parse::<u64>().is_ok());
+            command.env(variable, number.ok_or(format!("{flag} needs a number"))?);
+        }
+        run(self.name, &mut command)
+    }
+}
+
+/// A cargo command whose tests may run for longer than those of `cargo test`.
+fn long_command(args: &str) -> Command {
+    let mut command = cargo_command(args);
+    if env::var_os("TEST_TIMEOUT_SECS").is_none() {
+        command.env("TEST_TIMEOUT_SECS", TIMEOUT_SECS);
+    }
+    command
+}
+
+/// `cargo xtask long`.
+pub(crate) fn run_all(args: &[&str]) -> Result {
+    if !matches!(args, [] | ["--release"]) {
+        return Err("long takes only --release".into());
+    }
+    for test in [CRASH, MODEL, FAULTS, KILL, CLUSTER, REDIS, SLOW_UNIT_TESTS] {
+        test.run(args)?;
+    }
+    sim(&["--from", "1000", "--seeds", "1000", "--nodes", "mix"])?;
+    sim(&["--planted"])?;
+    loom(&[])?;
+    fuzz::fuzz(&[args, &["--seconds", "300"]].concat())
+}
+
+pub(crate) fn cluster(args: &[&str]) -> Result {
+    match take_flag(args, "--privileged") {
+        (true, args) => PRIVILEGED_CLUSTER.run(&args),
+        (false, args) => CLUSTER.run(&args),
+    }
+}
+
+/// Uses the optimized `sim` profile, because a useful run has thousands of seeds.
+pub(crate) fn sim(args: &[&str]) -> Result {
+    if args.contains(&"--planted") {
+        let mut test =
+            long_command("test --profile sim --package firn-sim --features planted-bugs");
+        test.args(["--test", "sim", "--", "--nocapture", "planted"]);
+        return run("planted bugs", &mut test);
+    }
+    let mut simulator = cargo_command("run --quiet --profile sim --package firn-sim --");
+    run("sim", simulator.args(args))
+}
+
+/// Has its own target directory, because `--cfg loom` changes how every crate is compiled.
+pub(crate) fn loom(args: &[&str]) -> Result {
+    let preemptions = match *args {
+        [] => "2",
+        ["--preemptions", number] if number.parse::<u8>().is_ok() => number,
+        _ => return Err("loom takes --preemptions N".into()),
+    };
+    run(
+        "loom",
+        long_command("test --package firn-engine --lib loom_tests")
+            .env("RUSTFLAGS", "--cfg loom")
+            .env("CARGO_TARGET_DIR", target("loom"))
+            .env("LOOM_MAX_PREEMPTIONS", preemptions),
+    )
+}
+
+pub(crate) fn sanitize(args: &[&str]) -> Result {
+    let host = format!("{}-unknown-linux-gnu", env::consts::ARCH);
+    run(
+        "sanitize",
+        long_command("+nightly test --lib --package firn-io --package firn-engine")
+            .args(["--target", &host])
+            .args(args)
+            .env("RUSTFLAGS", "-Zsanitizer=address")
+            .env("CARGO_TARGET_DIR", target("sanitize")),
+    )
+}
