@@ -1,21 +1,18 @@
-//! Addresses for servers that are told where to listen before they are started.
+//! Reserved loopback ports, for servers that need their address before they start or keep it across a restart.
 
-use std::net::{SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::net::Ipv4Addr;
 
-/// An address at which nobody listens. The port is below those that the system gives to connections: none of them can
-/// take it before the server does.
+use tokio::net::TcpSocket;
+
+/// A loopback address that refuses connections until a test starts a server on it.
+///
+/// The port stays bound until the test binary exits, so the kernel gives it to no other socket. A server can still
+/// listen on it, because both sockets set `SO_REUSEADDR` and this one never listens.
 pub(crate) fn free_address() -> String {
-    const FIRST: u32 = 20_000;
-    const COUNT: u32 = 12_000;
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let tried = TRIED.fetch_add(1, Ordering::Relaxed);
-        let begin = std::process::id().wrapping_mul(97);
-        let port = FIRST + begin.wrapping_add(tried) % COUNT;
-        let address = SocketAddr::from(([127, 0, 0, 1], port as u16));
-        if TcpListener::bind(address).is_ok() {
-            return address.to_string();
-        }
-    }
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    std::mem::forget(socket);
+    address.to_string()
 }

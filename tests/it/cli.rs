@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use crate::address::free_address;
+use crate::child::{self, ChildExt};
 use crate::process::{Place, command};
 
 /// Values that break what is not binary-safe.
@@ -192,7 +194,7 @@ fn a_closed_pipe_is_no_failure() {
         .spawn()
         .unwrap();
     drop(child.stdout.take());
-    let output = child.wait_with_output().unwrap();
+    let output = child.output_or_kill();
     assert_eq!(output.status.code(), Some(0));
     assert!(
         output.stderr.is_empty(),
@@ -211,24 +213,11 @@ fn partials(place: &Place) -> Vec<String> {
 }
 
 /// An export that is told to stop, or cannot go on, leaves neither a file nor a part of one.
-/// Whether this process, and so what it starts, ignores a signal.
-fn is_ignored(signal: i32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status
-        .lines()
-        .find_map(|line| line.strip_prefix("SigIgn:"))
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
-}
-
 #[test]
 fn broken_exports_leave_nothing() {
+    child::stop_ignoring_signals();
     let place = Place::new();
-    for (signal, code) in [("-INT", 130), ("-TERM", 143), ("-HUP", 129)] {
-        // What was ignored before (`nohup`, a job in the background) the command ignores too.
-        if is_ignored(code - 128) {
-            continue;
-        }
+    for (signal, code) in [("INT", 130), ("TERM", 143), ("HUP", 129)] {
         // A server that takes the request and never answers.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
@@ -241,11 +230,8 @@ fn broken_exports_leave_nothing() {
         while partials(&place).is_empty() {
             std::thread::yield_now();
         }
-        let kill = std::process::Command::new("kill")
-            .args([signal, &export.id().to_string()])
-            .status();
-        assert!(kill.unwrap().success());
-        assert_eq!(export.wait().unwrap().code(), Some(code));
+        child::signal(&export, signal);
+        assert_eq!(export.wait_or_kill().code(), Some(code));
         assert!(partials(&place).is_empty() && !place.path("out").exists());
     }
     let nobody = ["export", "--server", "127.0.0.1:1", "--output", "out"];
@@ -649,7 +635,7 @@ fn an_import_that_is_told_to_stop_says_how_to_go_on() {
     let mut stderr = String::new();
     let mut told = import.stderr.take().unwrap();
     told.read_to_string(&mut stderr).unwrap();
-    assert_eq!(import.wait().unwrap().code(), Some(143), "{stderr}");
+    assert_eq!(import.wait_or_kill().code(), Some(143), "{stderr}");
     let (_, skip) = stderr.trim().rsplit_once(' ').unwrap();
     let skip: u64 = skip.parse().expect(&stderr);
     assert!(skip > 0, "{stderr}");
@@ -887,13 +873,13 @@ fn the_configuration_is_one_table() {
     )
     .unwrap();
     let print = |args: &[&str], env: &[(&str, &str)]| {
-        let output = crate::process::command()
-            .args(["config", "print", "--effective"])
-            .args(args)
-            .envs(env.iter().copied())
-            .current_dir(place.dir.path())
-            .output()
-            .unwrap();
+        let output = child::output(
+            crate::process::command()
+                .args(["config", "print", "--effective"])
+                .args(args)
+                .envs(env.iter().copied())
+                .current_dir(place.dir.path()),
+        );
         (
             output.status.code(),
             String::from_utf8(output.stdout).unwrap(),
@@ -975,13 +961,7 @@ fn the_doctor_looks() {
 #[test]
 fn no_server_is_exit_code_three() {
     let place = Place::new();
-    // A port that was free a moment ago.
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
-    let address = format!("127.0.0.1:{port}");
+    let address = free_address();
     let ended = place.run(&["get", "k", "--server", &address]).fails(3);
     assert!(ended.stderr.contains("firn serve"), "{}", ended.stderr);
     place.run(&["health", "--server", &address]).fails(3);
@@ -1011,13 +991,13 @@ fn home_is_found_behind_flags_and_in_variables() {
     let place = Place::new();
     std::fs::write(place.path("firn.toml"), "http = \"127.0.0.1:1\"\n").unwrap();
     let run = |args: &[&str]| {
-        let ended = command()
-            .args(args)
-            .current_dir(place.path(""))
-            .env("HOME", place.path(""))
-            .env("FIRN_CONFIG", "\"~/firn.toml\"\r")
-            .output();
-        let ended = ended.unwrap();
+        let ended = child::output(
+            command()
+                .args(args)
+                .current_dir(place.path(""))
+                .env("HOME", place.path(""))
+                .env("FIRN_CONFIG", "\"~/firn.toml\"\r"),
+        );
         assert!(ended.status.success(), "{ended:?}");
         String::from_utf8(ended.stdout).unwrap()
     };

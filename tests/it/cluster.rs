@@ -12,22 +12,23 @@
 //! Others count in one key by `INCR`, on all servers at once: no two may be told the same number, and at
 //! the end it is at least the number of those that succeeded and at most those that were tried.
 //!
-//! Meanwhile somebody plays a scenario. While a majority is connected and alive there must be
-//! progress. `cargo xtask cluster --seconds S` plays all of them, those with wires between network
-//! namespaces and with a full disk only as root; what is made for them is removed.
+//! Meanwhile a scenario injects faults, and writes must continue while a quorum is alive and connected. The ignored
+//! tests run with `cargo xtask cluster` (modules `faults` and `privileged`) and `cargo xtask compat` (module `compat`).
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use firn_io::rng::Rng;
 use serde_json::Value;
 
 use crate::address::free_address;
+use crate::child;
 use crate::http::{Connection, Reply};
+use crate::nodes::until;
 use crate::process::{Place, Server, command_of};
 
 const WRITERS: usize = 4;
@@ -35,9 +36,15 @@ const REGISTERS: usize = 6;
 const READERS: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Held by the tests that saturate the CPU. Side by side they would starve each other's heartbeats.
+static HEAVY_TEST: Mutex<()> = Mutex::new(());
+
+fn run_alone() -> MutexGuard<'static, ()> {
+    HEAVY_TEST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn run(program: &str, args: &[&str]) {
-    let output = Command::new(program).args(args).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {output:?}");
+    child::succeed(Command::new(program).args(args));
 }
 
 /// Network namespaces of three nodes, a wire between any two of them, and one to each from here. No
@@ -125,9 +132,7 @@ impl Wires {
 impl Drop for Wires {
     fn drop(&mut self) {
         for at in 0..3 {
-            let _ = Command::new("ip")
-                .args(["netns", "del", &self.ns(at)])
-                .status();
+            child::output(Command::new("ip").args(["netns", "del", &self.ns(at)]));
         }
     }
 }
@@ -306,7 +311,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.servers.clear();
         for mount in &self.mounts {
-            let _ = Command::new("umount").arg(mount).status();
+            child::output(Command::new("umount").arg(mount));
         }
     }
 }
@@ -608,9 +613,6 @@ impl Load {
     }
 }
 
-/// What happens to a cluster under load; how long a phase of it lasts.
-type Scenario = fn(&mut Cluster, &Load, Duration);
-
 /// Plays a scenario under load and checks what clients saw.
 fn play(
     name: &str,
@@ -696,15 +698,10 @@ fn stop_leader(cluster: &mut Cluster, load: &Load, phase: Duration) {
     cluster.wait_until_whole();
 }
 
-/// An older build, or this one again if none is given.
-pub(crate) fn older_build() -> Option<PathBuf> {
-    std::env::var_os("FIRN_CLUSTER_OLD").map(PathBuf::from)
-}
-
-/// Node by node from an older build to this one, back, and to this one again. While two builds are there, each
-/// leads the other.
-fn change_builds(cluster: &mut Cluster, load: &Load, phase: Duration) {
-    for build in [None, older_build(), None] {
+/// Restarts the nodes one by one with each of `builds` in turn (`None` is this build). After each restart, leadership
+/// goes to the restarted node and then to its neighbour, so that each build leads the other.
+fn change_builds(cluster: &mut Cluster, load: &Load, phase: Duration, builds: &[Option<PathBuf>]) {
+    for build in builds {
         for at in 0..3 {
             cluster.change_build(at, build.clone());
             load.must_progress("a node runs another build");
@@ -816,9 +813,9 @@ fn flap(cluster: &mut Cluster, load: &Load, phase: Duration) {
     load.must_progress("the wires are well again");
 }
 
-/// Short: always played.
 #[test]
 fn the_leader_is_killed() {
+    let _alone = run_alone();
     let mut cluster = Cluster::new(None);
     cluster.start_all();
     play(
@@ -829,39 +826,17 @@ fn the_leader_is_killed() {
     );
 }
 
-/// Short: always played.
 #[test]
-fn builds_change_node_by_node() {
+fn a_rolling_restart_loses_nothing() {
+    let _alone = run_alone();
     let mut cluster = Cluster::new(None);
-    cluster.builds = [(); 3].map(|()| older_build());
     cluster.start_all();
     play(
-        "another build, node by node",
+        "rolling restart",
         &mut cluster,
-        change_builds,
+        |cluster, load, phase| change_builds(cluster, load, phase, &[None]),
         Duration::from_millis(300),
     );
-}
-
-/// Nobody stands for election while bytes are copied, written and sent, whichever node takes them.
-#[test]
-fn values_of_any_size_unseat_nobody() {
-    let mut cluster = Cluster::new(None);
-    cluster.start_all();
-    let term = cluster.ask(cluster.leader()).unwrap()["term"].clone();
-    for (number, mebibytes) in [16, 24, 64, 32].into_iter().enumerate() {
-        let value = vec![number as u8 + 1; mebibytes << 20];
-        let http = &cluster.http[number % 3];
-        let mut connection = Connection::open(http).unwrap();
-        let path = format!("/v1/keys/large{number}");
-        let reply = connection.request("PUT", &path, &value).unwrap();
-        // On a slow machine its time may be up before anybody knows what became of it: that unseats nobody either.
-        let is_in_time =
-            reply.status == 204 || String::from_utf8_lossy(&reply.body).contains("outcome_unknown");
-        assert!(is_in_time, "{mebibytes} MiB: {reply:?}");
-    }
-    let now = cluster.ask(cluster.leader()).unwrap()["term"].clone();
-    assert_eq!(now, term, "somebody was elected");
 }
 
 /// One is left of three: it goes on alone, with what it has, and others can join it.
@@ -900,11 +875,14 @@ fn what_is_left_goes_on_alone() {
     let mut connection = Connection::open(&cluster.http[1]).unwrap();
     let got = connection.request("GET", "/v1/keys/kept", b"").unwrap();
     assert_eq!(got.body, b"yes");
-    // Who was lost is not let in again.
+    // A node of the old membership is not readmitted.
     cluster.start(0, &[]);
-    std::thread::sleep(Duration::from_secs(2));
-    let known = cluster.ask(0).unwrap();
-    assert!(known["trouble"].is_string(), "{known}");
+    let mut connection = Connection::open(&cluster.http[0]).unwrap();
+    let refused = connection.request("GET", "/v1/keys/kept", b"").unwrap();
+    assert_eq!(refused.status, 503, "{refused:?}");
+    until("the excluded node reports no problem", || {
+        cluster.ask(0)?["trouble"].as_str().map(drop)
+    });
     let known = cluster.ask(2).unwrap();
     assert_eq!(known["members"].as_array().unwrap().len(), 2, "{known}");
 }
@@ -1016,64 +994,194 @@ fn the_commands_of_clusters_say_what_is_wrong() {
     assert!(ended.stderr.contains("go together"), "{ended:?}");
 }
 
-/// Whether this one is wanted: `FIRN_CLUSTER_ONLY` names a part of those that are.
-fn is_wanted(name: &str) -> bool {
-    let only = std::env::var("FIRN_CLUSTER_ONLY").unwrap_or_default();
-    name.contains(&only)
+/// How long each fault of an ignored scenario lasts: `FIRN_CLUSTER_SECONDS`, by default one second.
+fn phase() -> Duration {
+    let seconds = std::env::var("FIRN_CLUSTER_SECONDS");
+    Duration::from_secs(seconds.map_or(1, |text| text.parse().expect("a number")))
 }
 
-#[test]
-fn everything_else_happens() {
-    let Some(seconds) = std::env::var_os("FIRN_CLUSTER_SECONDS") else {
-        println!("FIRN_CLUSTER_SECONDS is not set: nothing is played");
-        return;
-    };
-    let seconds: u64 = seconds.to_str().unwrap().parse().unwrap();
-    let phase = Duration::from_secs(seconds);
-    let scenarios: [(&str, Scenario); 6] = [
-        ("a leader that hands over", hand_over),
-        ("kill -9 of the leader", kill_leader),
-        ("SIGTERM of the leader", stop_leader),
-        ("SIGSTOP of the leader", freeze_leader),
-        ("kill -9 of all", cut_power),
-        ("loss of a disk", lose_disk),
-    ];
-    for (name, scenario) in scenarios.into_iter().filter(|s| is_wanted(s.0)) {
+/// Starts the cluster and runs one scenario on it.
+fn start_and_play(
+    name: &str,
+    mut cluster: Cluster,
+    scenario: impl FnOnce(&mut Cluster, &Load, Duration),
+) {
+    let _alone = run_alone();
+    cluster.start_all();
+    play(name, &mut cluster, scenario, phase());
+}
+
+mod faults {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow: cargo xtask cluster"]
+    fn leadership_transfer() {
+        start_and_play("leadership transfer", Cluster::alone(), hand_over);
+    }
+
+    #[test]
+    #[ignore = "slow: cargo xtask cluster"]
+    fn sigkill_of_the_leader() {
+        start_and_play("SIGKILL of the leader", Cluster::alone(), kill_leader);
+    }
+
+    #[test]
+    #[ignore = "slow: cargo xtask cluster"]
+    fn sigterm_of_the_leader() {
+        start_and_play("SIGTERM of the leader", Cluster::alone(), stop_leader);
+    }
+
+    #[test]
+    #[ignore = "slow: cargo xtask cluster"]
+    fn sigstop_of_the_leader() {
+        start_and_play("SIGSTOP of the leader", Cluster::alone(), freeze_leader);
+    }
+
+    #[test]
+    #[ignore = "slow: cargo xtask cluster"]
+    fn sigkill_of_all_nodes() {
+        start_and_play("SIGKILL of all nodes", Cluster::alone(), cut_power);
+    }
+
+    #[test]
+    #[ignore = "slow: cargo xtask cluster"]
+    fn loss_of_a_disk() {
+        start_and_play("loss of a disk", Cluster::alone(), lose_disk);
+    }
+
+    /// Heartbeats continue while large values are copied, logged and sent, whichever node receives them.
+    #[test]
+    #[ignore = "needs an idle machine: cargo xtask cluster"]
+    fn values_of_any_size_unseat_nobody() {
+        let _alone = run_alone();
         let mut cluster = Cluster::new(None);
         cluster.start_all();
-        play(name, &mut cluster, scenario, phase);
-    }
-    let is_root = Command::new("id").arg("-u").output().unwrap().stdout == b"0\n";
-    if !is_root {
-        println!("not root: no full disk and no wires");
-        return;
-    }
-    if is_wanted("a full disk") {
-        on_small_disks(phase);
-    }
-    let on_wires: [(&str, Scenario); 4] = [
-        ("the leader is cut off", |c, l, p| isolate(c, l, p, true)),
-        ("a follower is cut off", |c, l, p| isolate(c, l, p, false)),
-        ("a leader that is not heard", one_way),
-        ("wires that come and go", flap),
-    ];
-    for (name, scenario) in on_wires.into_iter().filter(|s| is_wanted(s.0)) {
-        let mut cluster = Cluster::new(Some(Wires::new()));
-        cluster.start_all();
-        play(name, &mut cluster, scenario, phase);
+        let term = cluster.ask(cluster.leader()).unwrap()["term"].clone();
+        for (number, mebibytes) in [16, 24, 64, 32].into_iter().enumerate() {
+            let value = vec![number as u8 + 1; mebibytes << 20];
+            let http = &cluster.http[number % 3];
+            let mut connection = Connection::open(http).unwrap();
+            let path = format!("/v1/keys/large{number}");
+            let reply = connection.request("PUT", &path, &value).unwrap();
+            // On a slow machine its time may be up before anybody knows what became of it: that unseats nobody either.
+            let is_in_time = reply.status == 204
+                || String::from_utf8_lossy(&reply.body).contains("outcome_unknown");
+            assert!(is_in_time, "{mebibytes} MiB: {reply:?}");
+        }
+        let now = cluster.ask(cluster.leader()).unwrap()["term"].clone();
+        assert_eq!(now, term, "somebody was elected");
     }
 }
 
-/// Each node on a file system of its own.
-fn on_small_disks(phase: Duration) {
-    let mut cluster = Cluster::new(None);
-    for at in 0..3 {
-        let dir = cluster.dir(at);
-        std::fs::create_dir_all(&dir).unwrap();
-        let path = dir.to_str().unwrap().to_owned();
-        run("mount", &["-t", "tmpfs", "-o", "size=256m", "tmpfs", &path]);
-        cluster.mounts.push(dir);
+/// These scenarios create network namespaces or mount file systems, and fail without root.
+mod privileged {
+    use super::*;
+
+    fn in_namespaces() -> Cluster {
+        Cluster::new(Some(Wires::new()))
     }
-    cluster.start_all();
-    play("a full disk", &mut cluster, fill_disk, phase);
+
+    #[test]
+    #[ignore = "needs root: cargo xtask cluster --privileged"]
+    fn full_disk() {
+        let mut cluster = Cluster::alone();
+        for at in 0..3 {
+            let dir = cluster.dir(at);
+            std::fs::create_dir_all(&dir).unwrap();
+            let path = dir.to_str().unwrap().to_owned();
+            run("mount", &["-t", "tmpfs", "-o", "size=256m", "tmpfs", &path]);
+            cluster.mounts.push(dir);
+        }
+        start_and_play("full disk", cluster, fill_disk);
+    }
+
+    #[test]
+    #[ignore = "needs root: cargo xtask cluster --privileged"]
+    fn isolated_leader() {
+        start_and_play("isolated leader", in_namespaces(), |c, l, p| {
+            isolate(c, l, p, true)
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root: cargo xtask cluster --privileged"]
+    fn isolated_follower() {
+        start_and_play("isolated follower", in_namespaces(), |c, l, p| {
+            isolate(c, l, p, false)
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root: cargo xtask cluster --privileged"]
+    fn one_way_partition() {
+        start_and_play("one-way partition", in_namespaces(), one_way);
+    }
+
+    #[test]
+    #[ignore = "needs root: cargo xtask cluster --privileged"]
+    fn flapping_links() {
+        start_and_play("flapping links", in_namespaces(), flap);
+    }
+}
+
+mod compat {
+    use serde_json::json;
+
+    use super::*;
+    use crate::releases::Release;
+
+    /// Upgrades from `release` node by node, rolls back, and upgrades again, all under load.
+    fn upgrade_and_roll_back(release: Release) {
+        let old = Some(release.binary());
+        let mut cluster = Cluster::alone();
+        cluster.builds = [old.clone(), old.clone(), old.clone()];
+        start_and_play("rolling upgrade", cluster, |cluster, load, phase| {
+            change_builds(cluster, load, phase, &[None, old, None]);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn rolling_upgrade_from_the_previous_release() {
+        upgrade_and_roll_back(Release::Previous);
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn rolling_upgrade_from_the_first_release() {
+        upgrade_and_roll_back(Release::First);
+    }
+
+    /// Followers forward Redis commands to the leader, so each build must understand the other's requests and replies.
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn redis_commands_run_through_every_node_of_a_mixed_cluster() {
+        let old = Some(Release::Previous.binary());
+        let mut cluster = Cluster::alone();
+        cluster.builds = [old.clone(), None, old];
+        cluster.start_all();
+        let mut count = 0;
+        for leader in [0, 1] {
+            cluster.lead(leader);
+            cluster.wait_until_whole();
+            for http in &cluster.http {
+                let mut connection = Connection::open(http).unwrap();
+                let mut run = |command: Value| -> Value {
+                    let body = command.to_string();
+                    let reply = connection.request("POST", "/v1/command", body.as_bytes());
+                    let reply = reply.unwrap();
+                    let text = String::from_utf8_lossy(&reply.body);
+                    assert_eq!(reply.status, 200, "{command}: {text}");
+                    serde_json::from_str(&text).unwrap()
+                };
+                count += 1;
+                assert_eq!(run(json!(["RPUSH", "list", "x"]))["reply"], count);
+                let script = "return redis.call('HINCRBY', KEYS[1], 'field', 1)";
+                assert_eq!(run(json!(["EVAL", script, 1, "hash"]))["reply"], count);
+                let transaction = run(json!([["INCR", "counter"], ["LLEN", "list"]]));
+                assert_eq!(transaction["replies"], json!([count, count]));
+            }
+        }
+    }
 }

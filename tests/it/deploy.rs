@@ -7,6 +7,8 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
+use crate::address::free_address;
+use crate::child;
 use crate::http::Connection;
 use crate::process::{Place, Server, command};
 
@@ -69,9 +71,10 @@ fn exported() -> BTreeSet<String> {
     let place = Place::new();
     let backups = place.path("backups");
     let backups = backups.to_str().unwrap();
+    let peer = free_address();
     let flags = [
         "--peer-addr",
-        "127.0.0.1:0",
+        &peer,
         "--init-cluster",
         "--backup-to",
         backups,
@@ -138,7 +141,7 @@ fn the_dashboard_is_whole() {
 
 #[test]
 fn settings_that_are_named_exist() {
-    let printed = command().args(["serve", "--help"]).output().unwrap();
+    let printed = child::output(command().args(["serve", "--help"]));
     let help = String::from_utf8(printed.stdout).unwrap();
     let of_compose = ["FIRN_IMAGE", "FIRN_MEMORY"];
     for file in [

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use firn_io::rng::Rng;
 use serde_json::{Value, json};
 
+use crate::child::ChildExt;
 use crate::http::Connection;
 use crate::process::{Place, Server, spawn};
 
@@ -513,7 +514,7 @@ impl Trial {
             let mut child = spawn(&self.place.path("d"), &SETTINGS);
             self.pause(self.start_took.mul_f64(1.2));
             let _ = child.kill();
-            child.wait().map_err(|e| e.to_string())?;
+            child.wait_or_kill();
             self.counts.kills_in_recovery += 1;
         }
 

@@ -25,8 +25,8 @@ fn run(http: &mut Connection, commands: &str) -> std::io::Result<Value> {
 }
 
 /// Moves elements until the server is gone; how many moves were acknowledged.
-fn moves(address: &str, random: &mut Rng) -> u64 {
-    let (mut http, mut done) = (Connection::open(address).unwrap(), 0);
+fn moves(mut http: Connection, random: &mut Rng) -> u64 {
+    let mut done = 0;
     loop {
         let (from, to) = match random.one_in(2) {
             true => ("a", "b"),
@@ -91,9 +91,10 @@ fn elements_are_neither_lost_nor_doubled() {
         } else {
             tries = check(&server.address, tries);
         }
-        let address = server.address.clone();
+        // Connect first: the kill may come before the thread runs.
+        let http = Connection::open(&server.address).unwrap();
         let mut chance = Rng::new(random.next_u64());
-        let mover = std::thread::spawn(move || moves(&address, &mut chance));
+        let mover = std::thread::spawn(move || moves(http, &mut chance));
         std::thread::sleep(Duration::from_millis(random.between(50, 400)));
         server.kill();
         tries += mover.join().unwrap();

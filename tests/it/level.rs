@@ -1,5 +1,5 @@
-//! The level of formats with real processes, beside the binary of an older build if `FIRN_CLUSTER_OLD` names one that
-//! knows level 1 only (`cargo xtask cluster --old FILE`); without it this build has nobody to refuse.
+//! Format versions (levels) with real processes. The tests in `compat` add the first release, which supports only
+//! level 1.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -7,9 +7,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, older_build};
+use crate::address::free_address;
+use crate::child;
+use crate::cluster::Cluster;
 use crate::http::Connection;
+use crate::nodes::until;
 use crate::process::{Ended, PATIENCE, Place, Server, command_of};
+use crate::releases::Release;
 
 fn put_and_get(cluster: &Cluster, key: &str) {
     let path = format!("/v1/keys/{key}");
@@ -48,44 +52,12 @@ fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
     }
 }
 
-#[test]
-fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
-    let mut cluster = Cluster::alone();
-    let old = older_build();
-    // An older one founds it, this one joins, and an older one joins.
-    cluster.builds = [old.clone(), None, old.clone()];
-    cluster.start_all();
-    put_and_get(&cluster, "a");
-    cluster.lead(1);
-    put_and_get(&cluster, "b");
-    if old.is_some() {
-        let ended = upgrade(&cluster, 1).fails(2);
-        for part in [
-            "stays at level 1",
-            "runs a build that knows level 1",
-            &cluster.peer[2],
-        ] {
-            assert!(ended.stderr.contains(part), "{ended:?}");
-        }
-        assert_eq!(cluster.ask(1).unwrap()["level"], 1);
-        for at in [0, 2] {
-            cluster.change_build(at, None);
-        }
-        put_and_get(&cluster, "c");
-    }
-    let server = &cluster.http[1];
-    let status = ["cluster", "status", "--server", server];
-    let before = cluster.place.run(&status).ok();
-    // One that this build founded is raised by itself when it is complete.
-    assert!(
-        old.is_none() || String::from_utf8_lossy(&before).contains("level      1"),
-        "{before:?}"
-    );
-    // By way of one that does not lead.
-    let raised = upgrade(&cluster, (cluster.leader() + 1) % 3);
+/// Raises the format version through a follower, and waits until every node has it.
+fn raise(cluster: &Cluster) {
+    let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
     assert!(raised.stderr.contains("level 3"), "{raised:?}");
     raised.ok();
-    upgrade(&cluster, 0).ok();
+    upgrade(cluster, 0).ok();
     for at in 0..3 {
         let begun = Instant::now();
         while cluster.ask(at).unwrap()["level"] != 3 {
@@ -93,36 +65,10 @@ fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
-    cluster.stop(2);
-    if let Some(old) = &old {
-        let home = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
-        let peer = cluster.peer[2].clone();
-        let ended = refused(old, &cluster.dir(2), &["--peer-addr", &peer]);
-        assert!(
-            ended
-                .stderr
-                .contains("HOME at offset 0: its format is not known to this build"),
-            "{ended:?}"
-        );
-        assert_eq!(std::fs::read(cluster.dir(2).join("HOME")).unwrap(), home);
-        // Nor is it taken in anew.
-        let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
-        let ended = refused(old, &cluster.place.path("new"), &flags);
-        assert!(
-            ended
-                .stderr
-                .contains("start it with the build of the others"),
-            "{ended:?}"
-        );
-    }
-    cluster.start(2, &[]);
-    assert_eq!(cluster.ask(2).unwrap()["level"], 3);
-    put_and_get(&cluster, "d");
 }
 
-/// Whoever comes from an older build can go back to it.
-#[test]
-fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
+/// A cluster stays at level 1 if its first node restarts before the others join.
+fn cluster_at_level_one() -> Cluster {
     let mut cluster = Cluster::alone();
     cluster.start(0, &["--init-cluster"]);
     cluster.stop(0);
@@ -132,10 +78,34 @@ fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
         cluster.start(at, &["--join", &first]);
     }
     cluster.wait_until_whole();
-    cluster.lead(0);
-    // A new one is raised after a second.
-    std::thread::sleep(Duration::from_millis(2_500));
-    assert_eq!(cluster.ask(0).unwrap()["level"], 1);
+    cluster
+}
+
+#[test]
+fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
+    let mut cluster = cluster_at_level_one();
+    put_and_get(&cluster, "a");
+    cluster.lead(1);
+    assert_eq!(cluster.ask(1).unwrap()["level"], 1);
+    raise(&cluster);
+    cluster.stop(2);
+    cluster.start(2, &[]);
+    assert_eq!(cluster.ask(2).unwrap()["level"], 3);
+    put_and_get(&cluster, "b");
+}
+
+/// Whoever comes from an older build can go back to it.
+#[test]
+fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
+    let existing = cluster_at_level_one();
+    existing.lead(0);
+    // This cluster becomes complete later, so the other one has had at least as long to raise itself.
+    let mut new = Cluster::alone();
+    new.start_all();
+    until("a new cluster stays at level 1", || {
+        (new.ask(0)?["level"] == 3).then_some(())
+    });
+    assert_eq!(existing.ask(0).unwrap()["level"], 1);
 }
 
 /// While the leader runs a build that has no such path.
@@ -159,36 +129,90 @@ fn who_asks_an_older_build_is_told_so() {
     assert!(ended.stderr.contains("an older build"), "{ended:?}");
 }
 
-/// A database of its own is raised by the first use of something new. From then on an older build refuses it, and a
-/// cluster that is made of it begins with the level.
+fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
+    let db = firn_engine::Db::open(dir, firn_engine::Options::default()).unwrap();
+    change(&db);
+    db.close().unwrap();
+}
+
+/// A cluster that is bootstrapped from an existing database starts at the level of that database.
 #[test]
 fn a_database_takes_its_level_along() {
     let place = Place::new();
     let dir = place.path("data");
-    let db = firn_engine::Db::open(&dir, firn_engine::Options::default()).unwrap();
-    db.put(b"k", b"v").unwrap();
-    db.close().unwrap();
-    drop(db);
-    if let Some(old) = older_build() {
-        let mut command = command_of(Some(&old));
-        let got = command
-            .args(["get", "k", "--data-dir"])
-            .arg(&dir)
-            .output()
-            .unwrap();
-        assert_eq!(got.stdout.trim_ascii(), b"v", "{got:?}");
-    }
-    let db = firn_engine::Db::open(&dir, firn_engine::Options::default()).unwrap();
-    db.need_format_level(2).unwrap();
-    db.close().unwrap();
-    drop(db);
-    if let Some(old) = older_build() {
-        let ended = refused(&old, &dir, &[]);
-        assert!(ended.stderr.contains("unsupported format"), "{ended:?}");
-    }
-    let server = Server::start(&dir, &["--peer-addr", "127.0.0.1:0", "--init-cluster"]);
+    with_database(&dir, |db| {
+        db.put(b"k", b"v").unwrap();
+        db.need_format_level(2).unwrap();
+    });
+    let server = Server::start(&dir, &["--peer-addr", &free_address(), "--init-cluster"]);
     let mut connection = Connection::open(&server.address).unwrap();
     let known = connection.request("GET", "/v1/cluster", b"").unwrap();
     let known: serde_json::Value = serde_json::from_slice(&known.body).unwrap();
     assert_eq!(known["level"], 2, "{known}");
+}
+
+mod compat {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_cluster_is_raised_only_after_its_last_old_node_is_upgraded() {
+        let old = Release::First.binary();
+        let mut cluster = Cluster::alone();
+        // The old build bootstraps the cluster, and both builds join it.
+        cluster.builds = [Some(old.clone()), None, Some(old.clone())];
+        cluster.start_all();
+        put_and_get(&cluster, "a");
+        cluster.lead(1);
+        put_and_get(&cluster, "b");
+        let ended = upgrade(&cluster, 1).fails(2);
+        for part in [
+            "stays at level 1",
+            "runs a build that knows level 1",
+            &cluster.peer[2],
+        ] {
+            assert!(ended.stderr.contains(part), "{ended:?}");
+        }
+        for at in [0, 2] {
+            cluster.change_build(at, None);
+        }
+        put_and_get(&cluster, "c");
+        let status = ["cluster", "status", "--server", &cluster.http[1]];
+        let status = cluster.place.run(&status);
+        assert!(status.text().contains("level      1"), "{status:?}");
+        raise(&cluster);
+
+        // The old build now refuses the node's directory and leaves it unchanged.
+        cluster.stop(2);
+        let home = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
+        let peer = cluster.peer[2].clone();
+        let ended = refused(&old, &cluster.dir(2), &["--peer-addr", &peer]);
+        let reason = "HOME at offset 0: its format is not known to this build";
+        assert!(ended.stderr.contains(reason), "{ended:?}");
+        assert_eq!(std::fs::read(cluster.dir(2).join("HOME")).unwrap(), home);
+        // It cannot join as a new node either.
+        let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
+        let ended = refused(&old, &cluster.place.path("new"), &flags);
+        let advice = "start it with the build of the others";
+        assert!(ended.stderr.contains(advice), "{ended:?}");
+        cluster.start(2, &[]);
+        put_and_get(&cluster, "d");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn the_first_release_opens_a_database_until_its_level_is_raised() {
+        let old = Release::First.binary();
+        let place = Place::new();
+        let dir = place.path("data");
+        with_database(&dir, |db| {
+            db.put(b"k", b"v").unwrap();
+        });
+        let mut get = command_of(Some(&old));
+        let value = child::succeed(get.args(["get", "k", "--data-dir"]).arg(&dir));
+        assert_eq!(value.trim_ascii(), b"v");
+        with_database(&dir, |db| db.need_format_level(2).unwrap());
+        let ended = refused(&old, &dir, &[]);
+        assert!(ended.stderr.contains("unsupported format"), "{ended:?}");
+    }
 }

@@ -5,6 +5,7 @@ use std::process::Command;
 use firn_io::checksum;
 
 use crate::address::free_address;
+use crate::child;
 use crate::nodes::{Node, three, until, wait_until_whole};
 use crate::process::Place;
 
@@ -68,11 +69,11 @@ fn nobody_takes_the_place_of_a_node() {
     nodes[2].kill();
     // The right cluster, the right number, all that the node had, and another disk.
     let mut other = Node::new(&place, "other");
-    let copied = Command::new("cp")
-        .arg("-r")
-        .args([&nodes[2].dir, &other.dir])
-        .status();
-    assert!(copied.unwrap().success());
+    child::succeed(
+        Command::new("cp")
+            .arg("-r")
+            .args([&nodes[2].dir, &other.dir]),
+    );
     let home = other.dir.join("HOME");
     let mut bytes = std::fs::read(&home).unwrap();
     // Its incarnation, behind magic, version and number, and the checksum at the end.

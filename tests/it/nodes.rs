@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::address::free_address;
+use crate::child::{self, ChildExt};
 use crate::http::{Connection, Reply};
 use crate::process::{PATIENCE, Place, command};
 
@@ -65,17 +66,15 @@ impl Node {
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().unwrap();
-            child.wait().unwrap();
+            child.wait_or_kill();
         }
     }
 
     /// As a service manager does it; the exit code.
     pub(crate) fn stop(&mut self) -> i32 {
         let mut child = self.child.take().unwrap();
-        let id = child.id().to_string();
-        let told = std::process::Command::new("kill").arg(id).status();
-        assert!(told.unwrap().success());
-        child.wait().unwrap().code().unwrap_or(-1)
+        child::signal(&child, "TERM");
+        child.wait_or_kill().code().unwrap_or(-1)
     }
 
     /// What it has said since it was started.

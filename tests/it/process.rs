@@ -4,9 +4,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
+
+use crate::child::{self, ChildExt};
 
 /// How a run of the command ended.
 #[derive(Debug)]
@@ -88,7 +90,7 @@ impl Place {
             // The command may end without reading it all.
             let _ = stdin.write_all(&input);
         });
-        let output = child.wait_with_output().unwrap();
+        let output = child.output_or_kill();
         writer.join().unwrap();
         Ended {
             code: output.status.code().unwrap_or(-1),
@@ -141,7 +143,7 @@ impl Server {
         };
         if !line.starts_with("ready") {
             let mut stderr = String::new();
-            let code = child.wait().unwrap().code().unwrap_or(-1);
+            let code = child.wait_or_kill().code().unwrap_or(-1);
             if let Some(mut pipe) = child.stderr.take() {
                 let _ = pipe.read_to_string(&mut stderr);
             }
@@ -168,23 +170,12 @@ impl Server {
     }
 
     pub(crate) fn signal(&self, name: &str) {
-        let status = Command::new("kill")
-            .args([&format!("-{name}"), &self.child.id().to_string()])
-            .status()
-            .unwrap();
-        assert!(status.success());
+        child::signal(&self.child, name);
     }
 
     /// Waits for the end; the exit code, -1 if a signal ended it.
     pub(crate) fn wait(&mut self) -> i32 {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return status.code().unwrap_or(-1);
-            }
-            assert!(started.elapsed() < PATIENCE, "the server does not end");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        self.child.wait_or_kill().code().unwrap_or(-1)
     }
 
     /// As power for a process: nothing is closed, nothing is flushed.

@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use crate::child;
 use crate::process::{Place, Server};
 
 const README: &str = include_str!("../../README.md");
@@ -20,11 +21,8 @@ fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
 
 #[test]
 fn the_commands_print_what_is_written() {
-    let has_curl = Command::new("curl").arg("--version").output().is_ok();
-    if !has_curl {
-        eprintln!("skipped: there is no curl");
-        return;
-    }
+    // The README's examples need curl.
+    child::succeed(Command::new("curl").arg("--version"));
     let place = Place::new();
     let server = Server::start(&place.path("d"), &[]);
     // `firn` talks to the default address; here the server has another.
@@ -37,7 +35,7 @@ fn the_commands_print_what_is_written() {
     std::fs::write(place.path("bin/firn"), script).unwrap();
     let mut chmod = Command::new("chmod");
     chmod.arg("+x").arg(place.path("bin/firn"));
-    assert!(chmod.status().unwrap().success());
+    child::succeed(&mut chmod);
     let path = format!(
         "{}:{}",
         place.path("bin").display(),
@@ -48,12 +46,12 @@ fn the_commands_print_what_is_written() {
         for part in block.split("$ ").skip(1) {
             let (command, expected) = part.split_once('\n').unwrap();
             let command = command.replace("127.0.0.1:8080", &server.address);
-            let output = Command::new("sh")
-                .args(["-c", &command])
-                .env("PATH", &path)
-                .current_dir(place.dir.path())
-                .output()
-                .unwrap();
+            let output = child::output(
+                Command::new("sh")
+                    .args(["-c", &command])
+                    .env("PATH", &path)
+                    .current_dir(place.dir.path()),
+            );
             let printed = String::from_utf8(output.stdout).unwrap();
             let errors = String::from_utf8_lossy(&output.stderr);
             assert_eq!(

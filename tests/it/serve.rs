@@ -4,6 +4,8 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
+use crate::address::free_address;
+use crate::child::ChildExt;
 use crate::http::Connection;
 use crate::process::{Place, Server, spawn};
 
@@ -142,7 +144,7 @@ fn a_taken_port_is_told() {
 fn a_bad_configuration_is_exit_code_two() {
     let place = Place::new();
     let mut child = spawn(&place.path("d"), &["--memory", "lots"]);
-    assert_eq!(child.wait().unwrap().code(), Some(2));
+    assert_eq!(child.wait_or_kill().code(), Some(2));
     fs::write(place.path("bad.toml"), "memroy = \"1GiB\"\n").unwrap();
     place.run(&["serve", "--config", "bad.toml"]).fails(2);
     assert!(!place.path("d").exists());
@@ -320,7 +322,7 @@ fn a_server_takes_its_settings_from_the_environment() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(2));
+    assert_eq!(child.wait_or_kill().code(), Some(2));
 }
 
 #[test]
@@ -445,7 +447,8 @@ fn changes_are_watched_from_a_version_on() {
 fn a_refused_watch_names_a_version_that_is_taken() {
     let place = Place::new();
     let dir = place.path("d");
-    let node = ["--peer-addr", "127.0.0.1:0", "--init-cluster"];
+    let peer = free_address();
+    let node = ["--peer-addr", &peer, "--init-cluster"];
     let mut server = Server::start(&dir, &node);
     let refused = |server: &Server, from: &str, code: i32| {
         let ended = place

@@ -1,14 +1,14 @@
 //! What people type: words that other tools have, one variable for the server, files without a word about their kind.
 
 use std::fs;
-use std::io::Read;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
+use crate::child::{self, ChildExt};
+use crate::nodes::until;
 use crate::process::{Ended, Place, Server, command};
 
 fn run(mut command: Command) -> Ended {
-    let output = command.output().unwrap();
+    let output = child::output(&mut command);
     Ended {
         code: output.status.code().unwrap_or(-1),
         stdout: output.stdout,
@@ -157,57 +157,47 @@ fn a_measurement_leaves_nothing() {
             let names = run(firn(&["ns", "list"])).ok();
             names != b"default\n" || fs::read_dir(place.path("tmp")).unwrap().count() > 0
         };
-        while !has_begun() {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let killed = Command::new("kill")
-            .args(["-TERM", &child.id().to_string()])
-            .status();
-        assert!(killed.unwrap().success());
-        child.wait().unwrap();
+        until("the benchmark does not start", || has_begun().then_some(()));
+        child::signal(&child, "TERM");
+        child.wait_or_kill();
         assert!(!has_begun(), "{server:?}");
     }
 }
 
-/// Who presses Ctrl-C again does not wait for a server that does not answer.
+/// The first Ctrl-C starts a cleanup that waits for the stopped server. The second exits without it.
 #[test]
 fn a_second_signal_ends_a_measurement_at_once() {
+    child::stop_ignoring_signals();
     let place = Place::new();
     let server = Server::start(&place.path("data"), &[]);
     let address = server.address.as_str();
     let mut bench = command();
     bench.args(["bench", "--keys", "100000000", "--server", address]);
     bench.stdout(std::process::Stdio::null());
-    let mut child = bench.stderr(std::process::Stdio::piped()).spawn().unwrap();
-    while place.run(&["ns", "list", "--server", address]).ok() == b"default\n" {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let bench = bench.stderr(std::process::Stdio::piped()).spawn().unwrap();
+    // The benchmark installs its signal handler before it writes the first key.
+    until("the benchmark writes nothing", || {
+        let listed = place.run(&["ns", "list", "--server", address]);
+        let mut names = listed.text().lines();
+        let name = names.find(|name| name.starts_with("firn-bench-"))?;
+        let scan = ["scan", "--limit", "1", "--ns", name, "--server", address];
+        (!place.run(&scan).ok().is_empty()).then_some(())
+    });
     server.signal("STOP");
-    let id = child.id().to_string();
-    let interrupt = || {
-        let told = Command::new("kill").args(["-INT", &id]).status();
-        assert!(told.unwrap().success());
-    };
-    interrupt();
-    // So that the second one is not taken for the first.
-    std::thread::sleep(Duration::from_millis(200));
+    child::signal(&bench, "INT");
+    // Two signals that arrive together count as one. A second thread of this name waits for the second signal.
+    until("the first signal is not handled", || {
+        let threads = fs::read_dir(format!("/proc/{}/task", bench.id())).unwrap();
+        let names = threads.filter_map(|task| fs::read(task.ok()?.path().join("comm")).ok());
+        (names.filter(|name| name == b"firn-signals\n").count() == 2).then_some(())
+    });
+    child::signal(&bench, "INT");
+    let ended = bench.output_or_kill();
+    assert_eq!(ended.status.code(), Some(130));
+    // A cleanup that runs into its timeout prints another message.
+    let stderr = String::from_utf8_lossy(&ended.stderr);
     assert!(
-        child.try_wait().unwrap().is_none(),
-        "it did not try to clean up"
+        stderr.contains("may be left: firn ns drop firn-bench-"),
+        "{stderr}"
     );
-    let again = Instant::now();
-    interrupt();
-    let code = child.wait().unwrap().code();
-    let took = again.elapsed();
-    server.signal("CONT");
-    assert_eq!(code, Some(130));
-    assert!(took < Duration::from_millis(1000), "{took:?}");
-    let mut said = String::new();
-    child
-        .stderr
-        .take()
-        .unwrap()
-        .read_to_string(&mut said)
-        .unwrap();
-    assert!(said.contains("firn ns drop firn-bench-"), "{said}");
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use crate::address::free_address;
 use crate::certificates::{authority, issue};
+use crate::child;
 use crate::process::{Place, Server, command};
 
 /// A server whose certificate is in `dir`.
@@ -42,16 +43,10 @@ fn the_command_knows_whom_it_talks_to() {
 
     // By the variable, which the server has no use for.
     let ca = place.path("ca.crt");
-    let got = command()
-        .args(["get", "a", "--server", &at])
-        .env("FIRN_CA", &ca)
-        .output();
-    assert_eq!(got.unwrap().stdout, b"1");
-    let checked = command()
-        .args(["config", "check"])
-        .env("FIRN_CA", &ca)
-        .status();
-    assert!(checked.unwrap().success());
+    let mut get = command();
+    get.args(["get", "a", "--server", &at]).env("FIRN_CA", &ca);
+    assert_eq!(child::succeed(&mut get), b"1");
+    child::succeed(command().args(["config", "check"]).env("FIRN_CA", &ca));
 }
 
 #[test]

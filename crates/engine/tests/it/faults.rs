@@ -480,12 +480,18 @@ fn read_all(disk: MemFs, map: &Map, context: &str) {
 fn a_flipped_bit_in_any_byte_is_found() {
     let (disk, map) = small();
     let mut rng = Rng::new(1);
+    // `cargo xtask faults` damages every byte. A short run covers each file's header and footer, and samples the rest.
+    let is_long = std::env::var_os("FIRN_FAULT_POINTS").is_some();
     for path in disk.files() {
         let len = disk.read_file(&path).unwrap().len() as u64;
         // WAL segments are mostly unused, so test their first part and a sample of the rest.
         let is_log = path.extension().is_some_and(|e| e == "wal");
         for offset in 0..len {
             if is_log && offset > 12_000 && !rng.one_in(500) {
+                continue;
+            }
+            let is_inside = offset >= 64 && offset + 64 < len;
+            if !is_long && is_inside && !rng.one_in(8) {
                 continue;
             }
             let damaged = disk.fork();

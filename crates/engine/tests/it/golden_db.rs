@@ -130,7 +130,6 @@ fn golden_db_is_read_and_written_as_ever() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, bytes).unwrap();
         }
-        return;
     }
     let [_, mut golden] = DIRECTORIES.map(read);
 

@@ -19,6 +19,7 @@ use firn_replica::{
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
+use crate::address::free_address;
 use crate::common::{CLUSTER, LONG};
 
 struct Running {
@@ -168,7 +169,7 @@ async fn nodes_elect_write_and_bring_a_new_one_up_from_a_snapshot() {
         assert!(begin.elapsed() < LONG * 2, "no purge");
         sleep(Duration::from_millis(100)).await;
     }
-    let fourth = Running::start(4, root(4), "127.0.0.1:0").await;
+    let fourth = Running::start(4, root(4), &free_address()).await;
     let member = fourth.member();
     let address = fourth.address.clone();
     let leader_node = nodes[&leads].thread.node().clone();

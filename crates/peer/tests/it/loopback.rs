@@ -10,6 +10,7 @@ use firn_replica::transport::{BoxFuture, Class, Transport, TransportError};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::address::free_address;
 use crate::common::{Answers, End, LONG, echo, options, peer, why};
 
 #[tokio::test]
@@ -185,7 +186,7 @@ async fn a_call_ends_when_its_time_is_over() {
 async fn a_node_that_is_away_is_found_again() {
     let client = End::new(options(1));
     let first = End::new(options(2));
-    let (address, serving) = first.serve("127.0.0.1:0", echo()).await;
+    let (address, serving) = first.serve(&free_address(), echo()).await;
     let to = peer(2, &address);
     assert_eq!(client.ask(&to, Class::Urgent, b"1").await.unwrap(), "1");
     // A request in flight when the connection closes fails with `Lost`: it may have been executed.
@@ -218,11 +219,7 @@ async fn a_node_that_is_away_is_found_again() {
 
 #[tokio::test]
 async fn nobody_there_is_said_at_once_and_not_asked_too_often() {
-    // A port without a listener.
-    let address = {
-        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        socket.local_addr().unwrap().to_string()
-    };
+    let address = free_address();
     let mut slow = options(1);
     slow.pause = (Duration::from_secs(600), Duration::from_secs(600));
     let client = End::new(slow);

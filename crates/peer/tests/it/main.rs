@@ -6,6 +6,8 @@
     reason = "a test"
 )]
 
+#[path = "../../../../tests/it/address.rs"]
+mod address;
 mod builds;
 mod certificates;
 mod cluster;

@@ -8,7 +8,7 @@ use firn_backup::restore::restore;
 use firn_backup::{Vault, catalog, place};
 use firn_engine::{Db, Options};
 use firn_io::Env;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::nodes::Cluster;
 
@@ -48,8 +48,22 @@ async fn a_new_leader_goes_on_with_the_backups() {
         cluster.start(leader).await;
         cluster.ready(&[0, 1, 2]).await;
     }
-    // More than the lag that is allowed.
-    sleep(Duration::from_secs(2)).await;
+    // Wait until the last write is in the backup.
+    let leader = cluster.leader().await;
+    let written = Instant::now();
+    let shipped = async {
+        loop {
+            let elapsed = written.elapsed().as_secs_f64();
+            let metrics = cluster.send(leader, "GET", "/metrics", &[], b"").await;
+            let mut lines = metrics.text().lines();
+            let lag = lines.find_map(|line| line.strip_prefix("firn_backup_lag_seconds "));
+            if (0.0..elapsed).contains(&lag.unwrap().parse::<f64>().unwrap()) {
+                break;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), shipped).await.unwrap();
     let vault = vault(&env, &to).unwrap();
     assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
     let base = catalog::choose(&vault, None, None).unwrap();

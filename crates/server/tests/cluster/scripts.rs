@@ -1,5 +1,5 @@
 //! The scripts in `tests/scripts` say what commands answer. Each is played to a server by itself, to a cluster through
-//! the nodes that do not lead it, and to a `redis-server` if there is one.
+//! the nodes that do not lead it, and (by `cargo xtask redis`) to a `redis-server`.
 //!
 //! A script looks like a session of redis-cli:
 //!
@@ -33,7 +33,6 @@ use std::time::Duration;
 
 use firn_server::resp::parse::Parser;
 use firn_service::data::table::COMMANDS;
-use futures_util::future::join_all;
 
 use crate::nodes::Cluster;
 use crate::redis::Redis;
@@ -214,15 +213,15 @@ impl Side<'_> {
         }
     }
 
-    async fn play(&self, scripts: &[Script]) -> Vec<String> {
+    /// Plays every script, and fails if a reply differs. `multi`: each command is a transaction.
+    async fn check(&self, multi: bool) {
         let mut differences = Vec::new();
-        for script in scripts {
-            differences.extend(script.play(self, false).await);
-            if !script.has_transactions() {
-                differences.extend(script.play(self, true).await);
+        for script in Script::all() {
+            if !(multi && script.has_transactions()) {
+                differences.extend(script.play(self, multi).await);
             }
         }
-        differences
+        assert!(differences.is_empty(), "{}", differences.join("\n"));
     }
 
     /// Sends commands together and returns the lines of their replies. No words: a message is awaited.
@@ -359,41 +358,57 @@ fn quote(bytes: &[u8]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_answer_as_the_scripts_say() {
-    let scripts = Script::all();
-    let (running, cluster, redis) =
-        tokio::join!(Running::start(), Cluster::of_three(), Redis::start());
+async fn a_single_server_answers_as_the_scripts_say() {
+    let running = Running::start().await;
+    let side = Side {
+        name: "alone",
+        nodes: vec![running.resp.unwrap()],
+        cluster: None,
+        version: None,
+    };
+    side.check(false).await;
+    side.check(true).await;
+}
+
+async fn check_followers(multi: bool) {
+    let cluster = Cluster::of_three().await;
     let leader = cluster.leader().await;
     let followers = [1, 2].map(|after| cluster.resp[(leader + after) % 3]);
-    let mut sides = vec![
-        Side {
-            name: "alone",
-            nodes: vec![running.resp.unwrap()],
-            cluster: None,
-            version: None,
-        },
-        Side {
-            name: "cluster",
-            nodes: followers.into(),
-            cluster: Some(&cluster),
-            version: None,
-        },
-    ];
-    if let Some(redis) = &redis {
-        let mut client = Resp::connect(redis.address).await;
-        let info = client.line("INFO server").await.text();
-        let mut lines = info.lines();
-        let line = lines.find_map(|line| line.strip_prefix("redis_version:"));
-        sides.push(Side {
-            name: "redis",
-            nodes: vec![redis.address],
-            cluster: None,
-            version: line.map(version),
-        });
-    }
-    let played = join_all(sides.iter().map(|side| side.play(&scripts)));
-    let differences = played.await.concat();
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
+    let side = Side {
+        name: "cluster",
+        nodes: followers.into(),
+        cluster: Some(&cluster),
+        version: None,
+    };
+    side.check(multi).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_answer_as_the_scripts_say() {
+    check_followers(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_answer_as_the_scripts_say_in_transactions() {
+    check_followers(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs redis-server: cargo xtask redis"]
+async fn the_scripts_expect_the_replies_of_redis() {
+    let redis = Redis::start().await;
+    let mut client = Resp::connect(redis.address).await;
+    let info = client.line("INFO server").await.text();
+    let mut lines = info.lines();
+    let line = lines.find_map(|line| line.strip_prefix("redis_version:"));
+    let side = Side {
+        name: "redis",
+        nodes: vec![redis.address],
+        cluster: None,
+        version: line.map(version),
+    };
+    side.check(false).await;
+    side.check(true).await;
 }
 
 #[test]

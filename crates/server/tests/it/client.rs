@@ -10,6 +10,7 @@ use firn_client::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+use crate::address::free_address;
 use crate::support::Running;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -228,9 +229,7 @@ async fn what_is_safe_is_repeated_and_nothing_else() {
     let error = once.batch(checked).await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     // Nobody there.
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    let address = free_address();
     let client = Client::builder(&address).retries(1).build().unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unreachable), "{error}");

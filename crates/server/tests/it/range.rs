@@ -251,14 +251,14 @@ async fn a_reader_that_stops_costs_nothing() {
     assert!(String::from_utf8_lossy(&rest).contains("{\"end\":true,\"count\":100000,"));
     // The others leave; their requests end.
     drop(readers);
-    for attempt in 0.. {
-        // The one that is left is this one.
-        if server.metric("firn_requests_in_flight").await == 1 {
-            break;
+    // The request for the metrics counts as one.
+    let ended = async {
+        while server.metric("firn_requests_in_flight").await > 1 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert!(attempt < 1_000, "streams outlive their readers");
-        tokio::task::yield_now().await;
-    }
+    };
+    let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
+    ended.expect("streams outlive their readers");
     server.stop().await;
 }
 

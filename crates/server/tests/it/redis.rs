@@ -1,6 +1,4 @@
-//! A Redis of our own, where one is installed.
-
-#![allow(clippy::print_stderr, reason = "says that it is skipped")]
+//! A `redis-server` process to compare replies with.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -10,7 +8,7 @@ use tokio::net::TcpStream;
 
 use crate::address::free_address;
 
-/// It goes when the test goes.
+/// Killed when dropped.
 pub(crate) struct Redis {
     child: Child,
     _dir: tempfile::TempDir,
@@ -25,8 +23,8 @@ impl Drop for Redis {
 }
 
 impl Redis {
-    /// `None`, and a line that says so, if there is none.
-    pub(crate) async fn start() -> Option<Self> {
+    /// Fails the test if `redis-server` is not installed.
+    pub(crate) async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address: SocketAddr = free_address().parse().unwrap();
         let child = Command::new("redis-server")
@@ -38,22 +36,16 @@ impl Redis {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            .spawn();
-        let child = match child {
-            Ok(child) => child,
-            Err(error) => {
-                eprintln!("skipped: redis-server cannot be run: {error}");
-                return None;
-            }
-        };
+            .spawn()
+            .expect("this test needs redis-server on PATH");
         let redis = Self {
             child,
             _dir: dir,
             address,
         };
-        for _ in 0..200 {
+        for _ in 0..1200 {
             if TcpStream::connect(address).await.is_ok() {
-                return Some(redis);
+                return redis;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

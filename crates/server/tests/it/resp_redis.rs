@@ -1,5 +1,5 @@
 //! The same random commands to this server and to Redis: every reply is the same, times to live
-//! within a tick. Skipped where there is no `redis-server`.
+//! within a tick.
 //!
 //! `RESP_SEED` chooses the sequence, `RESP_COMMANDS` how many commands.
 
@@ -527,10 +527,9 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs redis-server: cargo xtask redis"]
 async fn replies_are_those_of_redis() {
-    let Some(redis) = Redis::start().await else {
-        return;
-    };
+    let redis = Redis::start().await;
     let server = Running::start_with(|config| {
         config.durability = firn_engine::Durability::Buffered;
     })

@@ -1,5 +1,5 @@
 //! Random commands on hashes, lists, sets, sorted sets, streams and the rest to this server and to Redis: every reply
-//! is the same. Skipped where there is no `redis-server`.
+//! is the same.
 //!
 //! `RESP_SEED` chooses the sequence, `RESP_COMMANDS` how many commands.
 
@@ -235,10 +235,9 @@ async fn compare(seed: u64, commands: usize, names: usize, redis: &Redis, server
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs redis-server: cargo xtask redis"]
 async fn collections_are_those_of_redis() {
-    let Some(redis) = Redis::start().await else {
-        return;
-    };
+    let redis = Redis::start().await;
     let server = Running::start_with(|config| {
         config.durability = firn_engine::Durability::Buffered;
     })

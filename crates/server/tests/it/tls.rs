@@ -18,6 +18,7 @@ use http::Version;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 
 use crate::certificates::{Authority, authority, issue};
 use crate::resp_client::{Resp, bulk, ok};
@@ -156,23 +157,30 @@ async fn who_speaks_plain_to_an_encrypted_door_is_told() {
     server.stop().await;
 }
 
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Keeps the server's own timeouts from ending a wait that should not happen at all.
+fn without_timeouts(config: &mut firn_server::config::Config) {
+    config.header_timeout = TEST_TIMEOUT * 100;
+    config.drain_timeout = TEST_TIMEOUT * 100;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn who_speaks_tls_to_a_plain_door_is_told() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let (tls, files) = end(dir.path(), &ca, "client");
-    let server = Running::start().await;
-    let begun = Instant::now();
+    let server = Running::start_with(without_timeouts).await;
     for door in [server.address, server.resp.unwrap()] {
         let stream = TcpStream::connect(door).await.unwrap();
-        let failed = tls.connect(&door.to_string(), HTTP1, stream).await;
-        assert!(failed.is_err());
+        let address = door.to_string();
+        let handshake = timeout(TEST_TIMEOUT, tls.connect(&address, HTTP1, stream));
+        assert!(handshake.await.unwrap().is_err());
     }
     let client = Client::builder(&format!("https://{}", server.address));
     let client = client.ca(std::fs::read(files.ca).unwrap()).build().unwrap();
     let error = client.get("a").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Tls), "{error:?}");
     assert!(error.to_string().contains("http://"), "{error}");
-    assert!(begun.elapsed() < Duration::from_secs(5));
     server.stop().await;
 }
 
@@ -210,16 +218,26 @@ async fn a_slow_handshake_holds_up_nobody_and_ends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_does_not_wait_for_handshakes() {
-    let server = start(&authority(1), |_| {}).await;
+    let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
+    let server = start(&ca, without_timeouts).await;
     let (http, resp) = (server.address, server.resp.unwrap());
     let _slow = [
         TcpStream::connect(http).await.unwrap(),
         TcpStream::connect(resp).await.unwrap(),
     ];
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    let begun = Instant::now();
-    server.stop().await;
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    // Wait until the server has accepted both. The request for the metrics is the third connection.
+    let (tls, _) = end(dir.path(), &ca, "client");
+    let http = tunnel(http, &tls, HTTP1).await;
+    let accepted = async {
+        loop {
+            let page = request(http, "GET", "/metrics", &[], b"").await;
+            if page.text().contains("\nfirn_connections 3\n") {
+                break;
+            }
+        }
+    };
+    timeout(TEST_TIMEOUT, accepted).await.unwrap();
+    timeout(TEST_TIMEOUT, server.stop()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

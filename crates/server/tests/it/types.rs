@@ -116,19 +116,25 @@ async fn who_waits_is_served_through_any_door() {
     let mut first = Resp::connect(server.resp.unwrap()).await;
     let mut second = Resp::connect(server.resp.unwrap()).await;
     const BLOCK: &[u8] = b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$1\r\n0\r\n";
+    let blocked = async |count: usize| {
+        while server.service.waiting_clients() != count {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
     first.send(BLOCK).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    blocked(1).await;
     second.send(BLOCK).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    blocked(2).await;
     run(&server, r#"["RPUSH","q","a","b"]"#).await;
     // In the order in which they came.
     assert_eq!(first.reply().await.items(), [bulk("q"), bulk("a")]);
     assert_eq!(second.reply().await.items(), [bulk("q"), bulk("b")]);
     // One that goes away takes nothing with it.
+    blocked(0).await;
     first.send(BLOCK).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    blocked(1).await;
     drop(first);
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    blocked(0).await;
     run(&server, r#"["RPUSH","q","c"]"#).await;
     assert_eq!(second.line("LRANGE q 0 -1").await.items(), [bulk("c")]);
     server.stop().await;

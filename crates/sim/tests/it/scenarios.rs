@@ -209,10 +209,8 @@ fn s06_bitrot_sstable() {
         let bytes = |file: &PathBuf| disk.read_file(file).unwrap().len();
         let table = tables.iter().max_by_key(|file| bytes(file)).unwrap();
         disk.flip_bit(table, bytes(table) as u64 / 2, 1).unwrap();
-        // The corrupt block may be read at startup, in which case the node refuses to start.
-        let Ok(()) = cluster.start(hurt).await else {
-            return;
-        };
+        // The bit is in a data block, which the node does not read when it starts.
+        cluster.start(hurt).await.unwrap();
         cluster.heal();
         sleep(Duration::from_millis(500)).await;
         let node = cluster.node(hurt);

@@ -1,0 +1,33 @@
+//! The earlier releases that this build must stay compatible with.
+
+use std::path::PathBuf;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Release {
+    /// Format version 1: only strings, no users.
+    First,
+    /// Format version 3: Redis data types, scripts and users.
+    Previous,
+}
+
+impl Release {
+    pub(crate) fn commit(self) -> &'static str {
+        match self {
+            Self::First => "f80d08f",
+            Self::Previous => "85ffdcf",
+        }
+    }
+
+    /// The release's `firn` binary. Fails the test unless `cargo xtask compat` has provided it.
+    pub(crate) fn binary(self) -> PathBuf {
+        let variable = match self {
+            Self::First => "FIRN_FIRST_RELEASE",
+            Self::Previous => "FIRN_PREVIOUS_RELEASE",
+        };
+        let commit = self.commit();
+        let path = std::env::var_os(variable).unwrap_or_else(|| {
+            panic!("{variable} must name the binary of commit {commit}; run `cargo xtask compat`")
+        });
+        path.into()
+    }
+}
