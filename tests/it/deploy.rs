@@ -7,7 +7,6 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::address::free_address;
 use crate::child;
 use crate::http::Connection;
 use crate::process::{Place, Server, command};
@@ -71,10 +70,9 @@ fn exported() -> BTreeSet<String> {
     let place = Place::new();
     let backups = place.path("backups");
     let backups = backups.to_str().unwrap();
-    let peer = free_address();
     let flags = [
         "--peer-addr",
-        &peer,
+        "127.0.0.1:0",
         "--init-cluster",
         "--backup-to",
         backups,
