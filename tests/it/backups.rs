@@ -58,7 +58,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
     // Who has no key, or another one, is told so.
     let refused = place.run(&["backup", "list", "there"]).fails(2);
     assert!(
-        refused.stderr.contains("name the file of their key"),
+        refused.stderr.contains("a key file is required"),
         "{refused:?}"
     );
     let list = place.run(&[
@@ -153,7 +153,7 @@ fn users_come_back_only_if_asked_for() {
     drop(server);
     let without = place.run(&["restore", "there", "without"]);
     assert!(
-        without.stderr.contains("users and roles were left out"),
+        without.stderr.contains("users and roles were not restored"),
         "{without:?}"
     );
     place

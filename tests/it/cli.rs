@@ -352,7 +352,7 @@ fn stanzas_come_back_byte_for_byte() {
     assert!(
         ended
             .stderr
-            .contains("1 keys came again, the first is zlib"),
+            .contains("1 duplicate keys, the first is zlib"),
         "{}",
         ended.stderr
     );
@@ -445,7 +445,7 @@ fn links_come_in_and_the_rest_is_told() {
     assert!(made.unwrap().success());
     let ended = place.run(&["import", "--data-dir", "d", "--from", "dir", "tree"]);
     assert!(
-        ended.stderr.contains("3 names") && ended.stderr.contains("tree/broken"),
+        ended.stderr.contains("3 paths") && ended.stderr.contains("tree/broken"),
         "{}",
         ended.stderr
     );
@@ -485,7 +485,7 @@ fn damaged_files_of_other_systems_are_told() {
     fs::write(place.path("old/1.dat"), &file[..35]).unwrap();
     let ended = place.run(&import);
     assert!(
-        ended.stderr.contains("the last record, from byte 19 on"),
+        ended.stderr.contains("incomplete last record at byte 19"),
         "{}",
         ended.stderr
     );
@@ -563,7 +563,7 @@ fn imports_that_end_early_say_how_to_go_on() {
         place.run_with(&all, input)
     };
     let told = |ended: crate::process::Ended, stored: u64, skip: u64| {
-        let told = format!("{stored} entries are stored; to go on: --skip {skip}\n");
+        let told = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
         assert!(ended.stderr.contains(&told), "{}", ended.stderr);
     };
     told(
@@ -606,7 +606,7 @@ fn imports_that_end_early_say_how_to_go_on() {
     told(import("t", "ndjson", &[], short).fails(5), 1, 1);
     // Nothing was read of a directory that is not there.
     let ended = import("x", "dir", &["nowhere"], b"").fails(2);
-    assert!(!ended.stderr.contains("to go on"), "{}", ended.stderr);
+    assert!(!ended.stderr.contains("to resume"), "{}", ended.stderr);
 }
 
 /// A signal ends it at once; what it says is stored is.
@@ -648,10 +648,10 @@ fn an_import_that_is_told_to_stop_says_how_to_go_on() {
 fn flags_of_other_kinds_are_refused() {
     let place = Place::new();
     for (args, words) in [
-        (&["--from", "kv-json"][..], "needs a directory"),
-        (&["--format", "dir", "-"], "needs a directory"),
-        (&["--from", "lines", "--repeat", "2"], "--repeat is for"),
-        (&["--from", "lines", "--key", "x"], "--key is for"),
+        (&["--from", "kv-json"][..], "pass a directory"),
+        (&["--format", "dir", "-"], "pass a directory"),
+        (&["--from", "lines", "--repeat", "2"], "--repeat requires"),
+        (&["--from", "lines", "--key", "x"], "--key requires"),
     ] {
         let all = [&["import", "--data-dir", "d"], args].concat();
         let ended = place.run(&all).fails(2);
@@ -700,7 +700,7 @@ fn ranges_are_deleted_only_with_yes() {
     let del = |args: &[&str]| place.run(&[&["del", "--data-dir", "d"], args].concat());
     del(&["--prefix", "b/"]).fails(2);
     let ended = del(&["--prefix", "b/", "--dry-run"]);
-    assert!(ended.stderr.contains("2 keys would go"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("2 keys would be deleted"), "{}", ended.stderr);
     assert_eq!(
         place.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"4\n"

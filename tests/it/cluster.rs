@@ -918,7 +918,7 @@ fn a_watch_goes_on_at_another_node() {
     assert_eq!(first, watch(left, 1, 10));
     let ahead = ["watch", "--server", &cluster.http[left], "--from", "1000"];
     let ended = cluster.place.run(&ahead).fails(2);
-    assert!(ended.stderr.contains("beyond the next one"), "{ended:?}");
+    assert!(ended.stderr.contains("beyond the next version"), "{ended:?}");
     cluster.servers[leader].take().unwrap().kill();
     put(left, 10);
     let both = first + &watch(other, 11, 10);
@@ -953,10 +953,10 @@ fn the_commands_of_clusters_say_what_is_wrong() {
         "127.0.0.1:0",
     ];
     let ended = place.run(&picked).fails(2);
-    assert!(ended.stderr.contains("cannot be picked"), "{ended:?}");
+    assert!(ended.stderr.contains("port 0 is not allowed"), "{ended:?}");
     let recover = ["cluster", "recover", "--data-dir", "x", "--yes"];
     let ended = place.run(&recover).fails(4);
-    assert!(ended.stderr.contains("no node of a cluster"), "{ended:?}");
+    assert!(ended.stderr.contains("of a cluster node"), "{ended:?}");
     let init = [
         "cluster",
         "init",
@@ -991,7 +991,7 @@ fn the_commands_of_clusters_say_what_is_wrong() {
     assert!(ended.stderr.contains(&taken), "{ended:?}");
     let tls = [&init[..], &["--peer-cert", "c.pem"]].concat();
     let ended = place.run(&tls).fails(2);
-    assert!(ended.stderr.contains("go together"), "{ended:?}");
+    assert!(ended.stderr.contains("set together"), "{ended:?}");
 }
 
 /// How long each fault of an ignored scenario lasts: `FIRN_CLUSTER_SECONDS`, by default one second.

@@ -242,7 +242,7 @@ fn check_destination(dest: &Destination, key: &str) {
     }
     let pruned = run("backup prune DEST --keep 1ms --keep-count 1");
     assert!(pruned.text().starts_with("removed 1 backups"), "{pruned:?}");
-    assert!(!pruned.text().contains(" 0 pieces"), "{pruned:?}");
+    assert!(!pruned.text().contains(" 0 chunks"), "{pruned:?}");
     assert!(!dest.contents().0.contains_key(base));
 
     // The same with a server, which prunes after each backup.

@@ -30,7 +30,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     nodes[1].start();
     // The third one may be a member, with everything that there is.
     let third = nodes[2].http.clone();
-    let page = nodes[0].wait_until_it_says(&format!("waits for: {third}"));
+    let page = nodes[0].wait_until_it_says(&format!("waiting for: {third}"));
     assert!(!page.contains(&nodes[1].http), "{page}");
     nodes[1].wait_until_it_says(&third);
     assert!(nodes[0].said().contains(&third), "{}", nodes[0].said());
@@ -70,7 +70,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
     let mut node = Node::new(&place, "n1");
     node.flags(&["--init-cluster", "--join", "127.0.0.1:1"]);
     node.start();
-    node.wait_until_it_says("waits for: 127.0.0.1:1");
+    node.wait_until_it_says("waiting for: 127.0.0.1:1");
     assert_eq!(node.stop(), 0);
     // Alone it is said at once.
     node.flags(&["--init-cluster"]);

@@ -50,7 +50,7 @@ fn texts_are_read_as_people_save_them() {
     stores("lines", &[], format!("\u{feff}{lines}").as_bytes(), want);
     stores("lines", &[], &utf16(lines), want);
     stores("lines", &[], &gzip(&utf16(lines)), want);
-    refuses("lines", &[], &utf16(lines)[2..], "UTF-16 without a mark");
+    refuses("lines", &[], &utf16(lines)[2..], "UTF-16 without a byte order mark");
     let json = "{\"key\":\"a\",\"value\":\"\u{1f600}\"}\r\n\r\n";
     stores("ndjson", &[], &utf16(json), "a\t\u{1f600}\n");
     let place = Place::new();
@@ -151,13 +151,13 @@ fn documents_of_other_stores_are_read() {
         "ndjson",
         &["--key", "id"],
         b"{\"id\":null}\n",
-        "nothing in it",
+        "is empty",
     );
     refuses(
         "json",
         &["--key", "id"],
         b"[{\"id\":\"\"}]",
-        "nothing in it",
+        "is empty",
     );
     // An object a line, as names and values, would be stored as what it is not.
     let lines = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":1}\n";
@@ -199,12 +199,12 @@ fn tables_have_a_column_that_is_the_key() {
         "csv",
         &[],
         b"1,Ada\n2,Bob\n",
-        "put a line with the names above it",
+        "add a header line",
     );
     refuses("csv", &["--key", "mail"], people, "id, name, city");
     refuses("csv", &[], b"key,value\na,Z\xfcrich\n", "UTF-8");
     refuses("csv", &[], b"key,Gr\xf6\xdfe,n\na,7,1\n", "UTF-8");
-    refuses("csv", &["--key", "id"], b"id,n\n,7\n", "nothing in it");
+    refuses("csv", &["--key", "id"], b"id,n\n,7\n", "is empty");
     refuses("csv", &[], b"sep=,\nkey,value\na\n", "line 3: 1 cells");
     refuses("csv", &[], b"id\ta=b\n1\t2\n", "--key id");
     refuses(

@@ -55,7 +55,7 @@ fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
 /// Raises the format version through a follower, and waits until every node has it.
 fn raise(cluster: &Cluster) {
     let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
-    assert!(raised.stderr.contains("level 3"), "{raised:?}");
+    assert!(raised.stderr.contains("format version 3"), "{raised:?}");
     raised.ok();
     upgrade(cluster, 0).ok();
     for at in 0..3 {
@@ -167,8 +167,8 @@ mod compat {
         put_and_get(&cluster, "b");
         let ended = upgrade(&cluster, 1).fails(2);
         for part in [
-            "stays at level 1",
-            "runs a build that knows level 1",
+            "stays at format version 1",
+            "supports only format version 1",
             &cluster.peer[2],
         ] {
             assert!(ended.stderr.contains(part), "{ended:?}");
@@ -193,7 +193,7 @@ mod compat {
         // It cannot join as a new node either.
         let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
         let ended = refused(&old, &cluster.place.path("new"), &flags);
-        let advice = "start it with the build of the others";
+        let advice = "start it with the same build";
         assert!(ended.stderr.contains(advice), "{ended:?}");
         cluster.start(2, &[]);
         put_and_get(&cluster, "d");

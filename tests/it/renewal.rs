@@ -57,7 +57,7 @@ impl Node {
         self.server.signal("HUP");
         loop {
             let line = self.log.recv_timeout(PATIENCE).unwrap();
-            if line.contains("certificates were") {
+            if line.contains("reload") && line.contains("certificates") {
                 return line;
             }
         }
@@ -117,7 +117,7 @@ fn certificates_change_without_a_restart() {
     for (at, node) in [(0, &first), (1, &second)] {
         issue(at, &new, &[&old, &new]);
         let line = node.hang_up();
-        assert!(line.contains("read anew"), "{line}");
+        assert!(line.contains("reloaded certificates"), "{line}");
     }
     issue(2, &new, &[&new]);
     let third = start(&dirs[2], &free_address(), &join);

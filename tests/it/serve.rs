@@ -61,7 +61,7 @@ fn listeners_speak_dialects() {
         "nonsense=127.0.0.1:0",
     ]);
     assert_eq!(run.code, 2);
-    assert!(run.stderr.contains("no dialect"), "{}", run.stderr);
+    assert!(run.stderr.contains("unknown dialect"), "{}", run.stderr);
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn what_a_server_refuses_for_its_size_can_be_left_out() {
             .ok()
     };
     let ended = with(&[]).fails(4);
-    let (told, key) = ("1 entries are stored; to go on: --skip 1", "the key is b");
+    let (told, key) = ("1 entries are stored; to resume, pass --skip 1", "the key is b");
     assert!(
         ended.stderr.contains(told) && ended.stderr.contains(key),
         "{}",
@@ -303,7 +303,7 @@ fn what_a_server_refuses_for_its_size_can_be_left_out() {
     assert_eq!(scan(), b"a\n");
     for args in [&["--skip-bad"][..], &["--skip-bad", "--batch-size", "1"]] {
         let ended = with(args);
-        let told = "2 bad entries left out";
+        let told = "2 bad entries skipped";
         assert!(ended.stderr.contains(told), "{}", ended.stderr);
         ended.ok();
         assert_eq!(scan(), b"a\nc\n");
@@ -418,7 +418,7 @@ fn changes_are_watched_from_a_version_on() {
     };
     let ended = watch(&["--limit", "2", "--prefix", "user/"]);
     assert!(
-        ended.stderr.contains("go on with --from 4"),
+        ended.stderr.contains("resume with --from 4"),
         "{}",
         ended.stderr
     );
@@ -454,12 +454,12 @@ fn a_refused_watch_names_a_version_that_is_taken() {
         let ended = place
             .run(&["watch", "--server", &server.address, "--from", from])
             .fails(code);
-        assert!(!ended.stderr.contains("go on with"), "{ended:?}");
+        assert!(!ended.stderr.contains("resume with"), "{ended:?}");
         ended.stderr
     };
     // A new store, which has no version yet.
     let said = refused(&server, "99", 2);
-    assert!(said.contains("then watch from 1 on"), "{said}");
+    assert!(said.contains("then watch from 1"), "{said}");
     let put = |server: &Server, key: &str| {
         place
             .run(&["put", "--server", &server.address, key, "x"])
@@ -485,7 +485,7 @@ fn a_refused_watch_names_a_version_that_is_taken() {
     server.wait();
     let server = Server::start(&dir, &node);
     let said = refused(&server, "1", 1);
-    assert!(said.contains("--from 2 prints the changes"), "{said}");
+    assert!(said.contains("--from 2 prints the retained changes"), "{said}");
     put(&server, "b");
     assert_eq!(first(&server, "2"), "2\tput\tdefault\tb\n");
 }

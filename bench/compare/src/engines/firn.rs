@@ -47,12 +47,19 @@ impl Firn {
     }
 
     fn write(&self, sync: bool, fill: impl FnOnce(&mut WriteBatch)) {
-        let durability = if sync { Durability::Sync } else { Durability::Buffered };
+        let durability = if sync {
+            Durability::Sync
+        } else {
+            Durability::Buffered
+        };
         BATCH.with(|batch| {
             let mut batch = batch.borrow_mut();
             batch.clear();
             fill(&mut batch);
-            let options = WriteOptions { durability, max_delay: None };
+            let options = WriteOptions {
+                durability,
+                max_delay: None,
+            };
             self.db.write_reusing(&mut batch, &options).unwrap();
         });
     }
@@ -88,7 +95,13 @@ impl Engine for Firn {
     fn multi_get(&self, ks: &[Vec<u8>], f: &mut dyn FnMut(&[u8])) -> usize {
         let keys: Vec<&[u8]> = ks.iter().map(|k| &k[..]).collect();
         let mut n = 0;
-        for entry in self.db.multi_get(&self.ns, &keys).unwrap().into_iter().flatten() {
+        for entry in self
+            .db
+            .multi_get(&self.ns, &keys)
+            .unwrap()
+            .into_iter()
+            .flatten()
+        {
             f(&entry.value);
             n += 1;
         }
@@ -119,8 +132,12 @@ impl Engine for Firn {
     }
     fn info(&self) -> String {
         let stats = self.db.stats();
-        let levels: Vec<String> =
-            stats.levels.iter().filter(|l| l.files > 0).map(|l| format!("L{}:{}", l.level, l.files)).collect();
+        let levels: Vec<String> = stats
+            .levels
+            .iter()
+            .filter(|l| l.files > 0)
+            .map(|l| format!("L{}:{}", l.level, l.files))
+            .collect();
         format!("{} {:?}", levels.join(" "), stats.counters)
     }
 }

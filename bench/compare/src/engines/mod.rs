@@ -5,6 +5,8 @@
 
 use std::path::PathBuf;
 
+#[cfg(feature = "firn")]
+mod firn;
 #[cfg(feature = "fjall")]
 mod fjall;
 #[cfg(feature = "lmdb")]
@@ -13,8 +15,6 @@ mod lmdb;
 mod redb;
 #[cfg(feature = "rocksdb")]
 mod rocks;
-#[cfg(feature = "firn")]
-mod firn;
 
 #[derive(Clone, Debug)]
 pub struct Cfg {

@@ -535,7 +535,7 @@ fn older_data_above_newer_data_is_found() {
     let told = report
         .problems
         .iter()
-        .filter(|p| p.detail.contains("is newer than what is in L0"));
+        .filter(|p| p.detail.contains("is newer than the one in L0"));
     assert_eq!(told.count(), 20, "{:?}", report.problems);
     assert_eq!(report.problems.len(), 20);
 }
@@ -552,8 +552,8 @@ fn a_manifest_that_says_wrong_things_of_a_table_is_found() {
         }),
         ("range tombstones", |meta| meta.range_tombstone_count += 1),
         ("uncompressed bytes", |meta| meta.raw_bytes -= 1),
-        ("least operation", |meta| meta.min_seqno.0 = 0),
-        ("greatest operation", |meta| meta.max_seqno = meta.min_seqno),
+        ("lowest sequence number", |meta| meta.min_seqno.0 = 0),
+        ("highest sequence number", |meta| meta.max_seqno = meta.min_seqno),
         ("smallest key", |meta| meta.smallest = b"".as_slice().into()),
         ("length", |meta| meta.file_bytes += 1),
     ];

@@ -300,7 +300,7 @@ fn from_now_on_means_what_is_committed_later() {
     );
     let beyond = db.watch(from(4)).unwrap_err();
     assert!(
-        beyond.to_string().contains("beyond the next one, 3"),
+        beyond.to_string().contains("beyond the next version, 3"),
         "{beyond}"
     );
     assert!(db.watch(WatchOptions::default().namespace("none")).is_err());

@@ -86,7 +86,7 @@ async fn whoever_does_not_belong_is_told_why() {
         ..hello()
     })
     .await;
-    assert!(text.contains("two nodes have one number"), "{text}");
+    assert!(text.contains("two nodes have the same ID"), "{text}");
 }
 
 /// The caller's error includes the reason for the refusal.
@@ -106,19 +106,19 @@ async fn the_caller_reads_the_reason() {
     // A wiped node comes back with its old ID.
     let wiped = End::new(PeerOptions::new(CLUSTER, 1, 999));
     let error = why(wiped.ask(&peer(2, &address), Class::Log, b"x").await);
-    assert!(error.contains("give it a new number"), "{error}");
+    assert!(error.contains("give it a new node ID"), "{error}");
     // The caller also detects a wiped receiver, even after the caller restarts.
     server.peers.close();
     let again = End::new(PeerOptions::new(CLUSTER, 2, 999));
     let (address, _) = again.serve("127.0.0.1:0", echo()).await;
     let error = why(client.ask(&peer(2, &address), Class::Urgent, b"x").await);
-    assert!(error.contains("give it a new number"), "{error}");
+    assert!(error.contains("give it a new node ID"), "{error}");
     let env = firn_io::Env::os(1);
     let runtime = tokio::runtime::Handle::current();
     let client = firn_peer::Peers::new(options(1), &env, client.root(), runtime).unwrap();
     let call = client.call(&peer(2, &address), Class::Log, Bytes::new(), LONG);
     let error = why(call.await);
-    assert!(error.contains("give it a new number"), "{error}");
+    assert!(error.contains("give it a new node ID"), "{error}");
 }
 
 #[tokio::test]
@@ -235,7 +235,7 @@ async fn a_peer_that_fell_silent_is_noticed() {
     let client = End::new(quick);
     let result = client.ask(&peer(2, &address), Class::Urgent, b"x").await;
     let error = result.unwrap_err().to_string();
-    assert!(error.contains("nothing was heard for"), "{error}");
+    assert!(error.contains("no data received for"), "{error}");
 }
 
 #[tokio::test]
@@ -247,13 +247,13 @@ async fn plain_text_stays_on_the_machine() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(error.contains("no certificates"), "{error}");
+    assert!(error.contains("TLS is not configured"), "{error}");
     let error = why(open.ask(&peer(3, "192.0.2.1:7000"), Class::Log, b"x").await);
-    assert!(error.contains("no certificates"), "{error}");
+    assert!(error.contains("TLS is not configured"), "{error}");
     let mut insecure = options(2);
     insecure.insecure = true;
     let open = End::new(insecure);
     open.peers.listen("0.0.0.0:0").await.unwrap();
     let error = why(open.ask(&peer(3, "no such host:1"), Class::Log, b"x").await);
-    assert!(error.contains("cannot be found"), "{error}");
+    assert!(error.contains("cannot resolve"), "{error}");
 }

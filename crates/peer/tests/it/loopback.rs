@@ -127,7 +127,7 @@ async fn what_waits_to_be_sent_is_limited_and_so_is_what_is_under_way() {
     }
     calls.extend((0..2).map(|_| call(9_000)));
     let error = why(call(9_000).await);
-    assert!(error.contains("at most 20000 bytes"), "{error}");
+    assert!(error.contains("the limit is 20000 bytes"), "{error}");
     assert_eq!(begun.load(Ordering::SeqCst), 1);
     // A request that times out in the queue is not delivered, and the error says so.
     let timeout = Duration::from_millis(20);

@@ -159,7 +159,7 @@ async fn files_that_are_wrong_change_nothing() {
     for file in ["node.crt", "node.key", "ca.crt"] {
         of_server(&new, &new);
         write(file, "nonsense");
-        refused(file, "there is no").await;
+        refused(file, " found").await;
         std::fs::remove_file(dirs[0].path().join(file)).unwrap();
         refused(file, "").await;
     }
@@ -171,7 +171,7 @@ async fn files_that_are_wrong_change_nothing() {
     refused("node.key", "KeyMismatch").await;
     // Peers with the same CA bundle would reject this certificate.
     of_server(&new, &old);
-    refused("node.crt", "would refuse it").await;
+    refused("node.crt", "would reject this certificate").await;
     // Valid files reload and take effect.
     of_server(&new, &new);
     server_tls.reload().unwrap();
@@ -200,7 +200,7 @@ fn what_is_wrong_with_the_files_is_said() {
         server_name: Some("no such\nname".into()),
         ..files.clone()
     };
-    assert!(error(named).contains("name of nodes"));
+    assert!(error(named).contains("peer server name"));
     // The key belongs to another certificate.
     let elsewhere = tempfile::tempdir().unwrap();
     let foreign = TlsFiles {

@@ -756,17 +756,17 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
     assert_eq!(known["members"].as_array().unwrap().len(), 3);
     // What makes no sense.
     for (path, body, part) in [
-        ("promote", "{\"node\":99}", "no member"),
-        ("promote", "{}", "a number is needed"),
-        ("remove", "{\"node\":99}", "no member"),
+        ("promote", "{\"node\":99}", "not a member"),
+        ("promote", "{}", "a node ID is required"),
+        ("remove", "{\"node\":99}", "not a member"),
         ("members", "{\"peer\":\"nonsense\"}", "is not an address"),
         ("members", "{\"peer\":\"127.0.0.1:1\"}", "already"),
         (
             "members",
             "{\"peer\":\"127.0.0.1:77\",\"node\":1}",
-            "above 1",
+            "greater than 1",
         ),
-        ("transfer", "{\"node\":99}", "no vote"),
+        ("transfer", "{\"node\":99}", "not a voter"),
     ] {
         let leader = cluster.leader().await;
         let target = format!("/v1/cluster/{path}");
@@ -791,7 +791,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
         .send(leader, "POST", "/v1/cluster/remove", &[], body.as_bytes())
         .await;
     assert_eq!(refused.status, 400, "{}", refused.text());
-    assert!(refused.text().contains("no majority"), "{}", refused.text());
+    assert!(refused.text().contains("no quorum"), "{}", refused.text());
     // The directory is a node's now.
     for at in 0..3 {
         if cluster.running[at].is_some() {

@@ -155,7 +155,7 @@ async fn paths_methods_and_parameters() {
             "/v1/range?limit=-1",
             400,
             "invalid_argument",
-            "not a whole number",
+            "not a non-negative integer",
         ),
         (
             "GET",

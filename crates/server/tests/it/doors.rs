@@ -320,7 +320,7 @@ pub(crate) fn is_refused(reply: &Reply) -> bool {
 
 /// Some commands are not for transactions.
 fn is_refused_to_all(reply: &Reply) -> bool {
-    matches!(reply, Reply::Error(text) if text.starts_with("ERR not in a transaction"))
+    matches!(reply, Reply::Error(text) if text.starts_with("ERR not allowed inside a transaction"))
 }
 
 fn strs(words: &[String]) -> Vec<&str> {

@@ -275,14 +275,14 @@ async fn batches_are_all_or_nothing() {
 
     let bad: &[(Op, &str)] = &[
         (Op::default(), "kind"),
-        (of(op::Kind::Check(Check::default())), "a check needs one"),
-        (of(op::Kind::DeleteRange(KeyRange::default())), "is needed"),
+        (of(op::Kind::Check(Check::default())), "required for a check"),
+        (of(op::Kind::DeleteRange(KeyRange::default())), "is required"),
         (
             Op {
                 condition: condition(condition::Kind::Exists(true)),
                 ..of(op::Kind::DeleteRange(bounds("a", "b").unwrap()))
             },
-            "takes none",
+            "not allowed for delete_range",
         ),
         (
             of(op::Kind::DeleteRange(bounds("b", "a").unwrap())),

@@ -340,7 +340,7 @@ async fn transactions() {
         assert!(part.is_empty() || reply.error() == part, "{reply:?}");
     }
     let results = client.line("EXEC").await;
-    assert!(results.items()[0].error().contains("not in a transaction"));
+    assert!(results.items()[0].error().contains("not allowed inside a transaction"));
     server.stop().await;
 }
 
@@ -476,8 +476,8 @@ async fn our_own_commands() {
         bulk("buffered")
     );
     for (line, part) in [
-        ("FIRN.RANGE a b", "a bound is"),
-        ("FIRN.RANGE + -", "at most its end"),
+        ("FIRN.RANGE a b", "a bound must be"),
+        ("FIRN.RANGE + -", "cannot start at +"),
         ("FIRN.RANGE - + LIMIT 0", "at least 1"),
         (
             "FIRN.RANGE - + LIMIT 1000000",
@@ -808,7 +808,7 @@ async fn transactions_are_bounded() {
     let replies = client.pipeline(&lines).await;
     let text = replies[10].error();
     assert!(
-        text.contains("replies of a transaction have at most"),
+        text.contains("replies of the transaction exceed"),
         "{text}"
     );
     assert_eq!(replies[11], Reply::Null);
@@ -823,7 +823,7 @@ async fn transactions_are_bounded() {
         "SELECT 0",
     ]);
     let replies = client.pipeline(&lines).await;
-    assert!(replies[11].error().contains("at most"));
+    assert!(replies[11].error().contains("exceed"));
     assert_eq!(replies[12], Reply::Int(200 << 10));
     assert_eq!(replies[14], Reply::Int(0));
     // What waits for EXEC, where others have taken the memory.
@@ -848,7 +848,7 @@ async fn transactions_are_bounded() {
     let many: Vec<String> = (0..1001).map(|n| format!("k{n}")).collect();
     let text = client.line(&format!("WATCH {}", many.join(" "))).await;
     assert!(
-        text.error().contains("at most 1000 keys are watched"),
+        text.error().contains("cannot watch more than 1000 keys"),
         "{text:?}"
     );
     server.stop().await;

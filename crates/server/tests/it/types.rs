@@ -50,11 +50,11 @@ async fn http_knows_what_a_key_holds() {
     );
 
     for (body, part) in [
-        (r#"["NOSUCH"]"#, "no command on data"),
+        (r#"["NOSUCH"]"#, "not a data command"),
         (r#"["HGET","h"]"#, "key field"),
-        (r#"["SELECT","1"]"#, "no command on data"),
-        ("{}", "an array of words"),
-        ("[]", "no command on data"),
+        (r#"["SELECT","1"]"#, "not a data command"),
+        ("{}", "an array of arguments"),
+        ("[]", "not a data command"),
     ] {
         let refused = server
             .send("POST", "/v1/command", &[], body.as_bytes())
