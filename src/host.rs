@@ -106,6 +106,29 @@ pub(crate) fn create_output(
     std::fs::rename(&partial.0, &target).map_err(named(&target))
 }
 
+/// The first and the last `len` bytes of a regular file. `None` if the path is missing or something else.
+pub(crate) fn both_ends(path: &Path, len: u64) -> Result<Option<[Vec<u8>; 2]>> {
+    use std::os::unix::fs::FileExt as _;
+    let Some(size) = std::fs::metadata(path)
+        .ok()
+        .filter(|file| file.is_file())
+        .map(|file| file.len())
+    else {
+        return Ok(None);
+    };
+    let (file, len) = (
+        std::fs::File::open(path).map_err(named(path))?,
+        len.min(size),
+    );
+    let read = |at| {
+        let mut bytes = vec![0; len as usize];
+        file.read_exact_at(&mut bytes, at)
+            .map(|()| bytes)
+            .map_err(named(path))
+    };
+    Ok(Some([read(0)?, read(size - len)?]))
+}
+
 /// Resolves a chain of symbolic links, even if the final target does not exist.
 fn target_of(path: &Path) -> Result<PathBuf> {
     const MAX_SYMLINKS: usize = 40;

@@ -40,7 +40,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         .data_dir
         .as_deref()
         .or(temporary.as_ref().map(TempDir::path));
-    let target = match (&args.server, dir) {
+    let mut target = match (&args.server, dir) {
         (None, Some(dir)) => {
             let db = store::open_db(dir, args.memory, Access::Create)?;
             let ns =
@@ -76,6 +76,21 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             Target(Store::Remote(Box::new(client.namespace(&ns))))
         }
     };
+    let mut scratch = None;
+    if args.ns.is_none() && args.mix.iter().any(|mix| writes(*mix)) && !target.is_empty()? {
+        match &mut target.0 {
+            Store::Embedded { db, ns } if !args.no_load => {
+                *ns = db.namespace_or_create(&TempNamespace::name())?;
+                scratch = Some(ns.name().to_owned());
+            }
+            _ => {
+                return Err(Failure::usage(
+                    "this mix would overwrite or delete keys of the namespace default: leave out --no-load to use a \
+                     temporary namespace, or name a namespace with --ns",
+                ));
+            }
+        }
+    }
     let mut outcomes = Vec::new();
     let first_reads = args.mix.first().is_some_and(|mix| !fills(*mix));
     if first_reads && !args.no_load && target.is_empty()? {
@@ -94,6 +109,9 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     }
     report::print(args, dir, &outcomes)?;
     drop(own);
+    if let (Some(name), Store::Embedded { db, .. }) = (scratch, &target.0) {
+        db.drop_namespace(&name)?;
+    }
     target.0.close()
 }
 
@@ -149,6 +167,15 @@ fn report_drop_failure(name: &str, dropped: std::result::Result<(), firn_client:
 /// Whether a workload creates the keys that other workloads read.
 fn fills(mix: Mix) -> bool {
     matches!(mix, Mix::Fillseq | Mix::Fillrandom)
+}
+
+/// Whether the mix writes or deletes keys.
+fn writes(mix: Mix) -> bool {
+    use Mix::{Readmissing, Readrandom, Readreverse, Readseq, Seek, YcsbC};
+    !matches!(
+        mix,
+        Readrandom | Readmissing | Readseq | Readreverse | Seek | YcsbC
+    )
 }
 
 /// The store under test.

@@ -1,9 +1,10 @@
 //! `firn export`: writes a consistent snapshot of a range, in a format that `firn import` restores exactly.
 
 use std::io::Write;
+use std::path::Path;
 
 use crate::dump;
-use crate::exit::Result;
+use crate::exit::{Failure, Result};
 use crate::flags::{ExportArgs, ExportFormat};
 use crate::host;
 use crate::output;
@@ -15,6 +16,9 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         one_instant: true,
         ..super::range_of(&args.range, args.keys)?
     };
+    if let Some(path) = &args.output {
+        check_replaceable(path)?;
+    }
     let store = Store::open(&args.store, Access::Read)?;
     let mut progress = Progress::new("export", None);
     match &args.output {
@@ -32,6 +36,22 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     progress.finish();
     output::note(format_args!("exported {}", progress.rates()));
     store.close()
+}
+
+/// Refuses to replace a file that is neither empty nor an earlier export.
+fn check_replaceable(path: &Path) -> Result<()> {
+    let Some([head, tail]) = host::both_ends(path, 64)? else {
+        return Ok(());
+    };
+    let last_line = tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+    let is_ndjson = last_line.is_some_and(|line| line.starts_with(br#"{"end":true,"count":"#));
+    if head.is_empty() || head.starts_with(b"FIRNDMP") || is_ndjson {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "{} exists and is not an export of firn: move it, or choose another --output",
+        path.display()
+    )))
 }
 
 fn write(

@@ -310,7 +310,7 @@ fn exports_go_where_the_name_leads() {
     export("/dev/null").ok();
 
     fs::create_dir(place.path("sub")).unwrap();
-    fs::write(place.path("sub/old"), b"old").unwrap();
+    fs::write(place.path("sub/old"), b"{\"end\":true,\"count\":0}\n").unwrap();
     fs::set_permissions(place.path("sub/old"), fs::Permissions::from_mode(0o600)).unwrap();
     symlink("sub/old", place.path("link")).unwrap();
     symlink("sub/new", place.path("dangling")).unwrap();
@@ -350,9 +350,7 @@ fn stanzas_come_back_byte_for_byte() {
     let import = ["import", "--data-dir", "d", "--from", "deb822", "-"];
     let ended = place.run_with(&import, STANZAS.as_bytes());
     assert!(
-        ended
-            .stderr
-            .contains("1 duplicate keys, the first is zlib"),
+        ended.stderr.contains("1 duplicate keys, the first is zlib"),
         "{}",
         ended.stderr
     );
@@ -700,7 +698,11 @@ fn ranges_are_deleted_only_with_yes() {
     let del = |args: &[&str]| place.run(&[&["del", "--data-dir", "d"], args].concat());
     del(&["--prefix", "b/"]).fails(2);
     let ended = del(&["--prefix", "b/", "--dry-run"]);
-    assert!(ended.stderr.contains("2 keys would be deleted"), "{}", ended.stderr);
+    assert!(
+        ended.stderr.contains("2 keys would be deleted"),
+        "{}",
+        ended.stderr
+    );
     assert_eq!(
         place.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"4\n"

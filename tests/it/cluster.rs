@@ -918,7 +918,10 @@ fn a_watch_goes_on_at_another_node() {
     assert_eq!(first, watch(left, 1, 10));
     let ahead = ["watch", "--server", &cluster.http[left], "--from", "1000"];
     let ended = cluster.place.run(&ahead).fails(2);
-    assert!(ended.stderr.contains("beyond the next version"), "{ended:?}");
+    assert!(
+        ended.stderr.contains("beyond the next version"),
+        "{ended:?}"
+    );
     cluster.servers[leader].take().unwrap().kill();
     put(left, 10);
     let both = first + &watch(other, 11, 10);

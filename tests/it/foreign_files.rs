@@ -523,3 +523,60 @@ fn only_a_writer_removes_its_own_temporary_files() {
     dest.run("backup DEST --data-dir data").ok();
     assert!(!dest.contents().0.contains_key(leftover));
 }
+
+#[test]
+fn an_export_replaces_only_an_earlier_export() {
+    let place = Place::new();
+    run(&place, "put a 1 --data-dir data").ok();
+    fs::write(place.path("notes"), "{\"key\":\"mine\",\"value\":\"1\"}\n").unwrap();
+    for file in ["notes", "data/CURRENT"] {
+        let before = fs::read(place.path(file)).unwrap();
+        run(&place, &format!("export --data-dir data --output {file}")).fails(2);
+        assert_eq!(fs::read(place.path(file)).unwrap(), before);
+    }
+    fs::write(place.path("out"), "").unwrap();
+    for format in ["ndjson", "dump", "ndjson"] {
+        run(
+            &place,
+            &format!("export --data-dir data --format {format} --output out"),
+        )
+        .ok();
+    }
+}
+
+#[test]
+fn a_benchmark_changes_existing_keys_only_in_a_namespace_that_it_was_given() {
+    const KEY: &str = "0000000000000001";
+    let place = Place::new();
+    let check = |store: &str| {
+        run(&place, &format!("put {KEY} mine {store}")).ok();
+        let namespaces = run(&place, &format!("ns list {store}"))
+            .text()
+            .lines()
+            .count();
+        let bench = format!("bench --keys 20 --ops 200 {store}");
+        run(&place, &format!("{bench} --mix fillseq,deleterandom")).ok();
+        run(&place, &format!("{bench} --mix deleterandom --no-load")).fails(2);
+        run(&place, &format!("{bench} --mix readrandom --no-load")).ok();
+        assert_eq!(
+            run(&place, &format!("get {KEY} {store}")).text().trim_end(),
+            "mine"
+        );
+        assert_eq!(
+            run(&place, &format!("ns list {store}"))
+                .text()
+                .lines()
+                .count(),
+            namespaces
+        );
+        run(
+            &place,
+            &format!("{bench} --mix deleterandom --no-load --ns default"),
+        )
+        .ok();
+        run(&place, &format!("get {KEY} {store}")).fails(1);
+    };
+    check("--data-dir data");
+    let server = Server::start(&place.path("served"), &[]);
+    check(&format!("--server {}", server.address));
+}

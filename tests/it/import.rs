@@ -50,7 +50,12 @@ fn texts_are_read_as_people_save_them() {
     stores("lines", &[], format!("\u{feff}{lines}").as_bytes(), want);
     stores("lines", &[], &utf16(lines), want);
     stores("lines", &[], &gzip(&utf16(lines)), want);
-    refuses("lines", &[], &utf16(lines)[2..], "UTF-16 without a byte order mark");
+    refuses(
+        "lines",
+        &[],
+        &utf16(lines)[2..],
+        "UTF-16 without a byte order mark",
+    );
     let json = "{\"key\":\"a\",\"value\":\"\u{1f600}\"}\r\n\r\n";
     stores("ndjson", &[], &utf16(json), "a\t\u{1f600}\n");
     let place = Place::new();
@@ -147,18 +152,8 @@ fn documents_of_other_stores_are_read() {
     );
     refuses("json", &[], b"[{\"id\":7}]", "--key");
     // Rows that have no key would all be one.
-    refuses(
-        "ndjson",
-        &["--key", "id"],
-        b"{\"id\":null}\n",
-        "is empty",
-    );
-    refuses(
-        "json",
-        &["--key", "id"],
-        b"[{\"id\":\"\"}]",
-        "is empty",
-    );
+    refuses("ndjson", &["--key", "id"], b"{\"id\":null}\n", "is empty");
+    refuses("json", &["--key", "id"], b"[{\"id\":\"\"}]", "is empty");
     // An object a line, as names and values, would be stored as what it is not.
     let lines = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":1}\n";
     refuses("json", &[], lines, "--format ndjson");
@@ -195,12 +190,7 @@ fn tables_have_a_column_that_is_the_key() {
                 2\t{\"id\":\"2\",\"name\":\"Hopper, Grace\",\"city\":\"New York\"}\n";
     stores("csv", &["--key", "id"], people, want);
     refuses("csv", &[], people, "--key id");
-    refuses(
-        "csv",
-        &[],
-        b"1,Ada\n2,Bob\n",
-        "add a header line",
-    );
+    refuses("csv", &[], b"1,Ada\n2,Bob\n", "add a header line");
     refuses("csv", &["--key", "mail"], people, "id, name, city");
     refuses("csv", &[], b"key,value\na,Z\xfcrich\n", "UTF-8");
     refuses("csv", &[], b"key,Gr\xf6\xdfe,n\na,7,1\n", "UTF-8");

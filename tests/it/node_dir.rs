@@ -76,7 +76,10 @@ fn only_the_node_opens_its_directory() {
     // A database right above them is one of its own, and perhaps a mistake.
     let ended = place.run(&["put", "a", "2", "--data-dir", "."]);
     assert_eq!(ended.code, 0, "{ended:?}");
-    assert!(ended.stderr.contains("an existing database is in"), "{ended:?}");
+    assert!(
+        ended.stderr.contains("an existing database is in"),
+        "{ended:?}"
+    );
     // A checkpoint is a database of its own.
     for (key, value) in [("old", "1"), ("a", "1")] {
         let got = place.run(&["get", key, "--data-dir", &copy]).ok();

@@ -294,7 +294,10 @@ fn what_a_server_refuses_for_its_size_can_be_left_out() {
             .ok()
     };
     let ended = with(&[]).fails(4);
-    let (told, key) = ("1 entries are stored; to resume, pass --skip 1", "the key is b");
+    let (told, key) = (
+        "1 entries are stored; to resume, pass --skip 1",
+        "the key is b",
+    );
     assert!(
         ended.stderr.contains(told) && ended.stderr.contains(key),
         "{}",
@@ -485,7 +488,10 @@ fn a_refused_watch_names_a_version_that_is_taken() {
     server.wait();
     let server = Server::start(&dir, &node);
     let said = refused(&server, "1", 1);
-    assert!(said.contains("--from 2 prints the retained changes"), "{said}");
+    assert!(
+        said.contains("--from 2 prints the retained changes"),
+        "{said}"
+    );
     put(&server, "b");
     assert_eq!(first(&server, "2"), "2\tput\tdefault\tb\n");
 }
