@@ -164,8 +164,8 @@ pub struct Access {
     pub(crate) failures: Failures,
     /// Password checks, queued by address and user name.
     pub(crate) name_queues: Queues<(Client, String)>,
-    /// Password checks that need a hashing permit, queued by address.
-    pub(crate) address_queues: Queues<Client>,
+    /// Password checks that need a hashing permit, queued by address and by whether the name has recent failures.
+    pub(crate) address_queues: Queues<(Client, bool)>,
     /// Logins that reload the users.
     pub(crate) refresh_queue: Queues<()>,
     pub(crate) hashing: Semaphore,

@@ -58,6 +58,11 @@ impl Failures {
         }
     }
 
+    /// Whether a login of this client has failed recently.
+    pub(crate) fn has_any(&self, client: &Client) -> bool {
+        self.0.lock().count(client) > 0
+    }
+
     /// Records a failed login for each client in `who`.
     pub(crate) fn note(&self, who: &[&Client], now: Duration) {
         let mut state = self.0.lock();

@@ -242,7 +242,12 @@ impl Core {
             (hashes.is_empty() && micros > 0).then_some(micros)
         };
         if simulated_micros().is_none() {
-            let _turn = access.address_queues.enter(attempt.from.clone()).await;
+            // Names that are being guessed wait in a queue of their own, so that other users pass them.
+            let is_guessed = access.failures.has_any(&attempt.identity());
+            let _turn = access
+                .address_queues
+                .enter((attempt.from.clone(), is_guessed))
+                .await;
             if simulated_micros().is_none() {
                 // The semaphore is never closed.
                 let _permit = access.hashing.acquire().await;
