@@ -195,7 +195,10 @@ mod tests {
         assert_eq!(book.user["ada"].roles, ["app"]);
         for (text, named) in [
             ("[user.ada]\nroles = [\"ap\"]", "no role \"ap\""),
-            ("[user.ada]\ngrants = [\"eat\"]", "\"eat\" is not a valid permission"),
+            (
+                "[user.ada]\ngrants = [\"eat\"]",
+                "\"eat\" is not a valid permission",
+            ),
             (
                 "[user.ada]\npassword = \"hunter2\"",
                 "line 2: unknown field",

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use firn_api::code::Code;
 use parking_lot::Mutex;
@@ -16,6 +17,8 @@ use crate::error::{Error, Result};
 const MAX_CACHE_BYTES: usize = 64 << 20;
 /// Scripts that run on the blocking pool at a time. More wait, so that threads remain for reads from disk.
 const MAX_BLOCKING: usize = 64;
+/// Longest wait for one of them to end.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Scripts that are remembered as completed.
 const MAX_COMPLETED: usize = 100_000;
 
@@ -155,8 +158,15 @@ impl Scripts {
     }
 
     /// Waits until a script may take a thread of the blocking pool.
-    pub(crate) async fn blocking_permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.blocking).acquire_owned().await.ok()
+    pub(crate) async fn blocking_permit(&self) -> Result<OwnedSemaphorePermit> {
+        let permit = Arc::clone(&self.blocking).acquire_owned();
+        let permit = tokio::time::timeout(PERMIT_TIMEOUT, permit).await;
+        permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| {
+            let detail = format!(
+                "{MAX_BLOCKING} long scripts are running, so this one was not run; try again later"
+            );
+            Error::overloaded(detail, 1_000)
+        })
     }
 
     /// Records that a leader ran a script and survived. `script` is its source, SHA-1 or function name.

@@ -553,7 +553,9 @@ fn a_manifest_that_says_wrong_things_of_a_table_is_found() {
         ("range tombstones", |meta| meta.range_tombstone_count += 1),
         ("uncompressed bytes", |meta| meta.raw_bytes -= 1),
         ("lowest sequence number", |meta| meta.min_seqno.0 = 0),
-        ("highest sequence number", |meta| meta.max_seqno = meta.min_seqno),
+        ("highest sequence number", |meta| {
+            meta.max_seqno = meta.min_seqno
+        }),
         ("smallest key", |meta| meta.smallest = b"".as_slice().into()),
         ("length", |meta| meta.file_bytes += 1),
     ];

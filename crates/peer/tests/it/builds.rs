@@ -43,5 +43,8 @@ async fn a_connection_from_before_the_cluster_was_raised_carries_nothing_more() 
     client.ask(&to, Class::Log, b"before").await.unwrap();
     client.peers.require(4);
     let refused = why(client.ask(&to, Class::Log, b"after").await);
-    assert!(refused.contains("upgraded to format version 4"), "{refused}");
+    assert!(
+        refused.contains("upgraded to format version 4"),
+        "{refused}"
+    );
 }

@@ -275,8 +275,14 @@ async fn batches_are_all_or_nothing() {
 
     let bad: &[(Op, &str)] = &[
         (Op::default(), "kind"),
-        (of(op::Kind::Check(Check::default())), "required for a check"),
-        (of(op::Kind::DeleteRange(KeyRange::default())), "is required"),
+        (
+            of(op::Kind::Check(Check::default())),
+            "required for a check",
+        ),
+        (
+            of(op::Kind::DeleteRange(KeyRange::default())),
+            "is required",
+        ),
         (
             Op {
                 condition: condition(condition::Kind::Exists(true)),

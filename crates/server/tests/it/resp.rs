@@ -340,7 +340,11 @@ async fn transactions() {
         assert!(part.is_empty() || reply.error() == part, "{reply:?}");
     }
     let results = client.line("EXEC").await;
-    assert!(results.items()[0].error().contains("not allowed inside a transaction"));
+    assert!(
+        results.items()[0]
+            .error()
+            .contains("not allowed inside a transaction")
+    );
     server.stop().await;
 }
 
@@ -807,10 +811,7 @@ async fn transactions_are_bounded() {
     lines.extend(["EXEC", "GET a"]);
     let replies = client.pipeline(&lines).await;
     let text = replies[10].error();
-    assert!(
-        text.contains("replies of the transaction exceed"),
-        "{text}"
-    );
+    assert!(text.contains("replies of the transaction exceed"), "{text}");
     assert_eq!(replies[11], Reply::Null);
     // The connection is where it was before.
     let mut lines = vec!["MULTI", "SELECT 5", &*set];

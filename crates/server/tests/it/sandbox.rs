@@ -85,7 +85,10 @@ async fn sizes_and_indexes_are_validated() {
     all_fail(&[
         ("table.insert({1}, 2^31, 1)", "out of bounds"),
         ("table.insert({1}, 0/0, 1)", "out of bounds"),
-        ("table.insert({1}, -2^30, 1)", "out of bounds"),
+        (
+            "table.insert({1}, -2^30, 1)",
+            "user_script:1: bad argument #2 to 'insert'",
+        ),
         ("table.remove({1}, 2^32 + 1)", "out of range"),
         ("table.concat({1}, '', 0/0)", "out of range"),
         (&sparse("table.insert(t, 1, 1)"), "too sparse"),
@@ -104,6 +107,10 @@ async fn sizes_and_indexes_are_validated() {
         ("return ('abc'):sub(-math.huge, 1)", "a"),
         ("return string.rep('', 1e18)", ""),
         ("return string.rep(12, 2)", "1212"),
+        (
+            "return tostring(select('#', pcall(string.byte, ('x'):rep(7000), 1, -1)))",
+            "7001",
+        ),
         (
             "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, 0) return table.concat(t)",
             "0123",
@@ -278,6 +285,8 @@ async fn a_script_changes_nothing_that_the_next_one_sees() {
         ("setmetatable(_G, {})", "readonly table"),
         ("rawset(string, 'len', 1)", "readonly table"),
         ("redis.call = nil", "readonly table"),
+        ("table.insert(math, 1)", "readonly table"),
+        ("rawset(getmetatable(''), 1, 1)", "readonly table"),
         ("setmetatable(true, {})", "table expected"),
         ("return getfenv(0)", absent),
         ("return setfenv", absent),

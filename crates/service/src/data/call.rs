@@ -44,6 +44,7 @@ use crate::data::program::Program;
 use crate::data::reply::Proto;
 use crate::data::script::limits;
 use crate::data::stop::{Done, Hold, Stop};
+use crate::data::supervisor::Supervisor;
 use crate::data::table::COMMANDS;
 use crate::error::Error;
 use crate::expiry::Expiry;
@@ -377,13 +378,14 @@ impl Service {
         moment: Option<Moment>,
     ) -> Result<(Context, Vec<usize>, Done), Stop> {
         let forgets = is_retry && planted::is(Bug::DroppedCondition);
-        let run = move |service: Service, call: &Call, on_thread: bool| {
+        let run = move |service: Service, call: &Call, on_thread: bool, supervisor| {
             let mut context = Context::new(service, &COMMANDS);
             context.on_thread = on_thread;
             context.out.proto = call.proto;
             context.wanted = call.wanted;
             context.forgets = forgets;
             context.moment = moment;
+            context.supervisor = supervisor;
             let mut ends = Vec::new();
             let chosen = match &call.namespace {
                 Some(name) => context.choose_namespace(name),
@@ -394,22 +396,33 @@ impl Service {
             (context, ends, done)
         };
         if !call.program.is_slow() && self.reads_are_cheap() {
-            let tried = run(self.clone(), call, false);
+            let tried = run(self.clone(), call, false, None);
             if !matches!(tried.2, Err(Stop::Hold(Hold::Thread))) {
                 return Ok(tried);
             }
         }
         let (service, call) = (self.clone(), Arc::clone(call));
-        let has_scripts = call.program.scripts().next().is_some();
-        let permit = match has_scripts {
-            true => self.scripts().blocking_permit().await,
-            false => None,
-        };
-        let job = move || {
+        if call.program.scripts().next().is_none() {
+            return Ok(self
+                .blocking(move || Ok(run(service, &call, true, None)))
+                .await?);
+        }
+        let permit = self.scripts().blocking_permit().await?;
+        let supervisor = Arc::new(Supervisor::default());
+        let shared = Arc::clone(&supervisor);
+        let job = self.blocking(move || {
             let _permit = permit;
-            Ok(run(service, &call, true))
-        };
-        Ok(self.blocking(job).await?)
+            Ok(run(service, &call, true, Some(shared)))
+        });
+        tokio::select! {
+            biased;
+            done = job => Ok(done?),
+            reply = supervisor.until_stuck() => {
+                let user = self.caller().name();
+                tracing::error!(user, "a script cannot be stopped and keeps a CPU busy; restart the server to end it");
+                Err(reply)
+            }
+        }
     }
 
     async fn execute_locally(&self, call: Arc<Call>) -> Result<Answer, Stop> {

@@ -38,6 +38,7 @@ use crate::data::overlay::Slot;
 pub use crate::data::overlay::{Bytes, Found, Overlay};
 use crate::data::reply::Out;
 use crate::data::stop::{Done, Hold, Stop, WRONG_TYPE, refuse_with};
+use crate::data::supervisor::Supervisor;
 use crate::data::wrote::Wrote;
 use crate::error::Error;
 use crate::expiry::Expiry;
@@ -203,6 +204,8 @@ pub struct Context {
     pub(crate) seed: Option<u64>,
     /// Whether the running command holds key latches, so that other clients may be waiting for it.
     pub(crate) holds_locks: bool,
+    /// Watches the scripts that run on the blocking pool without latches.
+    pub(crate) supervisor: Option<Arc<Supervisor>>,
     /// Caches that the store's format version allows collections.
     has_typed: bool,
     /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
@@ -253,6 +256,7 @@ impl Context {
             moment: None,
             seed: None,
             holds_locks: false,
+            supervisor: None,
             has_typed: false,
             rows: None,
             forgets: false,

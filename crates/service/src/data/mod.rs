@@ -64,6 +64,7 @@ pub(crate) mod sort;
 pub mod stop;
 pub(crate) mod stream;
 pub(crate) mod strings;
+mod supervisor;
 pub(crate) mod sweep;
 pub mod table;
 pub mod waiting;

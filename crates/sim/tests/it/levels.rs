@@ -67,7 +67,11 @@ fn s50_the_level_is_raised_when_every_member_knows_it() {
             assert!(error.contains(why), "{error}");
             assert_eq!(node.level(), 1);
         };
-        refused(&cluster, "node 3 at sim:3 runs a build that supports only format version 1").await;
+        refused(
+            &cluster,
+            "node 3 at sim:3 runs a build that supports only format version 1",
+        )
+        .await;
         let error = cluster.node(2).upgrade().await.unwrap_err().to_string();
         assert!(error.contains("node 1 is the leader"), "{error}");
         cluster.kill(3, None);

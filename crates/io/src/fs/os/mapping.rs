@@ -439,9 +439,7 @@ mod tests {
     fn a_store_that_is_refused_is_told() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[1; 64 << 10]).unwrap();
-        let Some(map) = map(&file, 64 << 10) else {
-            return;
-        };
+        let map = map(&file, 64 << 10).expect("a temporary file can be mapped");
         assert!(map.try_write(100, b"taken"));
         file.set_len(8 << 10).unwrap();
         assert!(map.try_write(8000, b"taken"));
@@ -458,9 +456,7 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         let bytes: Vec<u8> = (0..64 << 10).map(|i| (i / 251) as u8).collect();
         file.write_all(&bytes).unwrap();
-        let Some(map) = map_to_read(&file) else {
-            return;
-        };
+        let map = map_to_read(&file).expect("a temporary file can be mapped");
         let mut buf = [0; 5000];
         for at in [0, 1, 4000, (64 << 10) - 5000] {
             assert!(map.read(&mut buf, at as u64));

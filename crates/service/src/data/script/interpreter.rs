@@ -157,6 +157,10 @@ enum Check {
     RepeatCount,
     /// `string.char`: every argument fits an `int`.
     AllInts,
+    /// The first argument is not one of the read-only tables that `prelude.lua` makes. The function ignores metatables.
+    Writable,
+    /// `pcall`: Lua's own pushes its status onto a stack that the results may have filled.
+    ProtectedCall,
     /// `collectgarbage`: the collector's settings would outlive the script, so changing them does nothing.
     CollectorOption,
 }
@@ -167,7 +171,10 @@ const CHECKED: &[(&str, &str, &[Check])] = {
     &[
         ("", "collectgarbage", &[Int(2), CollectorOption]),
         ("", "error", &[Int(2)]),
+        ("", "pcall", &[ProtectedCall]),
+        ("", "rawset", &[Writable]),
         ("", "select", &[Offset(1)]),
+        ("", "setmetatable", &[Writable]),
         ("", "tonumber", &[Int(2)]),
         ("", "unpack", &[UnpackRange]),
         ("math", "ldexp", &[Offset(2)]),
@@ -177,9 +184,9 @@ const CHECKED: &[(&str, &str, &[Check])] = {
         ("string", "sub", &[Offset(2), Offset(3)]),
         ("table", "concat", &[Int(3), Int(4)]),
         ("table", "foreachi", &[Sequence]),
-        ("table", "insert", &[Sequence, InsertPosition]),
-        ("table", "remove", &[Sequence, Int(2)]),
-        ("table", "sort", &[Sequence, Comparator]),
+        ("table", "insert", &[Writable, Sequence, InsertPosition]),
+        ("table", "remove", &[Writable, Sequence, Int(2)]),
+        ("table", "sort", &[Writable, Sequence, Comparator]),
     ]
 };
 
@@ -271,6 +278,21 @@ unsafe fn run_check(state: *mut lua_State, check: Check) -> Option<c_int> {
                 require(fits_int(first), 2, OUT_OF_BOUNDS);
                 // Lua's loop steps once past the last index.
                 require(fits_int(last) && fits_int(last + 1.0), 3, OUT_OF_BOUNDS);
+            }
+            Check::Writable if ffi::lua_type(state, 1) == ffi::LUA_TTABLE => {
+                if ffi::luaL_getmetafield(state, 1, c"__readonly".as_ptr()) != ffi::LUA_TNIL {
+                    ffi::luaL_error(state, c"Attempt to modify a readonly table".as_ptr());
+                }
+            }
+            Check::ProtectedCall => {
+                ffi::luaL_checkany(state, 1);
+                ffi::lua_pushboolean(state, 1);
+                ffi::lua_insert(state, 1);
+                if ffi::lua_pcall(state, ffi::lua_gettop(state) - 2, ffi::LUA_MULTRET, 0) != 0 {
+                    ffi::lua_pushboolean(state, 0);
+                    ffi::lua_replace(state, 1);
+                }
+                return Some(ffi::lua_gettop(state));
             }
             Check::RepeatCount => {
                 let mut len = 0;

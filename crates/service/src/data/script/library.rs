@@ -1,8 +1,8 @@
 //! Libraries of functions: `FUNCTION` and `FCALL`.
 //!
-//! A hidden namespace maps the name of each library to its code. The empty key holds a stamp that every change rewrites.
-//! `FCALL` reads the stamp, so its transaction conflicts with a concurrent change of the libraries. An interpreter caches
-//! the loaded libraries until the stamp's version changes.
+//! A hidden namespace maps the name of each library to its code. The empty key holds a stamp that every change
+//! rewrites. `FCALL` reads the stamp, so its transaction conflicts with a concurrent change of the libraries. An
+//! interpreter caches the loaded libraries until the stamp's version changes.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -17,11 +17,8 @@ use firn_io::clock::Clock;
 
 use crate::data::context::Context;
 use crate::data::stop::{Hold, Stop, refuse};
+use crate::data::supervisor::{KILLED, TIMEOUT, TOO_LONG};
 
-/// The reply to a script that reached [`TIMEOUT`].
-const TOO_LONG: &str =
-    "ERR the script ran for more than 10 seconds and was stopped; none of its writes were applied";
-const KILLED: &str = "ERR Error running script: Script killed by user with SCRIPT KILL...";
 /// The message of a function that gives up because the script is stopped. Clients get the cause instead.
 pub(crate) const STOPPED: &str = "the script was stopped";
 /// Lua's own message for a failed allocation.
@@ -29,8 +26,6 @@ pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
 
 /// Largest heap of an interpreter.
 pub(crate) const MAX_HEAP_BYTES: usize = 256 << 20;
-/// Longest run of a script.
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest run in a shared tier.
 const SHARED_TIMEOUT: Duration = Duration::from_millis(20);
 /// Most work in a shared tier, about a millisecond. A short timeout alone would restart scripts whenever the machine is

@@ -1,14 +1,14 @@
 //! Lua scripts: `EVAL`, `SCRIPT`, and function libraries.
 //!
-//! **A script is one transaction.** It runs against an overlay, like the commands between `MULTI` and `EXEC`. Its writes
-//! become one batch, on the condition that everything it read is unchanged. The log gets the writes, never the script.
-//! A script that fails writes nothing. After a conflict it runs again, with the same time and random numbers.
+//! **A script is one transaction.** It runs against an overlay, like the commands between `MULTI` and `EXEC`. Its
+//! writes become one batch, on the condition that everything it read is unchanged. The log gets the writes, never the
+//! script. A script that fails writes nothing. After a conflict it runs again, with the same time and random numbers.
 //!
 //! **Other clients do not wait for a script.** It starts on the thread of its connection. If it needs more time or
 //! memory than a shared thread allows, it restarts on the blocking pool, in the end without latches (`limits`).
 //!
-//! **A script cannot leave its sandbox**, which [`prelude.lua`](prelude.lua) builds. Each thread reuses its interpreter,
-//! and a script can change nothing that the next one sees.
+//! **A script cannot leave its sandbox**, which [`prelude.lua`](prelude.lua) builds. Each thread reuses its
+//! interpreter, and a script can change nothing that the next one sees.
 //!
 //! | Module | Contents |
 //! |---|---|

@@ -1,40 +1,26 @@
 -- What a script finds around it. Runs once for each interpreter; what a script changes is gone when it ends.
 --
 -- The tables that scripts see are proxies: reading goes through to the real ones, writing is refused. Functions of the
--- interpreter that write without asking a metatable are replaced by ones that look first.
+-- interpreter that write without asking a metatable look for __readonly first (interpreter.rs).
 --
 -- The functions in N are ours. They answer true and results, or false and what is wrong.
 
 local G, N = ...
 
-local error, getmetatable, pcall, rawset, select, setmetatable, tonumber, tostring, type =
-    error, getmetatable, pcall, rawset, select, setmetatable, tonumber, tostring, type
+local error, getmetatable, pcall, select, setmetatable, tonumber, tostring, type =
+    error, getmetatable, pcall, select, setmetatable, tonumber, tostring, type
 local concat = table.concat
 local byte, plain_find, sub = string.byte, string.find, string.sub
-
-local frozen = setmetatable({}, { __mode = 'k' })
 
 local function refuse()
     error('Attempt to modify a readonly table', 2)
 end
 
 -- What getmetatable shows of a frozen table.
-local shown = setmetatable({}, { __newindex = refuse, __metatable = false })
-frozen[shown] = true
+local shown = setmetatable({}, { __newindex = refuse, __metatable = false, __readonly = true })
 
 local function freeze(real)
-    local proxy = setmetatable({}, { __index = real, __newindex = refuse, __metatable = shown })
-    frozen[proxy] = true
-    return proxy
-end
-
-local function writing(f)
-    return function(t, ...)
-        if frozen[t] then
-            refuse()
-        end
-        return f(t, ...)
-    end
+    return setmetatable({}, { __index = real, __newindex = refuse, __metatable = shown, __readonly = true })
 end
 
 -- The results of one of our functions, or an error where it was called.
@@ -49,12 +35,6 @@ local function raising(f)
     return function(...)
         return check(f(...))
     end
-end
-
-G.rawset = writing(rawset)
-G.setmetatable = writing(setmetatable)
-for _, name in ipairs({ 'insert', 'remove', 'sort', 'setn' }) do
-    table[name] = writing(table[name])
 end
 
 -- Who stops a script stops all of it: what it caught is thrown again.

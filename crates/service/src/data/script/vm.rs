@@ -116,6 +116,9 @@ impl Vm {
             None => Self::new().map_err(|error| broken(&error))?,
         };
         vm.state.reset(s);
+        if let Some(supervisor) = &s.supervisor {
+            supervisor.set_running(Some(running.flag()));
+        }
         let max_heap_bytes = limits::begin(s, running.flag(), vm.lua.used_memory());
         let done = vm
             .limit_heap(max_heap_bytes)
@@ -124,6 +127,9 @@ impl Vm {
             limits::report_error(message.as_bytes(), vm.lua.used_memory());
         }
         let cause = limits::end();
+        if let Some(supervisor) = &s.supervisor {
+            supervisor.set_running(None);
+        }
         if vm.clean_up().is_ok() && vm.lua.used_memory() <= MAX_IDLE_HEAP_BYTES {
             VM.with(|kept| kept.replace(Some(vm)));
         }
