@@ -1,4 +1,4 @@
-//! The node that leads sends the backups, and the next one goes on where it ended.
+//! The leader uploads the backups, and the next leader resumes where it stopped.
 
 use std::path::Path;
 use std::time::Duration;
@@ -85,7 +85,7 @@ async fn a_new_leader_goes_on_with_the_backups() {
         &mut |_, _| Ok(()),
     )
     .unwrap();
-    // A database like any other, which can become a cluster.
+    // The restored directory is an ordinary database, from which a cluster can be bootstrapped.
     let db = Db::open(&target, options).unwrap();
     for key in [
         "first", "before0", "after0", "before1", "after1", "before2", "after2",

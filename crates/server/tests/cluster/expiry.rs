@@ -1,4 +1,4 @@
-//! Times to live through every door, on nodes whose wall clocks are wrong.
+//! TTLs through every protocol, on nodes with skewed wall clocks.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use firn_io::clock::{Clock, SystemClock};
 use crate::nodes::Cluster;
 use crate::resp_client::{Reply, ok};
 
-/// The system's clocks, with the one on the wall so many milliseconds ahead.
+/// The system clock, with wall time shifted forward by `ahead_ms` milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Skewed {
     system: SystemClock,
@@ -30,7 +30,7 @@ impl Clock for Skewed {
     }
 }
 
-/// What the keys shall live that are written below, in seconds. The clocks are off by more.
+/// TTL of the test keys, in seconds. The clock skew is larger.
 const TTL: i64 = 1000;
 
 async fn check_ttl(cluster: &Cluster, reader: usize, key: &str) {
@@ -65,7 +65,7 @@ async fn a_time_to_live_is_what_was_asked_for_whatever_the_clocks_say() {
             check_ttl(&cluster, reader, key).await;
             check_ttl(&cluster, wrong, key).await;
         }
-        // The same lock again.
+        // The lock has not expired, so a second attempt to take it fails.
         let again = client.line("SET nx w NX EX 1000").await;
         assert_eq!(again, Reply::Null, "{hours}");
         for command in [
@@ -77,7 +77,7 @@ async fn a_time_to_live_is_what_was_asked_for_whatever_the_clocks_say() {
             client.line(command).await;
             check_ttl(&cluster, reader, "key").await;
         }
-        // What is read of a transaction's own writes is true, too.
+        // A transaction also sees the correct TTL on its own writes.
         for line in ["MULTI", "SET n 1 EX 1000", "INCR n", "TTL n", "GET n"] {
             client.line(line).await;
         }

@@ -1,4 +1,4 @@
-//! Three servers that are one cluster: a test of its own, as building all of `it` takes long.
+//! Tests of a three-node cluster. They are a separate binary because `it` is slow to build.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -6,14 +6,14 @@
 )]
 #![allow(
     clippy::disallowed_methods,
-    reason = "a disk is lost in between, scripts are read"
+    reason = "tests delete data directories and read script files"
 )]
 
 #[path = "../../../../tests/it/address.rs"]
 mod address;
 mod atomicity;
 mod backups;
-#[allow(dead_code, reason = "the other tests use all of it")]
+#[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/doors.rs"]
 mod doors;
 mod expiry;
@@ -22,14 +22,14 @@ mod nodes;
 mod permissions;
 #[path = "../it/redis.rs"]
 mod redis;
-#[allow(dead_code, reason = "the other tests use all of it")]
+#[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/resp_client.rs"]
 mod resp_client;
-#[allow(dead_code, reason = "the other tests use all of it")]
+#[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/rpc.rs"]
 mod rpc;
 mod sandbox;
 mod scripts;
-#[allow(dead_code, reason = "the other tests use all of it")]
+#[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/support.rs"]
 mod support;

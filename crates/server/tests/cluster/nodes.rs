@@ -1,4 +1,4 @@
-//! Three servers in one process that are one cluster, over real sockets for clients.
+//! A three-node cluster in one process. Clients connect over real sockets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,28 +30,28 @@ use crate::expiry::Skewed;
 use crate::resp_client::{Reply, Resp, bulk, ok};
 use crate::support;
 
-/// Nodes of one process, by the address at which they are known.
+/// In-process network: the nodes by peer address.
 #[derive(Debug, Default)]
 struct Hub {
     nodes: Mutex<BTreeMap<String, Node>>,
-    /// They take each other for older builds.
+    /// Makes the nodes see each other as older builds.
     seem_old: AtomicBool,
 }
 
-/// What a node's thread drives, until it is taken.
+/// Holds a runtime until the node's thread takes it.
 #[derive(Debug, Default)]
 struct Spare(Mutex<Option<Runtime>>);
 
 impl Drop for Spare {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.lock().take() {
-            // Dropped it would wait, which tasks must not.
+            // Dropping a runtime blocks, which is not allowed in an async task.
             runtime.shutdown_background();
         }
     }
 }
 
-/// One node's end of it.
+/// One node's connection to the [`Hub`].
 #[derive(Clone, Debug)]
 struct Plug {
     hub: Arc<Hub>,
@@ -158,15 +158,15 @@ struct Running {
 
 pub(crate) struct Cluster {
     hub: Arc<Hub>,
-    /// Of each node.
+    /// The clock of each node.
     pub(crate) clocks: Vec<Arc<Skewed>>,
     dir: tempfile::TempDir,
     http: Vec<SocketAddr>,
     pub(crate) resp: Vec<SocketAddr>,
     running: Vec<Option<Running>>,
-    /// Where it is backed up to.
+    /// Backup destination.
     backups: Option<PathBuf>,
-    /// Where connections of HTTP are served.
+    /// Selects the runtime that serves HTTP connections.
     home: Home,
     /// Changes the configuration of every node.
     configure: fn(&mut Config),
@@ -246,7 +246,7 @@ impl Cluster {
         Self::of_three_at(Home::Runtime, None).await
     }
 
-    /// One that is backed up to this directory.
+    /// Starts a three-node cluster that backs up to the directory `to`.
     pub(crate) async fn backed_up(to: &Path) -> Self {
         Self::of_three_at(Home::Runtime, Some(to.to_owned())).await
     }
@@ -283,7 +283,7 @@ impl Cluster {
         &self.running[at].as_ref().unwrap().core
     }
 
-    /// Waits until these are ready voters.
+    /// Waits until the given nodes are voters and ready.
     pub(crate) async fn ready(&self, which: &[usize]) {
         for &at in which {
             let cluster = self.node(at);
@@ -295,7 +295,7 @@ impl Cluster {
         }
     }
 
-    /// Which of those that run leads.
+    /// Waits for a running node to be leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         let leader = || {
             let leads = |running: &Running| running.cluster.as_ref().unwrap().leads();
@@ -319,7 +319,7 @@ impl Cluster {
         ended.await.unwrap().unwrap();
     }
 
-    /// Nobody reaches it any more, nor does it reach anybody.
+    /// Partitions a node from all others, in both directions.
     pub(crate) fn unplug(&self, at: usize) -> Node {
         let address = format!("127.0.0.1:{}", at + 1);
         self.hub.nodes.lock().remove(&address).unwrap()
@@ -350,7 +350,7 @@ impl Cluster {
         }
     }
 
-    /// Whether nodes decide commands themselves, as where the leader is of a build that takes no calls.
+    /// Makes each node execute commands itself, as it does when the leader is too old to accept forwarded commands.
     pub(crate) fn decide_everywhere(&self, is_on: bool) {
         self.hub.seem_old.store(is_on, Ordering::Relaxed);
     }
@@ -376,7 +376,7 @@ async fn what_one_node_takes_all_have() {
     what_one_node_takes_all_have_at(Home::Runtime).await;
 }
 
-/// As on a machine with one or two processors.
+/// The node's thread serves the clients, as on a machine with one or two CPUs.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_one_node_takes_all_have_where_its_thread_serves_clients() {
     what_one_node_takes_all_have_at(Home::Node).await;
@@ -426,7 +426,7 @@ async fn what_one_node_takes_all_have_at(home: Home) {
             .send(at, "GET", "/v1/ns/shop/range?limit=1", &[], b"")
             .await;
         let cursor = page.json()["next_cursor"].as_str().unwrap().to_owned();
-        // A page goes on at another node.
+        // A range cursor is valid on another node.
         let target = format!("/v1/ns/shop/range?cursor={cursor}");
         let rest = cluster.send((at + 1) % 3, "GET", &target, &[], b"").await;
         assert_eq!(rest.json()["entries"][0]["key"], "b", "{}", rest.text());
@@ -454,7 +454,7 @@ async fn what_one_node_takes_all_have_at(home: Home) {
     assert_eq!(refused.status, 400);
     let ready = cluster.send(2, "GET", "/readyz", &[], b"").await;
     assert_eq!(ready.status, 200, "{}", ready.text());
-    // Whoever asks is sent to the leader.
+    // With `redirect=1`, a follower redirects the client to the leader.
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
     let sent = cluster
@@ -480,7 +480,7 @@ async fn what_one_node_takes_all_have_at(home: Home) {
         status.node
     );
     assert!(metrics.text().contains(&lag), "{lag}: {}", metrics.text());
-    // It was served where it should be: each connection is a task there. Some others come and go.
+    // Each connection is a task, so the task count shows which runtime serves it. Unrelated tasks add some noise.
     let sockets = cluster.node(0).network().sockets();
     let tasks = sockets.unwrap().metrics();
     let before = tasks.num_alive_tasks();
@@ -489,7 +489,7 @@ async fn what_one_node_takes_all_have_at(home: Home) {
         let mut client = TcpStream::connect(cluster.http[0]).await.unwrap();
         let request = b"GET /v1/keys/k0 HTTP/1.1\r\nhost: here\r\n\r\n";
         client.write_all(request).await.unwrap();
-        // A part of the answer says that somebody serves it.
+        // The first bytes of the response prove that the connection's task is running.
         assert!(client.read(&mut [0; 16]).await.unwrap() > 0);
         connections.push(client);
     }
@@ -515,7 +515,7 @@ async fn redis_commands_are_right_on_all_nodes_at_once() {
                         Reply::Int(_)
                     ));
                     let own = format!("own{at}{client}");
-                    // A pipeline sees what it wrote.
+                    // A pipeline reads its own writes.
                     let value = n.to_string();
                     let lines = [
                         format!("SET {own} {value}"),
@@ -574,7 +574,7 @@ async fn redis_commands_are_right_on_all_nodes_at_once() {
         two.run(&["MGET", "w", "none"]).await.items(),
         [bulk("2"), Reply::Null]
     );
-    // Another database is made on one node and seen on the other.
+    // A database created through one node is visible on another.
     assert_eq!(two.run(&["SELECT", "3"]).await, ok());
     assert_eq!(two.run(&["SET", "in3", "1"]).await, ok());
     assert_eq!(one.run(&["SELECT", "3"]).await, ok());
@@ -582,12 +582,12 @@ async fn redis_commands_are_right_on_all_nodes_at_once() {
     assert_eq!(one.run(&["DBSIZE"]).await, Reply::Int(1));
     assert_eq!(two.run(&["FLUSHDB"]).await, ok());
     assert_eq!(one.run(&["DBSIZE"]).await, Reply::Int(0));
-    // What is said about the cluster is so.
+    // `ROLE`, `WAIT` and `INFO` report the cluster's state.
     let leader = cluster.leader().await;
     let mut at_leader = cluster.resp(leader).await;
     let mut at_other = cluster.resp((leader + 1) % 3).await;
     assert_eq!(at_leader.run(&["ROLE"]).await.items()[0], bulk("master"));
-    // Every node takes writes, so clients must write to it.
+    // Every node accepts writes, so a follower also reports itself as master.
     assert_eq!(at_other.run(&["ROLE"]).await.items()[0], bulk("master"));
     at_leader.run(&["SET", "waited", "for"]).await;
     assert!(at_leader.run(&["WAIT", "1", "1000"]).await.int() >= 1);
@@ -618,12 +618,12 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
     let old = cluster.leader().await;
     let node = cluster.unplug(old);
     let (one, two) = ((old + 1) % 3, (old + 2) % 3);
-    // The others have a leader soon, and take writes all the while.
+    // The other nodes elect a new leader. A write sent in the meantime succeeds.
     let put = cluster.send(one, "PUT", "/v1/keys/a", &[], b"2").await;
     assert_eq!(put.status, 204, "{}", put.text());
     let got = cluster.send(two, "GET", "/v1/keys/a", &[], b"").await;
     assert_eq!(&*got.body, b"2");
-    // It may be read as it is, by who asks for that, and is not ready.
+    // The partitioned node serves stale reads on request, and reports that it is not ready.
     let stale = cluster
         .send(old, "GET", "/v1/keys/a?consistency=stale", &[], b"")
         .await;
@@ -637,7 +637,7 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
         "{}",
         ready.text()
     );
-    // Nor is what a transaction walks over what it has.
+    // A transaction on the partitioned node cannot scan its stale data either.
     let mut client = cluster.resp(old).await;
     client.pipeline(&["MULTI", "KEYS *"]).await;
     let told = client.line("EXEC").await;
@@ -647,7 +647,7 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
     let got = cluster.send(old, "GET", "/v1/keys/a", &[], b"").await;
     assert_eq!(&*got.body, b"2");
     drop(here);
-    // A planned stop of the leader hands over first; then all restart.
+    // A leader transfers leadership before a graceful stop. Afterwards all nodes restart.
     for _ in 0..2 {
         let leader = cluster.leader().await;
         cluster.stop(leader).await;
@@ -671,7 +671,7 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
     let mut cluster = Cluster::new(4);
-    // By itself first.
+    // Start as a standalone server.
     let alone = Config {
         peer_addr: None,
         init_cluster: false,
@@ -683,7 +683,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
     let none = cluster.send(0, "GET", "/v1/cluster", &[], b"").await;
     assert_eq!(none.json()["code"], "unsupported");
     cluster.stop(0).await;
-    // It must be said that it is to be one.
+    // Converting the server to a cluster requires `--init-cluster`.
     let unsaid = Config {
         init_cluster: false,
         ..cluster.config(0)
@@ -692,7 +692,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
     assert!(error.to_string().contains("--init-cluster"), "{error}");
     cluster.start(0).await;
     cluster.ready(&[0]).await;
-    // It is no server by itself any more.
+    // The server is now a cluster node that others can join.
     cluster.start(1).await;
     cluster.ready(&[0, 1]).await;
     cluster.start(2).await;
@@ -704,7 +704,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
     let known = cluster.send(1, "GET", "/v1/cluster", &[], b"").await.json();
     assert_eq!(known["members"].as_array().unwrap().len(), 3);
     assert_eq!(known["node"], cluster.node(1).identity().node);
-    // Who is not the leader says who is.
+    // A follower's error names the leader.
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
     let refused = cluster
@@ -716,7 +716,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
         .await;
     assert_eq!(moved.status, 200, "{}", moved.text());
     wait_until(|| !cluster.node(leader).leads()).await;
-    // One is lost with its disk: it cannot come back as it was, but as a new one, and takes the old one's place.
+    // A node loses its disk. It cannot rejoin under its old ID, but joins as a new node that replaces the old one.
     let leader = cluster.leader().await;
     let lost = (leader + 1) % 3;
     let lost_node = cluster.node(lost).identity().node;
@@ -727,7 +727,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
         join: vec![cluster.http[leader].to_string()],
         ..cluster.config(lost)
     };
-    // Somebody who only says so does not.
+    // A join request that merely claims the node's address does not replace the node.
     let body = format!("{{\"peer\":\"127.0.0.1:{}\"}}", lost + 1);
     let level = [("firn-level", "3")];
     let refused = cluster
@@ -754,7 +754,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
         .await
         .json();
     assert_eq!(known["members"].as_array().unwrap().len(), 3);
-    // What makes no sense.
+    // Invalid requests.
     for (path, body, part) in [
         ("promote", "{\"node\":99}", "not a member"),
         ("promote", "{}", "a node ID is required"),
@@ -780,7 +780,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
             refused.text()
         );
     }
-    // Without a majority nothing is taken.
+    // A membership change that would lose the quorum is refused.
     let leader = cluster.leader().await;
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.stop(one).await;
@@ -792,7 +792,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
         .await;
     assert_eq!(refused.status, 400, "{}", refused.text());
     assert!(refused.text().contains("no quorum"), "{}", refused.text());
-    // The directory is a node's now.
+    // The directory now belongs to a cluster node, so a standalone server refuses it.
     for at in 0..3 {
         if cluster.running[at].is_some() {
             cluster.stop(at).await;

@@ -1,4 +1,4 @@
-//! Permissions on a node that does not lead: what it sends on is refused where it is done.
+//! Permissions on a follower: forwarded requests are checked on the node that executes them.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ async fn a_node_that_does_not_lead_refuses_what_the_leader_does() {
         let name = format!("may-{}", grants.join("-"));
         users.push(User::make(http, &admin, &name, grants, &[]).await);
     }
-    // The other node lets everybody in until it has heard of them, which takes a second at most.
+    // The follower admits every client until it learns of the users, which takes at most a second.
     let doors = cluster.doors(follower);
     let knows = async || {
         let by_nobody = cluster.send(follower, "GET", "/v1/ns", &[], b"").await;

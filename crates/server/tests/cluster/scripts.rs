@@ -1,5 +1,5 @@
-//! The scripts in `tests/scripts` say what commands answer. Each is played to a server by itself, to a cluster through
-//! the nodes that do not lead it, and (by `cargo xtask redis`) to a `redis-server`.
+//! The scripts in `tests/scripts` list commands and their expected replies. Each runs against a standalone server,
+//! against a cluster through its followers, and (with `cargo xtask redis`) against a `redis-server`.
 //!
 //! A script looks like a session of redis-cli:
 //!
@@ -11,19 +11,20 @@
 //! (integer) {90..100}
 //! ```
 //!
-//! * `> GET k` is a command, with the quotes and escapes of redis-cli. Those in a row are sent together.
-//! * `other> GET k` is one on a connection of its own, in a cluster to another node. Any name will do, but only `other`
-//!   goes elsewhere. `other>` alone waits for a message.
+//! * `> GET k` is a command, with the quotes and escapes of redis-cli. Consecutive commands are pipelined.
+//! * `other> GET k` runs on a separate connection. Any lowercase name works, but only `other` connects to a different
+//!   node of a cluster. `other>` without a command waits for a message.
 //! * Replies are as redis-cli prints them: `"text"`, `OK`, `(integer) 1`, `(nil)`, `(error) ERR no such key`.
-//! * In a reply `{}` is any text, `{1..9}` a number from 1 to 9, and `{cursor}` any text, which `{cursor}` means from
-//!   then on, in commands too.
+//! * In a reply, `{}` matches any text and `{1..9}` a number from 1 to 9. `{cursor}` captures any text, and stands for
+//!   that text in later commands and replies.
 //! * `[wait 100 ms]` is a pause.
-//! * `[not redis] Why.` says who is not asked what follows, up to the next empty line, or to the end if that comes at
-//!   once: `alone`, `cluster`, `redis` or `multi`. `[since 8.4]` leaves out a `redis-server` before 8.4.
+//! * `[not redis] Why.` skips a target (`alone`, `cluster`, `redis` or `multi`) up to the next empty line, or to the
+//!   end
+//!   of the script if the empty line follows directly. `[since 8.4]` skips a `redis-server` older than 8.4.
 //!
-//! Every script begins with empty databases. One without transactions is played again with each command in a
-//! transaction: that is `multi`. In a cluster commands are then decided by the node that gets them, otherwise by the
-//! leader. What comes in any order, such as keys and the members of a set, is sorted before it is compared.
+//! Every script starts with empty databases. A script without transactions runs a second time with each command in its
+//! own transaction: the `multi` target. In a cluster, the receiving node then executes the commands instead of the
+//! leader. Unordered replies, such as keys and set members, are sorted before comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -39,7 +40,7 @@ use crate::redis::Redis;
 use crate::resp_client::{Reply, Resp, encode, ok};
 use crate::support::Running;
 
-/// Who is not asked.
+/// A target that skips a step.
 #[derive(Clone, Debug)]
 enum Except {
     Side(String),
@@ -49,31 +50,31 @@ enum Except {
 
 type Version = (u32, u32);
 
-/// Commands that are sent together, and what they answer.
+/// Pipelined commands and their expected replies.
 #[derive(Debug, Default)]
 struct Step {
     except: Vec<Except>,
     pause: Duration,
     connection: String,
-    /// The commands, and the line of the first.
+    /// The commands. `line` is the line number of the first one.
     commands: Vec<String>,
     line: usize,
     replies: Vec<String>,
 }
 
-/// A script.
+/// A parsed script file.
 struct Script {
     name: String,
     steps: Vec<Step>,
 }
 
-/// Whom scripts are played to.
+/// The server or cluster that scripts run against.
 struct Side<'a> {
     name: &'static str,
-    /// To which node connections are, and the one called `other`.
+    /// Addresses for ordinary connections and for the connection named `other`.
     nodes: Vec<SocketAddr>,
     cluster: Option<&'a Cluster>,
-    /// Of a `redis-server`.
+    /// The version, if the target is a `redis-server`.
     version: Option<Version>,
 }
 
@@ -82,7 +83,7 @@ fn version(text: &str) -> Version {
     (parts.next().unwrap(), parts.next().unwrap())
 }
 
-/// The connection and the words, if the line is a command.
+/// Splits a command line into connection name and command text. Returns `None` for other lines.
 fn command(line: &str) -> Option<(&str, &str)> {
     let (connection, words) = line.split_once('>')?;
     let is_name = connection.bytes().all(|byte| byte.is_ascii_lowercase());
@@ -102,7 +103,8 @@ impl Script {
     fn read(path: &Path) -> Self {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let mut steps: Vec<Step> = Vec::new();
-        // The marks that hold, how many of them to the end, and whether a command stands in this paragraph.
+        // The active skip markers, how many of them last to the end of the script, and whether this paragraph has a
+        // command.
         let (mut except, mut lasting, mut has_command) = (Vec::new(), 0, false);
         let mut pause = Duration::ZERO;
         for (at, line) in fs::read_to_string(path).unwrap().lines().enumerate() {
@@ -148,7 +150,7 @@ impl Script {
         Self { name, steps }
     }
 
-    /// All of them.
+    /// Reads all scripts, sorted by path.
     fn all() -> Vec<Self> {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
         let files = fs::read_dir(folder).unwrap();
@@ -162,7 +164,7 @@ impl Script {
         commands.any(|command| command == "MULTI")
     }
 
-    /// Plays it and returns the replies that are others than it says. `multi`: each command is a transaction.
+    /// Runs the script and returns the mismatched replies. With `multi`, each command runs in a transaction.
     async fn play(&self, side: &Side<'_>, multi: bool) -> Vec<String> {
         let mut connections: BTreeMap<&str, Resp> = BTreeMap::new();
         let mut kept = BTreeMap::new();
@@ -213,7 +215,7 @@ impl Side<'_> {
         }
     }
 
-    /// Plays every script, and fails if a reply differs. `multi`: each command is a transaction.
+    /// Runs every script, and fails if a reply differs. With `multi`, each command runs in a transaction.
     async fn check(&self, multi: bool) {
         let mut differences = Vec::new();
         for script in Script::all() {
@@ -224,7 +226,7 @@ impl Side<'_> {
         assert!(differences.is_empty(), "{}", differences.join("\n"));
     }
 
-    /// Sends commands together and returns the lines of their replies. No words: a message is awaited.
+    /// Pipelines commands and returns the lines of their replies. An empty command waits for a message.
     async fn ask(
         &self,
         connection: &mut Resp,
@@ -258,14 +260,14 @@ impl Side<'_> {
     }
 }
 
-/// A command with what was kept from replies.
+/// Substitutes values captured from earlier replies into a command.
 fn fill(command: &str, kept: &BTreeMap<String, String>) -> String {
     kept.iter().fold(command.to_owned(), |text, (name, value)| {
         text.replace(&format!("{{{name}}}"), value)
     })
 }
 
-/// Whether a line is the one that is wanted, or one of those.
+/// Whether `line` matches the pattern `wanted`. Stores captures in `kept`.
 fn is(line: &str, wanted: &str, kept: &mut BTreeMap<String, String>) -> bool {
     let parts = wanted.split_once('{');
     let Some((head, (any, tail))) =
@@ -290,7 +292,7 @@ fn is(line: &str, wanted: &str, kept: &mut BTreeMap<String, String>) -> bool {
             == text
 }
 
-/// Sorts what a command returns in any order.
+/// Sorts the reply of a command whose result order is unspecified.
 fn sort(words: &[Vec<u8>], reply: &mut Reply) {
     let name = words.first().map(|name| name.to_ascii_lowercase());
     let name = name.as_deref().unwrap_or_default();
