@@ -1,5 +1,5 @@
-//! A conversation of firn-client with a server or a proxy before it: `cargo run --bin firn-client ADDRESS`. `CLIENT_CA`
-//! and the other variables of `run.sh` say whom it trusts, and who asks.
+//! Tests firn-client against a server or a reverse proxy: `cargo run --bin firn-client ADDRESS`. `CLIENT_CA` and the
+//! other variables of `run.sh` set the trusted CA and the credentials.
 
 use std::env::var;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn connect() -> Result<Client, Error> {
 async fn main() -> Result<(), Error> {
     let client = connect()?;
     client.delete_prefix("").await?;
-    // What paths fold, and what proxies refuse in them.
+    // Keys that URL path normalization would alter, or that proxies reject in a path.
     let odd: [&[u8]; 8] = [
         b"a", b"a/../b", b"a//b", b"/", b"%2F", b"a b?c#d", b"\0", b"\xff",
     ];
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Error> {
 
     let mut watch = client.watch(WatchOptions::default().prefix("w/"));
     watch.begin().await?;
-    // Each change comes when it happens, not when there are enough of them.
+    // Each watch event arrives immediately, without waiting for a buffer to fill.
     for n in 0..3 {
         client
             .batch(Batch::new().put("x", "").put(format!("w/{n}"), "1"))

@@ -1,5 +1,5 @@
-//! A conversation of redis-rs with the RESP port: `cargo run --bin redis-rs PORT`. `CLIENT_CA` and the other variables
-//! of `run.sh` say whether it is encrypted, and who asks.
+//! Tests redis-rs against the RESP port: `cargo run --bin redis-rs PORT`. `CLIENT_CA` and the other variables of
+//! `run.sh` set TLS and the credentials.
 
 use std::env::var;
 
@@ -59,7 +59,7 @@ fn main() -> RedisResult<()> {
     for protocol in ["", "?protocol=resp3"] {
         let client = open(&port, protocol)?;
         conversation(client.get_connection()?, client.get_connection()?)?;
-        // A lost connection is noticed, and a new one serves.
+        // The client detects a killed connection, and a new connection works.
         let mut lost = client.get_connection()?;
         let mut killer = client.get_connection()?;
         redis::cmd("CLIENT")
