@@ -1,4 +1,4 @@
-//! Users and the join token, with real processes: what docs/security.md says, typed as it stands.
+//! Users and the join token with real processes, following the commands in docs/security.md.
 
 use crate::nodes::{Node, until};
 use crate::process::{Place, Server};

@@ -1,10 +1,10 @@
-//! `firn backup` and `firn restore`, as people use them.
+//! End-to-end tests of `firn backup` and `firn restore`.
 
 use std::time::Duration;
 
 use crate::process::{Place, Server};
 
-/// What a hash has, in lines.
+/// Runs a Redis command over HTTP and returns the reply as text.
 fn command(place: &Place, server: &Server, words: &[&str]) -> String {
     let body = serde_json::to_vec(words).unwrap();
     let mut connection = crate::http::Connection::open(&server.address).unwrap();
@@ -36,7 +36,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
         &server,
         &["HPEXPIRE", "user:7", "600000", "FIELDS", "1", "pin"],
     );
-    // A field that lived for a while, and one of the same name that lives for ever.
+    // A hash field with a TTL is deleted, then recreated without one.
     command(&place, &server, &["HSET", "again", "f", "1"]);
     command(
         &place,
@@ -55,7 +55,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
     place.run(&[&["put", "a", "2"], &at[..]].concat()).ok();
     backup(&at).ok();
 
-    // Who has no key, or another one, is told so.
+    // A missing or wrong encryption key is reported.
     let refused = place.run(&["backup", "list", "there"]).fails(2);
     assert!(
         refused.stderr.contains("a key file is required"),
@@ -89,7 +89,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
         assert_eq!(place.run(&["get", "a", "--data-dir", dir]).ok(), value);
     }
 
-    // The new store is one like any other, and times to live go on.
+    // The restored store is an ordinary store, and its TTLs keep counting down.
     let restored = Server::start(&place.path("old"), &[]);
     let left = |words: &[&str]| -> u64 {
         let reply = command(&place, &restored, words);
@@ -104,7 +104,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
     assert!(command(&place, &restored, &["HPTTL", "again", "FIELDS", "1", "f"]).contains("-1"));
     drop(restored);
 
-    // One key of the past into the running store, beside the present.
+    // Restore an old version of one key into a separate namespace of the running store.
     let back = [
         "restore", "there", "--at", &moment, "--prefix", "a", "--ns", "rescued",
     ];

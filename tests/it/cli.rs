@@ -1,4 +1,4 @@
-//! Every verb, on files: round trips, exit codes, bad input.
+//! Every subcommand on a local data directory: round trips, exit codes, bad input.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use crate::address::free_address;
 use crate::child::{self, ChildExt};
 use crate::process::{Place, command};
 
-/// Values that break what is not binary-safe.
+/// Keys and values that break code that is not binary-safe.
 fn odd_values() -> Vec<(Vec<u8>, Vec<u8>)> {
     let all: Vec<u8> = (0..=255).collect();
     vec![
@@ -119,7 +119,7 @@ fn wrong_command_lines_are_exit_code_two() {
     ] {
         place.run(args).fails(2);
     }
-    // Nothing of it made a store.
+    // None of the failed commands stored data.
     assert!(!place.path("d").exists() || place.run(&["scan", "--data-dir", "d"]).ok().is_empty());
 }
 
@@ -203,7 +203,7 @@ fn a_closed_pipe_is_no_failure() {
     );
 }
 
-/// Files of exports that did not end.
+/// Names of the temporary files of unfinished exports.
 fn partials(place: &Place) -> Vec<String> {
     let names = fs::read_dir(place.dir.path()).unwrap();
     names
@@ -212,7 +212,7 @@ fn partials(place: &Place) -> Vec<String> {
         .collect()
 }
 
-/// An export that is told to stop, or cannot go on, leaves neither a file nor a part of one.
+/// An interrupted or failed export leaves neither an output file nor a partial file.
 #[test]
 fn broken_exports_leave_nothing() {
     child::stop_ignoring_signals();
@@ -269,7 +269,7 @@ fn exports_come_back() {
         ];
         place.run(&file).ok();
         assert_eq!(fs::read(place.path("out")).unwrap(), export);
-        // Cut anywhere: refused, unless nothing but the trailer's newline is gone.
+        // A truncated export is refused, or reported as having no trailer.
         let cut = &export[..export.len() - 10];
         let ended = place.run_with(&["import", "--data-dir", "cut", "--from", kind], cut);
         assert!(
@@ -288,7 +288,7 @@ fn exports_come_back() {
         .fails(5);
 }
 
-/// What is no plain file is written to, not replaced; a link stays, and its target is replaced.
+/// An export writes into a special file instead of replacing it. For a symlink, it replaces the target.
 #[test]
 fn exports_go_where_the_name_leads() {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
@@ -321,7 +321,7 @@ fn exports_go_where_the_name_leads() {
     }
     let mode = fs::metadata(place.path("sub/old")).unwrap().permissions();
     assert_eq!(mode.mode() & 0o777, 0o600);
-    // A partial file that is there is somebody's.
+    // An existing `.partial` file belongs to the user and is left unchanged.
     fs::write(place.path("out.partial"), b"mine").unwrap();
     export("out").ok();
     assert_eq!(fs::read(place.path("out.partial")).unwrap(), b"mine");
@@ -374,12 +374,12 @@ fn stanzas_come_back_byte_for_byte() {
         place.run(&["scan", "--data-dir", "v", "--keys"]).ok(),
         b"1\n2\n3\n"
     );
-    // A stanza without the field stops it, or is left out and told.
+    // A stanza without the key field fails the import, or is skipped with `--skip-bad`.
     let bad = "Package: a\n\nNo: key\n\nPackage: b\n";
     let import = ["import", "--data-dir", "e", "--from", "deb822"];
     let ended = place.run_with(&import, bad.as_bytes()).fails(2);
     assert!(ended.stderr.contains("line 3"), "{}", ended.stderr);
-    // Nor is it taken for something else if it is the first one.
+    // If the first stanza lacks the key field, the error suggests `--key`.
     let other = place.run_with(&import, b"Name: a\nOf: b\n").fails(2);
     assert!(other.stderr.contains("--key"), "{}", other.stderr);
     let skip = [&import[..], &["--skip-bad"]].concat();
@@ -426,7 +426,7 @@ fn directories_come_in() {
         .fails(2);
 }
 
-/// Links to files are files; what is left out is told.
+/// Symlinks to files are imported as files. Skipped entries are reported.
 #[test]
 fn links_come_in_and_the_rest_is_told() {
     use std::os::unix::fs::symlink;
@@ -479,7 +479,7 @@ fn damaged_files_of_other_systems_are_told() {
         place.run(&["scan", "--data-dir", "d"]).ok(),
         b"a\t1\nb\t2\n"
     );
-    // A record that was being written is told, and no failure.
+    // An incomplete last record is reported, but does not fail the import.
     fs::write(place.path("old/1.dat"), &file[..35]).unwrap();
     let ended = place.run(&import);
     assert!(
@@ -488,7 +488,7 @@ fn damaged_files_of_other_systems_are_told() {
         ended.stderr
     );
     ended.ok();
-    // What is too large is told with its file.
+    // The error for an oversized record names its file.
     let key = "k".repeat(70_000);
     let long = format!("1700000000;{};1;{key};1\n", key.len());
     fs::write(place.path("old/1.dat"), long).unwrap();
@@ -504,7 +504,7 @@ fn files_of_other_systems_come_in() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     };
-    // A log entry of protobuf: id, operation (2: put), key, value.
+    // A protobuf log entry: ID, operation (2: put), key, value.
     let entry = b"\x0b\x00\x00\x00\x08\x01\x10\x02\x1a\x02v1\x22\x01x";
     let blob = b"\x02\x00\x00\x00qu\x01\x00\x00\x00\x00x";
     let sum = crc32c::crc32c(blob).to_le_bytes();
@@ -552,7 +552,7 @@ fn imports_resume_and_dry_run() {
     assert!(ended.stderr.contains("key_bytes"), "{}", ended.stderr);
 }
 
-/// However an import ends early, what was whole is stored, and how to go on is told.
+/// An import that ends early stores the complete records and prints how to resume.
 #[test]
 fn imports_that_end_early_say_how_to_go_on() {
     let place = Place::new();
@@ -569,11 +569,11 @@ fn imports_that_end_early_say_how_to_go_on() {
         1,
         1,
     );
-    // In the first batch too, what was skipped stays skipped.
+    // The resume position includes the skipped records, even after a failure in the first batch.
     let bad = b"a\t1\nb\t2\nbad\nd\t4\n";
     told(import("b", "lines", &["--skip", "1"], bad).fails(2), 1, 2);
     told(import("b", "lines", &["--skip", "2"], bad).fails(2), 0, 2);
-    // What is skipped is not judged again.
+    // Skipped records are not validated.
     import("b", "lines", &["--skip", "3"], bad).ok();
     assert_eq!(
         place.run(&["scan", "--data-dir", "b"]).ok(),
@@ -587,7 +587,7 @@ fn imports_that_end_early_say_how_to_go_on() {
         "{}",
         ended.stderr
     );
-    // A dump that was cut, a trailer that is wrong.
+    // A truncated dump, and a wrong trailer.
     let dump = place
         .run(&["export", "--data-dir", "b", "--format", "dump"])
         .ok();
@@ -602,12 +602,12 @@ fn imports_that_end_early_say_how_to_go_on() {
     );
     let short = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":2}\n";
     told(import("t", "ndjson", &[], short).fails(5), 1, 1);
-    // Nothing was read of a directory that is not there.
+    // A missing directory yields no records, so there is no resume hint.
     let ended = import("x", "dir", &["nowhere"], b"").fails(2);
     assert!(!ended.stderr.contains("to resume"), "{}", ended.stderr);
 }
 
-/// A signal ends it at once; what it says is stored is.
+/// A signal stops an import immediately, and the records reported as stored are stored.
 #[test]
 fn an_import_that_is_told_to_stop_says_how_to_go_on() {
     use std::io::{Read as _, Write as _};
@@ -622,7 +622,7 @@ fn an_import_that_is_told_to_stop_says_how_to_go_on() {
         .spawn()
         .unwrap();
     let mut input = import.stdin.take().unwrap();
-    // More than it reads ahead, so that it has written some when the pipe is full.
+    // Exceeds the import's read-ahead, so some records are stored by the time the pipe is full.
     for number in 0..30_000 {
         writeln!(input, "key{number:06}\tvalue").unwrap();
     }
@@ -670,7 +670,7 @@ fn batches_are_whole() {
         place.run(&["scan", "--data-dir", "d"]).ok(),
         b"a\t1\n\\xff\t\\x00\n"
     );
-    // A condition fails: nothing of it is written.
+    // If one condition fails, no part of the batch is written.
     batch(
         "{\"op\":\"put\",\"key\":\"b\",\"value\":\"1\"}\n\
          {\"op\":\"put\",\"key\":\"a\",\"value\":\"2\",\"if_absent\":true}\n",
@@ -862,7 +862,7 @@ fn the_load_generator_reports() {
         ended.text().contains("open loop, 1,000 operations/s"),
         "{ended:?}"
     );
-    // It leaves nothing behind where it was told nothing.
+    // The command leaves no files in the working directory.
     assert_eq!(fs::read_dir(place.dir.path()).unwrap().count(), 0);
 }
 
@@ -894,7 +894,7 @@ fn the_configuration_is_one_table() {
     assert!(print(file, env).1.contains("memory = \"65MiB\""));
     let flag = [file, &["--memory", "66MiB"]].concat();
     assert!(print(&flag, env).1.contains("memory = \"66MiB\""));
-    // What is printed is a configuration.
+    // The printed configuration is a valid configuration file.
     fs::write(place.path("printed.toml"), print(&flag, env).1).unwrap();
     assert_eq!(
         print(&["--config", "printed.toml"], &[]).1,

@@ -1,16 +1,16 @@
-//! Three real servers that are one cluster, and what can happen to them.
+//! Fault tests of a cluster of three server processes.
 //!
-//! Writers, each with registers of its own, write 1, 2, 3... into them (as values of all lengths) by whichever server
-//! answers, under the condition that the version is the last one that they saw. So a write whose answer never
-//! came either happens before the next one or not at all. Readers ask any server for any register. A
-//! register has one writer, so it is linearizable exactly if every read answers
+//! Each writer owns some registers and writes 1, 2, 3... to them (padded to varying lengths) through any available
+//! server. Each write is conditional on the last version that the writer saw, so an unanswered write takes effect
+//! before the next one or never. Readers read any register from any server. A register has one writer, so it is
+//! linearizable if and only if every read returns
 //!
-//! * at least what was acknowledged, and what any read had answered, before the read began,
-//! * at most what was being written when it ended,
-//! * nothing that was refused as not written.
+//! * at least the highest value acknowledged or read before the read began,
+//! * at most the value being written when the read ended,
+//! * no value whose write was rejected.
 //!
-//! Others count in one key by `INCR`, on all servers at once: no two may be told the same number, and at
-//! the end it is at least the number of those that succeeded and at most those that were tried.
+//! Other clients run `INCR` on one key through all servers concurrently. No two may get the same number, and the final
+//! value must lie between the number of successes and the number of attempts.
 //!
 //! Meanwhile a scenario injects faults, and writes must continue while a quorum is alive and connected. The ignored
 //! tests run with `cargo xtask cluster` (modules `faults` and `privileged`) and `cargo xtask compat` (module `compat`).
@@ -47,8 +47,8 @@ fn run(program: &str, args: &[&str]) {
     child::succeed(Command::new(program).args(args));
 }
 
-/// Network namespaces of three nodes, a wire between any two of them, and one to each from here. No
-/// bridge: what it forwards the machine's firewall may drop.
+/// Network namespaces for three nodes, with a link between each pair and from the test process to each node. There is
+/// no bridge, because the host's firewall may drop bridged traffic.
 struct Wires {
     tag: String,
     net: u32,
@@ -56,7 +56,7 @@ struct Wires {
 
 impl Wires {
     fn new() -> Self {
-        // The kernel takes its time to forget those before.
+        // Each instance gets new names, because the kernel removes the old ones asynchronously.
         static MADE: AtomicU64 = AtomicU64::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed) as u32;
         let id = std::process::id() % 10_000;
@@ -71,7 +71,7 @@ impl Wires {
             let own = format!("{}/32", wires.host(at));
             run("ip", &["-n", &ns, "addr", "add", &own, "dev", "lo"]);
         }
-        // Here is the fourth.
+        // Index 3 is the namespace of the test process.
         for one in 0..3 {
             for other in one + 1..4 {
                 wires.connect(one, other);
@@ -98,7 +98,7 @@ impl Wires {
             }
             run("ip", &[here, &["link", "set", link, "up"]].concat());
             let (from, to) = (self.host(at), self.host(to));
-            // So that a black hole comes first.
+            // The high metric lets a blackhole route take precedence.
             let route = [
                 "route", "add", &to, "dev", link, "src", &from, "metric", "100",
             ];
@@ -114,7 +114,7 @@ impl Wires {
         format!("10.213.{}.{}", self.net, at + 1)
     }
 
-    /// Nothing goes from one to the other any more, or again.
+    /// Blocks or unblocks traffic from `from` to `to`, in that direction only.
     fn way(&self, from: usize, to: usize, open: bool) {
         let (verb, host) = (if open { "del" } else { "add" }, self.host(to));
         run(
@@ -144,13 +144,13 @@ pub(crate) struct Cluster {
     resp: Vec<String>,
     pub(crate) servers: Vec<Option<Server>>,
     wires: Option<Wires>,
-    /// Directories that are file systems of their own.
+    /// Mount points of the nodes' separate file systems.
     mounts: Vec<PathBuf>,
-    /// What runs instead of this build, by node.
+    /// The binary of each node. `None` is this build.
     pub(crate) builds: [Option<PathBuf>; 3],
 }
 
-/// What a server knows of its cluster.
+/// Fetches a server's `/v1/cluster` status.
 fn known_at(http: &str) -> Option<Value> {
     let mut connection = Connection::open(http).ok()?;
     let reply = connection.request("GET", "/v1/cluster", b"").ok()?;
@@ -213,7 +213,7 @@ impl Cluster {
         command.args(["--peer-addr", &self.peer[at]]);
         command.args(["--memory", "32MiB", "--log-level", "warn"]);
         command.args(["--cluster-request-timeout", "5s"]);
-        // Small disks have room for it, and who was away is sent snapshots too.
+        // A small log fits on small disks, and makes lagging nodes need snapshots.
         command.args(["--cluster-log-bytes", "16MiB"]);
         if self.wires.is_some() {
             command.arg("--insecure");
@@ -231,14 +231,14 @@ impl Cluster {
         self.servers[at].take().unwrap().kill();
     }
 
-    /// As a service manager does it.
+    /// Stops a node with SIGTERM and expects exit code 0.
     pub(crate) fn stop(&mut self, at: usize) {
         let mut server = self.servers[at].take().unwrap();
         server.signal("TERM");
         assert_eq!(server.wait(), 0);
     }
 
-    /// Has another build run on a node, as an operator would go about it.
+    /// Restarts a node with another build, as in a rolling upgrade.
     pub(crate) fn change_build(&mut self, at: usize, build: Option<PathBuf>) {
         self.stop(at);
         self.builds[at] = build;
@@ -246,13 +246,13 @@ impl Cluster {
         self.wait_until_whole();
     }
 
-    /// Hands the lead to a node.
+    /// Transfers leadership to a node.
     pub(crate) fn lead(&self, at: usize) {
         let begun = Instant::now();
         while self.leader() != at {
             let node = self.ask(at).unwrap()["node"].to_string();
             let server = &self.http[self.leader()];
-            // It may be another one's meanwhile.
+            // Leadership may have moved in the meantime, so a failure is retried.
             let args = ["cluster", "transfer", &node, "--server", server];
             self.place.run(&args);
             assert!(begun.elapsed() < PATIENCE, "node {at} does not lead");
@@ -267,7 +267,7 @@ impl Cluster {
         (0..3).filter(|&at| self.servers[at].is_some()).collect()
     }
 
-    /// Waits until those that run are ready, and three have a vote.
+    /// Waits until all running nodes are ready and see three voters.
     pub(crate) fn wait_until_whole(&self) {
         for at in self.running() {
             let begun = Instant::now();
@@ -291,7 +291,7 @@ impl Cluster {
         self.leader_but(usize::MAX)
     }
 
-    /// Who leads, not counting one that may not know better.
+    /// Waits for a leader other than node `not`, which may be a stale leader.
     fn leader_but(&self, not: usize) -> usize {
         let begun = Instant::now();
         loop {
@@ -355,7 +355,7 @@ fn number(reply: &Reply) -> u64 {
     }
 }
 
-/// A number as a value of whatever length it has, up to 128 KiB: messages between nodes are of all sizes.
+/// Pads a number with up to 128 KiB of spaces, so that peer messages vary in size.
 fn padded(number: u64) -> Vec<u8> {
     let mut random = Rng::new(number);
     let most = 1 << random.index(18);
@@ -396,7 +396,7 @@ impl Load {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// A connection to some server that takes one; `None` when it is over.
+    /// Connects to the next server that accepts. Returns `None` once the test is over.
     fn connect(&self, at: &mut usize) -> Option<Connection> {
         loop {
             if self.is_over() {
@@ -414,7 +414,7 @@ impl Load {
         }
     }
 
-    /// Reads a register; `None` when nobody answered.
+    /// Reads a register. Returns `None` if the server did not answer.
     fn read(&self, connection: &mut Connection, register: usize) -> Option<Reply> {
         let it = &self.registers[register];
         let least = it
@@ -458,7 +458,7 @@ impl Load {
         let mut doubtful = [true; REGISTERS];
         let mut next = 0;
         while let Some(mut connection) = self.connect(&mut at) {
-            // Not for ever the same server.
+            // Switch servers periodically.
             for _ in 0..50 {
                 if self.is_over() {
                     return;
@@ -483,7 +483,7 @@ impl Load {
         }
     }
 
-    /// Whether the connection is of use any more.
+    /// Writes the register's next value. Returns whether the connection is still usable.
     fn write(
         &self,
         connection: &mut Connection,
@@ -530,7 +530,7 @@ impl Load {
         }
     }
 
-    /// Counts by `INCR`.
+    /// Increments the shared counter with `INCR` until the test is over.
     fn counter(&self, at: usize) {
         use std::io::{BufRead, BufReader, Write};
         while !self.is_over() {
@@ -572,7 +572,7 @@ impl Load {
         }
     }
 
-    /// Fails unless writes are acknowledged within reasonable time.
+    /// Fails unless ten more writes are acknowledged before the timeout.
     fn must_progress(&self, what: &str) {
         let (before, begun) = (self.acks.load(Ordering::Relaxed), Instant::now());
         while self.acks.load(Ordering::Relaxed) < before + 10 {
@@ -585,7 +585,7 @@ impl Load {
         }
     }
 
-    /// Looks at everything once more on every server.
+    /// Runs the final checks, which read every register on every running server.
     fn check(&self, cluster: &Cluster) {
         for at in cluster.running() {
             let mut connection = Connection::open(&self.http[at]).unwrap();
@@ -613,7 +613,7 @@ impl Load {
     }
 }
 
-/// Plays a scenario under load and checks what clients saw.
+/// Runs a scenario under load and checks the results that clients observed.
 fn play(
     name: &str,
     cluster: &mut Cluster,
@@ -749,7 +749,7 @@ fn lose_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     assert_ne!(again, node);
 }
 
-/// Something else takes all of a disk, first that of a follower, then the leader's.
+/// Fills a follower's disk with an unrelated file, then the leader's.
 fn fill_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     for ahead in [1, 0] {
         let full = (cluster.leader() + ahead) % 3;
@@ -775,7 +775,7 @@ fn isolate(cluster: &mut Cluster, load: &Load, phase: Duration, leader: bool) {
     cluster.leader_but(at);
     load.must_progress("one is cut off");
     std::thread::sleep(phase);
-    // It tells nobody what it cannot know.
+    // The isolated node refuses reads, because its data may be stale.
     let mut connection = Connection::open(&cluster.http[at]).unwrap();
     let reply = connection.request("GET", "/v1/keys/r0", b"").unwrap();
     assert_eq!(reply.status, 503, "{reply:?}");
@@ -787,7 +787,7 @@ fn isolate(cluster: &mut Cluster, load: &Load, phase: Duration, leader: bool) {
 fn one_way(cluster: &mut Cluster, load: &Load, phase: Duration) {
     let at = cluster.leader();
     let others = [(at + 1) % 3, (at + 2) % 3];
-    // It hears the others and cannot speak to them.
+    // One-way partition: the node receives but cannot send.
     for other in others {
         cluster.wires.as_ref().unwrap().way(at, other, false);
     }
@@ -839,7 +839,7 @@ fn a_rolling_restart_loses_nothing() {
     );
 }
 
-/// One is left of three: it goes on alone, with what it has, and others can join it.
+/// After forced recovery, the last of three nodes runs alone with its own data, and new nodes can join it.
 #[test]
 fn what_is_left_goes_on_alone() {
     let mut cluster = Cluster::new(None);
@@ -853,7 +853,7 @@ fn what_is_left_goes_on_alone() {
     }
     let dir = cluster.dir(2).to_str().unwrap().to_owned();
     let recover = ["cluster", "recover", "--data-dir", &dir];
-    // Nobody is there to say yes.
+    // Without a terminal to confirm on, recovery requires `--yes`.
     cluster.place.run(&recover).fails(2);
     let done = cluster.place.run(&[&recover[..], &["--yes"]].concat());
     assert!(done.stderr.contains("no longer members"), "{done:?}");
@@ -887,7 +887,7 @@ fn what_is_left_goes_on_alone() {
     assert_eq!(known["members"].as_array().unwrap().len(), 2, "{known}");
 }
 
-/// Versions are the same everywhere: who loses a node goes on watching at another one.
+/// Versions are the same on all nodes, so a client can resume a watch on another node.
 #[test]
 fn a_watch_goes_on_at_another_node() {
     let mut cluster = Cluster::new(None);
@@ -1067,7 +1067,7 @@ mod faults {
             let mut connection = Connection::open(http).unwrap();
             let path = format!("/v1/keys/large{number}");
             let reply = connection.request("PUT", &path, &value).unwrap();
-            // On a slow machine its time may be up before anybody knows what became of it: that unseats nobody either.
+            // On a slow machine the write may time out with an unknown outcome. That must not cause an election either.
             let is_in_time = reply.status == 204
                 || String::from_utf8_lossy(&reply.body).contains("outcome_unknown");
             assert!(is_in_time, "{mebibytes} MiB: {reply:?}");

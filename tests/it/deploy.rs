@@ -1,5 +1,5 @@
-//! What is in `deploy/`: every metric that a panel or an alert names is one that a server has, and every
-//! setting that the image, the compose file or the unit names is one that it takes.
+//! Checks `deploy/`: the server exports every metric used by a panel or an alert, and accepts every setting used by the
+//! image, the compose file or the systemd unit.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -43,7 +43,7 @@ fn expressions(value: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// The names of all samples that a page can have, by the types that it describes.
+/// The sample names that a metrics page can contain, derived from its declared metric types.
 fn samples(page: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for line in page.lines() {
@@ -65,7 +65,7 @@ fn samples(page: &str) -> BTreeSet<String> {
     names
 }
 
-/// What the first node of a cluster has on its page after some requests.
+/// The metrics that a cluster's first node exports after some requests.
 fn exported() -> BTreeSet<String> {
     let place = Place::new();
     let backups = place.path("backups");
@@ -115,7 +115,7 @@ fn dashboards_and_alerts_name_metrics_that_exist() {
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }
 
-/// A panel without a data source, or two with one number, would show nothing in Grafana.
+/// Grafana shows nothing for a panel without a data source or with a duplicate ID.
 #[test]
 fn the_dashboard_is_whole() {
     let dashboard: Value = serde_json::from_str(&deploy("grafana/dashboards/firn.json")).unwrap();

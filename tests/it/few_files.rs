@@ -1,4 +1,4 @@
-//! A server that may have few files open: the soft limit of a shell, and a hard one.
+//! The server under low soft and hard limits on open files.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -43,16 +43,16 @@ fn a_server_does_with_few_open_files() {
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
 
-    // A low soft limit is raised, a hard one is kept to.
+    // The server raises a low soft limit, and stays within a hard limit.
     for limits in ["ulimit -Sn 64", "ulimit -n 128"] {
         let mut server = start_under(limits, &place);
-        // Clients that take all that they can get.
+        // Idle clients use up all available connections.
         let idle: Vec<TcpStream> = (0..200)
             .filter_map(|_| TcpStream::connect(&server.address).ok())
             .collect();
         drop(idle);
         let mut http = loop {
-            // Until the server knows that those are gone it has no place for another one.
+            // The server rejects new connections until it notices that the idle ones are closed.
             let mut http = Connection::open(&server.address).unwrap();
             if http
                 .request("GET", "/readyz", b"")

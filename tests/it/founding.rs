@@ -1,11 +1,11 @@
-//! Nodes with the same start script become one cluster, whoever is started when.
+//! Nodes with the same start script bootstrap a single cluster, in any start order.
 
 use std::collections::BTreeSet;
 
 use crate::nodes::{Node, wait_until_whole};
 use crate::process::Place;
 
-/// All with the same flags: they name the node itself too.
+/// Three nodes with identical flags, so each node's `--join` list includes itself.
 fn with_one_script(place: &Place) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
         .map(|at| Node::new(place, &format!("n{at}")))
@@ -28,7 +28,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     let mut nodes = with_one_script(&place);
     nodes[0].start();
     nodes[1].start();
-    // The third one may be a member, with everything that there is.
+    // Bootstrap waits for the third node, which might already be a member of a cluster with data.
     let third = nodes[2].http.clone();
     let page = nodes[0].wait_until_it_says(&format!("waiting for: {third}"));
     assert!(!page.contains(&nodes[1].http), "{page}");
@@ -37,7 +37,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     let refused = nodes[0].ask("PUT", "/v1/keys/a", b"lost");
     assert_eq!(refused.status, 503);
     assert_eq!(nodes[0].ask("GET", "/livez", b"").status, 200);
-    // An older build asks so, and understands that this is no member.
+    // An older build sends this join request, and takes 409 to mean that the node is not a member.
     let asked = nodes[0].ask("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
     assert_eq!(asked.status, 409);
     nodes[2].start();
@@ -45,7 +45,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     assert_eq!(clusters(&nodes).len(), 1);
     nodes[1].put("a", b"kept");
 
-    // One that lost its disk is back first: it founds nothing, and comes back as a new node with the others.
+    // A node that lost its disk restarts first. It must not bootstrap a cluster, and rejoins as a new node.
     let before = nodes[0].json("/v1/cluster")["node"].as_u64().unwrap();
     for node in &mut nodes {
         node.kill();
@@ -72,7 +72,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
     node.start();
     node.wait_until_it_says("waiting for: 127.0.0.1:1");
     assert_eq!(node.stop(), 0);
-    // Alone it is said at once.
+    // Without `--join`, the node bootstraps immediately.
     node.flags(&["--init-cluster"]);
     node.start();
     node.wait_until_ready();
@@ -101,12 +101,12 @@ fn a_node_that_was_removed_says_so() {
         said.contains("ERROR") && said.contains("was removed"),
         "{said}"
     );
-    // What it says helps.
+    // Following the advice in the error lets the node rejoin.
     nodes[2].kill();
     std::fs::remove_dir_all(&nodes[2].dir).unwrap();
     nodes[2].start();
     wait_until_whole(&nodes, 3);
-    // One that runs hears it, too.
+    // A running node also learns of its removal.
     let id = nodes[2].json("/v1/cluster")["node"].to_string();
     let remove = [
         "cluster",

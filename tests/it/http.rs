@@ -1,4 +1,4 @@
-//! A small HTTP/1.1 client of the tests' own: what it proves does not rest on ours.
+//! A minimal HTTP/1.1 client, so that the tests do not depend on FirnDB's own client.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ pub(crate) struct Connection {
     stream: BufReader<TcpStream>,
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
@@ -31,7 +31,7 @@ impl Connection {
         Self::on(TcpStream::connect(address)?, Duration::from_secs(60))
     }
 
-    /// On a connection that is there; nothing is waited for longer than this.
+    /// Wraps an existing connection, with `patience` as the I/O timeout.
     pub(crate) fn on(stream: TcpStream, patience: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(patience))?;
@@ -45,7 +45,7 @@ impl Connection {
         self.request_with(method, target, "", body)
     }
 
-    /// The same with more headers, each line of them ended by CR LF.
+    /// Sends a request with extra headers, each terminated by CRLF, and reads the whole reply.
     pub(crate) fn request_with(
         &mut self,
         method: &str,

@@ -1,4 +1,4 @@
-//! Files as other programs and other systems write them.
+//! Imports of files written by other programs and systems.
 
 use std::io::Write as _;
 
@@ -7,7 +7,7 @@ use flate2::write::GzEncoder;
 
 use crate::process::{Ended, Place};
 
-/// Imports into a new store; what it holds then, as `firn scan` prints it.
+/// Imports into a new store. Returns the command's result and the output of `firn scan`.
 fn import(kind: &str, more: &[&str], input: &[u8]) -> (Ended, String) {
     let place = Place::new();
     let args = [&["import", "--format", kind, "--data-dir", "d"], more].concat();
@@ -83,10 +83,10 @@ fn what_is_packed_is_unpacked() {
             "{cut:?}"
         );
     }
-    // One file behind the other.
+    // Two concatenated gzip files.
     let both = [gzip(b"a\t1\n"), gzip(b"b\t2\n")].concat();
     stores("lines", &[], &both, "a\t1\nb\t2\n");
-    // "a\t1\n" in one block, behind a frame that holds no data.
+    // A skippable frame, then "a\t1\n" in one block.
     let zstd = b"\x50\x2a\x4d\x18\x02\0\0\0xx\x28\xb5\x2f\xfd\x20\x04\x21\0\0a\t1\n";
     stores("lines", &[], zstd, "a\t1\n");
     for cut in [zstd.len() - 2, 15] {
@@ -151,10 +151,10 @@ fn documents_of_other_stores_are_read() {
         "7\t{\"id\":7}\n8\t{\"id\":8}\n",
     );
     refuses("json", &[], b"[{\"id\":7}]", "--key");
-    // Rows that have no key would all be one.
+    // Rows with an empty key would overwrite each other.
     refuses("ndjson", &["--key", "id"], b"{\"id\":null}\n", "is empty");
     refuses("json", &["--key", "id"], b"[{\"id\":\"\"}]", "is empty");
-    // An object a line, as names and values, would be stored as what it is not.
+    // NDJSON read as another format would be stored incorrectly, so the error suggests the right format.
     let lines = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":1}\n";
     refuses("json", &[], lines, "--format ndjson");
     refuses("json", &["--key", "id"], lines, "--format ndjson");
@@ -232,7 +232,7 @@ fn values_of_redis_are_read() {
         .ok();
     let told = "\"expires_at_ms\":2199023255552";
     assert!(String::from_utf8(b).unwrap().contains(told));
-    // The newest writes are behind the end of an append-only file, or there is nothing else in it.
+    // An append-only file, with or without an RDB preamble, is refused: its newest writes are stored as commands.
     let commands = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n";
     for file in [&[&file[..], commands].concat()[..], commands] {
         let (ended, _) = self::import("rdb", &[], file);

@@ -1,5 +1,5 @@
-//! `kill -9` of a real server while elements move between collections, again and again on one directory: each element
-//! is in one place, and what was counted is what was moved.
+//! Repeated `kill -9` of a server process while elements move between collections. After each restart, every element
+//! must be in exactly one place, and the counters must match the moves.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::http::Connection;
 use crate::process::{Place, Server};
 
-/// So many that the lists, the set and the sorted set have rows of their own, and come back under the limit.
+/// Enough elements that the lists, the set and the sorted set use subkeys, and can shrink below the inline limit again.
 const ELEMENTS: usize = 200;
 const SETTINGS: [&str; 4] = ["--memory", "8MiB", "--log-level", "warn"];
 
@@ -24,7 +24,7 @@ fn run(http: &mut Connection, commands: &str) -> std::io::Result<Value> {
     Ok(serde_json::from_slice(&reply.body).unwrap())
 }
 
-/// Moves elements until the server is gone; how many moves were acknowledged.
+/// Moves elements until the server is gone. Returns the number of acknowledged moves.
 fn moves(mut http: Connection, random: &mut Rng) -> u64 {
     let mut done = 0;
     loop {
@@ -32,7 +32,7 @@ fn moves(mut http: Connection, random: &mut Rng) -> u64 {
             true => ("a", "b"),
             false => ("b", "a"),
         };
-        // A script moves what the transaction counts, and both note where the element is.
+        // In one transaction, a script moves an element and records its location, and `INCR` counts the attempt.
         let script = "local it = redis.call('lmove', KEYS[1], KEYS[2], 'LEFT', 'RIGHT') \
                       if it then redis.call('zadd', 'moved', 'INCR', 1, it) redis.call('hset', 'where', it, KEYS[2]) \
                       return 1 end return 0";
@@ -71,7 +71,7 @@ fn check(address: &str, least: u64) -> u64 {
     let tries = state["replies"][3]
         .as_str()
         .map_or(0, |text| text.parse().unwrap());
-    // The answer to the last one may not have come.
+    // The last move may have been applied without an acknowledgement.
     assert!(tries == least || tries == least + 1, "{tries} of {least}");
     tries
 }

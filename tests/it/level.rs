@@ -20,7 +20,7 @@ fn put_and_get(cluster: &Cluster, key: &str) {
     for at in 0..3 {
         let mut connection = Connection::open(&cluster.http[at]).unwrap();
         let begun = Instant::now();
-        // Who just came back may not have found the leader.
+        // A node that just restarted may not know the leader yet.
         while connection.request("PUT", &path, b"v").unwrap().status != 204 {
             assert!(begun.elapsed() < PATIENCE, "node {at} takes no write");
         }
@@ -35,7 +35,7 @@ fn upgrade(cluster: &Cluster, at: usize) -> Ended {
         .run(&["cluster", "upgrade", "--yes", "--server", server])
 }
 
-/// How a server of another build ends that must not start.
+/// Starts a server of another build that must refuse to run, and returns its result.
 fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
     let mut command = command_of(Some(build));
     command.arg("serve").arg("--data-dir").arg(dir);
@@ -94,7 +94,7 @@ fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
     put_and_get(&cluster, "b");
 }
 
-/// Whoever comes from an older build can go back to it.
+/// An existing cluster keeps its format version, so that it can be rolled back to an older build.
 #[test]
 fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
     let existing = cluster_at_level_one();
@@ -108,7 +108,7 @@ fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
     assert_eq!(existing.ask(0).unwrap()["level"], 1);
 }
 
-/// While the leader runs a build that has no such path.
+/// The leader runs an older build that lacks the upgrade route.
 #[test]
 fn who_asks_an_older_build_is_told_so() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,14 +1,13 @@
-//! The whole product as a user meets it: the binary, real processes, temporary directories, free
-//! ports.
+//! End-to-end tests of the `firn` binary, with real processes, temporary directories and loopback ports.
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests of processes, from outside of the database"
+    reason = "end-to-end tests use real processes, files and clocks"
 )]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 #![allow(
     clippy::print_stderr,
     clippy::print_stdout,
-    reason = "seeds and counts of long tests"
+    reason = "long tests print their seeds and counts"
 )]
 
 mod access;

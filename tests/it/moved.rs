@@ -1,4 +1,4 @@
-//! Nodes that come back under other addresses.
+//! Nodes that restart with different addresses.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::child;
 use crate::nodes::{Node, three, until, wait_until_whole};
 use crate::process::Place;
 
-/// Waits until `at` knows everybody where it is now.
+/// Waits until the membership on `at` has the current addresses of all nodes.
 #[track_caller]
 fn wait_until_known(at: &Node, nodes: &[Node]) {
     for node in nodes {
@@ -28,7 +28,7 @@ fn wait_until_known(at: &Node, nodes: &[Node]) {
 fn a_node_that_moved_is_found_again() {
     let place = Place::new();
     let mut nodes = three(&place);
-    // For the others, then for clients only.
+    // Change the peer address first, then only the client address.
     for peer in [true, false] {
         nodes[2].kill();
         nodes[0].put("a", &[u8::from(peer)]);
@@ -43,7 +43,7 @@ fn a_node_that_moved_is_found_again() {
         wait_until_known(&nodes[0], &nodes);
         wait_until_known(&nodes[1], &nodes);
     }
-    // All at once, with every address: the first one has nobody to ask but those who ask it.
+    // Change all addresses at once. The first node can discover its peers only when they contact it.
     for node in &mut nodes {
         node.kill();
         (node.peer, node.http) = (free_address(), free_address());
@@ -67,7 +67,7 @@ fn nobody_takes_the_place_of_a_node() {
     let place = Place::new();
     let mut nodes = three(&place);
     nodes[2].kill();
-    // The right cluster, the right number, all that the node had, and another disk.
+    // An impostor with the node's cluster ID, node ID and data, but a different incarnation.
     let mut other = Node::new(&place, "other");
     child::succeed(
         Command::new("cp")
@@ -76,7 +76,7 @@ fn nobody_takes_the_place_of_a_node() {
     );
     let home = other.dir.join("HOME");
     let mut bytes = std::fs::read(&home).unwrap();
-    // Its incarnation, behind magic, version and number, and the checksum at the end.
+    // Change the incarnation, which follows the magic, version and node ID. Then fix the trailing checksum.
     bytes[20] ^= 1;
     let end = bytes.len() - 4;
     let crc = checksum::mask(checksum::crc32c(&bytes[..end]));

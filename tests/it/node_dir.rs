@@ -1,9 +1,9 @@
-//! The directory of a node, in the hands of those who take it for a database.
+//! Commands that are given a cluster node's directory as if it were a standalone database.
 
 use crate::nodes::{Node, three, wait_until_whole};
 use crate::process::Place;
 
-/// Every command that opens files.
+/// Every command that opens a data directory.
 fn commands(dir: &str) -> Vec<Vec<&str>> {
     vec![
         vec!["get", "a", "--data-dir", dir],
@@ -34,7 +34,7 @@ fn commands(dir: &str) -> Vec<Vec<&str>> {
 #[test]
 fn only_the_node_opens_its_directory() {
     let place = Place::new();
-    // The first one was a server by itself: its files are where they were.
+    // The first node starts from a standalone database, whose files stay in place.
     place.run(&["put", "old", "1", "--data-dir", "n1"]).ok();
     let mut nodes = three(&place);
     nodes[0].put("a", b"1");
@@ -58,7 +58,7 @@ fn only_the_node_opens_its_directory() {
         let clean = place.run(&["verify", "--data-dir", dir]);
         assert!(clean.text().starts_with("clean"), "{dir}: {clean:?}");
     }
-    // What a node has below its directory is no database either, nor is what is above.
+    // A node's state subdirectory is not a standalone database either, nor is its parent.
     let state = std::fs::read_dir(&nodes[1].dir).unwrap();
     let state = state.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let state = state
@@ -73,14 +73,14 @@ fn only_the_node_opens_its_directory() {
         let ended = place.run(command).fails(2);
         assert!(ended.stderr.contains("a node of a cluster"), "{ended:?}");
     }
-    // A database right above them is one of its own, and perhaps a mistake.
+    // A database in the nodes' parent directory is allowed, with a warning because it may be a mistake.
     let ended = place.run(&["put", "a", "2", "--data-dir", "."]);
     assert_eq!(ended.code, 0, "{ended:?}");
     assert!(
         ended.stderr.contains("an existing database is in"),
         "{ended:?}"
     );
-    // A checkpoint is a database of its own.
+    // A checkpoint is a standalone database.
     for (key, value) in [("old", "1"), ("a", "1")] {
         let got = place.run(&["get", key, "--data-dir", &copy]).ok();
         assert_eq!(got, value.as_bytes(), "{key}");
@@ -89,7 +89,7 @@ fn only_the_node_opens_its_directory() {
     let clean = place.run(&["verify", "--data-dir", &copy]);
     assert!(clean.text().starts_with("clean"), "{clean:?}");
 
-    // Nothing of all that has hurt the nodes.
+    // None of these commands damaged the nodes.
     nodes.iter_mut().for_each(Node::start);
     wait_until_whole(&nodes, 3);
     for node in &nodes {

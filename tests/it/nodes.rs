@@ -1,4 +1,4 @@
-//! Nodes of a cluster as a start script has them: processes with addresses of their own, that may wait for each other.
+//! Cluster nodes as separate processes with their own addresses. A node may wait for its peers at startup.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::child::{self, ChildExt};
 use crate::http::{Connection, Reply};
 use crate::process::{PATIENCE, Place, command};
 
-/// Looks again and again until `look` has something.
+/// Polls `look` until it returns a value. Fails with `what` after a timeout.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
@@ -51,7 +51,7 @@ impl Node {
         self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
     }
 
-    /// Does not wait until it is ready.
+    /// Starts the process without waiting for readiness.
     pub(crate) fn start(&mut self) {
         let log = File::create(&self.log).unwrap();
         let mut command = command();
@@ -62,7 +62,7 @@ impl Node {
         self.child = Some(pipes.stderr(log).spawn().unwrap());
     }
 
-    /// As the loss of power.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().unwrap();
@@ -70,14 +70,14 @@ impl Node {
         }
     }
 
-    /// As a service manager does it; the exit code.
+    /// Stops the process with SIGTERM and returns its exit code.
     pub(crate) fn stop(&mut self) -> i32 {
         let mut child = self.child.take().unwrap();
         child::signal(&child, "TERM");
         child.wait_or_kill().code().unwrap_or(-1)
     }
 
-    /// What it has said since it was started.
+    /// The node's log since its last start.
     pub(crate) fn said(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
@@ -87,7 +87,7 @@ impl Node {
         connection.request(method, target, body).ok()
     }
 
-    /// Waits until it answers at all.
+    /// Sends a request, retrying until the node responds.
     #[track_caller]
     pub(crate) fn ask(&self, method: &str, target: &str, body: &[u8]) -> Reply {
         let why = format!("{method} {target}: no answer");
@@ -99,7 +99,7 @@ impl Node {
         serde_json::from_slice(&self.ask("GET", target, b"").body).unwrap()
     }
 
-    /// The page of `/readyz`.
+    /// The response body of `/readyz`.
     #[track_caller]
     pub(crate) fn readiness(&self) -> String {
         String::from_utf8(self.ask("GET", "/readyz", b"").body).unwrap()
@@ -113,7 +113,7 @@ impl Node {
         });
     }
 
-    /// Waits until `/readyz` says this.
+    /// Waits until the body of `/readyz` contains `part`, and returns the body.
     #[track_caller]
     pub(crate) fn wait_until_it_says(&self, part: &str) -> String {
         until(&format!("{part:?} is not said: {}", self.said()), || {
@@ -121,7 +121,7 @@ impl Node {
         })
     }
 
-    /// Writes until the cluster takes it.
+    /// Retries a write until the cluster accepts it.
     #[track_caller]
     pub(crate) fn put(&self, key: &str, value: &[u8]) {
         let target = format!("/v1/keys/{key}");
@@ -147,7 +147,7 @@ impl Drop for Node {
     }
 }
 
-/// Three nodes that are one cluster, and all have a vote.
+/// Starts a cluster of three voters.
 pub(crate) fn three(place: &Place) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
         .map(|at| Node::new(place, &format!("n{at}")))
@@ -163,7 +163,7 @@ pub(crate) fn three(place: &Place) -> Vec<Node> {
     nodes
 }
 
-/// Waits until all are ready, and so many have a vote.
+/// Waits until all nodes are ready and see `voters` voters.
 #[track_caller]
 pub(crate) fn wait_until_whole(nodes: &[Node], voters: usize) {
     for node in nodes {

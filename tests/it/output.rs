@@ -1,4 +1,4 @@
-//! What a server prints, when nobody can or wants to take it.
+//! Server output when the destination is closed, full or not being read.
 
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader};
@@ -7,7 +7,7 @@ use std::process::Stdio;
 use crate::http::Connection;
 use crate::process::{Place, Server, command, spawn};
 
-/// How many log lines the server says it has lost.
+/// The number of dropped log lines, from the server's metrics.
 fn lost(http: &mut Connection) -> u64 {
     let page = http.request("GET", "/metrics", b"").unwrap().body;
     let page = String::from_utf8(page).unwrap();
@@ -16,7 +16,7 @@ fn lost(http: &mut Connection) -> u64 {
     count.unwrap().parse().unwrap()
 }
 
-/// Logs more than a pipe and the server keep, and looks whether everything else goes on.
+/// Overflows the pipe and the server's log buffer, and checks that requests still succeed.
 fn work(server: &Server) {
     let mut http = Connection::open(&server.address).unwrap();
     let long = format!("/v1/keys/{}", "x".repeat(50_000));
@@ -27,7 +27,7 @@ fn work(server: &Server) {
     let flushed = http.request("POST", "/v1/admin/flush", b"");
     assert_eq!(flushed.unwrap().status, 204);
     assert_eq!(http.request("GET", "/readyz", b"").unwrap().status, 200);
-    // The last of these lines may be on their way.
+    // The logger may not have counted the dropped lines yet.
     while lost(&mut http) == 0 {
         std::thread::yield_now();
     }
@@ -37,14 +37,14 @@ fn work(server: &Server) {
 fn a_log_that_cannot_be_written_harms_nobody() {
     let place = Place::new();
     let args = ["--log-level", "debug"];
-    // Whoever read it is gone.
+    // The log's reader has closed the pipe.
     let mut child = spawn(&place.path("d"), &args);
     drop(child.stderr.take());
     let mut server = Server::of(child).unwrap();
     work(&server);
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
-    // Its disk is full.
+    // The log's disk is full.
     let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
     let child = command()
         .args(["serve", "--http", "127.0.0.1:0", "--resp", "off"])
@@ -74,7 +74,7 @@ fn a_log_that_nobody_reads_holds_nobody_up() {
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
     drop(log);
-    // Whoever reads on is told what is missing.
+    // A reader that resumes gets a warning about the dropped lines.
     let (server, log) = start();
     work(&server);
     let mut lines = BufReader::new(log).lines().map(Result::unwrap);

@@ -37,12 +37,12 @@ impl Ended {
     }
 }
 
-/// The command, without the settings of whoever runs the tests.
+/// A `firn` command that ignores the settings in the test runner's environment.
 pub(crate) fn command() -> Command {
     command_of(None)
 }
 
-/// The same with another build.
+/// Like [`command`], but runs `build` if one is given.
 pub(crate) fn command_of(build: Option<&Path>) -> Command {
     let this = Path::new(env!("CARGO_BIN_EXE_firn"));
     let mut command = Command::new(build.unwrap_or(this));
@@ -107,7 +107,7 @@ pub(crate) struct Server {
     pub(crate) address: String,
 }
 
-/// How long a server may take to answer, on a machine that does much else.
+/// Timeout for a server's response, generous enough for a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 impl Server {
@@ -118,12 +118,12 @@ impl Server {
         }
     }
 
-    /// Starts a server on a free port and waits for its ready line; or for its end.
+    /// Starts a server on a free port and waits for its ready line. Fails if the server exits first.
     pub(crate) fn try_start(dir: &Path, extra: &[&str]) -> Result<Self, Ended> {
         Self::of(spawn(dir, extra))
     }
 
-    /// Waits for the ready line of a server with pipes; or for its end.
+    /// Waits for the ready line of a server with piped output. Fails if the server exits first.
     pub(crate) fn of(mut child: Child) -> Result<Self, Ended> {
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
         let (send, receive) = mpsc::channel();
@@ -153,7 +153,7 @@ impl Server {
                 stderr,
             });
         }
-        // Unless a test reads it.
+        // Drain stderr, unless the test has taken it.
         if let Some(mut stderr) = child.stderr.take() {
             std::thread::spawn(move || std::io::copy(&mut stderr, &mut std::io::sink()));
         }
@@ -173,12 +173,12 @@ impl Server {
         child::signal(&self.child, name);
     }
 
-    /// Waits for the end; the exit code, -1 if a signal ended it.
+    /// Waits for the server to exit. Returns the exit code, or -1 if a signal killed it.
     pub(crate) fn wait(&mut self) -> i32 {
         self.child.wait_or_kill().code().unwrap_or(-1)
     }
 
-    /// As power for a process: nothing is closed, nothing is flushed.
+    /// Kills the server with SIGKILL, so that it closes and flushes nothing.
     pub(crate) fn kill(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -192,12 +192,12 @@ impl Drop for Server {
     }
 }
 
-/// A server process with pipes.
+/// Spawns a server with piped output.
 pub(crate) fn spawn(dir: &Path, extra: &[&str]) -> Child {
     spawn_by(command(), dir, extra)
 }
 
-/// The same by a command that runs `firn` with what follows.
+/// Like [`spawn`], but through `command`, which must pass the appended arguments to `firn`.
 pub(crate) fn spawn_by(mut command: Command, dir: &Path, extra: &[&str]) -> Child {
     command
         .arg("serve")

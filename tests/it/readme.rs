@@ -1,5 +1,4 @@
-//! The README does what it says: its commands are run, its configuration is read. (Its program is
-//! compiled as a documentation test of the engine.)
+//! Runs the README's commands and parses its configuration. Its Rust example is compiled as a doctest of the engine.
 
 use std::process::Command;
 
@@ -8,7 +7,7 @@ use crate::process::{Place, Server};
 
 const README: &str = include_str!("../../README.md");
 
-/// The blocks of a language.
+/// The README's code blocks in the given language.
 fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
     let fence = format!("```{language}\n");
     README
@@ -25,7 +24,7 @@ fn the_commands_print_what_is_written() {
     child::succeed(Command::new("curl").arg("--version"));
     let place = Place::new();
     let server = Server::start(&place.path("d"), &[]);
-    // `firn` talks to the default address; here the server has another.
+    // The README uses the default address, but the test server listens on another.
     let script = format!(
         "#!/bin/sh\nverb=$1\nshift\nexec '{}' \"$verb\" --server {} \"$@\"\n",
         env!("CARGO_BIN_EXE_firn"),

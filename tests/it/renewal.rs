@@ -1,4 +1,4 @@
-//! Certificates between nodes, changed while they run.
+//! Rotation of peer certificates on running nodes.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -38,7 +38,7 @@ fn start(dir: &Path, peer: &str, how: &[&str]) -> Node {
     let (tell, log) = channel();
     std::thread::spawn(move || {
         for line in stderr.lines().map_while(Result::ok) {
-            // The test may have heard enough.
+            // The test may have dropped the receiver.
             let _ = tell.send(line);
         }
     });
@@ -52,7 +52,7 @@ fn start(dir: &Path, peer: &str, how: &[&str]) -> Node {
 }
 
 impl Node {
-    /// Asks for the certificates to be read anew; the line that says what became of it.
+    /// Sends SIGHUP to reload the certificates, and returns the log line with the result.
     fn hang_up(&self) -> String {
         self.server.signal("HUP");
         loop {
@@ -69,7 +69,7 @@ impl Node {
         serde_json::from_slice(&reply.body).ok()
     }
 
-    /// Waits until so many have a vote, and this one can be read.
+    /// Waits until this node is healthy and sees `wanted` voters.
     fn wait_for_voters(&self, wanted: usize) {
         let begun = Instant::now();
         loop {
@@ -101,7 +101,7 @@ fn certificates_change_without_a_restart() {
     let second = start(&dirs[1], &free_address(), &join);
     first.wait_for_voters(2);
 
-    // With a broken file it keeps what it had: a node that comes back needs it.
+    // After a failed reload the node keeps its old certificate, which a restarting peer needs to connect.
     std::fs::write(dirs[0].join("node.key"), "nonsense").unwrap();
     let line = first.hang_up();
     assert!(
@@ -113,7 +113,7 @@ fn certificates_change_without_a_restart() {
     let second = start(&dirs[1], &peer, &join);
     second.wait_for_voters(2);
 
-    // Another authority. Who comes then trusts no other, and is trusted by who knows the new one.
+    // Rotate to a new CA. The third node trusts only the new CA, and the existing nodes trust both.
     for (at, node) in [(0, &first), (1, &second)] {
         issue(at, &new, &[&old, &new]);
         let line = node.hang_up();

@@ -1,4 +1,4 @@
-//! The server as a process: start, ready line, drain, locks; and every verb through it.
+//! The server process: startup, ready line, drain and locks, and every subcommand through a server.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -24,7 +24,7 @@ fn it_says_ready_serves_and_drains() {
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
     assert!(TcpStream::connect(&server.address).is_err());
-    // What it acknowledged is in the files.
+    // The acknowledged write is in the data directory.
     assert_eq!(place.run(&["get", "--data-dir", "d", "a"]).ok(), b"1");
 }
 
@@ -68,7 +68,7 @@ fn listeners_speak_dialects() {
 fn it_finishes_what_it_has_begun() {
     let place = Place::new();
     let mut server = Server::start(&place.path("d"), &[]);
-    // Half a request is on its way when the signal comes.
+    // The signal arrives while a request is half sent.
     let mut stream = TcpStream::connect(&server.address).unwrap();
     stream
         .write_all(b"PUT /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nha")
@@ -96,7 +96,7 @@ fn a_second_signal_ends_it_at_once() {
     let mut other = Connection::open(&server.address).unwrap();
     assert_eq!(other.request("GET", "/readyz", b"").unwrap().status, 200);
     server.signal("TERM");
-    // Only once it drains is the second signal a second one.
+    // Wait for the drain to start, so that the two signals are not merged into one.
     while TcpStream::connect(&server.address).is_ok() {
         std::thread::yield_now();
     }
@@ -119,7 +119,7 @@ fn one_process_holds_a_directory() {
     );
     let ended = place.run(&["put", "--data-dir", "d", "k", "v"]).fails(4);
     assert!(ended.stderr.contains("--server"), "{}", ended.stderr);
-    // Reading would race with the server's compactions, and take what they delete for damage.
+    // A reader would race with the server's compactions, and mistake deleted files for corruption.
     for reader in [&["get", "k"][..], &["scan"], &["export"], &["inspect"]] {
         let args = [reader, &["--data-dir", "d"]].concat();
         let ended = place.run(&args).fails(4);
@@ -210,7 +210,7 @@ fn the_verbs_speak_to_a_server() {
     run(&bench, b"").ok();
 }
 
-/// What is written while a range is read does not show in it.
+/// A range read does not see concurrent writes.
 #[test]
 fn an_export_is_of_one_instant() {
     use firn_client::ScanOptions;
@@ -218,7 +218,7 @@ fn an_export_is_of_one_instant() {
     let place = Place::new();
     let server = Server::start(&place.path("d"), &["--durability", "buffered"]);
     let client = Client::connect(&server.address).unwrap();
-    // More than the buffers between server and client take.
+    // More data than the buffers between server and client can hold.
     let (old, new) = (vec![b'o'; 64 << 10], vec![b'n'; 64 << 10]);
     let keys: Vec<_> = (0..400).map(|number| format!("key{number:04}")).collect();
     for key in &keys {
@@ -245,7 +245,7 @@ fn an_export_is_of_one_instant() {
     assert_eq!(found, ["key0009", "key0008", "key0006"]);
 }
 
-/// A stream without its last line was cut: an export of it is none.
+/// A stream without a valid trailer is truncated, so the export fails.
 #[test]
 fn a_cut_stream_is_no_export() {
     let place = Place::new();
@@ -277,7 +277,7 @@ fn a_cut_stream_is_no_export() {
     }
 }
 
-/// A server may allow less than the files of a database may hold.
+/// A server's size limits may be lower than those of the storage engine.
 #[test]
 fn what_a_server_refuses_for_its_size_can_be_left_out() {
     let place = Place::new();
@@ -357,7 +357,7 @@ fn a_time_to_live_begins_by_the_clock_of_the_server() {
     }
 }
 
-/// As many as this process may open, at most ten thousand.
+/// The number of idle connections to open: as many as the file limit allows, at most 10,000.
 fn idle_connections() -> usize {
     const OTHERS: usize = 300;
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
@@ -401,7 +401,7 @@ fn idle_connections_and_slow_heads_disturb_nobody() {
         "they were let go of too early"
     );
     drop(idle);
-    // Nothing of them stays.
+    // The server releases all closed connections.
     while connections(&mut http) > 1 {
         std::thread::yield_now();
     }
@@ -445,7 +445,7 @@ fn changes_are_watched_from_a_version_on() {
     place.run(&unreachable).fails(3);
 }
 
-/// What a refusal says to begin with is taken, and it names no version that would be refused again.
+/// When a watch is refused, the server accepts the start version that the error suggests.
 #[test]
 fn a_refused_watch_names_a_version_that_is_taken() {
     let place = Place::new();
@@ -483,7 +483,7 @@ fn a_refused_watch_names_a_version_that_is_taken() {
     };
     put(&server, "a");
     assert_eq!(first(&server, "1"), "1\tput\tdefault\ta\n");
-    // A node has the changes since its start.
+    // A node retains only the changes since its last start.
     server.signal("TERM");
     server.wait();
     let server = Server::start(&dir, &node);

@@ -1,4 +1,4 @@
-//! What people type: words that other tools have, one variable for the server, files without a word about their kind.
+//! Command-line usability: aliases from other tools, the server address variable, and file format detection.
 
 use std::fs;
 use std::process::Command;
@@ -40,7 +40,7 @@ fn one_variable_names_the_server_for_all_verbs() {
     firn("rm user/1").ok();
     firn("get user/1").fails(1);
     assert!(firn("help scan").text().contains("--reverse"));
-    // The server looks at no variables of the command.
+    // The server's configuration ignores the client's environment variables.
     for name in ["FIRN_SERVER", "FIRN_CA", "FIRN_TOKEN", "FIRN_PASSWORD"] {
         let mut checks = command();
         run({
@@ -49,7 +49,7 @@ fn one_variable_names_the_server_for_all_verbs() {
         })
         .ok();
     }
-    // A flag says more.
+    // A flag overrides the variable.
     let other = firn("get a --server 127.0.0.1:1").fails(3);
     assert!(other.stderr.contains("http://127.0.0.1:1:"), "{other:?}");
 }
@@ -130,7 +130,7 @@ fn a_file_says_itself_what_it_is() {
     assert!(stdin.stderr.contains("--format"), "{stdin:?}");
 }
 
-/// However it ends, nothing of it is left on the server or in the directory for temporary files.
+/// However a benchmark ends, it leaves nothing on the server or in the temporary directory.
 #[test]
 fn a_measurement_leaves_nothing() {
     let place = Place::new();

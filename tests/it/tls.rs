@@ -1,4 +1,4 @@
-//! `firn` and a server with certificates.
+//! The `firn` client against a server with TLS.
 
 use std::path::Path;
 
@@ -41,7 +41,7 @@ fn the_command_knows_whom_it_talks_to() {
     assert!(keyless.stderr.contains("--cert-key"), "{keyless:?}");
     keyless.fails(2);
 
-    // By the variable, which the server has no use for.
+    // Pass the CA in `FIRN_CA`, which the server's configuration ignores.
     let ca = place.path("ca.crt");
     let mut get = command();
     get.args(["get", "a", "--server", &at]).env("FIRN_CA", &ca);
@@ -76,7 +76,7 @@ fn nodes_join_each_other_under_tls() {
         .ok();
     let got = place.run(&["get", "a", "--server", &second_at, "--ca", of_first]);
     assert_eq!(got.ok(), b"1");
-    // The command follows the second node to the one that leads.
+    // The second node refers the command to the leader.
     let promote = ["cluster", "promote", "2", "--server", &second_at];
     place
         .run(&[&promote[..], &["--ca", of_first]].concat())
