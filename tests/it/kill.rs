@@ -1,18 +1,15 @@
-//! `kill -9` of a real server under load, again and again, on one directory.
+//! Repeated `kill -9` of a server process under load, on one data directory.
 //!
-//! A round: writers and somebody who flushes, compacts and copies talk to the server over HTTP; at a random
-//! moment the process is killed (now and then it is asked to stop instead). Often it is started and
-//! killed once or twice more while it still recovers. Then it is started for good and everything in
-//! it is read.
+//! In each round, writers and a maintenance client (flush, compaction, checkpoint) send HTTP requests. At a random time
+//! the process is killed, or occasionally stopped gracefully. It is often killed once or twice more during recovery.
+//! Then it is restarted and all its data is read.
 //!
-//! Every writer has keys of its own in two namespaces and one request in flight, so it knows what
-//! must be there: the state after its last acknowledged write, or that with the one write whose
-//! answer never came, whole. Anything else is a lost write, a torn batch, or something that nobody
-//! wrote. It does not matter whether a write was acknowledged as `sync` or `buffered`: both survive
-//! the death of the process. Once a write was seen, or seen missing, later rounds must agree.
+//! Each writer owns keys in two namespaces and has one request in flight. The recovered data must therefore equal the
+//! state after its last acknowledged write, with the unanswered write applied fully or not at all. Anything else is a
+//! lost write, a torn batch or a phantom value. Both `sync` and `buffered` writes must survive a process crash. Once a
+//! write is observed as present or absent, later rounds must agree.
 //!
-//! `cargo xtask kill --rounds N --seed S` runs it longer; a seed repeats what is written, not when
-//! the process dies.
+//! `cargo xtask kill --rounds N --seed S` runs longer. A seed reproduces the writes, but not the timing of the kills.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,10 +23,10 @@ use crate::http::Connection;
 use crate::process::{Place, Server, spawn};
 
 const WRITERS: usize = 6;
-/// Keys of a writer in a namespace: few, so that most are overwritten and deleted again.
+/// Keys per writer and namespace. The number is small, so that most keys are overwritten and deleted.
 const KEYS: u64 = 1500;
 const NAMESPACES: [&str; 2] = ["default", "other"];
-/// The smallest budget there is: memtables of a MiB, flushed several times a second.
+/// The minimum memory budget: 1 MiB memtables, flushed several times a second.
 const SETTINGS: [&str; 4] = ["--memory", "8MiB", "--log-level", "warn"];
 
 /// Namespace and number of a key.
@@ -48,11 +45,11 @@ enum Step {
     DeleteRange(usize, u64, u64),
 }
 
-/// What is written together.
+/// An atomic write of one or more steps.
 #[derive(Clone, Debug)]
 struct Write {
     steps: Vec<Step>,
-    /// Only if the key of the first step does not exist.
+    /// Makes the write conditional on the first step's key being absent.
     if_absent: bool,
 }
 
@@ -84,7 +81,7 @@ impl Write {
     }
 }
 
-/// What happened, over all rounds.
+/// Event counts over all rounds.
 #[derive(Debug, Default)]
 struct Counts {
     sync: AtomicU64,
@@ -110,9 +107,9 @@ fn add(counter: &AtomicU64, n: u64) {
 struct Writer {
     id: usize,
     random: Rng,
-    /// After every acknowledged write.
+    /// Expected state after all acknowledged writes.
     state: State,
-    /// The write whose answer did not come.
+    /// The unanswered write, if any.
     pending: Option<Write>,
     written: u64,
 }
@@ -122,7 +119,7 @@ impl Writer {
         (self.random.index(NAMESPACES.len()), self.random.below(KEYS))
     }
 
-    /// A value that is like no other.
+    /// Generates a unique value.
     fn value(&mut self) -> String {
         self.written += 1;
         let len = match self.random.below(100) {
@@ -160,7 +157,7 @@ impl Writer {
     /// Writes and reads until the server is gone.
     ///
     /// # Errors
-    /// An answer that is wrong.
+    /// Fails if the server returns a wrong response.
     fn session(&mut self, address: &str, counts: &Counts) -> Result<(), String> {
         let Ok(mut http) = Connection::open(address) else {
             return Ok(());
@@ -201,7 +198,7 @@ impl Writer {
         Err(format!("GET {target}: {found}, written was {expected}"))
     }
 
-    /// Writes something. Returns whether the server is gone.
+    /// Sends a random write. Returns whether the server is gone.
     fn write(&mut self, http: &mut Connection, counts: &Counts) -> Result<bool, String> {
         let sync = self.random.one_in(2);
         let durability = if sync { "sync" } else { "buffered" };
@@ -229,7 +226,7 @@ impl Writer {
                 Ok(false)
             }
             412 if !holds => Ok(false),
-            // "Nothing was written": overloaded, or about to stop.
+            // Nothing was written: the server is overloaded or shutting down.
             503 => {
                 add(&counts.refused, 1);
                 Ok(false)
@@ -241,8 +238,8 @@ impl Writer {
         }
     }
 
-    /// Compares what is there with what must be, and takes it for granted from now on. Returns
-    /// whether the write without an answer happened, if there was one.
+    /// Checks the recovered state against the expected state, and adopts it as the new baseline. Returns whether the
+    /// unanswered write was applied, if there was one.
     fn settle(&mut self, seen: State) -> Result<Option<bool>, String> {
         let pending = self.pending.take();
         if seen == self.state {
@@ -341,7 +338,7 @@ fn send(
     http.request("POST", &format!("/v1/batch{query}"), body.as_bytes())
 }
 
-/// Everything that the server has, by writer.
+/// Reads all data from the server, grouped by writer.
 fn read_all(address: &str) -> Result<Vec<State>, String> {
     let mut states = vec![State::new(); WRITERS];
     let mut http = Connection::open(address).map_err(|e| e.to_string())?;
@@ -414,13 +411,13 @@ fn tend(address: &str, random: &mut Rng, counts: &Counts) -> Vec<String> {
     checkpoints
 }
 
-/// What all rounds share.
+/// State shared by all rounds.
 struct Trial {
     place: Place,
     random: Rng,
     writers: Vec<Writer>,
     counts: Counts,
-    /// How long the last start took, so that kills during recovery hit it.
+    /// Duration of the last startup, used to time kills during recovery.
     start_took: Duration,
 }
 
@@ -475,7 +472,7 @@ impl Trial {
                 .map(|writer| {
                     scope.spawn(move || {
                         let ended = writer.session(address, counts);
-                        // A server that went away by itself is a failure, too.
+                        // A server that exits before the kill also fails the test.
                         let alone = !killed_ref.load(Ordering::SeqCst);
                         ended.and(if alone {
                             Err("the server went away".into())

@@ -58,7 +58,7 @@ fn only_the_node_opens_its_directory() {
         let clean = place.run(&["verify", "--data-dir", dir]);
         assert!(clean.text().starts_with("clean"), "{dir}: {clean:?}");
     }
-    // A node's state subdirectory is not a standalone database either, nor is its parent.
+    // A node's state subdirectory is not a standalone database either.
     let state = std::fs::read_dir(&nodes[1].dir).unwrap();
     let state = state.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let state = state

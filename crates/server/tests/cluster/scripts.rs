@@ -19,8 +19,7 @@
 //!   that text in later commands and replies.
 //! * `[wait 100 ms]` is a pause.
 //! * `[not redis] Why.` skips a target (`alone`, `cluster`, `redis` or `multi`) up to the next empty line, or to the
-//!   end
-//!   of the script if the empty line follows directly. `[since 8.4]` skips a `redis-server` older than 8.4.
+//!   end of the script if the empty line follows directly. `[since 8.4]` skips a `redis-server` older than 8.4.
 //!
 //! Every script starts with empty databases. A script without transactions runs a second time with each command in its
 //! own transaction: the `multi` target. In a cluster, the receiving node then executes the commands instead of the
