@@ -1,7 +1,7 @@
-//! Access control through every door: who is let in, what they may do, and that nothing gets past it.
+//! Access control on every protocol: authentication, permissions, and the absence of bypasses.
 #![allow(
     clippy::disallowed_methods,
-    reason = "secrets and users are files of the operator's"
+    reason = "the tests act as the operator, who manages secret and user files"
 )]
 
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ pub(crate) fn basic(user: &str, password: &str) -> String {
     )
 }
 
-/// A server that asks, and what its administrator sends.
+/// Starts a server with access control. Returns it with the administrator's `Authorization` header.
 pub(crate) async fn asking(change: impl FnOnce(&mut Config)) -> (Running, String) {
     let server = Running::start_with(|config| {
         config.access_control = true;
@@ -52,7 +52,7 @@ async fn send(
         .await
 }
 
-/// Makes a user with a password that is the name.
+/// Creates a user whose password is the user name.
 async fn make(server: &Running, admin: &str, name: &str, grants: &[&str]) -> String {
     let body = serde_json::json!({ "password": name, "grants": grants }).to_string();
     let made = send(
@@ -147,7 +147,7 @@ async fn without_users_nobody_is_asked_and_the_first_one_changes_that() {
     assert!(before.line("GET a").await.error().starts_with("NOAUTH"));
     assert_eq!(before.line("AUTH ada ada").await, ok());
     assert_eq!(before.line("GET a").await, bulk("1"));
-    // They are there after a restart, with everything else.
+    // Users and data survive a restart.
     let dir = server.stop().await;
     let server = Running::start_in(dir, |_| {}).await;
     server
@@ -156,7 +156,7 @@ async fn without_users_nobody_is_asked_and_the_first_one_changes_that() {
         .problem(401, "unauthenticated");
     let got = send(&server, &basic("ada", "ada"), "GET", "/v1/keys/a", b"").await;
     assert_eq!(got.text(), "1");
-    // What is known of them is not to be read as data.
+    // User records cannot be read as ordinary keys.
     let ada = basic("ada", "ada");
     let list = send(&server, &ada, "GET", "/v1/ns", b"").await;
     assert!(!list.text().contains("access"), "{}", list.text());
@@ -304,7 +304,7 @@ async fn permissions_hold_over_resp_and_grpc() {
         let refused = app.line(line).await;
         assert!(refused.error().starts_with("NOPERM"), "{line}: {refused:?}");
     }
-    // What is refused when it is queued ends the transaction, as in Redis.
+    // A command that is denied when queued aborts the transaction, as in Redis.
     let replies = app
         .pipeline(&["MULTI", "SET app:1 y", "SET b y", "EXEC"])
         .await;
@@ -380,7 +380,7 @@ async fn redis_manages_users_its_way() {
         !format!("{slow:?}").contains(&format!("{:?}", b"pw".to_vec())),
         "{slow:?}"
     );
-    // The other doors know bob, too.
+    // The user also exists on the other protocols.
     let bob_there = basic("bob", "pw");
     assert_eq!(
         send(&server, &bob_there, "GET", "/v1/keys/bob:1", b"")
@@ -394,8 +394,7 @@ async fn redis_manages_users_its_way() {
             .status,
         403
     );
-    // Who is deleted is out at once.
-    // Who looks on runs no commands, and sees nothing more all the same.
+    // A deleted user loses access at once. That includes a `MONITOR` client, although it sends no more commands.
     let eve = ["ACL", "SETUSER", "eve", "on", ">secret", "~*", "+@all"];
     assert_eq!(boss.run(&eve).await, ok());
     let mut monitor = Resp::connect(server.resp.unwrap()).await;
@@ -597,7 +596,7 @@ async fn nobody_is_locked_out_by_the_first_user() {
     assert_eq!(server.get("/v1/keys/a").await.status, 404);
     let boss = b"{\"password\":\"x\",\"grants\":[\"admin\"]}";
     assert_eq!(server.put("/v1/users/boss", boss).await.status, 204);
-    // Whoever forgets the password finds the administrator's secret after the next start.
+    // If the password is lost, the next start writes an admin secret for recovery.
     let dir = server.stop().await;
     let path = dir.path().join("data").join(ADMIN_SECRET);
     assert!(!path.exists());
@@ -640,7 +639,7 @@ async fn those_who_only_write_learn_no_values() {
     server.stop().await;
 }
 
-/// Two administrators remove each other at the same time: one of them stays.
+/// When two administrators remove each other concurrently, one of them remains.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_administrator_stays_one() {
     let server = Running::start().await;
@@ -690,7 +689,7 @@ async fn roles_exist_when_they_are_given_and_may_go() {
     );
     let gone = send(&server, &admin, "DELETE", "/v1/roles/reader", b"").await;
     assert_eq!(gone.status, 204);
-    // Whoever has it can be locked out all the same.
+    // A user who still has the deleted role can be disabled.
     assert_eq!(to_ada(br#"{"enabled":false}"#).await.status, 204);
     let refused = send(&server, &basic("ada", "ada"), "GET", "/v1/ns", b"").await;
     refused.problem(401, "unauthenticated");

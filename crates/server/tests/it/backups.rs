@@ -1,4 +1,4 @@
-//! A server that is backed up while it runs, and the copies whose files others fetch.
+//! Backups of a running server, and checkpoints whose files clients download.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +30,7 @@ async fn gauge(server: &Running, name: &str) -> f64 {
         .unwrap()
 }
 
-/// Returns when it is in the backups.
+/// Writes a key and waits until the write is backed up.
 async fn put_and_wait(server: &Running, path: &str, value: &[u8]) {
     let sent = "firn_backup_sent_bytes_total";
     let before = gauge(server, sent).await;
@@ -94,7 +94,7 @@ async fn a_running_server_is_backed_up() {
     assert_eq!(restored(&to, &target, b"d").unwrap(), b"4");
 }
 
-#[allow(clippy::disallowed_methods, reason = "it writes what it fetched")]
+#[allow(clippy::disallowed_methods, reason = "writes the downloaded files")]
 #[tokio::test(flavor = "multi_thread")]
 async fn files_of_a_copy_are_fetched_in_parts() {
     let server = Running::start().await;
@@ -139,7 +139,7 @@ async fn files_of_a_copy_are_fetched_in_parts() {
         .get(&format!("{path}/CURRENT?bytes=1"))
         .await
         .problem(404, "not_found");
-    // One that nobody removes goes at the next start at the latest.
+    // A checkpoint that is never deleted is removed at the next start at the latest.
     server.client.copy().await.unwrap();
     let dir = server.stop().await;
     assert!(is_there());

@@ -1,4 +1,4 @@
-//! Whatever is wrong, the answer says what, in the same form; and the server goes on.
+//! Invalid requests get an error in a uniform format that names the cause, and the server keeps running.
 
 use std::time::Duration;
 
@@ -284,7 +284,7 @@ async fn limits_carry_their_value_and_the_actual_one() {
         1_000,
         1_001,
     );
-    // Also if the length is not announced, and the client sends far more than it is read.
+    // The limit also applies to a chunked body that is far longer than the server reads.
     let mut chunked =
         b"PUT /v1/keys/k HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n"
             .to_vec();
@@ -377,7 +377,7 @@ async fn slow_clients_are_let_go() {
         config.idle_timeout = Duration::from_millis(50);
     })
     .await;
-    // A head that never ends.
+    // Incomplete request headers.
     let mut stream = server.connect().await;
     stream
         .write_all(b"GET /v1/keys/a HTTP/1.1\r\nhost:")
@@ -386,7 +386,7 @@ async fn slow_clients_are_let_go() {
     read_reply(&mut stream)
         .await
         .problem(408, "request_timeout");
-    // A body that never comes.
+    // An incomplete body.
     let mut stream = server.connect().await;
     stream
         .write_all(b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 5\r\n\r\nab")
@@ -395,7 +395,7 @@ async fn slow_clients_are_let_go() {
     let reply = read_reply(&mut stream).await;
     reply.problem(408, "request_timeout");
     assert_eq!(reply.header("connection"), Some("close"));
-    // Nothing at all: closed without a word, before the first request and after one.
+    // An idle connection is closed without a response, both before and after its first request.
     for first in [&b""[..], b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
         let mut stream = server.connect().await;
         stream.write_all(first).await.unwrap();
@@ -463,11 +463,11 @@ async fn bodies_in_flight_are_bounded() {
         config.limits.inflight_bytes = 1 << 20;
     })
     .await;
-    // One client holds most of the room, with a body that is not complete.
+    // One client holds most of the in-flight memory budget with an incomplete body.
     let mut holder = server.connect().await;
     holder.write_all(b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 1000000\r\n\r\n").await.unwrap();
     holder.write_all(&vec![b'x'; 900_000]).await.unwrap();
-    // When the server has read it, what others send does not fit beside it.
+    // Once the server has buffered that body, other large bodies exceed the budget.
     while server.metric("firn_request_body_bytes").await < 900_000 {
         tokio::task::yield_now().await;
     }
@@ -495,7 +495,7 @@ async fn a_refusal_is_read_although_the_body_was_not() {
         ("PUT", "/v1/keys/%zz", 400, "invalid_encoding"),
         ("PUT", "/metrics", 405, "method_not_allowed"),
     ] {
-        // The whole body is sent before anything is read.
+        // The client sends the whole body before it reads the response.
         let reply = server.send(method, target, &[], &body).await;
         reply.problem(status, code);
     }
@@ -537,7 +537,7 @@ async fn web_pages_of_other_origins_are_kept_out() {
             .await
     };
     let address = server.address.to_string();
-    // What follows is no JSON, cut as it is: nobody else is to come that far.
+    // The body is truncated JSON, so `invalid_json` shows that a request passed the host and origin checks.
     for (host, origin) in [(address.as_str(), ""), (&address, &own), ("localhost", "")] {
         ask(host, origin).await.problem(400, "invalid_json");
     }
@@ -619,7 +619,7 @@ async fn bodies_in_other_codings_are_refused() {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
             stream.write_all(request.as_bytes()).await.unwrap();
             let reply = read_reply(&mut stream).await;
-            // hyper refuses some of it by itself.
+            // hyper rejects some of these requests itself.
             assert_eq!(reply.status, 400, "{coding}: {reply:?}");
             assert_eq!(reply.header("connection"), Some("close"), "{coding}");
         }
@@ -669,10 +669,10 @@ async fn large_replies_are_counted_until_they_are_sent() {
     server.stop().await;
 }
 
-/// Also when all of it was handed to the connection, and the client does not read.
+/// A reply counts even after it was handed to the connection, as long as the client has not read it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_that_nobody_reads_is_counted() {
-    // More than sockets take.
+    // Larger than the socket buffers.
     let value = vec![b'v'; 24 << 20];
     let server = Running::start_with(|config| {
         config.limits.value_bytes = 32 << 20;
@@ -700,7 +700,7 @@ async fn a_reply_that_nobody_reads_is_counted() {
     server.stop().await;
 }
 
-/// What a client takes its time for is not the server's.
+/// Time spent waiting for the client does not make a request count as slow.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_clients_are_no_slow_requests() {
     let clock = std::sync::Arc::new(firn_io::clock::ManualClock::new(1_700_000_000_000));
@@ -734,8 +734,7 @@ async fn slow_clients_are_no_slow_requests() {
     server.stop().await;
 }
 
-/// Requests that a client sends without waiting are answered in their order; those that the server did
-/// not read yet cost it nothing.
+/// Pipelined requests are answered in order. Requests that the server has not read yet cost it nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_sent_ahead_wait_their_turn() {
     let server = Running::start_with(|config| config.header_bytes = 8 << 10).await;

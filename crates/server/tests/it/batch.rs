@@ -1,4 +1,4 @@
-//! Batches: all or nothing, with conditions; multi-gets.
+//! Atomic batches, their conditions, and multi-gets.
 
 use serde_json::json;
 

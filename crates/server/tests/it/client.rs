@@ -97,7 +97,7 @@ async fn keys_that_do_not_fit_a_path_go_another_way() {
         client.put(key, "v").await.unwrap();
         assert_eq!(&client.get(key).await.unwrap().unwrap().value[..], b"v");
     }
-    // What proxies refuse or fold.
+    // Keys that proxies would reject or normalize in a URL path.
     for key in [&b"a\0"[..], b"a//b", b"/a", b"a/"] {
         let (ttl, condition) = (Duration::from_secs(60), Some(Condition::Absent));
         let options = PutOptions {
@@ -111,7 +111,7 @@ async fn keys_that_do_not_fit_a_path_go_another_way() {
         client.delete(key).await.unwrap();
         assert_eq!(client.get(key).await.unwrap(), None);
     }
-    // The cursor after the long key is longer than a query may be.
+    // The cursor after the long key exceeds the length limit of a query string.
     client.put(b"\xff", "v").await.unwrap();
     let mut scan = client.scan(ScanOptions {
         page: Some(1),
@@ -146,7 +146,7 @@ fn threads_may_wait() {
     runtime.block_on(server.stop());
 }
 
-/// A server that answers as told, one connection after the other.
+/// Starts a mock server that sends one of `replies` on each connection, in order. Returns its address.
 async fn scripted(replies: &'static [&'static str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -165,7 +165,7 @@ const BUSY: &str = concat!(
     "HTTP/1.1 503 Busy\r\nconnection: close\r\nretry-after: 0\r\n\r\n",
     r#"{"type":"","title":"","status":503,"detail":"busy","code":"overloaded"}"#
 );
-/// Of a proxy, which may have passed the request on.
+/// A 503 from a proxy, which may have forwarded the request.
 const IN_BETWEEN: &str =
     "HTTP/1.1 503 Busy\r\nconnection: close\r\nretry-after: 0\r\ncontent-length: 0\r\n\r\n";
 const VALUE: &str =
@@ -184,30 +184,30 @@ const NOBODY_KNOWS: &str = concat!(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_safe_is_repeated_and_nothing_else() {
-    // Refused with a delay: also writes go again.
+    // The server rejects the request with `Retry-After`: even writes are retried.
     let client = Client::connect(&scripted(&[BUSY, BUSY, DONE]).await).unwrap();
     assert_eq!(client.put("a", "x").await.unwrap().version, 8);
-    // What is in between knows nothing of writes; reads go again.
+    // A proxy's 503 leaves the outcome of a write unknown; reads are retried.
     let client = Client::connect(&scripted(&[IN_BETWEEN, DONE]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     let client = Client::connect(&scripted(&[IN_BETWEEN, VALUE]).await).unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 7);
-    // A broken connection: reads go again.
+    // After a broken connection, reads are retried.
     let client = Client::connect(&scripted(&["", "HTTP/1.1 200", VALUE]).await).unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 7);
-    // Writes do not: nobody knows.
+    // Writes are not retried, because their outcome is unknown.
     let client = Client::connect(&scripted(&["", DONE]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
-    // Unless that was allowed, and there is no condition that the first one may have changed.
+    // `repeat_writes` retries a write, unless it has a condition that the first attempt may have invalidated.
     let client = async |replies| {
         let builder = Client::builder(&scripted(replies).await).repeat_writes(true);
         builder.build().unwrap()
     };
     let twice = client(&["", DONE]).await;
     assert_eq!(twice.put("a", "x").await.unwrap().version, 8);
-    // If the second one is refused, the first one may have been done all the same.
+    // If the retry is rejected, the first attempt may still have been applied.
     let twice = client(&["", REFUSED]).await;
     let error = twice.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
@@ -228,13 +228,13 @@ async fn what_is_safe_is_repeated_and_nothing_else() {
     let once = client(&["", DONE]).await;
     let error = once.batch(checked).await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
-    // Nobody there.
+    // No server is listening.
     let address = free_address();
     let client = Client::builder(&address).retries(1).build().unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unreachable), "{error}");
     assert_eq!(error.exit_code(), 3);
-    // Somebody who never answers.
+    // A server that never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let client = Client::builder(&address)
@@ -251,13 +251,13 @@ async fn what_is_safe_is_repeated_and_nothing_else() {
         hurried.get("a").await.unwrap_err().kind,
         ErrorKind::Deadline
     ));
-    // Not an address; not an API.
+    // Invalid addresses, then a server that does not speak HTTP.
     assert!(Client::connect("redis://x").is_err());
     assert!(Client::connect("a b").is_err());
     let client = Client::connect(&scripted(&["-ERR unknown command\r\n"]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Protocol), "{error}");
-    // What would be left aside.
+    // Addresses with parts that the client would otherwise ignore.
     for address in ["https://host/path", "host:80?x=1", "http://ada:secret@host"] {
         let error = Client::connect(address).unwrap_err();
         assert!(matches!(error.kind, ErrorKind::Usage), "{error}");
@@ -279,13 +279,13 @@ async fn a_proxy_that_lost_the_server_is_a_broken_connection() {
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     assert!(error.to_string().ends_with("502 Bad Gateway, says proxy/1"));
-    // A watch goes on.
+    // A watch reconnects.
     const FEED: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n\
                         {\"op\":\"delete\",\"version\":5,\"commit\":5,\"ns\":\"default\",\"key\":\"b\"}\n";
     let client = Client::connect(&scripted(&[LOST, FEED]).await).unwrap();
     let event = client.watch(WatchOptions::from(5)).next().await.unwrap();
     assert_eq!(event.version, 5);
-    // What it refuses is refused.
+    // A proxy's rejection is reported as a definite failure.
     let client = Client::connect(&scripted(&[TOO_LARGE]).await).unwrap();
     let error = client.put("a", "x").await.unwrap_err();
     assert_eq!((error.code(), error.exit_code()), (None, 4));

@@ -1,10 +1,9 @@
-//! Dialects: every case that their clients rely on, over a socket, and what the cases leave out.
+//! Tests of the dialects over a socket: every case that their clients rely on, and behaviour outside those cases.
 //!
-//! A line of `dialects/*.jsonl` is a request and the answer that clients of the dialect know
-//! (`expect`). Where FirnDB answers otherwise, `ours` is that answer and `why` the reason; a case
-//! with `skip` needs what a single HTTP listener has not. The cases of a file run in their order
-//! against one server, those with `alone` after them. `docs/dialects.md` lists them all: the test
-//! refuses a stale page, `UPDATE=1 cargo test -p firn-server` rewrites it.
+//! Each line of `dialects/*.jsonl` holds a request and the response that the dialect's clients expect (`expect`). Where
+//! FirnDB differs, `ours` is its response and `why` the reason. A case with `skip` needs more than a single HTTP
+//! listener. The cases of a file run in order against one server, those with `alone` last. `docs/dialects.md` lists all
+//! cases: a test fails if that page is stale, and `UPDATE=1 cargo test -p firn-server` regenerates it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,7 +21,7 @@ use tokio::net::TcpStream;
 
 use crate::support::{Reply, Running, parse_reply, read_reply};
 
-/// File, dialect, what it is.
+/// File name, dialect and display name.
 const FILES: &[(&str, &str, &str)] = &[
     ("kv-json", "kv-json", "`kv-json` (000)"),
     ("put-read", "put-read", "`put-read` (001)"),
@@ -39,7 +38,7 @@ struct Case {
     class: String,
     method: String,
     path: String,
-    /// So many `x` after the path.
+    /// Number of `x` characters to append to the path.
     #[serde(default)]
     path_fill: usize,
     #[serde(default)]
@@ -53,7 +52,7 @@ struct Case {
     why: Option<String>,
     #[serde(default)]
     skip: bool,
-    /// The route is not there; `ours` says so.
+    /// FirnDB does not implement the route; `ours` is its response.
     #[serde(default)]
     absent: bool,
     #[serde(default)]
@@ -136,7 +135,7 @@ impl Case {
     }
 }
 
-/// One answer from a connection that may stay open: as much as its head announces.
+/// Reads one response, up to the length in its headers, from a connection that may stay open.
 async fn answer(stream: &mut TcpStream, head_only: bool) -> Reply {
     let mut bytes = Vec::new();
     let reading = async {
@@ -202,7 +201,7 @@ fn check(file: &str, case: &Case, reply: &Reply) {
     for (name, value) in &expect.headers {
         assert_eq!(reply.header(name), value.as_str(), "{what}");
     }
-    // Lines of text are errors here, and no browser shall guess.
+    // Plain-text responses are errors here; browsers must not sniff their content type.
     let plain = !matches!(file, "query" | "kv-verbs") && reply.status >= 400;
     if plain && expect.kind.as_deref() == Some("text/plain; charset=utf-8") {
         assert_eq!(reply.header("x-content-type-options"), Some("nosniff"));
@@ -214,7 +213,7 @@ fn speaking(name: &str) -> impl FnOnce(&mut Config) {
     |config| config.http_dialect = speech
 }
 
-/// The limiter would count the cases.
+/// Disables the rate limit, which the cases would otherwise count against.
 fn unlimited() -> Numbers {
     Numbers {
         rate_requests: 0,
@@ -373,7 +372,7 @@ async fn listeners_share_a_store_and_keep_to_their_namespace() {
     );
     assert_eq!(server.get("/v1/ns/shop/keys/k").await.text(), "s");
     assert_eq!(server.get("/v1/keys/k").await.text(), "x");
-    // An empty value of another door reads as absent where an empty value means deleted.
+    // An empty value written through the native API reads as absent in a dialect where empty means deleted.
     assert_eq!(server.put("/v1/keys/empty", b"").await.status, 204);
     assert_eq!(
         send_to(put_read, "GET", "/read?key=empty", "").await.status,
@@ -386,7 +385,7 @@ async fn listeners_share_a_store_and_keep_to_their_namespace() {
     server.stop().await;
 }
 
-/// Where dialects want the same route, the body or the number of segments decides.
+/// When dialects share a route, the body or the number of path segments selects the dialect.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_port_for_all() {
     let server = Running::start_with(speaking("auto")).await;
@@ -634,7 +633,7 @@ async fn what_cannot_be_taken_is_told_and_the_connection_goes_on() {
         let reply = server.get(&target[..65_530.min(target.len())]).await;
         assert!(matches!(reply.status, 404 | 414), "{reply:?}");
     }
-    // A body that nobody wanted is read away: the connection goes on.
+    // The body of a rejected request is drained, so the connection stays usable.
     let mut stream = server.connect().await;
     let request = format!(
         "POST /kv/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{big}",
@@ -642,7 +641,7 @@ async fn what_cannot_be_taken_is_told_and_the_connection_goes_on() {
     );
     stream.write_all(request.as_bytes()).await.unwrap();
     assert_eq!(answer(&mut stream, false).await.status, 413);
-    // A body that ends early stores nothing.
+    // A truncated body stores nothing.
     let mut stream = server.connect().await;
     let cut =
         b"POST /kv/cut HTTP/1.1\r\nhost: localhost\r\ncontent-length: 100\r\n\r\n{\"value\":\"x\"}";
@@ -650,7 +649,7 @@ async fn what_cannot_be_taken_is_told_and_the_connection_goes_on() {
     stream.shutdown().await.unwrap();
     assert_eq!(read_reply(&mut stream).await.status, 400);
     assert_eq!(server.get("/kv/cut").await.status, 404);
-    // Pages of other origins may ask the one dialect that was made for them.
+    // Cross-origin requests are allowed only for the one dialect designed for browsers.
     let origin = ("origin", "http://evil.example");
     assert_eq!(
         server.send("GET", "/kv/k", &[origin], b"").await.status,
@@ -663,7 +662,7 @@ async fn what_cannot_be_taken_is_told_and_the_connection_goes_on() {
     server.stop().await;
 }
 
-/// Something like a request to a dialect.
+/// Generates bytes that resemble a dialect request.
 fn request() -> impl Strategy<Value = Vec<u8>> {
     let text = |s: &'static str| Just(s.as_bytes().to_vec());
     let start = prop_oneof![
@@ -775,7 +774,7 @@ fn any_request_is_answered() {
         })?;
     });
     runtime.block_on(async {
-        // None of it was the server's own failure.
+        // No request caused an internal server error.
         let page = server.get("/metrics").await;
         let failed = page
             .text()
@@ -789,7 +788,7 @@ fn any_request_is_answered() {
 const BEGIN: &str = "<!-- Below is printed from the cases by a test. -->\n";
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "reads and writes a page")]
+#[allow(clippy::disallowed_methods, reason = "reads and writes the docs page")]
 fn the_page_lists_every_case() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/dialects.md");
     let page = std::fs::read_to_string(&path).unwrap();

@@ -1,4 +1,4 @@
-//! A request for each row of the doors' tables, and who is refused.
+//! Sends a request for each HTTP route, gRPC method and RESP command, and checks which users are denied.
 
 use std::net::SocketAddr;
 
@@ -19,12 +19,12 @@ use crate::resp_client::{Reply, Resp, ok};
 use crate::rpc::Rpc;
 use crate::support;
 
-/// The key of every request that names one.
+/// The key used by every request that takes one.
 pub(crate) const KEY: &str = "7";
-/// The database that a transaction goes over to, and its number.
+/// Name and number of the second database, which transactions select.
 pub(crate) const OTHER: (&str, &str) = ("db7", "7");
 
-/// Somebody who has a token, and what they may do everywhere.
+/// A user with a token, and the user's global permissions.
 #[derive(Clone, Debug)]
 pub(crate) struct User {
     pub(crate) name: String,
@@ -34,7 +34,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Makes a user of this name.
+    /// Creates a user with this name.
     pub(crate) async fn make(
         http: SocketAddr,
         admin: &str,
@@ -56,7 +56,7 @@ impl User {
         }
     }
 
-    /// Users with each choice of permissions for everything.
+    /// Creates one user for each combination of global permissions.
     pub(crate) async fn of_all_kinds(http: SocketAddr, admin: &str) -> Vec<Self> {
         let mut users = Vec::new();
         for kind in 0..1 << Right::ALL.len() {
@@ -70,13 +70,13 @@ impl User {
         users
     }
 
-    /// What a call of this user ends with.
+    /// Calls a gRPC method as this user and returns the status code.
     pub(crate) async fn call(&self, rpc: &Rpc, path: &str, message: impl Message) -> Code {
         let message = message.encode_to_vec().into();
         called(rpc, path, message, Some(self)).await
     }
 
-    /// The status of a request of this user.
+    /// Sends an HTTP request as this user and returns the status code.
     pub(crate) async fn send(&self, http: SocketAddr, method: &str, target: &str) -> u16 {
         let (who, head) = (self.bearer(), "authorization");
         let sent = support::request(http, method, target, &[(head, &who)], b"").await;
@@ -87,7 +87,7 @@ impl User {
         format!("Bearer {}", self.token)
     }
 
-    /// Whether what is printed in the tables is enough.
+    /// Whether this user meets a requirement from the permission tables.
     fn has(&self, need: Need) -> bool {
         let has = |rights: &[Right]| rights.iter().all(|right| self.rights.contains(right));
         match need {
@@ -96,31 +96,32 @@ impl User {
             Need::KeysAsked => has(&[Right::Write]),
             Need::Pair(first, second) => has(first) && has(second),
             Need::Range(right) => has(&[right]),
-            // Who may do everything may use every channel.
+            // A user with all permissions may use every channel.
             Need::Channels => self.has_channels || has(&Right::ALL),
             Need::Namespace | Need::Admin | Need::Join => has(&[Right::Admin]),
         }
     }
 }
 
-/// The doors of a server.
+/// The listener addresses of a server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Doors {
     pub(crate) http: SocketAddr,
     pub(crate) resp: SocketAddr,
 }
 
-/// Who sends requests.
+/// Selects the users that send requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Whom {
-    /// Everybody, those who are allowed too.
+    /// All users, including authorized ones.
     All,
-    /// Those who must be refused: nothing is done.
+    /// Only users who must be denied, so that no request takes effect.
     Refused,
 }
 
 impl Doors {
-    /// Sends each request as each user, and as nobody: who lacks what the tables say is refused, and nobody else is.
+    /// Sends each request as each user and anonymously. Checks that exactly the callers who lack the permission in the
+    /// tables are denied.
     pub(crate) async fn check(self, users: &[User], whom: Whom) {
         self.check_http(users, whom).await;
         self.check_grpc(users, whom).await;
@@ -156,7 +157,7 @@ impl Doors {
         }
     }
 
-    /// Answers of streams may have no end.
+    /// Returns only the status, because a streamed response may never end.
     async fn status(self, method: &str, path: &str, user: Option<&User>) -> u16 {
         let (target, query) = match path {
             _ if method == "DELETE" && path.ends_with("/range") => (path, "?all=true"),
@@ -224,11 +225,11 @@ impl Doors {
             let mut nobody = Resp::connect(self.resp).await;
             let unknown = nobody.run(&strs(&words)).await;
             let is_asked = matches!(&unknown, Reply::Error(text) if text.starts_with("NOAUTH"));
-            // `HELLO` says so, too.
+            // `HELLO` also replies `NOAUTH`.
             let is_open = need == Need::Open && command.name != "hello";
             assert_eq!(is_asked, !is_open, "{words:?} by nobody: {unknown:?}");
             if need == Need::Open {
-                // Wrong passwords would be delayed.
+                // Skip these: failed logins are delayed.
                 continue;
             }
             for user in users {
@@ -252,14 +253,14 @@ impl Doors {
         }
     }
 
-    /// A connection that is this user's.
+    /// Opens a RESP connection authenticated as this user.
     pub(crate) async fn resp(self, user: &User) -> Resp {
         let mut resp = Resp::connect(self.resp).await;
         assert_eq!(resp.run(&["AUTH", &user.name, &user.token]).await, ok());
         resp
     }
 
-    /// Every command on data in a transaction of somebody who may not run it.
+    /// Checks that every data command is denied inside a transaction for users who lack its permission.
     pub(crate) async fn check_transactions(self, users: &[User]) {
         for command in commands().filter(|command| matches!(command.run, Run::Data(_))) {
             let (words, need) = (words(command), need(command));
@@ -284,8 +285,8 @@ impl Doors {
         }
     }
 
-    /// Every command that tells of values, in a transaction that has written them: of `user`, who may only write in
-    /// [`OTHER`], and everything elsewhere.
+    /// Checks that every command that reveals a value is denied even after the same transaction wrote the key. `user`
+    /// has only write permission in [`OTHER`] and all permissions elsewhere.
     pub(crate) async fn check_rewritten(self, user: &User) {
         let mut count = 0;
         for command in commands().filter(|command| matches!(command.run, Run::Data(_))) {
@@ -318,7 +319,7 @@ pub(crate) fn is_refused(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if text.starts_with("NOPERM"))
 }
 
-/// Some commands are not for transactions.
+/// Whether the command was rejected because no user may run it in a transaction.
 fn is_refused_to_all(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if text.starts_with("ERR not allowed inside a transaction"))
 }
@@ -327,7 +328,7 @@ fn strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 
-/// Commands whose arguments must mean something. `K` is the key.
+/// Sample invocations of commands that need valid arguments. `K` stands for the key.
 const SAMPLES: &[&str] = &[
     "hexpire K 9 FIELDS 1 f",
     "hpexpire K 9 FIELDS 1 f",
@@ -370,7 +371,7 @@ const SAMPLES: &[&str] = &[
     "fcall_ro x 1 K",
 ];
 
-/// A command with as many arguments as it must have.
+/// Builds an invocation of the command with its required arguments.
 fn words(command: &Command) -> Vec<String> {
     let mut words: Vec<_> = command.name.split('|').map(str::to_owned).collect();
     let is_it = |sample: &&&str| sample.split(' ').next() == Some(command.name);
@@ -394,7 +395,7 @@ fn words(command: &Command) -> Vec<String> {
     words
 }
 
-/// What a call ends with, or [`Code::Ok`] if a stream begins.
+/// Returns the status code of a gRPC call, or [`Code::Ok`] if a stream starts.
 async fn called(rpc: &Rpc, path: &str, message: Bytes, user: Option<&User>) -> Code {
     let mut request = Request::new(message);
     if let Some(user) = user {
@@ -405,7 +406,7 @@ async fn called(rpc: &Rpc, path: &str, message: Bytes, user: Option<&User>) -> C
     stream.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
-/// A message that the method takes.
+/// Returns a valid request message for the method.
 fn message(path: &str) -> Bytes {
     let (key, name) = (Bytes::from_static(KEY.as_bytes()), OTHER.0.to_owned());
     let bytes = match path.trim_start_matches("/firn.v1.") {
@@ -450,7 +451,7 @@ fn message(path: &str) -> Bytes {
     bytes.into()
 }
 
-/// An operation of a batch.
+/// Builds a delete operation for a batch.
 pub(crate) fn deletes(key: Bytes, namespace: &str) -> Op {
     Op {
         namespace: namespace.to_owned(),

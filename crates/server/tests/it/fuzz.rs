@@ -1,11 +1,11 @@
-//! Whatever bytes arrive: the server answers or closes, and lives.
+//! For arbitrary input bytes, the server responds or closes the connection, and keeps running.
 
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::Running;
 
-/// Something like a request: pieces that mean something, in an order that may not.
+/// Generates fragments of HTTP requests in a possibly invalid order.
 fn request() -> impl Strategy<Value = Vec<u8>> {
     let text = |s: &'static str| Just(s.as_bytes().to_vec());
     let piece = prop_oneof![
@@ -41,7 +41,7 @@ fn any_bytes_are_answered_or_refused() {
     proptest!(ProptestConfig::with_cases(400), |(bytes in request())| {
         runtime.block_on(async {
             let mut stream = server.connect().await;
-            // The server may have closed already; that is an answer too.
+            // The server may already have closed the connection, which is acceptable.
             let _ = stream.write_all(&bytes).await;
             let _ = stream.shutdown().await;
             let mut answer = Vec::new();

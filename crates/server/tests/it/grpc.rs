@@ -1,4 +1,4 @@
-//! The gRPC door: every method, every refusal, streams that end early, deadlines, drain.
+//! The gRPC API: every method and error, streams that end early, deadlines, and draining.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ fn bounds(start: &'static str, end: &'static str) -> Option<KeyRange> {
     })
 }
 
-/// Checks status and code of a refusal and gives its details back.
+/// Checks the status and error code of a failed call and returns its details.
 #[track_caller]
 pub(crate) fn refused<T: std::fmt::Debug>(
     outcome: Result<T, Status>,
@@ -119,9 +119,9 @@ async fn what_is_put_is_got_through_both_doors_until_it_is_deleted() {
     assert!(gone.version > version);
     assert_eq!(gone.durability(), Durability::Buffered);
     refused(rpc.get(key).await, Code::NotFound, "not_found");
-    // Deleting what is not there succeeds.
+    // Deleting a missing key succeeds.
     let _: DeleteResponse = rpc.call("/firn.v1.KV/Delete", delete).await.unwrap();
-    // An empty key and an empty value are a key and a value.
+    // Empty keys and values are valid.
     rpc.put(b"", b"").await;
     assert_eq!(rpc.get(b"").await.unwrap().value, "");
 
@@ -260,7 +260,7 @@ async fn batches_are_all_or_nothing() {
     };
     let _: GetResponse = rpc.call("/firn.v1.KV/Get", there).await.unwrap();
 
-    // The second operation's condition does not hold: nothing of the first is done.
+    // The second operation's condition fails, so the first is not applied either.
     let failing = Op {
         condition: condition(condition::Kind::Version(1 << 60)),
         ..put("a")
@@ -380,7 +380,7 @@ async fn ranges_in_both_directions_by_pages_and_whole() {
     };
     let (entries, cursor) = rpc.range(few_bytes).await.unwrap();
     assert_eq!(entries.len(), 2);
-    // A cursor belongs to its query.
+    // A cursor is valid only for the query that returned it.
     let foreign = RangeRequest {
         cursor,
         reverse: true,
@@ -507,7 +507,7 @@ async fn namespaces_and_administration() {
 async fn broken_messages_and_unknown_things_are_the_clients_fault() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
-    // Not a message; a name that is not UTF-8; lengths that lie; a group that never ends.
+    // Garbage, a name that is not UTF-8, wrong lengths, and an unterminated group.
     for bytes in [
         &b"\xff\xff\xff\xff"[..],
         b"\x0a\x02\xff\xfe",
@@ -573,7 +573,7 @@ async fn broken_messages_and_unknown_things_are_the_clients_fault() {
     };
     let outcome: Result<DeleteResponse, _> = rpc.call("/firn.v1.KV/Delete", absent).await;
     refused(outcome, Code::InvalidArgument, "invalid_argument");
-    // Compression that nobody offered.
+    // A compression that the server does not support.
     let mut squeezed = Request::new(Bytes::new());
     squeezed
         .metadata_mut()
@@ -604,7 +604,7 @@ async fn a_stream_that_its_client_leaves_is_freed() {
     assert_eq!(server.metric("firn_requests_in_flight").await, 2);
     drop(stream);
     let freed = async {
-        // The page is a request itself.
+        // The metrics request counts as one in flight.
         while server.metric("firn_requests_in_flight").await > 1 {
             tokio::task::yield_now().await;
         }
@@ -622,7 +622,7 @@ async fn a_stream_that_its_client_leaves_is_freed() {
 async fn deadlines_are_kept_before_and_during_a_reply() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
-    // The message never comes.
+    // The request message never arrives.
     let mut grpc = tonic::client::Grpc::new(rpc.0.clone());
     grpc.ready().await.unwrap();
     let mut request = Request::new(tokio_stream::pending::<Bytes>());
@@ -631,13 +631,13 @@ async fn deadlines_are_kept_before_and_during_a_reply() {
         .insert("grpc-timeout", "20m".parse().unwrap());
     let path = PathAndQuery::from_static("/firn.v1.KV/Put");
     let outcome = grpc.client_streaming(request, path, Raw).await;
-    // The client's own clock may be the first.
+    // The client's own timer may fire first.
     assert!(matches!(
         outcome.unwrap_err().code(),
         Code::DeadlineExceeded | Code::Cancelled
     ));
 
-    // The reader rests longer than it allowed the reply to take.
+    // The client stops reading until its deadline has passed.
     for i in 0..24_u8 {
         rpc.put(&[i], &vec![i; 1 << 20]).await;
     }
@@ -702,7 +702,7 @@ async fn health_is_told_and_watched_until_the_server_stops() {
     let first = watch.message().await.unwrap();
     assert_eq!(read(first), ServingStatus::Serving);
 
-    // A range in flight when the server is told to stop is finished.
+    // A range request that is in flight at shutdown completes.
     for i in 0..24_u8 {
         rpc.put(&[i], &vec![i; 1 << 20]).await;
     }
@@ -777,8 +777,7 @@ async fn what_there_is_can_be_asked_for() {
     server.stop().await;
 }
 
-/// Any bytes as the message of any method: an answer or a refusal with a reason, and the server goes
-/// on.
+/// Arbitrary bytes sent to any method get a response or an error with a reason, and the server keeps running.
 #[test]
 fn any_bytes_are_answered() {
     use proptest::prelude::*;
@@ -796,7 +795,7 @@ fn any_bytes_are_answered() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = runtime.block_on(Running::start());
     let rpc = runtime.block_on(Rpc::to(&server));
-    // Tags and lengths that may be right, so that not only the first byte is tried.
+    // Generate plausible tags and lengths, so that decoding gets past the first byte.
     let field = (1..9_u8, 0..6_u8, prop::collection::vec(any::<u8>(), 0..6));
     let field = field.prop_map(|(number, kind, bytes)| {
         let head = [number << 3 | kind, bytes.len() as u8];

@@ -1,4 +1,4 @@
-//! What the gRPC door refuses because it is too much.
+//! gRPC requests that exceed a limit.
 
 use bytes::Bytes;
 use firn_server::grpc::proto::batch_request::{Op, Put, op};
@@ -42,13 +42,13 @@ async fn limits_are_named_with_their_values() {
         (&*metadata["limit"], &*metadata["actual"]),
         ("1000", "1001")
     );
-    // Far beyond: not even read.
+    // A message far over the limit is rejected without being read.
     refused(
         put(1, 10 << 20).await,
         Code::InvalidArgument,
         "value_too_large",
     );
-    // The connection goes on.
+    // The connection stays usable.
     put(1, 1).await.unwrap();
 
     let op = |value: usize| Op {
@@ -92,7 +92,7 @@ async fn requests_in_memory_are_bounded() {
         config.limits.inflight_bytes = 1 << 20;
     })
     .await;
-    // Somebody holds almost all of it.
+    // Another client holds almost all of the in-flight memory budget.
     let held = server.connect().await;
     let head = b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1048576\r\n\r\n";
     let mut held = held;

@@ -1,4 +1,4 @@
-//! The changefeed over gRPC: order, filters, progress, refusals, and how it ends.
+//! The changefeed over gRPC: order, filters, progress, errors, and termination.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Watch {
         Ok(watch)
     }
 
-    /// The next message; versions only grow.
+    /// Returns the next message and checks that versions only increase.
     async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
         let coming = tokio::time::timeout(Duration::from_secs(30), self.stream.message());
         let Some(message) = coming.await.expect("nothing came")? else {
@@ -135,7 +135,7 @@ async fn changes_come_in_order_filtered_and_from_any_version() {
     assert_eq!(all.events(6).await, expected);
     assert_eq!(all.progress, 6);
 
-    // From within the batch; one prefix; no values.
+    // Start in the middle of the batch, with one prefix and without values.
     let one = WatchRequest {
         range: prefix("d"),
         keys_only: true,
@@ -162,7 +162,7 @@ async fn what_is_passed_over_is_progress() {
             server.client.put(key.to_string(), "").await.unwrap();
         }
     };
-    // Others write all the time, and still it hears how far it is.
+    // The watch receives progress messages even while other keys are written continuously.
     let heard = async {
         while watch.progress < 10 {
             assert_eq!(watch.message().await.unwrap().unwrap().events, []);
@@ -273,7 +273,7 @@ async fn what_cannot_be_watched_is_refused() {
     let outcome = Watch::open(&rpc, from(5)).await.map(|_| ());
     let details = refused(outcome, Code::ResourceExhausted, "overloaded");
     assert_eq!(details.error_info().unwrap().metadata["limit"], "1");
-    // Who goes away leaves the place to others.
+    // Closing a watch frees its slot.
     drop(open);
     while server.metric("firn_watches").await > 0 {
         tokio::task::yield_now().await;
@@ -313,7 +313,7 @@ async fn deadlines_end_a_watch() {
     request.metadata_mut().insert("grpc-timeout", timeout);
     let mut stream = rpc.stream(PATH, request).await.unwrap();
     assert!(stream.message().await.unwrap().is_some());
-    // The client's own clock may be the first.
+    // The client's own timer may fire first.
     let code = stream.message().await.unwrap_err().code();
     assert!(
         matches!(code, Code::DeadlineExceeded | Code::Cancelled),
@@ -323,7 +323,7 @@ async fn deadlines_end_a_watch() {
     server.stop().await;
 }
 
-/// A client that takes nothing loses its watch, and is not waited for.
+/// The server ends the watch of a client that does not read, instead of waiting for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_takes_nothing_is_cut_off() {
     let server =
@@ -343,7 +343,7 @@ async fn a_client_that_takes_nothing_is_cut_off() {
     tokio::time::timeout(Duration::from_secs(30), cut)
         .await
         .unwrap();
-    // Whoever reads goes on where it was.
+    // A new watch resumes from the requested version.
     let mut watch = Watch::open(&rpc, from(2)).await.unwrap();
     assert_eq!(watch.events(15).await.len(), 15);
     drop((slow, watch, rpc));

@@ -1,5 +1,4 @@
-//! HTTP/2 on the port of HTTP/1: the same answers, and the limits of a connection on which requests
-//! overlap.
+//! HTTP/2 on the HTTP/1 port: identical responses, and the limits of a multiplexed connection.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,11 +16,11 @@ use tokio::task::JoinHandle;
 
 use crate::support::Running;
 
-/// A request's body: bytes, after which nothing may come for ever.
+/// A request body that sends `bytes`, then ends or stalls forever.
 struct Payload {
     bytes: Bytes,
     ends: bool,
-    /// Shared with who wants to know whether it is still being sent.
+    /// The reference count tells the test whether the body is still being sent.
     sent: Arc<()>,
 }
 
@@ -118,7 +117,7 @@ async fn the_native_api_speaks_http2() {
     let (_, page) = exchange(&mut sender, request(&server, "GET", "/v1/range", "")).await;
     let page: serde_json::Value = serde_json::from_slice(&page).unwrap();
     assert_eq!(page["count"], 1);
-    // HTTP/1 goes on beside it, and gRPC is not spoken there.
+    // HTTP/1 still works on the port, but does not serve gRPC.
     assert_eq!(server.get("/v1/keys/a/b").await.status, 200);
     let kind = [("content-type", "application/grpc")];
     let reply = server.send("POST", "/firn.v1.KV/Get", &kind, b"").await;
@@ -139,7 +138,7 @@ async fn a_refused_upload_is_answered_and_the_connection_goes_on() {
     let (reply, _) = exchange(&mut sender, request(&server, "PUT", "/v1/keys/a", "x")).await;
     assert_eq!(reply.status(), 204);
     assert_eq!(server.metric("firn_request_body_bytes").await, 0);
-    // The stream is not reset right behind the answer: some clients then lose it.
+    // The server does not reset the stream right after the response, because some clients would lose the response.
     let mut endless = request(&server, "PUT", "/v1/keys/a", vec![0; 2_000]);
     endless.body_mut().ends = false;
     let sent = Arc::clone(&endless.body().sent);
@@ -169,7 +168,7 @@ async fn slow_bodies_and_large_heads_are_refused() {
         let value = http::HeaderValue::try_from("v".repeat(500)).unwrap();
         heavy.headers_mut().insert(name, value);
     }
-    // The client was told the limit and may keep to it by itself.
+    // The client knows the advertised limit and may enforce it itself.
     if let Ok(reply) = sender.send_request(heavy).await {
         assert_eq!(reply.status(), 431);
     }
@@ -195,7 +194,7 @@ async fn a_reply_that_nobody_takes_is_dropped_and_others_go_on() {
     let stream = sender.send_request(stream).await.unwrap();
     let value = request(&server, "GET", "/v1/keys/0", "");
     let value = sender.send_request(value).await.unwrap();
-    // Neither is read; both are let go of.
+    // The client reads neither response; the server must release both.
     let freed = async {
         while server.metric("firn_requests_in_flight").await > 1 {
             tokio::task::yield_now().await;
@@ -226,7 +225,7 @@ async fn a_connection_at_rest_is_told_to_go() {
     let ended = tokio::time::timeout(Duration::from_secs(30), connection).await;
     ended.unwrap().unwrap().unwrap();
 
-    // One that does not even answer is cut.
+    // A client that does not respond at all is disconnected.
     let mut mute = server.connect().await;
     mute.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
         .await
@@ -245,7 +244,7 @@ async fn requests_that_are_taken_back_in_a_rush_do_no_harm() {
         let (mut sender, _connection) = connect(&server).await;
         for _ in 0..200 {
             let sent = sender.send_request(request(&server, "GET", "/v1/keys/a", ""));
-            // Sent, and reset before it is answered.
+            // Send the request and reset it before the response arrives.
             let _ = tokio::time::timeout(Duration::ZERO, sent).await;
             tokio::task::yield_now().await;
             if sender.is_closed() {
@@ -265,9 +264,9 @@ async fn requests_that_are_taken_back_in_a_rush_do_no_harm() {
     server.stop().await;
 }
 
-/// A program gives up many calls at once: they come with their resets in one piece.
+/// A client cancels many calls at once: the requests and their resets arrive in one write.
 #[tokio::test(flavor = "multi_thread")]
-#[allow(clippy::big_endian_bytes, reason = "numbers of HTTP/2 are")]
+#[allow(clippy::big_endian_bytes, reason = "HTTP/2 integers are big-endian")]
 async fn calls_that_are_given_up_end_no_others() {
     const HEADERS: u8 = 1;
     const GOAWAY: u8 = 7;
@@ -312,7 +311,7 @@ async fn beginnings_that_look_like_http2_are_answered_as_http1() {
         .raw(b"PRI * HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
         .await;
     assert!(matches!(reply.status, 400 | 404), "{}", reply.status);
-    // Byte by byte.
+    // A request that arrives byte by byte.
     let mut slow = server.connect().await;
     for byte in b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
     {
@@ -320,11 +319,11 @@ async fn beginnings_that_look_like_http2_are_answered_as_http1() {
         tokio::task::yield_now().await;
     }
     assert_eq!(crate::support::read_reply(&mut slow).await.status, 204);
-    // Half of it, and no more.
+    // An incomplete HTTP/2 preface.
     let mut half = server.connect().await;
     half.write_all(b"PRI * HTTP/2").await.unwrap();
     assert_eq!(crate::support::read_reply(&mut half).await.status, 408);
-    // Garbage after it.
+    // Garbage after the preface.
     let mut broken = server.connect().await;
     broken
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nGET / HTTP/1.1\r\n\r\n")

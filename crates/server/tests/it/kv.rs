@@ -1,4 +1,4 @@
-//! One key: values as bodies, versions as entity tags, conditions, expiry.
+//! Single-key requests: values as bodies, versions as entity tags, conditions, and expiry.
 
 use proptest::prelude::*;
 
@@ -51,7 +51,7 @@ async fn conditions_hold_or_nothing_happens() {
     assert_eq!(format!("\"{}\"", problem["version"]), tag);
     assert_eq!(refused.header("etag"), Some(tag.as_str()));
 
-    // Reads: 304 while it is unchanged, 412 when it is not what was asked for.
+    // Conditional reads: 304 if the value is unchanged, 412 if the version does not match.
     let same = server
         .send("GET", "/v1/keys/k", &[("if-none-match", &tag)], b"")
         .await;
@@ -94,7 +94,7 @@ async fn conditions_hold_or_nothing_happens() {
         404
     );
 
-    // Writes: only over the version that was read.
+    // Conditional writes succeed only if the version still matches.
     let second = server
         .send("PUT", "/v1/keys/k", &[("if-match", &tag)], b"2")
         .await;
@@ -149,7 +149,7 @@ async fn entries_expire() {
         .parse()
         .unwrap();
     assert!(seconds > 1_700_000_000.0);
-    // Expired entries are as good as deleted, also for conditions.
+    // Expired entries count as deleted, also for conditions.
     assert_eq!(
         server
             .put("/v1/keys/past?expires_at=1000000000", b"x")
@@ -255,7 +255,7 @@ async fn large_and_empty_values_come_back() {
         assert_eq!(got.status, 200);
         assert!(got.body == value);
     }
-    // The empty key is a key.
+    // The empty key is valid.
     assert_eq!(server.put("/v1/keys/", b"nameless").await.status, 204);
     assert_eq!(server.get("/v1/keys/").await.text(), "nameless");
     // A body in chunks, after 100-continue.

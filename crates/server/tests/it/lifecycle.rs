@@ -74,7 +74,7 @@ async fn requests_in_flight_are_finished_and_idle_connections_closed() {
         .unwrap();
     let mut answer = [0; 12];
     idle.read_exact(&mut answer).await.unwrap();
-    // A write whose body is half here.
+    // A write whose body is only half sent.
     let mut busy = server.connect().await;
     busy.write_all(
         b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 6\r\n\r\n",
@@ -87,10 +87,10 @@ async fn requests_in_flight_are_finished_and_idle_connections_closed() {
     busy.write_all(b"abc").await.unwrap();
 
     let (ended, _dir) = server.begin_stop();
-    // The idle connection goes first.
+    // The idle connection is closed first.
     let mut rest = Vec::new();
     idle.read_to_end(&mut rest).await.unwrap();
-    // Nobody new comes in.
+    // New connections are refused.
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -117,8 +117,8 @@ async fn what_does_not_end_is_cut() {
         .unwrap();
 }
 
-/// A reply is read to its end though the server closes the connection and the client has sent bytes that
-/// nobody reads: a socket that is closed with such bytes resets the connection.
+/// The client receives the whole reply even if the server closes the connection with input left unread. Closing a
+/// socket with unread input would reset the connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_arrives_whole_on_a_connection_that_is_closed() {
     let server = Running::start().await;
@@ -130,7 +130,7 @@ async fn a_reply_arrives_whole_on_a_connection_that_is_closed() {
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut reply = vec![0; 1 << 20];
         stream.read_exact(&mut reply).await.unwrap();
-        // No request: the server has read the last one that it serves here.
+        // These bytes stay unread: the server has already read its last request on this connection.
         stream.write_all(&[0; 1000]).await.unwrap();
         stream.read_to_end(&mut reply).await.unwrap();
         assert!(reply.ends_with(&value[..4 << 20]), "{} bytes", reply.len());
@@ -156,7 +156,7 @@ async fn too_many_connections_are_told_so() {
     let reply = server.get("/livez").await;
     assert_eq!(reply.problem(503, "too_many_connections")["limit"], 3);
     assert_eq!(reply.header("retry-after"), Some("1"));
-    // A place that is given up can be taken.
+    // Closing a connection frees its slot.
     drop(open);
     while server.get("/livez").await.status != 200 {
         tokio::task::yield_now().await;
@@ -172,7 +172,7 @@ async fn many_idle_connections_do_no_harm() {
         idle.push(server.connect().await);
     }
     assert_eq!(server.put("/v1/keys/a", b"x").await.status, 204);
-    // Each of them can still be used.
+    // Every idle connection is still usable.
     for stream in &mut idle {
         stream
             .write_all(b"GET /v1/keys/a HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")

@@ -1,4 +1,4 @@
-//! The server as its clients meet it: in process, over real sockets.
+//! Integration tests that run the server in process and connect over real sockets.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! What an operator sees: health, metrics, the description, administration.
+//! Endpoints for operators: health, metrics, the API description, and administration.
 
 use serde_json::Value;
 
@@ -20,7 +20,6 @@ async fn health_is_plain_and_verbose() {
         some.text(),
         "[+]shutdown ok\n[+]background ok\n[+]resp ok\nreadyz check passed\n"
     );
-    // What the server is about to do, its health tells first.
     server.stop().await;
 }
 
@@ -182,7 +181,7 @@ async fn every_sample_of_the_metrics_is_described() {
             assert!(kind.is_some(), "{line}");
         }
     }
-    // Strict readers refuse a page on which a histogram has no last bucket.
+    // Strict parsers reject a histogram without a `+Inf` bucket.
     for (name, _) in types.iter().filter(|(_, kind)| **kind == "histogram") {
         let mut lines = reply.text().lines();
         let is_last = |line: &str| {

@@ -1,4 +1,4 @@
-//! What the tables of the doors say of permissions is what happens.
+//! Checks that the server enforces the permissions listed in each protocol's table.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::resp_client::{Reply, bulk, ok};
 use crate::rpc::Rpc;
 use crate::support::{Running, request};
 
-/// What everybody may ask who is known. Whoever adds something here has thought about it.
+/// Requests open to every authenticated user. The explicit list makes each addition a deliberate decision.
 const FOR_ALL_USERS: &str = "
     GET /livez, GET /readyz, GET /metrics, GET /openapi.json, GET /ui, GET /v1/ns, GET /v1/ns/{ns},
     POST /v1/command, POST /v1/ns/{ns}/command, /firn.v1.KV/Command, /firn.v1.Namespaces/List, /firn.v1.Namespaces/Get,
@@ -51,7 +51,7 @@ fn what_needs_no_permission_is_listed() {
     assert_eq!(free, listed);
 }
 
-/// A server with a second database.
+/// Starts a server with access control and a second database.
 async fn with_two() -> (Running, String, Doors) {
     let (server, admin) = asking(|_| {}).await;
     let doors = Doors {
@@ -72,7 +72,7 @@ async fn send(to: SocketAddr, who: &str, method: &str, target: &str, body: &[u8]
 async fn the_tables_say_who_is_refused() {
     let (server, admin, doors) = with_two().await;
     let mut users = User::of_all_kinds(doors.http, &admin).await;
-    // Ranges are larger than this, and other keys are not in it.
+    // This prefix covers neither the requested ranges nor the requested keys.
     let part = [
         "read:default/77",
         "write:default/77",
@@ -96,7 +96,7 @@ async fn transactions_do_what_their_commands_may() {
         204
     );
     doors.check_rewritten(&split).await;
-    // Who may write there may copy to there.
+    // Write permission on the destination database is enough to copy into it.
     let mut resp = doors.resp(&split).await;
     assert_eq!(resp.line("SET a x").await, ok());
     assert_eq!(resp.line("COPY a b DB 7").await, Reply::Int(1));
@@ -111,7 +111,7 @@ async fn transactions_do_what_their_commands_may() {
     server.stop().await;
 }
 
-/// A command that was queued is asked for again when it runs.
+/// The permissions of a queued command are checked again at `EXEC`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_ends_with_the_permissions_of_its_user() {
     let (server, admin, doors) = with_two().await;
@@ -177,7 +177,7 @@ async fn names_are_shown_to_those_who_may_use_them() {
         keyspace.contains("db0:") && !keyspace.contains("db7:"),
         "{keyspace}"
     );
-    // Whether a namespace is there is nobody's business who may do nothing in it.
+    // A user without permissions in a namespace cannot find out whether it exists.
     for ns in [OTHER.0, "missing"] {
         for (method, rest) in [
             ("GET", "keys/a"),

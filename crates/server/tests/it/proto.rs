@@ -1,4 +1,4 @@
-//! The code generated from `proto/` is that of the files there. `UPDATE=1` writes it anew.
+//! Checks that the generated code matches the files in `proto/`. `UPDATE=1` regenerates it.
 
 #![allow(
     clippy::disallowed_methods,
@@ -13,7 +13,7 @@ fn generate(into: &Path) {
     let files = ["firn/v1/kv.proto", "firn/v1/admin.proto"];
     let descriptors = protox::compile(files, [&proto]).unwrap();
     let descriptor_file = into.join("firn.v1.bin");
-    // Without comments and positions, which reflection does not need.
+    // Strip comments and source positions, which reflection does not need.
     let mut bare = descriptors.clone();
     for file in &mut bare.file {
         file.source_code_info = None;

@@ -57,9 +57,9 @@ async fn pages_have_bounds_order_and_limits() {
         .await
         .json();
     assert_eq!(keys(&next), ["b/2", "b/3", "c"]);
-    // A page that ends exactly at the end has no next one.
+    // A page that ends exactly at the end of the range has no next cursor.
     assert!(server.get("/v1/range?limit=5").await.json()["next_cursor"].is_null());
-    // Bytes: the first entry always fits.
+    // The first entry is returned even if it exceeds `max_bytes`.
     assert_eq!(
         keys(&server.get("/v1/range?max_bytes=1B").await.json()),
         ["a"]
@@ -68,7 +68,7 @@ async fn pages_have_bounds_order_and_limits() {
         keys(&server.get("/v1/range?max_bytes=8").await.json()),
         ["a", "b/1"]
     );
-    // Other bounds, another direction: not this cursor.
+    // The cursor is rejected with different bounds or a different direction.
     for query in ["&start=a", "&reverse", "&prefix=b"] {
         let reply = server
             .get(&format!("/v1/range?cursor={cursor}{query}"))
@@ -104,7 +104,7 @@ async fn bytes_are_text_or_base64_as_asked() {
         .await
         .problem(400, "not_utf8");
     assert_eq!(server.get("/v1/range?enc=utf8&end=z").await.status, 200);
-    // In a stream the status is sent before the trouble is met: the last line tells.
+    // A stream sends its status before the error occurs, so the last line reports the error.
     let reply = server.send("GET", "/v1/range?enc=utf8", &NDJSON, b"").await;
     assert_eq!(reply.status, 200);
     let lines: Vec<Value> = lines(&reply);
@@ -139,7 +139,7 @@ async fn ranges_are_deleted_at_once() {
         .send("DELETE", "/v1/range?prefix=b&all=true", &[], b"")
         .await
         .problem(400, "invalid_argument");
-    // What a script leaves of `all=$EVERYTHING` or `prefix=$PREFIX` deletes nothing.
+    // An unset shell variable in `all=$EVERYTHING` or `prefix=$PREFIX` must not delete anything.
     for query in [
         "all=",
         "all",
@@ -197,7 +197,7 @@ async fn a_stream_has_every_entry_and_a_trailer() {
         lines[100_000],
         json!({ "end": true, "count": 100_000, "next_cursor": null })
     );
-    // A limit ends it early, and says where to go on.
+    // A limit ends the stream early with a cursor to resume from.
     let reply = server
         .send("GET", "/v1/range?limit=10&reverse", &NDJSON, b"")
         .await;
@@ -208,7 +208,7 @@ async fn a_stream_has_every_entry_and_a_trailer() {
         limited[10]["next_cursor"].as_str().unwrap()
     );
     assert_eq!(keys(&server.get(&target).await.json()), ["key00099989"]);
-    // The client's pages say the same.
+    // The client's paged scan returns the same entries.
     let mut scan = server.client.scan(ScanOptions::default());
     let mut count = 0;
     while let Some(entry) = scan.next().await.unwrap() {
@@ -237,10 +237,10 @@ async fn a_reader_that_stops_costs_nothing() {
         assert!(start.starts_with(b"HTTP/1.1 200"));
         readers.push(stream);
     }
-    // The server goes on while they sit there.
+    // The server keeps serving while the readers are stalled.
     assert_eq!(server.get("/v1/keys/key00000007").await.status, 200);
     assert!(server.metric("firn_requests_in_flight").await >= 40);
-    // One of them goes on reading and gets everything.
+    // One reader resumes and receives the whole range.
     let mut patient = readers.pop().unwrap();
     patient.shutdown().await.unwrap();
     let mut rest = Vec::new();
@@ -249,7 +249,7 @@ async fn a_reader_that_stops_costs_nothing() {
         .unwrap()
         .unwrap();
     assert!(String::from_utf8_lossy(&rest).contains("{\"end\":true,\"count\":100000,"));
-    // The others leave; their requests end.
+    // The other readers disconnect, which ends their requests.
     drop(readers);
     // The request for the metrics counts as one.
     let ended = async {

@@ -1,4 +1,4 @@
-//! The limit of the rate, through both doors, by a clock that the test moves.
+//! The rate limit over HTTP and gRPC, with a manual clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ async fn a_client_has_a_burst_and_then_its_rate_through_all_doors() {
     assert_eq!(reply.header("ratelimit"), Some("\"client\";r=3;t=1"));
     let reply = server.get("/v1/keys/none").await;
     assert_eq!(reply.header("ratelimit"), Some("\"client\";r=2;t=1"));
-    // gRPC takes from the same burst.
+    // gRPC requests share the burst allowance with HTTP.
     let rpc = Rpc::to(&server).await;
     let get = async || {
         rpc.call::<GetResponse>("/firn.v1.KV/Get", GetRequest::default())
@@ -50,7 +50,7 @@ async fn a_client_has_a_burst_and_then_its_rate_through_all_doors() {
     assert_eq!(problem["limit"], 2);
     assert_eq!(reply.header("retry-after"), Some("1"));
     assert_eq!(reply.header("ratelimit"), Some("\"client\";r=0;t=2"));
-    // Who asks whether it lives is answered, and pays nothing.
+    // Health checks are exempt from the limit.
     for _ in 0..10 {
         let reply = server.get("/livez").await;
         assert_eq!((reply.status, reply.header("ratelimit")), (200, None));

@@ -1,4 +1,4 @@
-//! The RESP door over real sockets.
+//! The Redis protocol (RESP) over real sockets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,7 +110,7 @@ async fn pipelines_are_answered_in_order_and_see_their_own_writes() {
         assert_eq!(replies[12..15], [Reply::Int(2), bulk("70"), Reply::Int(1)]);
         assert_eq!(replies[15].items(), [bulk("c")]);
         assert_eq!(replies[16], Reply::Simple("PONG".into()));
-        // Thousands in one write.
+        // Thousands of commands in one write.
         let lines: Vec<String> = (0..5_000).map(|i| format!("SET k{i} {i}")).collect();
         let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
         assert!(
@@ -126,7 +126,7 @@ async fn pipelines_are_answered_in_order_and_see_their_own_writes() {
     }
 }
 
-/// They are looked up together; nobody may notice.
+/// Consecutive `GET`s are looked up as a batch, which must be invisible to clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn gets_that_follow_each_other_are_answered_one_by_one() {
     let (server, mut client) = start().await;
@@ -157,7 +157,7 @@ async fn gets_that_follow_each_other_are_answered_one_by_one() {
         assert_eq!(replies[89].items(), vec![new.clone(); 4]);
         assert!(replies[91..95].iter().all(|reply| *reply == Reply::Null));
         assert_eq!(replies[96], new);
-        // What was read ahead is not kept for what comes later.
+        // Prefetched values are not reused for later commands.
         assert_eq!(other.line("SET b 2").await, ok());
         assert_eq!(client.line("GET b").await, bulk("2"));
     }
@@ -255,7 +255,7 @@ async fn both_protocols_and_what_clients_send_first() {
     );
     assert_eq!(client.line("RESET").await, Reply::Simple("RESET".into()));
     assert_eq!(client.line("CLIENT GETNAME").await, Reply::Null);
-    // Inline, as people type.
+    // Inline commands, as typed in a terminal.
     client.send(b"\r\nset a \"b c\"\r\nGET a\nquit\r\n").await;
     assert_eq!(
         [
@@ -307,7 +307,7 @@ async fn transactions() {
     assert_eq!(results[7].items(), [bulk("a")]);
     assert_eq!(results[9], Reply::Int(100));
     assert_eq!(replies[13], Reply::Null);
-    // Nobody else may touch what is watched, through whichever door.
+    // Another client's write to a watched key aborts the transaction, whichever protocol it uses.
     for other_door in [false, true] {
         client.line("WATCH a b").await;
         if other_door {
@@ -358,7 +358,7 @@ async fn nothing_comes_between_reading_and_writing() {
             let mut client = Resp::connect(address).await;
             for _ in 0..20 {
                 client.pipeline(&["INCR n", "APPEND s x", "INCR n"]).await;
-                // Compare and set by hand.
+                // Compare-and-set with `WATCH`.
                 loop {
                     client.line("WATCH w").await;
                     let now: i64 = match client.line("GET w").await {
@@ -375,7 +375,7 @@ async fn nothing_comes_between_reading_and_writing() {
         }));
     }
     for _ in 0..40 {
-        // Another door, which takes no lock.
+        // HTTP writes take no key latch.
         let found = server.get("/v1/keys/n").await;
         if let (200, Some(etag)) = (found.status, found.header("etag")) {
             server
@@ -624,13 +624,13 @@ async fn limits_and_nonsense() {
         "{reply:?}"
     );
     assert_eq!(client.line("STRLEN a").await, Reply::Int(10_000));
-    // A browser is not answered.
+    // An HTTP request, as from a browser, gets no reply.
     let mut browser = Resp::connect(address).await;
     browser
         .send(b"POST / HTTP/1.1\r\nHost: x\r\n\r\nSET a 1\r\n")
         .await;
     assert_eq!(browser.next().await, None);
-    // Connections: this one and two more.
+    // Connection limit: open two connections besides the current one.
     let held = [Resp::connect(address).await, Resp::connect(address).await];
     let mut one_more = None;
     for mut probe in held {
@@ -673,7 +673,7 @@ async fn large_values_arrive_in_pieces_and_leave_whole() {
     );
     let reply = client.line("GETRANGE big 1000 1002").await;
     assert_eq!(reply, Reply::Bulk(value[1000..=1002].to_vec()));
-    // Many large replies to one who reads late.
+    // Many large replies to a client that reads them late.
     let lines = ["GET big"; 20];
     for reply in client.pipeline(&lines).await {
         assert_eq!(reply, Reply::Bulk(value.clone()));
@@ -714,7 +714,7 @@ async fn connections_are_named_silenced_and_killed() {
         client.line("MGET a b").await.items(),
         [bulk("1"), bulk("2")]
     );
-    // Who listens hears so all the same, and is gone when its connection is.
+    // `SUBSCRIBE` is confirmed despite `CLIENT REPLY SKIP`, and the subscription ends with its connection.
     let mut listener = Resp::connect(server.resp.unwrap()).await;
     let id = listener.line("CLIENT ID").await.int();
     listener
@@ -726,7 +726,7 @@ async fn connections_are_named_silenced_and_killed() {
     listener.reply().await;
     assert_eq!(listener.next().await, None);
     assert_eq!(client.line("PUBLISH news 2").await, Reply::Int(0));
-    // What there is already may be set, as start scripts do.
+    // `CONFIG SET` accepts the current value, which startup scripts often set.
     assert_eq!(client.line("CONFIG SET appendonly yes").await, ok());
     assert!(
         client
@@ -750,7 +750,7 @@ async fn connections_are_named_silenced_and_killed() {
         [Reply::Int(1), Reply::Int(0)]
     );
     assert_eq!(client.line("SAVE").await, ok());
-    // Idle connections end when the server does.
+    // Shutdown closes idle connections.
     server.stop().await;
     assert_eq!(client.next().await, None);
 }
@@ -781,10 +781,10 @@ async fn commands_are_limited_as_requests_are() {
             "{text}"
         );
     }
-    // Another connection of the same client has no burst of its own.
+    // Connections of the same client share one burst allowance.
     let mut other = Resp::connect(server.resp.unwrap()).await;
     assert!(other.line("GET a").await.error().contains("limits.rate"));
-    // A transaction that lost a command is not run without it.
+    // A transaction is aborted if one of its commands was rate-limited.
     clock.advance(Duration::from_secs(1));
     let replies = client.pipeline(&["EXEC", "GET a"]).await;
     assert!(replies[0].error().starts_with("EXECABORT"));
@@ -805,7 +805,7 @@ async fn transactions_are_bounded() {
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let set = format!("SET large {value}");
     assert_eq!(client.line(&set).await, ok());
-    // All replies of a transaction together.
+    // The limit applies to the total size of a transaction's replies.
     let mut lines = vec!["MULTI", "SET a 1"];
     lines.extend(["GET large"; 8]);
     lines.extend(["EXEC", "GET a"]);
@@ -813,7 +813,7 @@ async fn transactions_are_bounded() {
     let text = replies[10].error();
     assert!(text.contains("replies of the transaction exceed"), "{text}");
     assert_eq!(replies[11], Reply::Null);
-    // The connection is where it was before.
+    // The failed transaction's `SELECT` is undone as well.
     let mut lines = vec!["MULTI", "SELECT 5", &*set];
     lines.extend(["GET large"; 8]);
     lines.extend([
@@ -827,7 +827,7 @@ async fn transactions_are_bounded() {
     assert!(replies[11].error().contains("exceed"));
     assert_eq!(replies[12], Reply::Int(200 << 10));
     assert_eq!(replies[14], Reply::Int(0));
-    // What waits for EXEC, where others have taken the memory.
+    // Queuing a command fails when other requests hold the in-flight memory budget.
     let all_free = async || {
         while server.service.inflight_bytes() > 0 {
             tokio::task::yield_now().await;
@@ -845,7 +845,7 @@ async fn transactions_are_bounded() {
     drop(taken);
     assert_eq!(client.line("GET large").await, bulk(&value));
     all_free().await;
-    // Keys that are watched.
+    // The number of watched keys is limited.
     let many: Vec<String> = (0..1001).map(|n| format!("k{n}")).collect();
     let text = client.line(&format!("WATCH {}", many.join(" "))).await;
     assert!(

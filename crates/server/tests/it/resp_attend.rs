@@ -1,4 +1,4 @@
-//! Clients that are told what others do: tracked keys, `MONITOR`, sharded messages; `CLIENT PAUSE` and `maxmemory`.
+//! Client-side caching, `MONITOR`, sharded pub/sub, `CLIENT PAUSE` and `maxmemory`.
 
 use crate::resp_client::{Reply, Resp, bulk, ok};
 use crate::support::Running;
@@ -10,7 +10,7 @@ async fn start() -> (Running, Resp, Resp) {
     (server, one, other)
 }
 
-/// The keys of the next push.
+/// Returns the keys of the next invalidation message.
 async fn changed(client: &mut Resp) -> Reply {
     let pushed = client.reply().await;
     assert_eq!(pushed.items()[0], bulk("invalidate"), "{pushed:?}");
@@ -32,12 +32,12 @@ async fn who_keeps_a_key_is_told_through_whichever_door_it_changes() {
     other.line("SET b 1").await;
     other.line("SET a 2").await;
     assert_eq!(changed(&mut client).await, keys(&["a"]));
-    // Once, until it is read again.
+    // A key is invalidated only once until the client reads it again.
     other.line("SET a 3").await;
     client.line("GET a").await;
     server.put("/v1/keys/a", b"4").await;
     assert_eq!(changed(&mut client).await, keys(&["a"]));
-    // Also of a key that comes to exist, a large collection, and what expires.
+    // Invalidations also cover newly created keys, large collections, and expired keys.
     other.line("HSET none f v").await;
     assert_eq!(changed(&mut client).await, keys(&["none"]));
     let refused = client.line("CLIENT TRACKING off nonsense").await;
@@ -48,7 +48,7 @@ async fn who_keeps_a_key_is_told_through_whichever_door_it_changes() {
     other.line("SET short 1 PX 400").await;
     client.line("GET short").await;
     assert_eq!(changed(&mut client).await, keys(&["short"]));
-    // Within a transaction and by a script.
+    // Reads in transactions and scripts are tracked too.
     client.line("MULTI").await;
     client.line("GET a").await;
     client.line("EXEC").await;
@@ -92,7 +92,7 @@ async fn clients_choose_what_they_are_told() {
     let refused = client.line("CLIENT TRACKING on BCAST").await;
     assert!(refused.error().contains("switch BCAST"), "{refused:?}");
     client.line("CLIENT TRACKING off").await;
-    // By prefix, read or not, and not of its own writes.
+    // `BCAST` invalidates by prefix, whether or not the key was read. `NOLOOP` omits the client's own writes.
     let line = "CLIENT TRACKING on BCAST PREFIX user: PREFIX job: NOLOOP";
     assert_eq!(client.line(line).await, ok());
     let refused = client.line("CLIENT TRACKING on BCAST PREFIX us").await;
@@ -123,7 +123,7 @@ async fn another_connection_is_told_in_the_older_protocol() {
         listener.reply().await.items(),
         [bulk("message"), bulk("__redis__:invalidate"), keys(&["a"])]
     );
-    // Whoever listened is gone.
+    // The redirect target disconnects.
     client.line("HELLO 3").await;
     listener.line("QUIT").await;
     while !client.line("CLIENT TRACKINGINFO").await.items()[1]
@@ -215,7 +215,7 @@ async fn a_pause_holds_writes_or_everything() {
     client.send(&incr).await;
     while !other.line("CLIENT LIST").await.text().contains("flags=b") {}
     assert_eq!(other.line("GET a").await, Reply::Null);
-    // It waits for no element, and what is refused is refused at once.
+    // `CLIENT UNBLOCK` does not affect a paused client, and invalid commands fail at once despite the pause.
     let id = other.line("CLIENT ID").await.int();
     for id in [id - 1, id + 1] {
         let unblocked = other.line(&format!("CLIENT UNBLOCK {id}")).await;
@@ -224,7 +224,7 @@ async fn a_pause_holds_writes_or_everything() {
     assert!(other.line("SET a").await.error().contains("wrong number"));
     assert_eq!(other.line("CLIENT UNPAUSE").await, ok());
     assert_eq!(client.reply().await, Reply::Int(1));
-    // It ends by itself, too.
+    // A pause also ends when its timeout expires.
     assert_eq!(other.line("CLIENT PAUSE 60000").await, ok());
     client
         .send(&crate::resp_client::encode(&[b"GET", b"a"]))
@@ -244,7 +244,7 @@ async fn a_pause_holds_writes_or_everything() {
     server.stop().await;
 }
 
-/// Writes what takes more than 1 KiB also when it is compressed.
+/// Writes data that takes more than 1 KiB even when compressed.
 async fn fill(server: &Running) {
     let next = |last: &u32| Some(last.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
     let noise = std::iter::successors(Some(1), next).map(|number| (number >> 24) as u8);
@@ -272,7 +272,7 @@ async fn a_store_that_has_its_size_takes_nothing_more() {
     client.line("MULTI").await;
     assert!(client.line("SET b 1").await.error().starts_with("OOM "));
     assert!(client.line("EXEC").await.error().starts_with("EXECABORT"));
-    // What it was at first stands for no limit.
+    // Restoring the initial value removes the limit.
     let first = format!("CONFIG SET maxmemory {}", before.items()[1].text());
     assert_eq!(client.line(&first).await, ok());
     assert_eq!(client.line("SET b 1").await, ok());
@@ -281,7 +281,7 @@ async fn a_store_that_has_its_size_takes_nothing_more() {
     server.stop().await;
 }
 
-/// A client that waits for an element is not forgotten by others, nor in the way of them.
+/// A client in a blocking command whose wake-up is delayed or rejected neither loses its turn nor holds up others.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_waits_for_an_element_and_is_held_up_has_its_turn() {
     let (server, mut client, mut other) = start().await;
@@ -296,7 +296,7 @@ async fn who_waits_for_an_element_and_is_held_up_has_its_turn() {
     assert_eq!(pushed.status, 200, "{}", pushed.text());
     other.line("CLIENT UNPAUSE").await;
     assert_eq!(client.reply().await.items()[1], bulk("one"));
-    // One that is refused when it is woken.
+    // A blocked command that is rejected when it wakes up.
     fill(&server).await;
     let step = crate::resp_client::encode(&[b"BLMOVE", b"jobs", b"done", b"LEFT", b"LEFT", b"0"]);
     client.send(&step).await;

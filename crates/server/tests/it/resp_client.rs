@@ -1,4 +1,4 @@
-//! A RESP client that is nothing but a socket, and understands every type of both protocols.
+//! A minimal client over a raw socket that parses every RESP2 and RESP3 type.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A reply.
+/// A parsed RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Simple(String),
@@ -65,7 +65,7 @@ impl Reply {
     }
 }
 
-/// A connection.
+/// A RESP connection.
 pub(crate) struct Resp {
     pub(crate) stream: TcpStream,
     buffer: Vec<u8>,
@@ -113,7 +113,7 @@ impl Resp {
         self.next().await.expect("the server closed")
     }
 
-    /// Sends words and returns the reply.
+    /// Sends a command and returns the reply.
     pub(crate) async fn run(&mut self, words: &[&str]) -> Reply {
         let words: Vec<_> = words.iter().map(|word| word.as_bytes()).collect();
         self.run_bytes(&words).await
@@ -124,13 +124,13 @@ impl Resp {
         self.reply().await
     }
 
-    /// Sends a line of words separated by spaces.
+    /// Sends a command whose arguments are separated by spaces, and returns the reply.
     pub(crate) async fn line(&mut self, line: &str) -> Reply {
         let words: Vec<_> = line.split(' ').collect();
         self.run(&words).await
     }
 
-    /// Sends lines at once and returns the replies.
+    /// Sends the commands in one write and returns the replies.
     pub(crate) async fn pipeline(&mut self, lines: &[&str]) -> Vec<Reply> {
         let mut bytes = Vec::new();
         for line in lines {
@@ -146,7 +146,7 @@ impl Resp {
     }
 }
 
-/// A reply at the start of the bytes, and how many it takes.
+/// Parses the reply at the start of `bytes` and returns it with its length in bytes.
 pub(crate) fn parse(bytes: &[u8]) -> Option<(Reply, usize)> {
     let end = bytes.windows(2).position(|w| w == b"\r\n")?;
     let line = String::from_utf8_lossy(&bytes[1..end]).into_owned();

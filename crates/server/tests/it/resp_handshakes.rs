@@ -1,9 +1,8 @@
-//! What clients send that cannot be installed here, byte for byte: the start of a connection of
-//! go-redis, lettuce and jedis, and a few commands in their spelling. Replies are compared as bytes
-//! too, since that is what the clients parse.
+//! Replays, byte for byte, the handshakes and a few commands of go-redis, lettuce and jedis, which the tests cannot
+//! install. Replies are also compared as bytes, since that is what the clients parse.
 //!
-//! A script is taken from the clients' sources (`initConn` in `redis.go`, `RedisHandshake.java`,
-//! `Connection.java`). `#` in an expected reply stands for a number, `~` for the rest of a line.
+//! The scripts follow the clients' sources (`initConn` in `redis.go`, `RedisHandshake.java`, `Connection.java`). In an
+//! expected reply, `#` matches a number and `~` the rest of a line.
 
 use tokio::io::AsyncReadExt as _;
 
@@ -17,11 +16,11 @@ const HELLO_2: &str = "*16\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5
      $5\r\nproto\r\n:2\r\n$2\r\nid\r\n:#\r\n$4\r\nmode\r\n$10\r\nstandalone\r\n\
      $4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n$12\r\nfirn_version\r\n~\r\n~\r\n";
 
-/// What is sent at once, and what is answered.
+/// The bytes of one write, and the expected replies.
 type Step = (&'static str, &'static [&'static str]);
 
-/// go-redis 9: `hello` alone, then a pipeline; every name in lower case. Hand-shakes for maintenance
-/// are tried and may be refused. A transaction is one write.
+/// go-redis 9: `hello` alone, then a pipeline, with all names in lower case. The client tries a maintenance handshake,
+/// which may be rejected. It sends a transaction in one write.
 const GO_REDIS: &[Step] = &[
     ("*2\r\n$5\r\nhello\r\n$1\r\n3\r\n", &[HELLO_3]),
     (
@@ -99,7 +98,7 @@ const LETTUCE: &[Step] = &[
     ("*1\r\n$4\r\nQUIT\r\n", &["+OK\r\n"]),
 ];
 
-/// The same against a user with a password: `HELLO 3 AUTH`, and RESP2 with a ping as the fallback.
+/// lettuce with a password: `HELLO 3 AUTH`, and RESP2 with a ping as the fallback.
 const LETTUCE_AUTH: &[Step] = &[
     (
         "*5\r\n$5\r\nHELLO\r\n$1\r\n3\r\n$4\r\nAUTH\r\n$7\r\ndefault\r\n$6\r\nsecret\r\n",
@@ -109,7 +108,7 @@ const LETTUCE_AUTH: &[Step] = &[
     ("*1\r\n$4\r\nPING\r\n", &["+PONG\r\n"]),
 ];
 
-/// jedis: `HELLO 3` with its answer awaited, then everything else in one write.
+/// jedis: sends `HELLO 3` and waits for the reply, then sends everything else in one write.
 const JEDIS: &[Step] = &[
     ("*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n", &[HELLO_3]),
     (
@@ -138,7 +137,7 @@ const JEDIS: &[Step] = &[
     ),
 ];
 
-/// An older jedis, and lettuce that was told to: RESP2 without `HELLO`.
+/// Older jedis, or lettuce configured for RESP2: no `HELLO`.
 const JEDIS_RESP2: &[Step] = &[
     (
         "*4\r\n$6\r\nCLIENT\r\n$7\r\nSETINFO\r\n$8\r\nLIB-NAME\r\n$5\r\njedis\r\n\
@@ -158,8 +157,8 @@ const JEDIS_RESP2: &[Step] = &[
     ),
 ];
 
-/// How many bytes at the start of `got` the pattern takes; `None` if it wants more, an error if it
-/// does not fit.
+/// Returns the number of bytes that `pattern` matches at the start of `got`: `None` if more input is needed, an error
+/// on a mismatch.
 fn fits(pattern: &str, got: &[u8]) -> Result<Option<usize>, ()> {
     let mut at = 0;
     for wanted in pattern.bytes() {
@@ -223,7 +222,7 @@ async fn recorded_conversations() {
         ("jedis", JEDIS),
         ("jedis, RESP2", JEDIS_RESP2),
     ] {
-        // Whole writes, and writes that arrive in pieces.
+        // Send each step whole, then in fragments.
         for piece in [usize::MAX, 7, 1] {
             let server = Running::start().await;
             replay(name, &server, steps, piece).await;

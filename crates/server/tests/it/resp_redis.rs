@@ -1,7 +1,6 @@
-//! The same random commands to this server and to Redis: every reply is the same, times to live
-//! within a tick.
+//! Sends the same random commands to FirnDB and Redis and compares the replies. TTLs may differ by one tick.
 //!
-//! `RESP_SEED` chooses the sequence, `RESP_COMMANDS` how many commands.
+//! `RESP_SEED` selects the sequence and `RESP_COMMANDS` sets the number of commands.
 
 use firn_io::rng::Rng;
 
@@ -9,7 +8,7 @@ use crate::redis::Redis;
 use crate::resp_client::{Reply, Resp, ok};
 use crate::support::Running;
 
-/// Chooses words.
+/// Generates random commands and arguments.
 struct Choice(Rng);
 
 impl Choice {
@@ -70,7 +69,7 @@ impl Choice {
         }
     }
 
-    /// A time to live: far away, past, or nonsense.
+    /// Returns a TTL that is far in the future, already over, or invalid.
     fn ttl(&mut self) -> String {
         match self.below(10) {
             0 => "0".into(),
@@ -223,7 +222,7 @@ impl Choice {
                 6 => put(&["RENAME", &key]),
                 _ => put(&["CLIENT", "SETNAME", self.of(&["me", "a b"])]),
             },
-            // The order is all that differs.
+            // `SCAN` replies differ only in key order.
             48 => {
                 put(&["SCAN", self.of(&["0", "0", "0", "x", "-0", "1.5", ""])]);
                 for _ in 0..self.below(3) {
@@ -241,7 +240,7 @@ impl Choice {
                         _ => words.push(self.of(&["MATCH", "COUNT", "NOSUCH"]).into()),
                     }
                 }
-                // All of them in one page: others end there and here at other keys.
+                // Request all keys in one page, because the two servers would end smaller pages at different keys.
                 put_all(&mut words, &["COUNT", "1000"]);
             }
             49 => match self.below(10) {
@@ -441,7 +440,7 @@ fn put_all(words: &mut Vec<String>, list: &[&str]) {
     words.extend(list.iter().map(|word| (*word).to_owned()));
 }
 
-/// Whether the replies say the same.
+/// Whether the two replies are equivalent.
 fn same(words: &[String], ours: &Reply, theirs: &Reply) -> bool {
     let name = words[0].to_uppercase();
     match (ours, theirs) {
@@ -466,11 +465,11 @@ fn same(words: &[String], ours: &Reply, theirs: &Reply) -> bool {
             };
             a[0] == b[0] && sorted(a) == sorted(b)
         }
-        // The version of the format is another; what RESTORE takes is tested elsewhere.
+        // The `DUMP` format versions differ. `RESTORE` compatibility is tested elsewhere.
         (Reply::Bulk(_), Reply::Bulk(_)) if name == "DUMP" => true,
-        // Ours says so too, but not at the same moment.
+        // The two servers save at different times.
         (Reply::Int(_), Reply::Int(_)) if name == "LASTSAVE" => true,
-        // Redis counts keys that have expired until it comes across them.
+        // Redis counts expired keys until it removes them.
         (Reply::Int(a), Reply::Int(b)) if name == "DBSIZE" => a <= b,
         _ => ours == theirs,
     }
@@ -486,7 +485,7 @@ async fn compare(seed: u64, commands: usize, version: u8, redis: &Redis, server:
         }
     }
     let mut choice = Choice(Rng::new(seed));
-    // The commands that wait for EXEC: their replies come with it.
+    // Commands queued in `MULTI`, whose replies arrive with `EXEC`.
     let mut queued: Option<Vec<Vec<String>>> = None;
     let mut differences = Vec::new();
     for number in 0..commands {
@@ -504,7 +503,7 @@ async fn compare(seed: u64, commands: usize, version: u8, redis: &Redis, server:
             }
             _ => {
                 if !same(&words, &a, &b) {
-                    // The state may agree all the same: a few more say more.
+                    // The servers' state may still agree, so collect a few more differences before failing.
                     differences.push(told());
                     assert!(differences.len() < 8, "{differences:#?}");
                 }

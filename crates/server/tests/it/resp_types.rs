@@ -1,7 +1,7 @@
-//! Random commands on hashes, lists, sets, sorted sets, streams and the rest to this server and to Redis: every reply
-//! is the same.
+//! Sends the same random commands on hashes, lists, sets, sorted sets, streams and other types to FirnDB and Redis, and
+//! compares the replies.
 //!
-//! `RESP_SEED` chooses the sequence, `RESP_COMMANDS` how many commands.
+//! `RESP_SEED` selects the sequence and `RESP_COMMANDS` sets the number of commands.
 
 use firn_io::rng::Rng;
 
@@ -9,7 +9,7 @@ use crate::redis::Redis;
 use crate::resp_client::{Reply, Resp, ok};
 use crate::support::Running;
 
-/// Words of one capital letter are chosen: see [`Choice::word`].
+/// Command templates. [`Choice::word`] replaces each single capital letter with a random argument.
 const COMMANDS: &[&str] = &[
     "HSET K F V",
     "HSET K F V F V",
@@ -136,13 +136,13 @@ const COMMANDS: &[&str] = &[
     "PERSIST K",
     "OBJECT ENCODING none",
 ];
-/// `L` of `EVAL`.
+/// The script that replaces `L` in the `EVAL` template.
 const SCRIPT: &str = "local n = redis.call('rpush', KEYS[1], unpack(ARGV)) \
                       return {n, redis.call('lrange', KEYS[1], 0, 1)}";
 
 struct Choice {
     rng: Rng,
-    /// How many names of members there are.
+    /// Number of distinct member names.
     names: usize,
 }
 
@@ -175,7 +175,7 @@ impl Choice {
     }
 
     fn command(&mut self) -> Vec<String> {
-        // Now and then something that makes a collection large.
+        // Occasionally add many elements, to make a collection large.
         let many = match self.below(if self.names > 100 { 8 } else { usize::MAX }) {
             0 => "SADD k0 F",
             1 => "ZADD k1 P F",
@@ -194,7 +194,7 @@ impl Choice {
     }
 }
 
-/// A reply without the order that means nothing.
+/// Sorts a reply whose order is unspecified.
 fn sorted(words: &[String], reply: Reply) -> Reply {
     let Reply::Array(mut items) = reply else {
         return reply;
@@ -248,7 +248,7 @@ async fn collections_are_those_of_redis() {
     };
     let (commands, seed) = (number("RESP_COMMANDS", 4_000), number("RESP_SEED", 1));
     compare(seed, commands as usize, 9, &redis, &server).await;
-    // Large enough for rows of their own.
+    // Collections large enough to be stored in subkeys.
     compare(seed + 1, commands as usize / 2, 400, &redis, &server).await;
     server.stop().await;
 }

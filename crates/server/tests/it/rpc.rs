@@ -1,4 +1,4 @@
-//! A gRPC client that knows paths, and nothing of ours.
+//! A generic gRPC client that calls methods by path, independent of FirnDB's client.
 
 use bytes::{Buf as _, Bytes};
 use http::uri::PathAndQuery;
@@ -9,7 +9,7 @@ use tonic::{Request, Status, Streaming};
 
 use crate::support::Running;
 
-/// Sends bytes that somebody else encoded, and gives back bytes.
+/// A codec that passes encoded bytes through unchanged.
 #[derive(Clone, Copy)]
 pub(crate) struct Raw;
 
@@ -43,7 +43,7 @@ impl Decoder for Raw {
     }
 }
 
-/// A connection.
+/// A gRPC connection.
 #[derive(Clone)]
 pub(crate) struct Rpc(pub(crate) Channel);
 

@@ -1,4 +1,4 @@
-//! A server on a port of its own, and a client that is nothing but a socket.
+//! A test server on its own port, and a minimal HTTP client over a raw socket.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// A running server. Its data goes when it goes.
+/// A running server. Dropping it deletes its data directory.
 pub(crate) struct Running {
     pub(crate) address: SocketAddr,
     pub(crate) resp: Option<SocketAddr>,
     pub(crate) client: Client,
-    /// Where the listeners of `dialect` are.
+    /// Addresses of the dialect listeners.
     pub(crate) dialects: Vec<SocketAddr>,
     pub(crate) service: Core,
-    /// The certificates of its doors.
+    /// TLS certificates of the listeners.
     pub(crate) tls: Option<Arc<Tls>>,
     stop: oneshot::Sender<()>,
     ended: JoinHandle<Result<(), ServeError>>,
@@ -44,7 +44,7 @@ impl Running {
         Self::start_by(Env::os(2), dir, change).await
     }
 
-    /// In an environment of the test's: its clock.
+    /// Starts the server in the given environment, so that the test can control the clock.
     pub(crate) async fn start_by(
         env: Env,
         dir: tempfile::TempDir,
@@ -80,7 +80,7 @@ impl Running {
         }
     }
 
-    /// Stops the server and hands its directory back.
+    /// Stops the server and returns its directory.
     pub(crate) async fn stop(self) -> tempfile::TempDir {
         let Self {
             client,
@@ -96,7 +96,7 @@ impl Running {
         dir
     }
 
-    /// Tells it to stop; the caller watches.
+    /// Starts the shutdown without waiting for it to finish.
     pub(crate) fn begin_stop(self) -> (JoinHandle<Result<(), ServeError>>, tempfile::TempDir) {
         self.stop.send(()).unwrap();
         (self.ended, self.dir)
@@ -113,7 +113,7 @@ impl Running {
         read_reply(&mut stream).await
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     pub(crate) async fn send(
         &self,
         method: &str,
@@ -145,7 +145,7 @@ impl Running {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub(crate) async fn request(
     to: SocketAddr,
     method: &str,
@@ -168,7 +168,7 @@ pub(crate) async fn request(
     read_reply(&mut stream).await
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
@@ -192,7 +192,7 @@ impl Reply {
         std::str::from_utf8(&self.body).unwrap()
     }
 
-    /// Checks that it is a problem of this code and returns it.
+    /// Checks that the response is a problem document with this status and code, and returns the document.
     #[track_caller]
     pub(crate) fn problem(&self, status: u16, code: &str) -> Value {
         assert_eq!(
@@ -215,7 +215,7 @@ impl Reply {
     }
 }
 
-/// Reads to the end of the connection and takes the reply apart.
+/// Reads until the connection closes and parses the response.
 pub(crate) async fn read_reply(stream: &mut TcpStream) -> Reply {
     let mut bytes = Vec::new();
     let reading = stream.read_to_end(&mut bytes);
@@ -225,7 +225,7 @@ pub(crate) async fn read_reply(stream: &mut TcpStream) -> Reply {
     parse_reply(&bytes)
 }
 
-/// Everything until the end of the connection, as text.
+/// Reads until the connection closes and returns the bytes as text.
 pub(crate) async fn read_rest(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     let reading = stream.read_to_end(&mut bytes);

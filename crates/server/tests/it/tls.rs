@@ -1,4 +1,4 @@
-//! Clients under TLS, through every door, and those who expect it where it is not, or the other way round.
+//! TLS on every protocol, and mismatches where only the client or only the server uses TLS.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads and writes certificates, measures time"
@@ -29,7 +29,7 @@ use crate::unread::{pipeline_of_http, pipeline_of_resp};
 const HTTP: &[&[u8]] = &[b"h2", b"http/1.1"];
 const HTTP1: &[&[u8]] = &[b"http/1.1"];
 
-/// A server whose certificate, for 127.0.0.1, this authority signed.
+/// Starts a server with a certificate for 127.0.0.1 signed by the CA `by`.
 pub(crate) async fn start(
     by: &Authority,
     change: impl FnOnce(&mut firn_server::config::Config),
@@ -44,13 +44,13 @@ pub(crate) async fn start(
     .await
 }
 
-/// The other end: it trusts this authority, and has a certificate of it for `name`.
+/// Creates a client TLS configuration that trusts the CA `trusted` and has a certificate from it for `name`.
 pub(crate) fn end(dir: &Path, trusted: &Authority, name: &str) -> (Arc<Tls>, TlsFiles) {
     let files = issue(dir, trusted, &[trusted], name);
     (Tls::load(&Env::os(1), files.clone()).unwrap(), files)
 }
 
-/// Clients that know nothing of TLS are led through this to the server.
+/// Starts a proxy that connects plaintext clients to the server over TLS.
 pub(crate) async fn tunnel(
     to: SocketAddr,
     tls: &Arc<Tls>,
@@ -89,7 +89,7 @@ async fn every_door_has_it() {
         b"1"
     );
 
-    // HTTP/2 is chosen where both ends speak it.
+    // ALPN selects HTTP/2 when both sides support it.
     let stream = TcpStream::connect(server.address).await.unwrap();
     let at = server.address.to_string();
     let stream = tls.connect(&at, HTTP, stream).await.unwrap();
@@ -119,7 +119,7 @@ async fn every_door_has_it() {
     assert_eq!(resp.line("SET b 2").await, ok());
     assert_eq!(resp.line("GET b").await, bulk("2"));
 
-    // Older than HTTP/2.
+    // Dialect listeners negotiate only HTTP/1.1.
     let dialect = server.dialects[0];
     let stream = TcpStream::connect(dialect).await.unwrap();
     let stream = tls.connect(&dialect.to_string(), HTTP, stream).await;
@@ -202,11 +202,11 @@ async fn a_slow_handshake_holds_up_nobody_and_ends() {
     let http = tunnel(server.address, &tls, HTTP1).await;
     let page = request(http, "GET", "/metrics", &[], b"").await;
     if begun.elapsed() < limit {
-        // They count, and so does this one.
+        // The four stalled handshakes count as connections, as does this request.
         assert!(page.text().contains("\nfirn_connections 5\n"));
     }
     for stream in &mut slow {
-        // An end, or a reset of what was not read.
+        // Expect EOF, or a reset if the server left input unread.
         assert_eq!(stream.read(&mut [0; 9]).await.unwrap_or(0), 0);
     }
     assert!(begun.elapsed() >= limit);
@@ -251,7 +251,7 @@ async fn new_connections_see_renewed_certificates() {
     };
     let before = client(&old);
     before.put("a", "1").await.unwrap();
-    // Half of what is needed changes nothing.
+    // A reload with an invalid key keeps the old certificates.
     let key = server.dir.path().join("node.key");
     let good = std::fs::read(&key).unwrap();
     std::fs::write(&key, "nonsense").unwrap();
@@ -265,7 +265,7 @@ async fn new_connections_see_renewed_certificates() {
     client(&new).get("a").await.unwrap();
     let error = client(&old).get("a").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Tls), "{error:?}");
-    // The connection from before goes on.
+    // The existing connection keeps working.
     before.get("a").await.unwrap();
     drop(before);
     server.stop().await;

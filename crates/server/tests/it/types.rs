@@ -1,4 +1,4 @@
-//! Values that are no strings, through all doors and over a restart.
+//! Non-string values, over every protocol and across a restart.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn http_knows_what_a_key_holds() {
     assert_eq!(run(&server, r#"["HSET","h","a",1]"#).await["reply"], 1);
     let hash = run(&server, r#"["HGETALL","h"]"#).await;
     assert_eq!(hash, serde_json::json!({ "reply": { "a": "1" } }));
-    // One transaction, in which what is refused is a reply.
+    // The commands run as one transaction, in which a failed command yields an error reply.
     let several = r#"[["RPUSH","l","x",{"b64":"/w=="}],["GET","h"],["LRANGE","l",0,-1]]"#;
     let several = run(&server, several).await;
     assert_eq!(several["replies"][0], 2);
@@ -62,7 +62,7 @@ async fn http_knows_what_a_key_holds() {
         assert_eq!(refused.status, 400, "{body}");
         assert!(refused.text().contains(part), "{body}: {}", refused.text());
     }
-    // A string takes the place of any value, as SET does.
+    // A `PUT` replaces a value of any type, as `SET` does.
     assert_eq!(server.put("/v1/keys/h", b"text").await.status, 204);
     assert_eq!(server.get("/v1/keys/h").await.text(), "text");
     server.stop().await;
@@ -104,7 +104,7 @@ async fn collections_of_any_size_are_there_after_a_restart() {
     );
     assert_eq!(client.line("ZCOUNT zset 500 599").await, Reply::Int(100));
     assert_eq!(client.line("SCARD set").await, Reply::Int(0));
-    // A new one of the old name has nothing of the old one.
+    // A new set with the same name has none of the old members.
     assert_eq!(client.line("SADD set 7").await, Reply::Int(1));
     assert_eq!(client.line("SMEMBERS set").await.items(), [bulk("7")]);
     server.stop().await;
@@ -126,10 +126,10 @@ async fn who_waits_is_served_through_any_door() {
     second.send(BLOCK).await;
     blocked(2).await;
     run(&server, r#"["RPUSH","q","a","b"]"#).await;
-    // In the order in which they came.
+    // Blocked clients are served in arrival order.
     assert_eq!(first.reply().await.items(), [bulk("q"), bulk("a")]);
     assert_eq!(second.reply().await.items(), [bulk("q"), bulk("b")]);
-    // One that goes away takes nothing with it.
+    // A blocked client that disconnects consumes no element.
     blocked(0).await;
     first.send(BLOCK).await;
     blocked(1).await;
@@ -161,7 +161,7 @@ async fn keys_that_expire_are_told_of() {
     server.stop().await;
 }
 
-/// The hash counts them no more, and is gone with the last one.
+/// Expired fields no longer count towards the hash's length, and the hash is deleted with its last field.
 #[tokio::test(flavor = "multi_thread")]
 async fn fields_that_expire_are_deleted() {
     let server = Running::start().await;
@@ -172,7 +172,7 @@ async fn fields_that_expire_are_deleted() {
     for line in [
         "HPEXPIRE small 1 FIELDS 2 a b",
         "HPEXPIRE large 1 FIELDS 2 f1 f2",
-        // Whoever gives it a new time keeps it.
+        // A field whose TTL is extended in time is kept.
         "HEXPIRE large 1000 FIELDS 1 f2",
     ] {
         client.line(line).await;
@@ -191,7 +191,7 @@ async fn fields_that_expire_are_deleted() {
     server.stop().await;
 }
 
-/// A field has one row that says when it expires, however often it was written.
+/// A field has only one TTL index entry, however often it was written.
 #[tokio::test(flavor = "multi_thread")]
 async fn expiries_that_are_over_leave_nothing_behind() {
     let server = Running::start().await;

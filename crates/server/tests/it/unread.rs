@@ -1,4 +1,4 @@
-//! Clients that send all their requests before they read a reply, or take their time.
+//! Clients that send all their requests before they read a reply, and slow clients.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use crate::support::Running;
 
-/// More than the system keeps of requests and of replies, in both directions.
+/// Larger than the kernel's socket buffers in both directions.
 const BYTES: usize = 24 << 20;
 const VALUE_BYTES: usize = 256 << 10;
 
@@ -69,14 +69,14 @@ pub(crate) async fn pipeline_of_http(address: SocketAddr) {
     assert_eq!(replies.matches(&value).count(), count);
 }
 
-/// Others have all the room there is, and give it back.
+/// A connection stalls while others hold the in-flight memory budget, and resumes when they release it.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_waits_for_room_goes_on_when_there_is_some() {
     const PIECE: usize = 32 << 10;
     let server = Running::start().await;
     let value = vec![b'v'; PIECE];
     assert_eq!(server.put("/v1/keys/a", &value).await.status, 204);
-    // All but what the last request may still have.
+    // Reserve all of the budget except 1 MiB, which is left for one more request.
     let most = server.service.limits().inflight_bytes - (1 << 20);
     let taken = server.service.reserve_body(usize::try_from(most).unwrap());
     let request = format!(
@@ -91,7 +91,7 @@ async fn who_waits_for_room_goes_on_when_there_is_some() {
         }
         requests
     });
-    // By then both wait.
+    // Give the client and the server time to stall.
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!sending.is_finished());
     drop(taken.unwrap());
@@ -102,7 +102,7 @@ async fn who_waits_for_room_goes_on_when_there_is_some() {
     server.stop().await;
 }
 
-/// What people write who want no limit.
+/// A timeout of zero disables the timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_time_is_no_limit() {
     let server = Running::start_with(|config| {
@@ -117,7 +117,7 @@ async fn no_time_is_no_limit() {
         format!("PUT /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: {BYTES}\r\n\r\n");
     let last = "GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     let mut stream = server.connect().await;
-    // Each time the server waits, and then for the rest.
+    // Send the requests in parts, so that the server has to wait for each part.
     for part in [
         &head.as_bytes()[..9],
         &head.as_bytes()[9..],

@@ -26,7 +26,7 @@ async fn a_clock_that_is_wrong_for_a_moment_takes_nothing_away() {
     assert_eq!(client.line("GET lock").await, bulk("me"));
     assert_eq!(client.line("SET lock you NX EX 1800").await, Reply::Null);
     assert_eq!(client.line("SET new v EX 100").await, ok());
-    // Files lose what has expired, and this has not.
+    // Compaction drops expired keys, but must keep `lock`, which has not really expired.
     let db = server.service.engine().clone();
     db.flush().unwrap();
     db.compact_range(&db.default_namespace(), None, None)
@@ -34,7 +34,7 @@ async fn a_clock_that_is_wrong_for_a_moment_takes_nothing_away() {
     clock.set_unix_ms(BEGIN_MS);
     assert_eq!(client.line("GET lock").await, bulk("me"));
     assert_eq!(client.line("TTL new").await, Reply::Int(100));
-    // One that stays was a correction.
+    // A clock jump that persists is accepted as a correction.
     clock.set_unix_ms(BEGIN_MS + HOUR_MS);
     assert_eq!(client.line("GET lock").await, bulk("me"));
     clock.advance(Duration::from_secs(60));

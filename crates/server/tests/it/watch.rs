@@ -1,4 +1,4 @@
-//! The changefeed through the door and the client: order, filters, resumption, refusals.
+//! The changefeed over HTTP and through the client: order, filters, resumption, and errors.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::Running;
 
-/// A stream that is read line by line as it comes.
+/// A streamed response, read line by line as it arrives.
 struct Lines {
     stream: TcpStream,
     head: String,
@@ -76,7 +76,7 @@ impl Lines {
         }
     }
 
-    /// The next line that is no sign of life.
+    /// Returns the next line that is not a progress message.
     async fn change(&mut self) -> Value {
         loop {
             let line: Value = serde_json::from_str(&self.next().await.unwrap()).unwrap();
@@ -113,7 +113,7 @@ async fn changes_come_as_lines_in_order() {
     assert_eq!(lines.change().await, range);
     server.put("/v1/keys/e?expires_at=4000000000", b"x").await;
     assert_eq!(lines.change().await["expires_at_ms"], 4_000_000_000_000_u64);
-    // A buffered write comes when it is durable.
+    // A buffered write is delivered once it is durable.
     server.put("/v1/keys/f?durability=buffered", b"x").await;
     assert_eq!(lines.change().await["version"], 6);
     assert_eq!(server.metric("firn_watches").await, 1);
@@ -210,13 +210,13 @@ async fn what_cannot_be_watched_is_refused() {
     let refused = server.get("/v1/watch").await;
     assert_eq!(refused.problem(503, "overloaded")["limit"], 1);
     assert!(refused.header("retry-after").is_some());
-    // Who goes away leaves the place to others.
+    // Closing a watch frees its slot.
     drop(lines);
     while server.metric("firn_watches").await > 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Lines::open(&server, "/v1/watch", "").await;
-    // The stream cannot go on: the last line says why.
+    // If the stream fails, its last line reports the error.
     while server.metric("firn_watches").await > 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -267,7 +267,7 @@ async fn a_server_that_stops_ends_its_watches() {
     ended.await.unwrap().unwrap();
 }
 
-/// A client that reads nothing holds nothing back, and misses nothing once it reads.
+/// A client that does not read blocks no writes, and misses no events once it resumes reading.
 #[tokio::test]
 async fn a_slow_client_misses_nothing() {
     let server = Running::start().await;
@@ -312,7 +312,7 @@ async fn the_client_goes_on_across_a_restart() {
             expires_at_ms: None,
         },
     };
-    // In the middle of the batch the server goes.
+    // The server stops in the middle of the batch.
     assert_eq!(watch.next().await.unwrap(), event);
     assert_eq!(watch.next_version(), Some(2));
     let dir = server.stop().await;
@@ -320,7 +320,7 @@ async fn the_client_goes_on_across_a_restart() {
     server.client.put("c", "3").await.unwrap();
     assert_eq!(versions(&mut watch, 2).await, [2, 3]);
     server.stop().await;
-    // Nobody is there any more: it gives up after its patience.
+    // With the server gone, the watch gives up after its `patience` timeout.
     let mut watch = client.watch(WatchOptions {
         patience: Duration::from_millis(200),
         ..WatchOptions::from(1)
@@ -328,7 +328,7 @@ async fn the_client_goes_on_across_a_restart() {
     assert_eq!(watch.next().await.unwrap_err().exit_code(), 3);
 }
 
-/// Connections that are cut after so many bytes, wherever that is.
+/// A watch loses no events when its connections are cut at arbitrary byte offsets.
 #[tokio::test]
 async fn connections_that_break_cost_no_change() {
     let server = Running::start().await;
@@ -376,7 +376,7 @@ async fn the_blocking_client_iterates() {
     server.stop().await;
 }
 
-/// What a follower knows of a key.
+/// A watching client's copy of the data: the version and value of each key.
 type State = std::collections::BTreeMap<bytes::Bytes, (u64, bytes::Bytes)>;
 
 async fn state(client: &Client) -> State {
@@ -412,7 +412,8 @@ fn apply(state: &mut State, event: WatchEvent) {
     }
 }
 
-/// Whoever opens a watch, reads the state in pages while others write, and then follows, has the state.
+/// A client that opens a watch, scans in pages during concurrent writes, then applies the events, ends up with the
+/// server's state.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_state_read_during_a_watch_and_the_changes_applied_are_the_state() {
     let server = Running::start_with(|config| config.memory_bytes = 8 << 20).await;
@@ -452,7 +453,7 @@ async fn the_state_read_during_a_watch_and_the_changes_applied_are_the_state() {
     };
     let ((), (), (), early, late) =
         tokio::join!(writer(1), writer(2), writer(3), follower(), async {
-            // Somewhere in the middle.
+            // Start the second watcher while the writers are running.
             while server.client.stats().await.unwrap().last_version < 200 {}
             follower().await
         });

@@ -1,4 +1,4 @@
-//! What browsers, caches and proxies do with replies.
+//! Behaviour that browsers, caches and proxies depend on.
 
 use firn_server::config::Config;
 
@@ -31,7 +31,7 @@ async fn a_cache_asks_before_it_serves_what_it_has() {
         (same.status, same.header("cache-control")),
         (304, Some("no-cache"))
     );
-    // What depends on what is accepted says so.
+    // Responses that depend on `Accept` declare it in `Vary`.
     for target in ["/v1/range", "/metrics"] {
         assert_eq!(
             server.get(target).await.header("vary"),
@@ -52,7 +52,7 @@ async fn http_1_1_wants_a_host() {
         .raw(b"GET /v1/ns HTTP/1.1\r\nconnection: close\r\n\r\n")
         .await;
     reply.problem(400, "invalid_argument");
-    // Simple probes send none.
+    // Simple health probes send no `Host` header.
     let probe = b"GET /readyz HTTP/1.1\r\nconnection: close\r\n\r\n";
     assert_eq!(server.raw(probe).await.status, 200);
     let reply = server.raw(b"GET /v1/ns HTTP/1.0\r\n\r\n").await;
@@ -91,7 +91,7 @@ async fn pages_of_named_origins_may_use_the_api() {
     assert_eq!(put.status, 204);
     assert_eq!(put.header("access-control-allow-origin"), Some(PAGE));
     assert_eq!(put.header("access-control-expose-headers"), Some("*"));
-    // An error can be read, too.
+    // Error responses carry the CORS headers too.
     let none = server
         .send("GET", "/v1/keys/none", &[("origin", PAGE)], b"")
         .await;
