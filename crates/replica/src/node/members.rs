@@ -8,8 +8,9 @@ use openraft_rt::WatchReceiver;
 use tokio::time::sleep;
 
 use crate::error::{Error, Result};
-use crate::node::{Inner, PROMOTION_LAG, write_error};
+use crate::node::{Inner, PROMOTION_LAG};
 use crate::raft::config::log_id;
+use crate::raft::errors::write_error;
 use crate::replicator::{MemberChange, Role};
 use crate::types::{LogId, NodeId};
 

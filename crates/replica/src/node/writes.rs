@@ -17,11 +17,10 @@ use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
 use crate::gather::Gather;
 use crate::message::{Answer, Refusal, Request};
-use crate::node::{
-    ENTRIES_IN_FLIGHT, ENTRY_BYTES, ENTRY_WRITES, Inner, Leader, Queue, UPKEEP, refused,
-};
+use crate::node::{ENTRIES_IN_FLIGHT, ENTRY_BYTES, ENTRY_WRITES, Inner, Leader, Queue, UPKEEP};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Data, Reply, log_id};
+use crate::raft::errors::refused;
 use crate::raft::rt::LocalInstant;
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 use crate::types::LogId;

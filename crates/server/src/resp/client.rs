@@ -9,8 +9,8 @@ use firn_service::access::{Credentials, DEFAULT_USER};
 use firn_service::data::command::REDIS_VERSION;
 use firn_service::data::reply::Proto;
 
+use crate::resp::commands::persistence::timeout;
 use crate::resp::mailbox::{Client, Mail};
-use crate::resp::operate::timeout;
 use crate::resp::parse::{Args, integer};
 use crate::resp::pause::Until;
 use crate::resp::pubsub;

@@ -13,7 +13,7 @@
 //! | `expired` | the `expired` keyspace notification |
 //! | `entry` | client certificates and channel permissions |
 //! | [`queue`] | the commands queued by `MULTI` |
-//! | `txn`, [`client`], `pubsub`, `operate`, `topology`, `acl` | connection and server commands |
+//! | `txn`, [`client`], `pubsub`, `commands`, `topology`, `acl` | connection and server commands |
 //! | `watchdog` | detects stuck threads |
 //! | [`page`] | generates `docs/api/resp.md` |
 //!
@@ -32,13 +32,13 @@ pub mod blocked;
 pub mod changed;
 pub mod client;
 pub mod command;
+mod commands;
 pub mod connection;
 mod entry;
 mod expired;
 pub mod hub;
 pub mod mailbox;
 pub mod monitor;
-mod operate;
 pub mod page;
 pub mod parse;
 pub mod pause;

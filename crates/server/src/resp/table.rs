@@ -9,7 +9,8 @@ use firn_service::data;
 use firn_service::data::command::{Flags, How, Table, Tells};
 
 use crate::resp::command::{Channels, Command, Run};
-use crate::resp::{acl, client, operate, pubsub, topology, tracking, txn};
+use crate::resp::commands::{self, command, config, info, persistence, slowlog};
+use crate::resp::{acl, client, pubsub, topology, tracking, txn};
 
 macro_rules! commands {
     ($($name:literal $arity:literal $flags:literal $how:ident $($channels:ident)?
@@ -33,26 +34,26 @@ pub static COMMANDS: LazyLock<Table<Run>> = LazyLock::new(|| {
 
 commands! {
     "object" -2 "" Container (0 0 0) "generic" "2.2.3" "subcommand"
-        "Commands that inspect stored values." operate::container;
+        "Commands that inspect stored values." commands::container;
     "script" -2 "noscript" Container (0 0 0) "scripting" "2.6.0" "subcommand"
-        "Commands that manage Lua scripts." operate::container;
+        "Commands that manage Lua scripts." commands::container;
     "function" -2 "noscript" Container (0 0 0) "scripting" "7.0.0" "subcommand"
-        "Commands that manage function libraries." operate::container;
+        "Commands that manage function libraries." commands::container;
     "xgroup" -2 "" Container (0 0 0) "stream" "5.0.0" "subcommand"
-        "Commands that manage consumer groups." operate::container;
+        "Commands that manage consumer groups." commands::container;
     "xinfo" -2 "" Container (0 0 0) "stream" "5.0.0" "subcommand"
-        "Commands that inspect streams." operate::container;
+        "Commands that inspect streams." commands::container;
     "memory" -2 "" Container (0 0 0) "server" "4.0.0" "subcommand"
-        "Commands that report memory use." operate::container;
+        "Commands that report memory use." commands::container;
 
     "memory|purge" 2 "" Direct (0 0 0) "server" "4.0.0" ""
-        "Accepted for compatibility; has no effect." operate::accept;
+        "Accepted for compatibility; has no effect." commands::accept;
     "memory|stats" 2 "" Direct (0 0 0) "server" "4.0.0" ""
-        "Returns a breakdown of the server's memory use." operate::memory_stats;
+        "Returns a breakdown of the server's memory use." commands::memory_stats;
     "module" -2 "admin noscript" Container (0 0 0) "server" "4.0.0" "subcommand"
-        "Module commands. FirnDB does not support modules." operate::container;
+        "Module commands. FirnDB does not support modules." commands::container;
     "module|list" 2 "admin noscript" Direct (0 0 0) "server" "4.0.0" ""
-        "Returns an empty list, because modules are not supported." operate::empty_array;
+        "Returns an empty list, because modules are not supported." commands::empty_array;
 
     // Transactions.
     "multi" 1 "noscript loading stale fast" Direct (0 0 0) "transactions" "1.2.0" ""
@@ -81,7 +82,7 @@ commands! {
     "auth" -2 "noscript loading stale fast no_auth" Direct (0 0 0) "connection" "1.0.0" "[username] password"
         "Authenticates with a password or a token." client::auth;
     "client" -2 "noscript loading stale" Container (0 0 0) "connection" "2.4.0" "subcommand"
-        "Commands that inspect and manage connections." operate::container;
+        "Commands that inspect and manage connections." commands::container;
     "client|id" 2 "noscript loading stale" Direct (0 0 0) "connection" "5.0.0" ""
         "Returns the ID of this connection." client::id;
     "client|getname" 2 "noscript loading stale" Direct (0 0 0) "connection" "2.6.9" ""
@@ -123,71 +124,71 @@ commands! {
     "monitor" 1 "admin noscript loading stale" Direct (0 0 0) "server" "1.0.0" ""
         "Streams the commands that this server runs for RESP clients." client::monitor;
     "command" -1 "loading stale" Container (0 0 0) "server" "2.8.13" "[subcommand]"
-        "Returns the metadata of all commands." operate::command;
+        "Returns the metadata of all commands." command::command;
     "command|count" 2 "loading stale" Direct (0 0 0) "server" "2.8.13" ""
-        "Returns the number of commands." operate::command_count;
+        "Returns the number of commands." command::command_count;
     "command|list" -2 "loading stale" Direct (0 0 0) "server" "7.0.0" "[FILTERBY MODULE name | ACLCAT category | PATTERN pattern]"
-        "Lists command names, optionally filtered." operate::command_list;
+        "Lists command names, optionally filtered." command::command_list;
     "command|info" -2 "loading stale" Direct (0 0 0) "server" "2.8.13" "[name ...]"
-        "Returns the arity, flags and key positions of commands." operate::command_info;
+        "Returns the arity, flags and key positions of commands." command::command_info;
     "command|docs" -2 "loading stale" Direct (0 0 0) "server" "7.0.0" "[name ...]"
-        "Returns the summary and syntax of commands." operate::command_docs;
+        "Returns the summary and syntax of commands." command::command_docs;
     "command|getkeys" -3 "loading stale" Direct (0 0 0) "server" "2.8.13" "command [arg ...]"
-        "Returns the keys in a command's arguments." operate::command_getkeys;
+        "Returns the keys in a command's arguments." command::command_getkeys;
     "command|getkeysandflags" -3 "loading stale" Direct (0 0 0) "server" "7.0.0" "command [arg ...]"
-        "Returns the keys in a command's arguments, with their access flags." operate::command_getkeysandflags;
+        "Returns the keys in a command's arguments, with their access flags." command::command_getkeysandflags;
     "info" -1 "loading stale" Direct (0 0 0) "server" "1.0.0" "[section ...]"
-        "Returns server information and statistics, by section." operate::info;
+        "Returns server information and statistics, by section." info::info;
     "time" 1 "loading stale fast" Direct (0 0 0) "server" "2.6.0" ""
-        "Returns the current Unix time as seconds and microseconds." operate::time;
+        "Returns the current Unix time as seconds and microseconds." info::time;
     "lolwut" -1 "readonly fast" Direct (0 0 0) "server" "5.0.0" "[VERSION version]"
-        "Returns a small picture and the FirnDB version." operate::lolwut;
+        "Returns a small picture and the FirnDB version." info::lolwut;
     "config" -2 "admin noscript loading stale" Container (0 0 0) "server" "2.0.0" "subcommand"
-        "Commands that read and change runtime parameters." operate::container;
+        "Commands that read and change runtime parameters." commands::container;
     "config|get" -3 "admin noscript loading stale" Direct (0 0 0) "server" "2.0.0" "parameter [parameter ...]"
-        "Returns the parameters that match the patterns, under their Redis names." operate::config_get;
+        "Returns the parameters that match the patterns, under their Redis names." config::config_get;
     "config|set" -4 "admin noscript loading stale" Direct (0 0 0) "server" "2.0.0" "parameter value [parameter value ...]"
-        "Changes runtime parameters until the next restart." operate::config_set;
+        "Changes runtime parameters until the next restart." config::config_set;
     "config|rewrite" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.0" ""
-        "Not supported: changes by CONFIG SET are not persisted." operate::config_rewrite;
+        "Not supported: changes by CONFIG SET are not persisted." config::config_rewrite;
     "config|resetstat" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.0.0" ""
-        "Resets the counters of INFO. Prometheus metrics are not reset." operate::config_resetstat;
+        "Resets the counters of INFO. Prometheus metrics are not reset." config::config_resetstat;
     "slowlog" -2 "admin loading stale" Container (0 0 0) "server" "2.2.12" "subcommand"
-        "Commands that read and reset the slow log." operate::container;
+        "Commands that read and reset the slow log." commands::container;
     "slowlog|get" -2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" "[count]"
-        "Returns the most recent entries of the slow log." operate::slowlog_get;
+        "Returns the most recent entries of the slow log." slowlog::slowlog_get;
     "slowlog|len" 2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" ""
-        "Returns how many entries the slow log has." operate::slowlog_len;
+        "Returns how many entries the slow log has." slowlog::slowlog_len;
     "slowlog|reset" 2 "admin loading stale" Direct (0 0 0) "server" "2.2.12" ""
-        "Clears the slow log." operate::slowlog_reset;
+        "Clears the slow log." slowlog::slowlog_reset;
     "latency" -2 "admin noscript loading stale" Container (0 0 0) "server" "2.8.13" "subcommand"
-        "Latency monitor commands. No events are recorded; see /metrics." operate::container;
+        "Latency monitor commands. No events are recorded; see /metrics." commands::container;
     "latency|latest" 2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" ""
-        "Returns an empty list, because latency events are not recorded." operate::empty_array;
+        "Returns an empty list, because latency events are not recorded." commands::empty_array;
     "latency|history" 3 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "event"
-        "Returns an empty list, because latency events are not recorded." operate::empty_array;
+        "Returns an empty list, because latency events are not recorded." commands::empty_array;
     "latency|histogram" -2 "admin noscript loading stale" Direct (0 0 0) "server" "7.0.0" "[command ...]"
-        "Returns an empty map. Latency histograms are at /metrics." operate::empty_map;
+        "Returns an empty map. Latency histograms are at /metrics." commands::empty_map;
     "latency|reset" -2 "admin noscript loading stale" Direct (0 0 0) "server" "2.8.13" "[event ...]"
-        "Returns 0, because latency events are not recorded." operate::zero;
+        "Returns 0, because latency events are not recorded." commands::zero;
     "role" 1 "noscript loading stale fast" Direct (0 0 0) "server" "2.8.12" ""
         "Returns the replication role, which is always master because every node accepts writes." topology::role;
     "wait" 3 "noscript" Direct (0 0 0) "generic" "3.0.0" "numreplicas timeout"
-        "Waits for replicas to have this connection's writes, or for the timeout, and returns their number." operate::wait;
+        "Waits for replicas to have this connection's writes, or for the timeout, and returns their number." persistence::wait;
     "waitaof" 4 "noscript" Thread (0 0 0) "generic" "7.2.0" "numlocal numreplicas timeout"
-        "Syncs this server's log to disk, and returns the local and replica counts." operate::waitaof;
+        "Syncs this server's log to disk, and returns the local and replica counts." persistence::waitaof;
     "save" 1 "admin noscript" Thread (0 0 0) "server" "1.0.0" ""
-        "Flushes memtables to disk." operate::save;
+        "Flushes memtables to disk." persistence::save;
     "bgsave" -1 "admin noscript" Direct (0 0 0) "server" "1.0.0" "[SCHEDULE]"
-        "Flushes memtables to disk in the background." operate::bgsave;
+        "Flushes memtables to disk in the background." persistence::bgsave;
     "bgrewriteaof" 1 "admin noscript" Direct (0 0 0) "server" "1.0.0" ""
-        "Accepted for compatibility; the log needs no rewriting." operate::bgrewriteaof;
+        "Accepted for compatibility; the log needs no rewriting." persistence::bgrewriteaof;
     "lastsave" 1 "loading stale fast" Direct (0 0 0) "server" "1.0.0" ""
-        "Returns the Unix time of the last SAVE or BGSAVE, or else of the server's start." operate::lastsave;
+        "Returns the Unix time of the last SAVE or BGSAVE, or else of the server's start." persistence::lastsave;
     "debug" -2 "admin noscript loading stale" Direct (0 0 0) "server" "1.0.0" "subcommand"
-        "Always rejected, as in the default configuration of Redis." operate::debug;
+        "Always rejected, as in the default configuration of Redis." commands::debug;
     "acl" -2 "noscript loading stale" Container (0 0 0) "server" "6.0.0" "subcommand"
-        "Commands that manage users and their permissions." operate::container;
+        "Commands that manage users and their permissions." commands::container;
     "acl|whoami" 2 "noscript loading stale" Direct (0 0 0) "server" "6.0.0" ""
         "Returns the name of the connection's user." acl::whoami;
     "acl|cat" -2 "noscript loading stale" Direct (0 0 0) "server" "6.0.0" "[category]"
@@ -211,11 +212,11 @@ commands! {
     "acl|save" 2 "admin noscript loading stale" Direct (0 0 0) "server" "6.0.0" ""
         "Not supported: users are kept in the store, and the server never writes the users file." acl::reload;
     "readonly" 1 "loading stale fast" Direct (0 0 0) "cluster" "3.0.0" ""
-        "Allows stale reads on this connection: a cluster node then reads its local state." operate::readonly;
+        "Allows stale reads on this connection: a cluster node then reads its local state." persistence::readonly;
     "readwrite" 1 "loading stale fast" Direct (0 0 0) "cluster" "3.0.0" ""
-        "Restores linearizable reads on this connection." operate::readwrite;
+        "Restores linearizable reads on this connection." persistence::readwrite;
     "cluster" -2 "loading stale" Container (0 0 0) "cluster" "3.0.0" "subcommand"
-        "Commands that describe the cluster, which appears as a single shard." operate::container;
+        "Commands that describe the cluster, which appears as a single shard." commands::container;
     "cluster|info" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
         "Returns the state of the cluster." topology::info;
     "cluster|myid" 2 "loading stale" Direct (0 0 0) "cluster" "3.0.0" ""
@@ -247,7 +248,7 @@ commands! {
     "spublish" 3 "pubsub loading stale fast" Direct Name (0 0 0) "pubsub" "7.0.0" "shardchannel message"
         "Sends a message to a shard channel's subscribers on every node." pubsub::spublish;
     "pubsub" -2 "" Container (0 0 0) "pubsub" "2.8.0" "subcommand"
-        "Commands that inspect subscriptions." operate::container;
+        "Commands that inspect subscriptions." commands::container;
     "pubsub|channels" -2 "pubsub loading stale" Direct (0 0 0) "pubsub" "2.8.0" "[pattern]"
         "Lists the channels that have subscribers and that the user may access." pubsub::channels;
     "pubsub|numsub" -2 "pubsub loading stale" Direct Names (0 0 0) "pubsub" "2.8.0" "[channel ...]"

@@ -1,0 +1,120 @@
+//! Background tasks: replication backoff, detection of an isolated leader, snapshots and log purging.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::time::{sleep, timeout};
+
+use crate::budget::Budget;
+use crate::node::{Inner, UPKEEP};
+use crate::raft::net::{Returned, Sending};
+
+/// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
+/// the maximum election timeout. The silence is long enough for the followers that it still reaches to let its lease
+/// expire and hold an election.
+const SILENT_ROUNDS: u32 = 6;
+
+/// Rounds without a quorum after which a leader stops reporting itself as the leader.
+const ISOLATED_ROUNDS: u32 = 2;
+
+/// The leader checks for reclaimable space once in this many [`UPKEEP`] intervals.
+const SPACE_ROUNDS: u32 = 5;
+
+/// An unused snapshot is kept for this many [`UPKEEP`] intervals, so that an interrupted transfer can resume.
+const SNAPSHOT_ROUNDS: u32 = 60;
+
+/// Task that resets the replication backoff of followers that are reachable again.
+pub(super) async fn reset_backoffs(inner: Arc<Inner>, returned: Arc<Returned>) {
+    while !inner.is_closed.load(Ordering::Acquire) {
+        // Wake up periodically to notice shutdown.
+        let Ok(nodes) = timeout(UPKEEP, returned.some()).await else {
+            continue;
+        };
+        if inner.raft.trigger().reset_backoff(nodes).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Task that periodically silences a leader that has lost its quorum. Followers that still hear the leader would
+/// otherwise never elect a new one. openraft pauses only heartbeats, but replicated entries suppress elections too.
+pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_still: Arc<AtomicBool>) {
+    let mut unheard = 0_u32;
+    while !inner.is_closed.load(Ordering::Acquire) {
+        sleep(inner.options.timing.election_max / 2).await;
+        unheard = match inner.leads_nobody() {
+            true => unheard.saturating_add(1),
+            false => 0,
+        };
+        // Allow a few rounds, since a new leader may not have any responses yet.
+        let is_isolated = unheard >= ISOLATED_ROUNDS;
+        if inner.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated {
+            // Wake queued writes and reads so that they see the change.
+            inner.writes.wake();
+            inner.reads.came.notify_one();
+        }
+        if is_isolated {
+            inner.step_down_after_transfer().await;
+        }
+        let phase = unheard / SILENT_ROUNDS;
+        is_still.store(phase % 2 == 1, Ordering::Relaxed);
+    }
+}
+
+/// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
+pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<Sending>) {
+    let (mut half_way, mut unsent) = (None, 0_u32);
+    let mut rounds = 0_u32;
+    let options = &inner.options;
+    let mut budget = Budget::new(options.log_bytes, options.kept_entries);
+    while !inner.is_closed.load(Ordering::Acquire) {
+        sleep(UPKEEP).await;
+        if inner.machine.failure().is_some() {
+            // A node whose state machine has failed must not take part in Raft. Shutdown errors are irrelevant.
+            let _ = inner.raft.shutdown().await;
+        }
+        half_way = inner.end_change(half_way).await;
+        // An unapplied entry may be an upgrade, so lower the minimum protocol version only if the whole log is applied.
+        // An upgrade entry that was truncated then no longer counts.
+        let (applied, transport) = (inner.machine.applied(), &inner.world.transport);
+        match applied == inner.log.bounds().1 {
+            true => transport.allow(inner.machine.level()),
+            false => transport.require(inner.machine.level()),
+        }
+        inner.inbox.tidy().await;
+        rounds = rounds.wrapping_add(1);
+        if rounds.is_multiple_of(SPACE_ROUNDS) {
+            inner.give_space_back().await;
+        }
+        let applied = inner.machine.applied().map_or(0, |id| id.index);
+        let snapshot = inner.machine.mark();
+        let snapshot = snapshot.and_then(|mark| mark.last).map_or(0, |id| id.index);
+        let has_grown = applied.saturating_sub(snapshot) > 1;
+        let log = inner.log.stats();
+        let is_full = inner.machine.is_short_of_room();
+        // Release an unused snapshot eventually, because it pins deleted files.
+        unsent = if sending.all().is_empty() {
+            unsent + 1
+        } else {
+            0
+        };
+        if unsent > SNAPSHOT_ROUNDS || is_full && unsent > 0 {
+            inner.machine.forget_snapshot();
+        }
+        // These triggers fail only if Raft has stopped, which is reported elsewhere.
+        if has_grown && (budget.is_exceeded(&log) || is_full) {
+            let _ = inner.trigger_snapshot().await;
+        }
+        let purged = inner.log.bounds().0.map_or(0, |id| id.index);
+        let progress = inner.status().progress;
+        let needed_after = budget.needed_after(&progress, &sending.all(), purged);
+        let last_beyond = |bytes, after| inner.log.last_beyond(bytes, after);
+        let upto = match is_full {
+            true => snapshot.min(needed_after),
+            false => budget.purge_upto(&log, snapshot, needed_after, last_beyond),
+        };
+        if upto > purged {
+            let _ = inner.raft.trigger().purge_log(upto).await;
+        }
+    }
+}

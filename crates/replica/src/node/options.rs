@@ -1,0 +1,83 @@
+//! The options and the environment with which a node starts.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_engine::Options;
+use firn_io::Env;
+
+use crate::log_store::LogStoreOptions;
+use crate::machine::ApplyListener;
+use crate::raft::config::Timing;
+use crate::transfer::TransferOptions;
+use crate::transport::Transport;
+use crate::types::NodeId;
+
+/// Options for starting a node.
+#[derive(Clone)]
+pub struct NodeOptions {
+    /// The node's ID. No other node of the cluster may ever have used it.
+    pub id: NodeId,
+    /// The node's data directory.
+    pub root: PathBuf,
+    /// Engine options. The engine needs at least two background threads.
+    pub engine: Options,
+    /// Raft log options.
+    pub log: LogStoreOptions,
+    /// Heartbeat interval and election timeouts.
+    pub timing: Timing,
+    /// Log size in bytes above which the node takes a snapshot and purges old entries. Default: 256 MiB.
+    pub log_bytes: u64,
+    /// Number of entries retained behind the snapshot. Fewer are retained if the log exceeds `log_bytes`. Default
+    /// (`None`): 10,000.
+    pub kept_entries: Option<u64>,
+    /// Timeout for a write or read, including retries. Default: 10 s.
+    pub request_timeout: Duration,
+    /// Maximum bytes of queued writes. Further writes are rejected. Default: 64 MiB.
+    pub queue_bytes: usize,
+    /// Snapshot transfer options.
+    pub transfer: TransferOptions,
+    /// Called for every applied entry.
+    pub listener: Option<ApplyListener>,
+}
+
+impl NodeOptions {
+    /// Creates options with default values.
+    pub fn new(id: NodeId, root: impl Into<PathBuf>) -> Self {
+        Self {
+            id,
+            root: root.into(),
+            engine: Options::default(),
+            log: LogStoreOptions::default(),
+            timing: Timing::default(),
+            log_bytes: 256 << 20,
+            kept_entries: None,
+            request_timeout: Duration::from_secs(10),
+            queue_bytes: 64 << 20,
+            transfer: TransferOptions::default(),
+            listener: None,
+        }
+    }
+}
+
+impl fmt::Debug for NodeOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeOptions")
+            .field("id", &self.id)
+            .field("root", &self.root)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A node's external dependencies.
+#[derive(Clone, Debug)]
+pub struct World {
+    /// The engine's environment.
+    pub env: Env,
+    /// The log's environment. Uses the same disk but its own executor, so that syncs never queue behind other work.
+    pub log_env: Env,
+    /// The transport to the other nodes.
+    pub transport: Arc<dyn Transport>,
+}

@@ -1,0 +1,216 @@
+//! Handlers for requests from other nodes: votes, appends, snapshots and leadership transfers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
+};
+use openraft_rt::WatchReceiver;
+use tokio::sync::oneshot;
+
+use crate::error::{Error, Result};
+use crate::machine::Snapshot;
+use crate::message::{
+    Answer, AppendAnswer, AppendRequest, Refusal, Request, TransferAnswer, TransferRequest,
+    VoteAnswer, VoteRequest,
+};
+use crate::node::Inner;
+use crate::node::reads::PendingRead;
+use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
+use crate::raft::errors::{raft_vote_request, refusal, vote_answer};
+use crate::raft::machine::raft_snapshot;
+use crate::raft::rt::LocalInstant;
+use crate::replicator::Role;
+use crate::types::{Entry, Vote};
+
+impl Inner {
+    pub(super) async fn answer(self: &Arc<Self>, request: &Bytes) -> Answer {
+        let request = match Request::decode(request) {
+            Ok(request) => request,
+            Err(error) => return Answer::Refused(Refusal::Malformed(error.to_string())),
+        };
+        let failed = |detail: String| Answer::Refused(Refusal::Failed(detail));
+        if let Request::Vote(asked) | Request::PreVote(asked) = &request
+            && !asked.transfer
+            && let Some(refused) = self.refused_vote()
+        {
+            return refused;
+        }
+        match request {
+            Request::Append(request) => match self.append(request).await {
+                Ok(answer) => Answer::Append(answer),
+                Err(error) => failed(error.to_string()),
+            },
+            Request::Vote(request) => match self.raft.vote(raft_vote_request(&request)).await {
+                Ok(answer) => vote_answer(&answer),
+                Err(error) => failed(error.to_string()),
+            },
+            Request::PreVote(request) => {
+                match self.raft.pre_vote(raft_vote_request(&request)).await {
+                    Ok(answer) => vote_answer(&answer),
+                    Err(error) => failed(error.to_string()),
+                }
+            }
+            Request::Transfer(request) => self.begin_transfer(request).await,
+            Request::ReadIndex => {
+                let (answer, answered) = oneshot::channel();
+                self.reads.push(PendingRead {
+                    is_forwarded: true,
+                    answer,
+                });
+                match answered.await.unwrap_or(Err(Error::Closed)) {
+                    Ok(index) => Answer::ReadIndex(index),
+                    Err(error) => Answer::Refused(refusal(error)),
+                }
+            }
+            Request::Propose(writes) => match self.submit(writes, true).await {
+                Ok((id, outcomes)) => Answer::Propose(id, outcomes),
+                Err(error) => Answer::Refused(refusal(error)),
+            },
+            Request::SnapshotOffer { vote, meta, files } => {
+                if let Some(other) = self.higher_vote(vote) {
+                    return Answer::Installed(other);
+                }
+                let (own, _) = self.machine.dirs();
+                let offered = self.inbox.offer((vote, meta, files), &own).await;
+                offered.unwrap_or_else(Answer::Refused)
+            }
+            Request::SnapshotChunk(chunk) => {
+                let taken = self.inbox.chunk(chunk).await;
+                taken.unwrap_or_else(Answer::Refused)
+            }
+            Request::SnapshotInstall { vote, last } => {
+                let install = |snapshot| self.install(vote, snapshot);
+                let installed = self.inbox.install(vote, last, install).await;
+                installed.unwrap_or_else(Answer::Refused)
+            }
+            Request::View(asked) => self.answer_view(asked).await,
+            Request::Here(node, member) => Answer::Here(self.take_here(node, member).await),
+            Request::Time(told) => self.answer_time(told).await,
+            Request::Room(cluster) => self.answer_room(cluster),
+            Request::Call(call) => self.answer_call(call).await,
+        }
+    }
+
+    /// The end of a lease that this node may have granted before it restarted. `None` once that has passed.
+    pub(super) fn promise(&self) -> Option<LocalInstant> {
+        let now = LocalInstant::of(self.pace.as_ref());
+        self.promised_until.filter(|until| now < *until)
+    }
+
+    /// Returns a vote rejection if a lease from before the restart may still hold, or if heartbeats may be unread after
+    /// a stall. Raft sends the same rejection while it has a live leader.
+    fn refused_vote(&self) -> Option<Answer> {
+        if self.promise().is_none() && self.listens() {
+            return None;
+        }
+        Some(Answer::Vote(VoteAnswer {
+            vote: self.log.vote()?,
+            granted: false,
+            last: self.log.bounds().1,
+        }))
+    }
+
+    /// Whether missing heartbeats can be taken as leader failure. After a long silence this is true despite stalls, so
+    /// that a permanently overloaded node does not wait forever.
+    pub(super) fn listens(&self) -> bool {
+        let silence = || self.attention.silence(LocalInstant::of(self.pace.as_ref()));
+        self.attention.listens() || silence() > self.options.timing.election_max * 4
+    }
+
+    /// Returns this node's vote if it is higher than `offered`.
+    fn higher_vote(&self, offered: Vote) -> Option<Vote> {
+        let current = self.raft.metrics().borrow_watched().vote;
+        (current > raft_vote(offered)).then(|| vote(&current))
+    }
+
+    /// Steps down after a failed leadership transfer. A leader stops sending heartbeats once it starts a transfer. If
+    /// the target is down or lacks an entry, no node takes over, and this one must become a follower before it can
+    /// campaign again.
+    pub(super) async fn step_down_after_transfer(&self) {
+        let status = self.status();
+        let has_handed_over = self.handed_over.load(Ordering::Acquire) >= status.term;
+        let other = status.voters().into_iter().find(|id| *id != self.id);
+        let (Role::Leader, true, Some(other)) = (status.role, has_handed_over, other) else {
+            return;
+        };
+        let request = VoteRequest {
+            // Simulate a vote request from another voter in the next term.
+            vote: Vote {
+                term: status.term + 1,
+                node: other,
+                committed: false,
+            },
+            last: self.log.bounds().1,
+            transfer: true,
+        };
+        // If Raft has stopped, other requests report that.
+        let _ = self.raft.vote(raft_vote_request(&request)).await;
+    }
+
+    /// Verifies a snapshot and installs it. Returns this node's resulting vote.
+    pub(super) async fn install(&self, from: Vote, snapshot: Snapshot) -> Result<Vote> {
+        self.machine.check_snapshot(snapshot.clone()).await?;
+        let failed = |error: std::io::Error| Error::Failed(error.to_string());
+        let meta = snapshot.meta.clone();
+        let snapshot = raft_snapshot(&meta, Some(snapshot)).map_err(failed)?;
+        let installed = self.raft.install_full_snapshot(raft_vote(from), snapshot);
+        let response = installed.await;
+        let response = response.map_err(|error| Error::Failed(error.to_string()))?;
+        Ok(vote(&response.vote))
+    }
+
+    async fn append(&self, request: AppendRequest) -> Result<AppendAnswer> {
+        let is_heartbeat = request.entries.is_empty();
+        // A new leader resends entries that are already in the log. When disk space is tight, do not count those.
+        let is_tight = self.is_tight();
+        let is_new = |entry: &&Entry| !is_tight || !self.log.has_entry(entry.id);
+        let new = request.entries.iter().filter(is_new);
+        let bytes = new.map(Entry::log_bytes).sum();
+        let is_full = || self.machine.is_short_of_room() && self.machine.is_overfull();
+        if !is_heartbeat && (self.has_room_in_log(bytes) != Some(true) || is_full()) {
+            // The node keeps following and voting. The leader will retry.
+            return Err(Error::Overloaded);
+        }
+        let _entering = self.entering(bytes);
+        let entries = request.entries.into_iter().map(config::raft_entry);
+        let rpc = AppendEntriesRequest {
+            vote: raft_vote(request.vote),
+            prev_log_id: request.previous.map(raft_log_id),
+            leader_commit: request.committed.map(raft_log_id),
+            entries: entries.collect::<Result<_>>()?,
+        };
+        let answer = self.raft.append_entries(rpc).await;
+        let answer = answer.map_err(|error| Error::Failed(error.to_string()))?;
+        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+            self.attention
+                .note_leader(LocalInstant::of(self.pace.as_ref()));
+        }
+        Ok(match answer {
+            AppendEntriesResponse::Success => AppendAnswer::Taken,
+            AppendEntriesResponse::PartialSuccess(id) => {
+                AppendAnswer::TakenUpTo(id.as_ref().map(log_id))
+            }
+            AppendEntriesResponse::Conflict => AppendAnswer::Conflict,
+            AppendEntriesResponse::HigherVote(higher) => AppendAnswer::HigherVote(vote(&higher)),
+        })
+    }
+
+    async fn begin_transfer(&self, request: TransferRequest) -> Answer {
+        let last = request.last.map(raft_log_id);
+        let rpc = TransferLeaderRequest::new(raft_vote(request.from), request.to, last);
+        match self.raft.handle_transfer_leader(rpc).await {
+            Ok(Ok(())) => Answer::Transfer(TransferAnswer::Begun),
+            Ok(Err(TransferLeaderError::VoteChanged { actual, .. })) => {
+                Answer::Transfer(TransferAnswer::VoteChanged(vote(&actual)))
+            }
+            Ok(Err(TransferLeaderError::LogNotFlushed { actual, .. })) => {
+                let actual: Option<RaftLogId> = actual;
+                Answer::Transfer(TransferAnswer::LogTooShort(actual.as_ref().map(log_id)))
+            }
+            Err(error) => Answer::Refused(Refusal::Failed(error.to_string())),
+        }
+    }
+}

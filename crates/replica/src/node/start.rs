@@ -1,0 +1,221 @@
+//! Node startup, and the thread that a node runs on.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use firn_io::exec::{Executor, Priority, ThreadPool};
+use openraft::Raft;
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
+use tokio::sync::oneshot;
+
+use crate::error::{Error, Result};
+use crate::home::Home;
+use crate::lag::Lag;
+use crate::machine::{LogLink, Machine};
+use crate::node::attention::{self, Attention};
+use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
+use crate::node::options::{NodeOptions, World};
+use crate::node::reads::serve_read_indexes;
+use crate::node::room::{self, Room};
+use crate::node::writes::{self, Writes};
+use crate::node::{Counters, Inner, Node, Queue, refill, time};
+use crate::pace::Pace;
+use crate::planted::{self, Bug};
+use crate::raft::config::config;
+use crate::raft::log::RaftLog;
+use crate::raft::machine::RaftMachine;
+use crate::raft::net::{RaftNet, Returned, Sending};
+use crate::raft::rt::{self, LocalInstant};
+use crate::time::ClusterTime;
+use crate::transfer::Inbox;
+
+impl Node {
+    /// Starts a node in the caller's runtime, which must be a current-thread runtime.
+    ///
+    /// # Errors
+    /// The directory belongs to another node, is corrupt or unreadable, or the log ends before the state machine's
+    /// position. Nothing is changed then. Do not start the node with this ID again until the cause is known.
+    pub async fn start(options: NodeOptions, world: World) -> Result<Self> {
+        Self::start_at(options, world, None).await
+    }
+
+    /// Like [`Node::start`], but runs the node's tasks under `pace`. For simulations.
+    pub async fn start_paced(options: NodeOptions, world: World, pace: Arc<Pace>) -> Result<Self> {
+        let starting = Self::start_at(options, world, Some(Arc::clone(&pace)));
+        let started = pace.spawn(starting).await;
+        // A join error means that the pace was ended during startup.
+        started.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Reseeds this thread's random number generator, from which Raft draws election timeouts. Makes a repeated
+    /// simulation deterministic.
+    pub fn reset_randomness(seed: u64) {
+        rt::reset(seed);
+    }
+
+    async fn start_at(options: NodeOptions, world: World, pace: Option<Arc<Pace>>) -> Result<Self> {
+        let mut settings = config(&options.timing)?;
+        if planted::is(Bug::LeaderRestore) {
+            settings.enable_leader_restore = Some(true);
+        }
+        if planted::is(Bug::ForgottenLoss) {
+            settings.allow_log_reversion = Some(false);
+        }
+        let runtime = Handle::current();
+        if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+            let detail = "a node needs a current-thread runtime";
+            return Err(Error::InvalidArgument(detail.into()));
+        }
+        rt::seed(world.env.entropy.next_u64() ^ options.id);
+        let fs = Arc::clone(&world.env.fs);
+        let home = Home::open(fs, &options.root, options.id, &*world.env.entropy)?;
+        let link = Arc::new(LogLink::default());
+        let machine = Machine::open(
+            world.env.clone(),
+            home,
+            options.engine.clone(),
+            link,
+            options.listener.clone(),
+        )?;
+        world.transport.require(machine.level());
+        // This process holds the directory now, so `begun` is later than any response of the previous one. The wait
+        // equals a running follower's lease, so it tolerates the same clock drift.
+        let begun = LocalInstant::of(pace.as_ref());
+        let log = machine.open_log(world.log_env.clone(), options.id, &options.log)?;
+        let followed = log
+            .vote()
+            .is_some_and(|vote| vote.committed && vote.node != options.id);
+        let promised_until = followed.then(|| begun + options.timing.election_max);
+        settings.enable_elect = !followed;
+        let is_still = Arc::new(AtomicBool::new(false));
+        let (handed_over, returned) = (Arc::default(), Arc::new(Returned::default()));
+        let sending = Arc::new(Sending::default());
+        let net = RaftNet {
+            id: options.id,
+            transport: Arc::clone(&world.transport),
+            log_timeout: options.timing.election_max,
+            is_still: Arc::clone(&is_still),
+            handed_over: Arc::clone(&handed_over),
+            returned: Arc::clone(&returned),
+            sending: Arc::clone(&sending),
+            machine: machine.clone(),
+            env: world.env.clone(),
+            transfer: options.transfer,
+        };
+        let raft = Raft::new(
+            options.id,
+            Arc::new(settings),
+            net,
+            RaftLog::new(log.clone(), Arc::clone(&world.env.exec)),
+            RaftMachine(machine.clone()),
+        );
+        let raft = raft
+            .await
+            .map_err(|error| Error::Failed(error.to_string()))?;
+        machine.wait_for_room();
+        let (_, incoming) = machine.dirs();
+        let time = ClusterTime::new(Arc::clone(&world.env.clock));
+        let lag = Arc::new(Lag::open(Arc::clone(&world.env.fs), &options.root));
+        let node = Self {
+            inner: Arc::new(Inner {
+                id: options.id,
+                raft,
+                machine,
+                log,
+                inbox: Inbox::new(world.env.clone(), incoming),
+                world,
+                runtime,
+                pace,
+                options,
+                writes: Writes::default(),
+                reads: Queue::default(),
+                handed_over,
+                time,
+                lag,
+                serve_call: Mutex::default(),
+                told: Mutex::default(),
+                no_calls: Mutex::default(),
+                time_term: AtomicU64::new(u64::MAX),
+                has_lifetimes: AtomicBool::new(false),
+                time_stuck: Mutex::default(),
+                promised_until,
+                is_closed: AtomicBool::new(false),
+                is_isolated: AtomicBool::new(false),
+                attention: Attention::default(),
+                room: Room::default(),
+                tallies: Counters::default(),
+            }),
+        };
+        let inner = &node.inner;
+        inner.spawn(writes::propose(Arc::clone(inner)));
+        inner.spawn(serve_read_indexes(Arc::clone(inner)));
+        inner.spawn(run_maintenance(Arc::clone(inner), sending));
+        inner.spawn(silence_isolated_leader(Arc::clone(inner), is_still));
+        inner.spawn(reset_backoffs(Arc::clone(inner), returned));
+        inner.spawn(attention::listen(Arc::clone(inner)));
+        inner.spawn(room::look_after_room(Arc::clone(inner)));
+        inner.spawn(refill::refill(Arc::clone(inner)));
+        inner.spawn(time::keep_time(Arc::clone(inner)));
+        Ok(node)
+    }
+
+    /// Starts a node on a new thread that drives `runtime`, which must be a current-thread runtime with timers. Other
+    /// tasks on that runtime share the thread and reach the node without a cross-thread wakeup.
+    pub fn start_thread(
+        options: NodeOptions,
+        world: World,
+        runtime: Runtime,
+    ) -> Result<NodeThread> {
+        let (tell, told) = std::sync::mpsc::channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let run = move || {
+            runtime.block_on(async {
+                let started = Self::start(options, world).await;
+                let is_running = started.is_ok();
+                // The caller blocks on the receiver, so the send cannot fail.
+                let _ = tell.send(started);
+                if is_running {
+                    // Completes when the `NodeThread` is dropped.
+                    let _ = stopped.await;
+                }
+            });
+            // Do not wait for blocking tasks such as DNS lookups.
+            runtime.shutdown_background();
+        };
+        let thread = ThreadPool::new(1);
+        thread.submit(Priority::High, Box::new(run));
+        let started = told.recv();
+        let node = started.unwrap_or(Err(Error::Failed("the node's thread exited".into())))?;
+        Ok(NodeThread {
+            node,
+            stop: Some(stop),
+            _thread: thread,
+        })
+    }
+}
+
+/// A node on its own thread. Dropping this stops the thread.
+#[derive(Debug)]
+pub struct NodeThread {
+    node: Node,
+    stop: Option<oneshot::Sender<()>>,
+    /// Declared last because dropping it joins the thread.
+    _thread: ThreadPool,
+}
+
+impl NodeThread {
+    /// The node's handle.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+}
+
+impl Drop for NodeThread {
+    fn drop(&mut self) {
+        if let Some(stop) = self.stop.take() {
+            // The thread may already have ended.
+            let _ = stop.send(());
+        }
+    }
+}

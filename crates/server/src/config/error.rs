@@ -1,0 +1,30 @@
+//! The error for an invalid setting.
+
+use std::fmt;
+
+/// An invalid setting and its source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigError {
+    /// The file, variable or flag that contains the error.
+    pub origin: String,
+    /// Description of the error.
+    pub detail: String,
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.origin, self.detail)
+    }
+}
+
+impl std::error::Error for ConfigError {}
+
+pub(super) fn refuse<T>(
+    origin: impl Into<String>,
+    detail: impl Into<String>,
+) -> Result<T, ConfigError> {
+    Err(ConfigError {
+        origin: origin.into(),
+        detail: detail.into(),
+    })
+}

@@ -1,0 +1,378 @@
+//! Reads the configuration from a file, environment variables and flags, and prints it as TOML.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::config::Config;
+use crate::config::error::{ConfigError, refuse};
+use crate::config::settings::SETTINGS;
+use crate::config::typed::{self, at_home, variable};
+
+/// Builds the configuration from a file, environment variables and flags.
+///
+/// `env` may hold any variables. Those that start with `FIRN_` are settings, except the command's own (such as
+/// `FIRN_CONFIG` and `FIRN_CA`) and those that Kubernetes sets for services named `firn` or `firn-...`. `HOME` is used
+/// to expand `~/` in paths. `flags` are pairs of [`Setting::key`](super::Setting::key) and the unparsed value.
+///
+/// # Errors
+/// The first invalid setting.
+pub fn load(
+    file: Option<&Path>,
+    env: impl IntoIterator<Item = (String, String)>,
+    flags: &[(String, String)],
+) -> Result<Config, ConfigError> {
+    let mut config = Config::default();
+    let mut of_file = Vec::new();
+    if let Some(path) = file {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "read once, before there is a store"
+        )]
+        let bytes = std::fs::read(path);
+        let origin = path.display().to_string();
+        let bytes = bytes.or_else(|e| refuse(&origin, e.to_string()))?;
+        let text = firn_api::text::decode_saved(&bytes).or_else(|e| refuse(&origin, e))?;
+        of_file = config.apply_toml(&origin, &text)?;
+    }
+    // Sorted, so that the error reported first is deterministic.
+    let mut env: BTreeMap<_, _> = env.into_iter().collect();
+    let home = env.remove("HOME");
+    env.retain(|name, value| is_ours(name, value));
+    for (name, value) in env {
+        let value = variable(&value);
+        let Some(setting) = SETTINGS.iter().find(|s| s.env == name) else {
+            let near = nearest(&name, SETTINGS.iter().map(|s| s.env));
+            return refuse(name, format!("no such setting{near}"));
+        };
+        let before = (setting.get)(&config);
+        (setting.set)(&mut config, value).or_else(|e| refuse(setting.env, e))?;
+        let (key, after) = (setting.key, (setting.get)(&config));
+        if before != after && of_file.iter().any(|of_file| of_file == key) {
+            let note = format!("{name} overrides {key} in the configuration file");
+            config.notes.push(note);
+        }
+    }
+    for (key, value) in flags {
+        let Some(setting) = SETTINGS.iter().find(|s| s.key == key) else {
+            let near = nearest(key, SETTINGS.iter().map(|s| s.key));
+            return refuse(key.as_str(), format!("no such setting{near}"));
+        };
+        (setting.set)(&mut config, value).or_else(|e| refuse(setting.flag, e))?;
+    }
+    let optional = [
+        &mut config.checkpoint_dir,
+        &mut config.tls_cert,
+        &mut config.tls_key,
+        &mut config.tls_client_ca,
+        &mut config.tls_ca,
+        &mut config.peer_cert,
+        &mut config.peer_key,
+        &mut config.peer_ca,
+        &mut config.users_file,
+        &mut config.join_token_file,
+        &mut config.backup.key_file,
+    ];
+    for path in optional.into_iter().flatten().chain([&mut config.data_dir]) {
+        at_home(path, home.as_deref());
+    }
+    if let Some(to) = config.backup.to.as_mut().filter(|to| !to.contains("://")) {
+        let mut path = PathBuf::from(&*to);
+        at_home(&mut path, home.as_deref());
+        *to = path.display().to_string();
+    }
+    config.validate()?;
+    Ok(config)
+}
+
+/// Variables that the `firn` command reads and that are not server settings.
+const COMMAND_VARIABLES: &[&str] = &[
+    "FIRN_CONFIG",
+    "FIRN_SERVER",
+    "FIRN_CA",
+    "FIRN_PASSWORD",
+    "FIRN_TOKEN",
+];
+
+fn is_ours(name: &str, value: &str) -> bool {
+    let is_of_another = COMMAND_VARIABLES.contains(&name) || typed::is_of_kubernetes(name, value);
+    name.starts_with("FIRN_") && !is_of_another
+}
+
+impl Config {
+    /// Applies the settings in a TOML file and returns their keys.
+    fn apply_toml(&mut self, origin: &str, text: &str) -> Result<Vec<String>, ConfigError> {
+        let table: toml::Table = text
+            .parse()
+            .or_else(|e: toml::de::Error| refuse(origin, e.to_string()))?;
+        let (mut pairs, mut known) = (Vec::new(), Vec::new());
+        flatten(&mut pairs, "", table).or_else(|e| refuse(origin, e))?;
+        for (key, value) in pairs {
+            let Some(setting) = SETTINGS.iter().find(|s| s.key == key) else {
+                let above = key.rsplit_once('.').map(|(_, name)| name);
+                if let Some(name) = above.filter(|name| SETTINGS.iter().any(|s| s.key == *name)) {
+                    let detail = format!("{name} belongs above the first [section] of the file");
+                    return refuse(origin, detail);
+                }
+                let near = nearest(&key, SETTINGS.iter().map(|s| s.key));
+                return refuse(origin, format!("unknown key {key:?}{near}"));
+            };
+            (setting.set)(self, &value).or_else(|e| refuse(origin, format!("{key}: {e}")))?;
+            known.push(key);
+        }
+        Ok(known)
+    }
+
+    /// Formats the effective configuration as TOML that loads back to the same values.
+    pub fn to_toml(&self) -> String {
+        let mut page = String::new();
+        let mut table = "";
+        for setting in SETTINGS {
+            let (section, name) = setting.key.split_once('.').unwrap_or(("", setting.key));
+            if section != table {
+                page.push_str(&format!("\n[{section}]\n"));
+                table = section;
+            }
+            let value = (setting.get)(self);
+            if value.is_empty() {
+                continue;
+            }
+            let bare = matches!(setting.metavar, "BOOL" | "COUNT");
+            page.push_str(&format!("{name} = "));
+            if bare {
+                page.push_str(&value);
+            } else {
+                // A JSON string is a TOML string.
+                let mut quoted = Vec::new();
+                firn_api::text::push_json_string(&mut quoted, &value);
+                page.push_str(&String::from_utf8_lossy(&quoted));
+            }
+            page.push('\n');
+        }
+        page
+    }
+}
+
+fn flatten(
+    out: &mut Vec<(String, String)>,
+    prefix: &str,
+    table: toml::Table,
+) -> Result<(), String> {
+    for (key, value) in table {
+        let key = if prefix.is_empty() {
+            key
+        } else {
+            format!("{prefix}.{key}")
+        };
+        let text = match value {
+            toml::Value::Table(inner) => {
+                flatten(out, &key, inner)?;
+                continue;
+            }
+            toml::Value::String(text) => text,
+            toml::Value::Integer(number) => number.to_string(),
+            toml::Value::Float(number) => number.to_string(),
+            toml::Value::Boolean(flag) => flag.to_string(),
+            toml::Value::Array(list)
+                if list.iter().all(toml::Value::is_str) && !list.is_empty() =>
+            {
+                let texts: Vec<_> = list.iter().filter_map(toml::Value::as_str).collect();
+                texts.join(",")
+            }
+            toml::Value::Datetime(_) | toml::Value::Array(_) => {
+                return Err(format!(
+                    "{key}: a string, a number or a boolean is required"
+                ));
+            }
+        };
+        out.push((key, text));
+    }
+    Ok(())
+}
+
+/// Returns a suggestion such as `; did you mean "memory"?`, or an empty string if no name is close: about one edit per
+/// three characters, and at most four.
+fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
+    let best = known.map(|name| (distance(typed, name), name)).min();
+    match best {
+        Some((far, name)) if far <= name.len().min(typed.len()).div_ceil(3).min(4) => {
+            format!("; did you mean {name:?}?")
+        }
+        _ => String::new(),
+    }
+}
+
+/// Returns the Levenshtein distance between `a` and `b`.
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, x) in a.chars().enumerate() {
+        let mut diagonal = row[0];
+        row[0] = i + 1;
+        for (j, y) in b.iter().enumerate() {
+            let replaced = diagonal + usize::from(x != *y);
+            diagonal = row[j + 1];
+            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
+        }
+    }
+    row[b.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "the test writes a configuration file"
+    )]
+    use super::*;
+    use std::time::Duration;
+
+    use crate::config::listen::{Listen, Speech};
+
+    fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
+        list.iter()
+            .map(|(a, b)| ((*a).into(), (*b).into()))
+            .collect()
+    }
+
+    fn toml(text: &str) -> Result<Config, ConfigError> {
+        let mut config = Config::default();
+        config.apply_toml("firn.toml", text)?;
+        config.validate()?;
+        Ok(config)
+    }
+
+    #[test]
+    fn the_table_is_consistent_and_shows_the_defaults() {
+        for setting in SETTINGS {
+            let name = setting.key.replace('.', "_");
+            assert_eq!(setting.env, format!("FIRN_{}", name.to_uppercase()));
+            assert_eq!(setting.flag, format!("--{}", name.replace('_', "-")));
+            assert_eq!(
+                (setting.get)(&Config::default()),
+                setting.default,
+                "{}",
+                setting.key
+            );
+        }
+    }
+
+    #[test]
+    fn flags_beat_variables_beat_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("firn.toml");
+        std::fs::write(
+            &path,
+            "memory = \"1GiB\"\nhttp = \"127.0.0.1:1\"\ndata_dir = \"f\"\n",
+        )
+        .unwrap();
+        let env = pairs(&[
+            ("FIRN_HTTP", "127.0.0.1:2"),
+            ("FIRN_DATA_DIR", "e"),
+            ("PATH", "x"),
+        ]);
+        let config = load(Some(&path), env, &pairs(&[("data_dir", "a")])).unwrap();
+        assert_eq!(config.memory_bytes, 1 << 30);
+        assert_eq!(config.http, "127.0.0.1:2");
+        assert_eq!(config.data_dir, Path::new("a"));
+        assert_eq!(config.checkpoint_dir(), Path::new("a.checkpoints"));
+    }
+
+    #[test]
+    fn a_variable_that_overrides_the_file_is_told() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("firn.toml");
+        std::fs::write(&file, "data_dir = \"a\"\nmemory = \"1GiB\"\n").unwrap();
+        let with = |env: &[(&str, &str)]| load(Some(&file), pairs(env), &[]).unwrap().notes;
+        let notes = with(&[
+            ("FIRN_DATA_DIR", "b"),
+            ("FIRN_MEMORY", "1GiB"),
+            ("FIRN_RESP", "off"),
+        ]);
+        assert_eq!(notes.len(), 1, "{notes:?}");
+        assert!(notes[0].contains("FIRN_DATA_DIR"), "{notes:?}");
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (text, part) in [
+            (
+                "memroy = 1",
+                "unknown key \"memroy\"; did you mean \"memory\"?",
+            ),
+            (
+                "[limits]\nvalue_byte = 1",
+                "did you mean \"limits.value_bytes\"?",
+            ),
+            ("memory = \"lots\"", "memory: \"lots\" is not a size"),
+            ("memory = [1]", "memory: a string, a number"),
+            ("http = \"8080\"", "is not an address"),
+            ("memory = ", "line 1"),
+            ("limits.key_bytes = \"1MiB\"", "1MiB is more than 64KiB"),
+            ("limits.inflight_bytes = 1", "less than the largest body"),
+            ("drain_timeout = \"soon\"", "is not a duration"),
+            (
+                "dialect = \"kv=1:2\"",
+                "unknown dialect \"kv\"; expected one of: native, kv-json",
+            ),
+            ("dialect = \"kv-json\"", "is not a listener"),
+            ("dialect = [\"000=1\"]", "is not an address"),
+            (
+                "tls_cert = \"a\"",
+                "tls_cert and tls_key must be set together",
+            ),
+            ("tls_client_ca = \"a\"", "only with tls_cert"),
+            (
+                "http_dialect = \"native/x\"",
+                "only a dialect has a namespace",
+            ),
+        ] {
+            let error = toml(text).unwrap_err().to_string();
+            assert!(error.contains(part), "{text}: {error}");
+        }
+        let error = load(None, pairs(&[("FIRN_MEMROY", "1")]), &[]).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "FIRN_MEMROY: no such setting; did you mean \"FIRN_MEMORY\"?"
+        );
+        let error = load(None, [], &pairs(&[("insecure", "yes")])).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "--insecure: \"yes\" is neither true nor false"
+        );
+    }
+
+    #[test]
+    fn only_what_is_near_is_suggested() {
+        for far in ["tls", "port", "host", "verbose", "replicas", "log.file"] {
+            let error = toml(&format!("{far} = 1")).unwrap_err().to_string();
+            assert!(!error.contains("did you mean"), "{error}");
+        }
+        for near in ["htpp", "memori", "log.levl", "limits.rates", "drain_timeot"] {
+            let error = toml(&format!("{near} = 1")).unwrap_err().to_string();
+            assert!(error.contains("did you mean"), "{error}");
+        }
+    }
+
+    #[test]
+    fn listeners_are_a_list_in_the_file_and_words_elsewhere() {
+        let config = toml("dialect = [\"000=[::1]:1\", \"query/a=b:2\"]").unwrap();
+        let env = pairs(&[("FIRN_DIALECT", "kv-json=[::1]:1, 003/a=b:2")]);
+        assert_eq!(config, load(None, env, &[]).unwrap());
+        assert_eq!(config.dialect[1].speech.to_string(), "query/a");
+    }
+
+    #[test]
+    fn what_is_printed_is_read_back() {
+        let config = Config {
+            insecure: true,
+            data_dir: "a \"b\"".into(),
+            dialect: vec![Listen {
+                speech: Speech::parse("001/shop").unwrap(),
+                address: "127.0.0.1:1".into(),
+            }],
+            slow_request: Duration::from_millis(1500),
+            ..Config::default()
+        };
+        assert_eq!(toml(&config.to_toml()), Ok(config));
+    }
+}

@@ -1,0 +1,448 @@
+//! The table of settings, and the functions that parse and print each value type.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use firn_api::{duration, size};
+use firn_engine::Durability;
+
+use crate::config::listen::{Listen, Speech};
+use crate::config::typed::ClusterId;
+use crate::config::{Config, LogFormat};
+
+/// The definition of one setting.
+pub struct Setting {
+    /// The key in the file; a dot separates table and key.
+    pub key: &'static str,
+    /// The environment variable.
+    pub env: &'static str,
+    /// The flag.
+    pub flag: &'static str,
+    /// Placeholder for the value in help texts.
+    pub metavar: &'static str,
+    /// The default as a user would write it; empty if there is none.
+    pub default: &'static str,
+    /// The help text.
+    pub help: &'static str,
+    pub(super) set: fn(&mut Config, &str) -> Result<(), String>,
+    pub(super) get: fn(&Config) -> String,
+}
+
+impl fmt::Debug for Setting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Setting")
+            .field("key", &self.key)
+            .finish_non_exhaustive()
+    }
+}
+
+macro_rules! settings {
+    ($($key:literal $env:literal $flag:literal $metavar:literal $default:literal $help:literal
+       $($field:ident).+ $kind:ident;)*) => {
+        /// Every setting.
+        pub const SETTINGS: &[Setting] = &[$(Setting {
+            key: $key, env: $env, flag: $flag, metavar: $metavar, default: $default, help: $help,
+            set: |config, text| { config.$($field).+ = $kind::read(text)?; Ok(()) },
+            get: |config| $kind::show(&config.$($field).+),
+        },)*];
+    };
+}
+
+settings! {
+    "data_dir" "FIRN_DATA_DIR" "--data-dir" "DIR" "firn-data"
+        "Data directory. It is created if it does not exist."
+        data_dir path;
+    "http" "FIRN_HTTP" "--http" "ADDR" "127.0.0.1:8080"
+        "HTTP listen address. Port 0 picks a free port."
+        http address;
+    "http_dialect" "FIRN_HTTP_DIALECT" "--http-dialect" "NAME" "native"
+        "API served at the http address: native, kv-json, put-read, v1-raw, query, kv-verbs or auto. Append \
+         /NAMESPACE to select a dialect's namespace."
+        http_dialect speech;
+    "dialect" "FIRN_DIALECT" "--dialect" "NAME=ADDR" ""
+        "Additional HTTP listener and its dialect, such as kv-json=127.0.0.1:8081 or \
+         kv-json/shop=127.0.0.1:8081. Separate several with commas, or repeat the flag."
+        dialect listeners;
+    "resp" "FIRN_RESP" "--resp" "ADDR" "127.0.0.1:6379"
+        "RESP (Redis protocol) listen address, or off. Port 0 picks a free port."
+        resp address_or_off;
+    "insecure" "FIRN_INSECURE" "--insecure" "BOOL" "false"
+        "Permission to listen on non-loopback addresses without authentication."
+        insecure boolean;
+    "access_control" "FIRN_ACCESS_CONTROL" "--access-control" "BOOL" "false"
+        "Mandatory authentication, even before any user exists. The password of the user admin is in the file \
+         admin-secret in the data directory. Once users exist, authentication is always required."
+        access_control boolean;
+    "no_access_control" "FIRN_NO_ACCESS_CONTROL" "--no-access-control" "BOOL" "false"
+        "Permission to listen on non-loopback addresses without access control. If users exist, authentication \
+         is still required."
+        no_access_control boolean;
+    "users_file" "FIRN_USERS_FILE" "--users-file" "FILE" ""
+        "TOML file of users and roles, for generated deployments. Stored users and roles are then ignored. \
+         Reloaded on SIGHUP."
+        users_file optional_path;
+    "cors_origins" "FIRN_CORS_ORIGINS" "--cors-origins" "ORIGINS" ""
+        "Comma-separated origins whose web pages may use the HTTP API (CORS), such as https://app.example.com, \
+         or * for any. Authentication still applies."
+        cors_origins origins;
+    "metrics_open" "FIRN_METRICS_OPEN" "--metrics-open" "BOOL" "false"
+        "Access to /metrics without credentials."
+        metrics_open boolean;
+    "no_scripts" "FIRN_NO_SCRIPTS" "--no-scripts" "BOOL" "false"
+        "Switch that disables Lua scripts and functions. In a cluster, set it on every node."
+        no_scripts boolean;
+    "dialect_user" "FIRN_DIALECT_USER" "--dialect-user" "NAME" ""
+        "User for requests without credentials on dialect listeners."
+        dialect_user optional_text;
+    "join_token_file" "FIRN_JOIN_TOKEN_FILE" "--join-token-file" "FILE" ""
+        "File with a secret shared by all nodes. It lets a new node join a cluster that requires authentication."
+        join_token_file optional_path;
+    "tls_cert" "FIRN_TLS_CERT" "--tls-cert" "FILE" ""
+        "Server certificate (PEM). Enables TLS on all client addresses. Reloaded on SIGHUP, with tls_key, \
+         tls_client_ca and tls_ca."
+        tls_cert optional_path;
+    "tls_key" "FIRN_TLS_KEY" "--tls-key" "FILE" ""
+        "Private key of tls_cert."
+        tls_key optional_path;
+    "tls_client_ca" "FIRN_TLS_CLIENT_CA" "--tls-client-ca" "FILE" ""
+        "CA bundle (PEM) for authenticating clients by certificate. Client certificates are optional."
+        tls_client_ca optional_path;
+    "tls_ca" "FIRN_TLS_CA" "--tls-ca" "FILE" ""
+        "CA bundle (PEM) for verifying the tls_cert of other nodes, in addition to peer_ca. If neither is set, \
+         the system's CAs are used."
+        tls_ca optional_path;
+    "no_tls" "FIRN_NO_TLS" "--no-tls" "BOOL" "false"
+        "Permission to serve remote clients without TLS. Connections between nodes still require peer_cert."
+        no_tls boolean;
+    "peer_addr" "FIRN_PEER_ADDR" "--peer-addr" "ADDR" ""
+        "Listen address for the other nodes of the cluster. Without it the server is standalone."
+        peer_addr optional_address;
+    "init_cluster" "FIRN_INIT_CLUSTER" "--init-cluster" "BOOL" "false"
+        "Cluster bootstrap: a data directory that is not a node yet becomes the first node of a new cluster \
+         and keeps its data. With join, this happens only after all listed nodes report that they belong to no \
+         cluster, and on only one of the nodes that wait for each other."
+        init_cluster boolean;
+    "join" "FIRN_JOIN" "--join" "ADDRS" ""
+        "Comma-separated HTTP addresses of other nodes. A new node joins their cluster. An existing node uses \
+         them to find peers whose addresses have changed."
+        join addresses;
+    "node_id" "FIRN_NODE_ID" "--node-id" "COUNT" "0"
+        "Node ID that a new node requests. It must never have been used. 0 lets the cluster assign one."
+        node_id count;
+    "cluster_id" "FIRN_CLUSTER_ID" "--cluster-id" "ID" ""
+        "Cluster ID (16 hexadecimal digits) for a new cluster. A data directory of another cluster is rejected."
+        cluster_id cluster_name;
+    "advertise_peer" "FIRN_ADVERTISE_PEER" "--advertise-peer" "ADDR" ""
+        "Peer address to advertise. Default: peer_addr."
+        advertise_peer optional_address;
+    "advertise_http" "FIRN_ADVERTISE_HTTP" "--advertise-http" "ADDR" ""
+        "HTTP address to advertise for clients and other nodes. Default: http."
+        advertise_http optional_address;
+    "advertise_resp" "FIRN_ADVERTISE_RESP" "--advertise-resp" "ADDR" ""
+        "RESP address to advertise for clients. Default: resp."
+        advertise_resp optional_address;
+    "peer_cert" "FIRN_PEER_CERT" "--peer-cert" "FILE" ""
+        "Certificate (PEM) that identifies this node to its peers. Without it, peer connections are limited to \
+         loopback unless insecure is set. Reloaded on SIGHUP, with peer_key and peer_ca."
+        peer_cert optional_path;
+    "peer_key" "FIRN_PEER_KEY" "--peer-key" "FILE" ""
+        "Private key of peer_cert."
+        peer_key optional_path;
+    "peer_ca" "FIRN_PEER_CA" "--peer-ca" "FILE" ""
+        "CA bundle for verifying peer certificates, including this node's."
+        peer_ca optional_path;
+    "peer_name" "FIRN_PEER_NAME" "--peer-name" "NAME" ""
+        "Name expected in peer certificates. Default: the host of the peer's address."
+        peer_name optional_text;
+    "memory" "FIRN_MEMORY" "--memory" "SIZE" "512MiB"
+        "Total memory for memtables, caches, indexes and filters."
+        memory_bytes bytes;
+    "durability" "FIRN_DURABILITY" "--durability" "LEVEL" "sync"
+        "Default durability of an acknowledged write: sync (survives power loss) or buffered (survives a \
+         process crash)."
+        durability durability_level;
+    "checkpoint_dir" "FIRN_CHECKPOINT_DIR" "--checkpoint-dir" "DIR" ""
+        "Directory for checkpoints. Default: data_dir with the suffix .checkpoints. On the same file system, \
+         checkpoints use hard links."
+        checkpoint_dir optional_path;
+    "drain_timeout" "FIRN_DRAIN_TIMEOUT" "--drain-timeout" "DURATION" "20s"
+        "Time that in-flight requests have to finish after SIGTERM."
+        drain_timeout time;
+    "drain_delay" "FIRN_DRAIN_DELAY" "--drain-delay" "DURATION" "0s"
+        "Time after SIGTERM during which new connections are still accepted while /readyz fails. Set it to the \
+         time that your load balancer needs to stop sending traffic."
+        drain_delay time;
+    "cluster.election_timeout" "FIRN_CLUSTER_ELECTION_TIMEOUT" "--cluster-election-timeout" "DURATION" "500ms"
+        "Time without contact after which followers consider the leader failed. An election starts after a \
+         further 50 % to 100 % of this time. Use the same value on all nodes, at least ten times the network \
+         latency."
+        election_timeout time;
+    "cluster.request_timeout" "FIRN_CLUSTER_REQUEST_TIMEOUT" "--cluster-request-timeout" "DURATION" "10s"
+        "Maximum time that a request waits for the cluster before it fails."
+        request_timeout time;
+    "cluster.log_bytes" "FIRN_CLUSTER_LOG_BYTES" "--cluster-log-bytes" "SIZE" "256MiB"
+        "Size limit of the Raft log. Beyond it the node takes a snapshot and truncates the log."
+        cluster_log_bytes bytes;
+    "dialects.rate_requests" "FIRN_DIALECTS_RATE_REQUESTS" "--dialects-rate-requests" "COUNT" "10"
+        "Requests allowed per connection and window in the kv-json dialect. 0 means no limit."
+        dialects.rate_requests count;
+    "dialects.rate_window" "FIRN_DIALECTS_RATE_WINDOW" "--dialects-rate-window" "DURATION" "5s"
+        "Rate limit window of the kv-json dialect."
+        dialects.rate_window time;
+    "dialects.key_bytes" "FIRN_DIALECTS_KEY_BYTES" "--dialects-key-bytes" "SIZE" "1KiB"
+        "Maximum key size in the v1-raw dialect."
+        dialects.key_bytes bytes;
+    "dialects.value_bytes" "FIRN_DIALECTS_VALUE_BYTES" "--dialects-value-bytes" "SIZE" "1KiB"
+        "Maximum value size in the v1-raw dialect."
+        dialects.value_bytes bytes;
+    "changefeed.bytes" "FIRN_CHANGEFEED_BYTES" "--changefeed-bytes" "SIZE" "64MiB"
+        "Size of the log retained so that watches can resume, beyond what recovery needs. 0 retains none. In a \
+         cluster, changes are retained in memory, up to 1/16 of the memory setting."
+        changefeed_bytes bytes;
+    "changefeed.age" "FIRN_CHANGEFEED_AGE" "--changefeed-age" "DURATION" "10m"
+        "Maximum age of the log retained for watches, within changefeed.bytes."
+        changefeed_age time;
+    "backup.to" "FIRN_BACKUP_TO" "--backup-to" "PLACE" ""
+        "Destination for continuous backups: a directory, s3://bucket/path, gs://bucket/path or \
+         az://container/path. Each store needs its own destination. All nodes of a cluster use the same one."
+        backup.to optional_text;
+    "backup.key_file" "FIRN_BACKUP_KEY_FILE" "--backup-key-file" "FILE" ""
+        "File with a secret of at least 16 characters that encrypts backups. They cannot be restored without it."
+        backup.key_file optional_path;
+    "backup.lag" "FIRN_BACKUP_LAG" "--backup-lag" "DURATION" "10s"
+        "Maximum backup lag (recovery point objective)."
+        backup.lag time;
+    "backup.every" "FIRN_BACKUP_EVERY" "--backup-every" "DURATION" "1d"
+        "Interval between incremental uploads of data files. A restore starts from these files and replays \
+         later writes."
+        backup.every time;
+    "backup.keep" "FIRN_BACKUP_KEEP" "--backup-keep" "DURATION" "30d"
+        "Retention period for point-in-time restore. 0s means forever."
+        backup.keep time;
+    "backup.keep_count" "FIRN_BACKUP_KEEP_COUNT" "--backup-keep-count" "COUNT" "2"
+        "Number of newest backups to retain regardless of age."
+        backup.keep_count count;
+    "backup.rate" "FIRN_BACKUP_RATE" "--backup-rate" "SIZE" "0B"
+        "Upload rate limit for data files, in bytes per second. 0 means no limit. It does not delay the backup \
+         of new writes."
+        backup.rate bytes;
+    "backup.log_bytes" "FIRN_BACKUP_LOG_BYTES" "--backup-log-bytes" "SIZE" "1GiB"
+        "Size of the log retained while the backup destination is unreachable. Beyond it, all files are \
+         compared again and point-in-time restore has a gap. A cluster uses changefeed.bytes instead."
+        backup.log_bytes bytes;
+    "backup.rehearse" "FIRN_BACKUP_REHEARSE" "--backup-rehearse" "DURATION" "0s"
+        "Interval between test restores, which restore the newest backup next to the data directory, verify it \
+         and delete it. 0s disables them."
+        backup.rehearse time;
+    "log.format" "FIRN_LOG_FORMAT" "--log-format" "FORMAT" "text"
+        "Log format: text or json."
+        log_format format;
+    "log.level" "FIRN_LOG_LEVEL" "--log-level" "LEVEL" "info"
+        "Log level: error, warn, info, debug or trace."
+        log_level level;
+    "log.slow_request" "FIRN_LOG_SLOW_REQUEST" "--log-slow-request" "DURATION" "1s"
+        "Duration above which a request is logged as a warning."
+        slow_request time;
+    "limits.key_bytes" "FIRN_LIMITS_KEY_BYTES" "--limits-key-bytes" "SIZE" "64KiB"
+        "Maximum key size, up to 64KiB."
+        limits.key_bytes bytes;
+    "limits.value_bytes" "FIRN_LIMITS_VALUE_BYTES" "--limits-value-bytes" "SIZE" "64MiB"
+        "Maximum value size, up to 256MiB."
+        limits.value_bytes bytes;
+    "limits.body_bytes" "FIRN_LIMITS_BODY_BYTES" "--limits-body-bytes" "SIZE" "64MiB"
+        "Maximum size of a batch or multi-get request body, and of a multi-get reply."
+        limits.body_bytes bytes;
+    "limits.batch_ops" "FIRN_LIMITS_BATCH_OPS" "--limits-batch-ops" "COUNT" "100000"
+        "Maximum number of operations in a batch."
+        limits.batch_ops count;
+    "limits.mget_keys" "FIRN_LIMITS_MGET_KEYS" "--limits-mget-keys" "COUNT" "10000"
+        "Maximum number of keys in a multi-get."
+        limits.mget_keys count;
+    "limits.page_entries" "FIRN_LIMITS_PAGE_ENTRIES" "--limits-page-entries" "COUNT" "10000"
+        "Maximum number of entries in a page of a range scan."
+        limits.page_entries count;
+    "limits.page_bytes" "FIRN_LIMITS_PAGE_BYTES" "--limits-page-bytes" "SIZE" "16MiB"
+        "Maximum size of the keys and values in a page of a range scan."
+        limits.page_bytes bytes;
+    "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "256MiB"
+        "Memory limit for all in-flight request bodies and replies of 64KiB or more. Beyond it, requests are \
+         rejected as overloaded."
+        limits.inflight_bytes bytes;
+    "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "1000"
+        "Maximum number of open watches. Further ones are rejected as overloaded."
+        limits.watches count;
+    "limits.write_delay" "FIRN_LIMITS_WRITE_DELAY" "--limits-write-delay" "DURATION" "5s"
+        "Maximum time that a write stall may delay a write before it is rejected as overloaded."
+        write_delay time;
+    "limits.connections" "FIRN_LIMITS_CONNECTIONS" "--limits-connections" "COUNT" "20000"
+        "Maximum number of open connections. Further ones get status 503 and are closed."
+        connections count;
+    "limits.streams" "FIRN_LIMITS_STREAMS" "--limits-streams" "COUNT" "128"
+        "Maximum number of concurrent requests on one HTTP/2 connection. Further ones wait at the client."
+        streams count;
+    "limits.rate" "FIRN_LIMITS_RATE" "--limits-rate" "COUNT" "0"
+        "Rate limit per client (an IP address, or an IPv6 /64), in requests per second. 0 means no limit. \
+         Excess requests get status 429. Health checks and metrics are exempt."
+        limits.rate count;
+    "limits.rate_burst" "FIRN_LIMITS_RATE_BURST" "--limits-rate-burst" "COUNT" "0"
+        "Burst size of the rate limit, in requests. 0 means the same as limits.rate."
+        limits.rate_burst count;
+    "limits.rate_clients" "FIRN_LIMITS_RATE_CLIENTS" "--limits-rate-clients" "COUNT" "65536"
+        "Maximum number of clients that the rate limiter tracks. The least recently seen are evicted first."
+        limits.rate_clients count;
+    "limits.header_bytes" "FIRN_LIMITS_HEADER_BYTES" "--limits-header-bytes" "SIZE" "256KiB"
+        "Maximum size of a request line and its headers. Larger requests get status 431."
+        header_bytes bytes;
+    "limits.header_timeout" "FIRN_LIMITS_HEADER_TIMEOUT" "--limits-header-timeout" "DURATION" "10s"
+        "Timeout for receiving a request's headers, from the first byte. 0s means no limit."
+        header_timeout time;
+    "limits.idle_timeout" "FIRN_LIMITS_IDLE_TIMEOUT" "--limits-idle-timeout" "DURATION" "5m"
+        "Maximum idle time of a connection between requests. 0s means no limit."
+        idle_timeout time;
+    "limits.resp_idle_timeout" "FIRN_LIMITS_RESP_IDLE_TIMEOUT" "--limits-resp-idle-timeout" "DURATION" "0s"
+        "Maximum idle time of a RESP connection between commands. 0s means no limit, as in Redis."
+        resp_idle_timeout time;
+    "limits.body_timeout" "FIRN_LIMITS_BODY_TIMEOUT" "--limits-body-timeout" "DURATION" "30s"
+        "Maximum time that receiving a request body may make no progress. 0s means no limit."
+        body_timeout time;
+    "limits.write_timeout" "FIRN_LIMITS_WRITE_TIMEOUT" "--limits-write-timeout" "DURATION" "1m"
+        "Maximum time that sending a reply may make no progress. 0s means no limit."
+        write_timeout time;
+}
+
+/// Defines a module per value type, with functions to parse and print it.
+macro_rules! kinds {
+    ($($name:ident $type:ty, $read:expr, $show:expr;)*) => {
+        $(mod $name {
+            #[allow(unused_imports, reason = "each kind uses some of them")]
+            use super::{
+                ClusterId, Duration, Durability, Listen, LogFormat, PathBuf, Speech, duration, size,
+            };
+            pub(super) fn read(text: &str) -> Result<$type, String> {
+                let read: fn(&str) -> Result<$type, String> = $read;
+                read(text)
+            }
+            pub(super) fn show(value: &$type) -> String {
+                let show: fn(&$type) -> String = $show;
+                show(value)
+            }
+        })*
+    };
+}
+
+kinds! {
+    path PathBuf,
+        |text| if text.is_empty() { Err("a directory is required".into()) } else { Ok(text.into()) },
+        |path| path.display().to_string();
+    optional_path Option<PathBuf>,
+        |text| Ok((!text.is_empty()).then(|| text.into())),
+        |path| path.as_ref().map(|p| p.display().to_string()).unwrap_or_default();
+    address String,
+        |text| match text.rsplit_once(':') {
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(text.into()),
+            _ => Err(format!("{text:?} is not an address: write host:port, as 127.0.0.1:8080")),
+        },
+        String::clone;
+    speech Speech, Speech::parse, Speech::to_string;
+    listeners Vec<Listen>,
+        |text| text
+            .split(',')
+            .map(str::trim)
+            .filter(|one| !one.is_empty())
+            .map(|one| {
+                let Some((speech, address)) = one.rsplit_once('=') else {
+                    return Err(format!("{one:?} is not a listener: write NAME=host:port"));
+                };
+                let (speech, address) = (Speech::parse(speech)?, super::address::read(address)?);
+                Ok(Listen { speech, address })
+            })
+            .collect(),
+        |list| list
+            .iter()
+            .map(|one| format!("{}={}", one.speech, one.address))
+            .collect::<Vec<_>>()
+            .join(",");
+    address_or_off Option<String>,
+        |text| match text.rsplit_once(':') {
+            _ if text == "off" => Ok(None),
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+                Ok(Some(text.into()))
+            }
+            _ => Err(format!(
+                "{text:?} is neither off nor an address: write host:port, as 127.0.0.1:6379"
+            )),
+        },
+        |address| address.clone().unwrap_or_else(|| "off".into());
+    optional_address Option<String>,
+        |text| match text {
+            "" => Ok(None),
+            text => super::address::read(text).map(Some),
+        },
+        |address| address.clone().unwrap_or_default();
+    optional_text Option<String>,
+        |text| Ok((!text.is_empty()).then(|| text.into())),
+        |text| text.clone().unwrap_or_default();
+    addresses Vec<String>,
+        |text| text
+            .split(',')
+            .map(str::trim)
+            .filter(|one| !one.is_empty())
+            .map(super::address::read)
+            .collect(),
+        |list| list.join(",");
+    origins Vec<String>,
+        |text| text
+            .split(',')
+            .map(str::trim)
+            .filter(|one| !one.is_empty())
+            .map(|one| {
+                let rest = one.strip_prefix("https://").or_else(|| one.strip_prefix("http://"));
+                match rest {
+                    _ if one == "*" => Ok(one.into()),
+                    Some(host) if !host.is_empty() && !host.contains('/') => Ok(one.into()),
+                    _ => Err(format!(
+                        "{one:?} is not an origin: write scheme and host, as https://app.example.com, without a path"
+                    )),
+                }
+            })
+            .collect(),
+        |list| list.join(",");
+    cluster_name Option<ClusterId>,
+        |text| match text {
+            "" => Ok(None),
+            text => ClusterId::parse(text)
+                .map(Some)
+                .ok_or_else(|| format!("{text:?} is not 16 hexadecimal digits")),
+        },
+        |id| id.map(|id| id.to_string()).unwrap_or_default();
+    boolean bool,
+        |text| match text {
+            "true" => Ok(true),
+            "false" => Ok(false),
+            _ => Err(format!("{text:?} is neither true nor false")),
+        },
+        bool::to_string;
+    bytes u64, size::parse, |bytes| size::print(*bytes);
+    count u64,
+        |text| text.parse().map_err(|_| format!("{text:?} is not a non-negative integer")),
+        u64::to_string;
+    time Duration, duration::parse, |time| duration::print(*time);
+    durability_level Durability,
+        |text| match text {
+            "sync" => Ok(Durability::Sync),
+            "buffered" => Ok(Durability::Buffered),
+            _ => Err(format!("{text:?} is neither sync nor buffered")),
+        },
+        |level| match level { Durability::Sync => "sync".into(), Durability::Buffered => "buffered".into() };
+    format LogFormat,
+        |text| match text {
+            "text" => Ok(LogFormat::Text),
+            "json" => Ok(LogFormat::Json),
+            _ => Err(format!("{text:?} is neither text nor json")),
+        },
+        |format| match format { LogFormat::Text => "text".into(), LogFormat::Json => "json".into() };
+    level tracing::Level,
+        |text| text.parse().map_err(|_| format!("{text:?} is not one of error, warn, info, debug, trace")),
+        |level| level.to_string().to_lowercase();
+}

@@ -1,0 +1,117 @@
+//! Checks the bounds of settings and the dependencies between them.
+
+use std::time::Duration;
+
+use firn_api::{duration, limits, size};
+
+use crate::config::Config;
+use crate::config::error::{ConfigError, refuse};
+
+impl Config {
+    /// Validates ranges and combinations of settings.
+    ///
+    /// # Errors
+    /// The first value that is out of range or conflicts with another.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let limits = &self.limits;
+        for (key, value, max) in [
+            ("limits.key_bytes", limits.key_bytes, limits::MAX_KEY_BYTES),
+            (
+                "limits.value_bytes",
+                limits.value_bytes,
+                limits::MAX_VALUE_BYTES,
+            ),
+            (
+                "limits.body_bytes",
+                limits.body_bytes,
+                limits::MAX_BATCH_BYTES,
+            ),
+        ] {
+            if value > max {
+                return refuse(
+                    key,
+                    format!("{} is more than {}", size::print(value), size::print(max)),
+                );
+            }
+        }
+        let largest = limits.value_bytes.max(limits.body_bytes);
+        if limits.inflight_bytes < largest {
+            let detail = format!(
+                "{} is less than the largest body, {}",
+                size::print(limits.inflight_bytes),
+                size::print(largest)
+            );
+            return refuse("limits.inflight_bytes", detail);
+        }
+        for (key, value, min) in [
+            ("memory", self.memory_bytes, 8 << 20),
+            ("limits.header_bytes", self.header_bytes, 8 << 10),
+            ("limits.connections", self.connections, 1),
+            ("limits.streams", self.streams, 1),
+            ("limits.page_entries", limits.page_entries, 1),
+            ("limits.rate_clients", limits.rate_clients, 1),
+            ("cluster.log_bytes", self.cluster_log_bytes, 1 << 20),
+            ("backup.keep_count", self.backup.keep_count, 1),
+        ] {
+            if value < min {
+                return refuse(key, format!("{value} is less than {min}"));
+            }
+        }
+        for (key, is_given) in [
+            ("init_cluster", self.init_cluster),
+            ("join", !self.join.is_empty()),
+            ("node_id", self.node_id != 0),
+            ("cluster_id", self.cluster_id.is_some()),
+            ("advertise_peer", self.advertise_peer.is_some()),
+            ("advertise_http", self.advertise_http.is_some()),
+            ("advertise_resp", self.advertise_resp.is_some()),
+            ("peer_cert", self.peer_cert.is_some()),
+            ("tls_ca", self.tls_ca.is_some()),
+        ] {
+            if is_given && self.peer_addr.is_none() {
+                return refuse(key, "this cluster setting requires peer_addr");
+            }
+        }
+        let files = [&self.peer_cert, &self.peer_key, &self.peer_ca];
+        if files.iter().any(|file| file.is_some()) && files.iter().any(|file| file.is_none()) {
+            let detail = "peer_cert, peer_key and peer_ca must be set together";
+            return refuse("peer_cert", detail);
+        }
+        if self.tls_cert.is_some() != self.tls_key.is_some() {
+            return refuse("tls_cert", "tls_cert and tls_key must be set together");
+        }
+        for (key, file) in [
+            ("tls_client_ca", &self.tls_client_ca),
+            ("tls_ca", &self.tls_ca),
+        ] {
+            if file.is_some() && self.tls_cert.is_none() {
+                return refuse(key, "this setting works only with tls_cert and tls_key");
+            }
+        }
+        let (election, least) = (self.election_timeout, Duration::from_millis(100));
+        if !(least..=Duration::from_secs(60)).contains(&election) {
+            let detail = format!("{} is not between 100ms and 1m", duration::print(election));
+            return refuse("cluster.election_timeout", detail);
+        }
+        if self.request_timeout < election {
+            let detail = "must be at least cluster.election_timeout";
+            return refuse("cluster.request_timeout", detail);
+        }
+        for (key, value, max) in [
+            ("limits.streams", self.streams, 10_000),
+            ("limits.header_bytes", self.header_bytes, 16 << 20),
+            ("limits.rate", limits.rate, limits::MAX_RATE),
+            ("limits.rate_burst", limits.rate_burst, limits::MAX_RATE),
+            (
+                "limits.rate_clients",
+                limits.rate_clients,
+                limits::MAX_RATE_CLIENTS,
+            ),
+        ] {
+            if value > max {
+                return refuse(key, format!("{value} is more than {max}"));
+            }
+        }
+        Ok(())
+    }
+}

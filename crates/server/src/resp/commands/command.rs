@@ -1,0 +1,289 @@
+//! `COMMAND` and its subcommands.
+
+use firn_service::data::command::{CATEGORIES, How, Tells};
+use firn_service::data::glob;
+
+use crate::resp::command::Command;
+use crate::resp::commands::{Done, container};
+use crate::resp::parse::Args;
+use crate::resp::session::{SYNTAX, Session, Stop, is_help, refuse};
+
+fn top(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
+    s.table.rows.iter().filter(|c| c.container().is_none())
+}
+
+/// The ACL categories of a command.
+fn categories(command: &Command) -> impl Iterator<Item = &'static str> {
+    let named = CATEGORIES.into_iter().filter(|name| *name != "all");
+    named.filter(|name| command.is_in(name))
+}
+
+fn describe(s: &mut Session, command: &Command) {
+    s.out.array(10);
+    s.out.bulk(command.name.as_bytes());
+    s.out.int(command.arity);
+    let flags: Vec<_> = command
+        .flags
+        .text
+        .split(' ')
+        .filter(|f| !f.is_empty())
+        .collect();
+    s.out.set(flags.len());
+    for flag in flags {
+        s.out.simple(flag);
+    }
+    let (first, last, step) = command.keys;
+    for position in [first, last, step] {
+        s.out.int(position);
+    }
+    s.out.set(categories(command).count());
+    for category in categories(command) {
+        s.out.simple(&format!("@{category}"));
+    }
+    s.out.array(0);
+    describe_keys(s, command);
+    let subs = s.table.subcommands(command);
+    s.out.array(subs.clone().count());
+    for sub in subs {
+        describe(s, sub);
+    }
+}
+
+/// Writes the key specifications, in the format of Redis 7.
+fn describe_keys(s: &mut Session, command: &Command) {
+    let (first, last, step) = command.keys;
+    if first == 0 {
+        s.out.array(0);
+        return;
+    }
+    let counted = command.is("movablekeys");
+    s.out.array(1);
+    s.out.map(3);
+    s.out.bulk(b"flags");
+    s.out.set(1);
+    s.out.simple(if command.flags.writes { "RW" } else { "RO" });
+    let begin = |s: &mut Session, index: i64| {
+        s.out.bulk(b"begin_search");
+        s.out.map(2);
+        s.out.bulk(b"type");
+        s.out.bulk(b"index");
+        s.out.bulk(b"spec");
+        s.out.map(1);
+        s.out.bulk(b"index");
+        s.out.int(index);
+    };
+    begin(s, if counted { 1 } else { first });
+    s.out.bulk(b"find_keys");
+    s.out.map(2);
+    s.out.bulk(b"type");
+    let (kind, fields) = if counted {
+        (
+            "keynum",
+            [("keynumidx", 0), ("firstkey", 1), ("keystep", 2)],
+        )
+    } else {
+        let last = if last < 0 { last } else { last - first };
+        (
+            "range",
+            [("lastkey", last), ("keystep", step), ("limit", 0)],
+        )
+    };
+    s.out.bulk(kind.as_bytes());
+    s.out.bulk(b"spec");
+    s.out.map(3);
+    for (name, value) in fields {
+        s.out.bulk(name.as_bytes());
+        s.out.int(value);
+    }
+}
+
+pub(crate) fn command(s: &mut Session, args: Args<'_>) -> Done {
+    if is_help(args) {
+        return container(s, args);
+    }
+    let count = top(s).count();
+    s.out.array(count);
+    for command in top(s) {
+        describe(s, command);
+    }
+    Ok(())
+}
+
+pub(crate) fn command_count(s: &mut Session, _: Args<'_>) -> Done {
+    let count = top(s).count();
+    s.out.count(count);
+    Ok(())
+}
+
+pub(crate) fn command_list(s: &mut Session, args: Args<'_>) -> Done {
+    let is_pattern = args.get(3).eq_ignore_ascii_case(b"pattern");
+    let pattern = is_pattern.then(|| args.get(4).to_ascii_lowercase());
+    let wanted: Box<dyn Fn(&Command) -> bool> =
+        match (args.len(), args.get(3).to_ascii_lowercase().as_slice()) {
+            (2, _) => Box::new(|_| true),
+            (5, _) if !args.get(2).eq_ignore_ascii_case(b"filterby") => return Err(SYNTAX),
+            (5, b"module") => Box::new(|_| false),
+            (5, b"aclcat") => {
+                let category = String::from_utf8_lossy(args.get(4)).to_lowercase();
+                Box::new(move |c| c.is_in(&category))
+            }
+            (5, b"pattern") => {
+                let pattern = args.get(4).to_ascii_lowercase();
+                Box::new(move |c| glob::matches(&pattern, c.name.as_bytes()))
+            }
+            _ => return Err(SYNTAX),
+        };
+    let rows = s.table.rows.iter();
+    let names: Vec<_> = rows.filter(|c| wanted(c)).map(|c| c.name).collect();
+    // Every container answers HELP.
+    let containers = s.table.rows.iter().filter(|c| c.how == How::Container);
+    let help = containers.map(|c| format!("{}|help", c.name));
+    let help: Vec<_> = match (args.len(), pattern) {
+        (2, _) => help.collect(),
+        (_, Some(pattern)) => help
+            .filter(|name| glob::matches(&pattern, name.as_bytes()))
+            .collect(),
+        _ => Vec::new(),
+    };
+    s.out.array(names.len() + help.len());
+    for name in names.into_iter().chain(help.iter().map(String::as_str)) {
+        s.out.bulk(name.as_bytes());
+    }
+    Ok(())
+}
+
+/// Looks up a name as `COMMAND INFO` spells it, such as `get` or `client|list`.
+pub(super) fn named(s: &Session, name: &[u8]) -> Option<&'static Command> {
+    let row = s.table.find(name)?;
+    s.table.rows.get(usize::from(row))
+}
+
+pub(crate) fn command_info(s: &mut Session, args: Args<'_>) -> Done {
+    let names = args.from(2);
+    if names.is_empty() {
+        return command(s, args);
+    }
+    s.out.array(names.len());
+    for name in names.iter() {
+        match named(s, name) {
+            Some(command) => describe(s, command),
+            None => s.out.null(),
+        }
+    }
+    Ok(())
+}
+
+fn document(s: &mut Session, command: &Command) {
+    let subs = s.table.subcommands(command);
+    let has_subs = subs.clone().next().is_some();
+    s.out.bulk(command.name.as_bytes());
+    s.out.map(if has_subs { 5 } else { 4 });
+    for (name, value) in [
+        ("summary", command.summary),
+        ("since", command.since),
+        ("group", command.group),
+    ] {
+        s.out.bulk(name.as_bytes());
+        s.out.bulk(value.as_bytes());
+    }
+    // The whole syntax is sent as one argument, which redis-cli shows as a hint after the name.
+    s.out.bulk(b"arguments");
+    if command.syntax.is_empty() {
+        s.out.array(0);
+    } else {
+        s.out.array(1);
+        s.out.map(3);
+        for (name, value) in [
+            ("name", command.syntax),
+            ("type", "string"),
+            ("display_text", command.syntax),
+        ] {
+            s.out.bulk(name.as_bytes());
+            s.out.bulk(value.as_bytes());
+        }
+    }
+    if has_subs {
+        s.out.bulk(b"subcommands");
+        s.out.map(subs.clone().count());
+        for sub in subs {
+            document(s, sub);
+        }
+    }
+}
+
+pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> Done {
+    let wanted: Vec<_> = if args.len() == 2 {
+        top(s).collect()
+    } else {
+        args.from(2)
+            .iter()
+            .filter_map(|name| named(s, name))
+            .collect()
+    };
+    s.out.map(wanted.len());
+    for command in wanted {
+        document(s, command);
+    }
+    Ok(())
+}
+
+/// Validates and returns the command and arguments that `COMMAND GETKEYS` asks about.
+fn keys_asked<'a>(s: &Session, args: Args<'a>) -> Result<(&'static Command, Args<'a>), Stop> {
+    let inner = args.from(2);
+    let Some(mut command) = named(s, inner.get(0)) else {
+        return Err(refuse("ERR Invalid command specified"));
+    };
+    if let Some(sub) = s.table.find_sub(command.name, inner.get(1)) {
+        command = &s.table.rows[usize::from(sub)];
+    }
+    if command.keys.0 == 0 {
+        return Err(refuse("ERR The command has no key arguments"));
+    }
+    if !command.takes(inner.len()) {
+        return Err(refuse(
+            "ERR Invalid number of arguments specified for command",
+        ));
+    }
+    Ok((command, inner))
+}
+
+pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> Done {
+    let (command, inner) = keys_asked(s, args)?;
+    let keys = command.key_positions(inner);
+    s.out.array(keys.clone().count());
+    for at in keys {
+        s.out.bulk(inner.get(at));
+    }
+    Ok(())
+}
+
+/// The Redis key flags that describe how a command accesses a key.
+fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
+    match (command.tells, is_first) {
+        _ if !command.flags.writes => &["RO", "access"],
+        (Tells::Moves, true) => &["RW", "access", "delete"],
+        (Tells::Moves, false) => &["RW", "insert"],
+        (Tells::Copies, true) | (Tells::Gathers, false) => &["RO", "access"],
+        (Tells::Copies, false) | (Tells::Gathers, true) => &["OW", "update"],
+        (Tells::Values, _) => &["RW", "access", "update"],
+        (Tells::Nothing | Tells::Asked, _) => match (command.name, command.how) {
+            ("del" | "unlink", _) => &["RM", "delete"],
+            (_, How::Blind) => &["OW", "update"],
+            _ => &["RW", "update"],
+        },
+    }
+}
+
+pub(crate) fn command_getkeysandflags(s: &mut Session, args: Args<'_>) -> Done {
+    let (command, inner) = keys_asked(s, args)?;
+    let keys = command.key_positions(inner);
+    s.out.array(keys.clone().count());
+    for (nth, at) in keys.enumerate() {
+        let flags = key_flags(command, nth == 0);
+        s.out.array(2);
+        s.out.bulk(inner.get(at));
+        s.out.set(flags.len());
+        flags.iter().for_each(|flag| s.out.simple(flag));
+    }
+    Ok(())
+}

@@ -1,0 +1,232 @@
+//! `CONFIG` and its subcommands.
+
+use firn_service::data::{DATABASES, glob};
+
+use crate::resp::commands::Done;
+use crate::resp::parse::{Args, integer};
+use crate::resp::session::{Session, refuse, refuse_with};
+
+/// The parameters that `CONFIG GET` knows, with Redis's names.
+fn parameters(s: &Session) -> Vec<(&'static str, String)> {
+    let shared = &s.shared;
+    let budget = || shared.core.figures().memory.budget;
+    let max = shared.core.ceiling().bytes().unwrap_or_else(budget);
+    vec![
+        (
+            "appendfsync",
+            match shared.core.default_durability() {
+                firn_engine::Durability::Sync => "always".into(),
+                firn_engine::Durability::Buffered => "everysec".into(),
+            },
+        ),
+        ("appendonly", "yes".into()),
+        ("bind", String::new()),
+        ("databases", DATABASES.to_string()),
+        ("dbfilename", String::new()),
+        ("dir", shared.dir.clone()),
+        ("hz", "10".into()),
+        ("maxclients", shared.max_clients.to_string()),
+        ("daemonize", "no".into()),
+        ("maxmemory", max.to_string()),
+        ("maxmemory-policy", "noeviction".into()),
+        ("maxmemory-samples", "5".into()),
+        ("notify-keyspace-events", shared.notify_text()),
+        ("port", shared.port.to_string()),
+        ("proto-max-bulk-len", shared.max_bulk.to_string()),
+        ("replicaof", String::new()),
+        ("requirepass", String::new()),
+        (
+            "slowlog-log-slower-than",
+            shared.slow_log.given_threshold().to_string(),
+        ),
+        ("slowlog-max-len", shared.slow_log.max_len().to_string()),
+        ("slaveof", String::new()),
+        ("tcp-keepalive", "300".into()),
+        ("timeout", "0".into()),
+    ]
+}
+
+/// Parameters that Redis's test suite uses. Only their exact names match, not patterns.
+const HIDDEN: [(&str, &str); 2] = [
+    ("key-load-delay", "0"),
+    ("loading-process-events-interval-bytes", "2097152"),
+];
+
+/// Whether `name` is one of the service's `Encodings` parameters.
+fn shared_limit(s: &Session, name: &str) -> bool {
+    let mut all = s.service().encodings().all();
+    all.any(|(known, _)| known == name)
+}
+
+pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> Done {
+    let patterns: Vec<_> = args
+        .from(2)
+        .iter()
+        .map(<[u8]>::to_ascii_lowercase)
+        .collect();
+    let mut found = parameters(s);
+    let kept = s.shared.kept.lock().clone();
+    found.extend(kept);
+    let limits = s.service().encodings().all();
+    found.extend(limits.map(|(name, value)| (name, value.to_string())));
+    found.retain(|(name, _)| patterns.iter().any(|p| glob::matches(p, name.as_bytes())));
+    let hidden = HIDDEN
+        .iter()
+        .filter(|(name, _)| patterns.iter().any(|p| p == name.as_bytes()));
+    found.extend(hidden.map(|(name, value)| (*name, (*value).to_owned())));
+    s.out.map(found.len());
+    for (name, value) in &found {
+        s.out.bulk(name.as_bytes());
+        s.out.bulk(value.as_bytes());
+    }
+    Ok(())
+}
+
+pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
+    let pairs = args.from(2);
+    if pairs.len() % 2 == 1 {
+        return Err(refuse(
+            "ERR wrong number of arguments for 'config|set' command",
+        ));
+    }
+    let failed = |name: &str, why: &str| {
+        refuse_with(format!(
+            "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
+        ))
+    };
+    // Validate all parameters in the first pass, and set them in the second.
+    for check_only in [true, false] {
+        for at in (0..pairs.len()).step_by(2) {
+            let name = String::from_utf8_lossy(pairs.get(at)).to_lowercase();
+            let value = pairs.get(at + 1);
+            let again = |other: usize| pairs.get(other).eq_ignore_ascii_case(name.as_bytes());
+            if check_only && (0..at).step_by(2).any(again) {
+                return Err(failed(&name, "duplicate parameter"));
+            }
+            let number = || {
+                integer(value)
+                    .ok_or_else(|| failed(&name, "argument couldn't be parsed into an integer"))
+            };
+            match name.as_str() {
+                "notify-keyspace-events" => {
+                    let known = value.iter().all(|l| {
+                        *l == b'A' || crate::resp::shared::NOTIFY.iter().any(|(k, _)| k == l)
+                    });
+                    if !known {
+                        return Err(failed(
+                            &name,
+                            "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.",
+                        ));
+                    }
+                    if !check_only {
+                        s.shared.set_notify(value);
+                    }
+                }
+                "maxmemory" => {
+                    let bytes = memory(value)
+                        .ok_or_else(|| failed(&name, "argument must be a memory value"))?;
+                    if !check_only {
+                        // `CONFIG GET` reports the memory budget if there is no limit, so that value removes the limit.
+                        let budget = s.shared.core.figures().memory.budget;
+                        let bytes = if bytes == budget { 0 } else { bytes };
+                        s.shared.core.ceiling().set(bytes);
+                    }
+                }
+                "slowlog-log-slower-than" => {
+                    let micros = number()?;
+                    if micros < -1 {
+                        return Err(failed(
+                            &name,
+                            "argument must be between -1 and 9223372036854775807 inclusive",
+                        ));
+                    }
+                    if !check_only {
+                        s.shared.slow_log.set_threshold(micros);
+                    }
+                }
+                "slowlog-max-len" => {
+                    let len = u64::try_from(number()?).map_err(|_| {
+                        failed(
+                            &name,
+                            "argument must be between 0 and 9223372036854775807 inclusive",
+                        )
+                    })?;
+                    if !check_only {
+                        s.shared.slow_log.set_max_len(len);
+                    }
+                }
+                _ if s.shared.kept.lock().contains_key(name.as_str()) => {
+                    let value = kept_value(&name, value).map_err(|why| failed(&name, why))?;
+                    if !check_only && let Some(kept) = s.shared.kept.lock().get_mut(name.as_str()) {
+                        *kept = value;
+                    }
+                }
+                _ if shared_limit(s, &name) => {
+                    let value = number()?;
+                    if !check_only {
+                        s.service().encodings().set(&name, value);
+                    }
+                }
+                _ if parameters(s).iter().any(|(known, _)| *known == name) => {
+                    // Accept the current value of an immutable parameter, because setup scripts often set it.
+                    let is_so = |(known, now): &(&str, String)| {
+                        *known == name && now.as_bytes().eq_ignore_ascii_case(value)
+                    };
+                    if !parameters(s).iter().any(is_so) {
+                        return Err(failed(&name, "can't set immutable config"));
+                    }
+                }
+                _ => {
+                    return Err(refuse_with(format!(
+                        "ERR Unknown option or number of arguments for CONFIG SET - '{name}'"
+                    )));
+                }
+            }
+        }
+    }
+    s.out.ok();
+    Ok(())
+}
+
+/// Parses a size in Redis notation, such as `100mb`.
+fn memory(text: &[u8]) -> Option<u64> {
+    let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
+    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let unit = match &text[digits.len()..] {
+        "" | "b" => 1,
+        "k" => 1_000,
+        "kb" => 1 << 10,
+        "m" => 1_000_000,
+        "mb" => 1 << 20,
+        "g" => 1_000_000_000,
+        "gb" => 1 << 30,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(unit)
+}
+
+/// Validates the value of a parameter that has no effect here, and normalizes it for `CONFIG GET`.
+fn kept_value(name: &str, value: &[u8]) -> Result<String, &'static str> {
+    let text = String::from_utf8_lossy(value).into_owned();
+    match (name, text.strip_suffix('%')) {
+        ("save", _) => Ok(text),
+        ("maxmemory-clients", Some(share)) => match share.parse::<u64>() {
+            Ok(..=100) => Ok(text),
+            _ => Err("percentage argument must be less or equal to 100"),
+        },
+        _ => match memory(value) {
+            Some(bytes) => Ok(bytes.to_string()),
+            None => Err("argument must be a memory value"),
+        },
+    }
+}
+
+pub(crate) fn config_rewrite(_: &mut Session, _: Args<'_>) -> Done {
+    Err(refuse("ERR The server is running without a config file"))
+}
+
+pub(crate) fn config_resetstat(s: &mut Session, _: Args<'_>) -> Done {
+    s.shared.reset_stats();
+    s.out.ok();
+    Ok(())
+}

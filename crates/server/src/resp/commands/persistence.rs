@@ -1,0 +1,119 @@
+//! Persistence and replication commands: `SAVE`, `BGSAVE`, `WAIT`, `WAITAOF`, `READONLY` and related ones.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_api::http::MemberReply;
+use firn_service::data::int;
+
+use crate::cluster::Cluster;
+use crate::resp::commands::Done;
+use crate::resp::parse::{Args, integer};
+use crate::resp::session::{Hold, SYNTAX, Session, Stop, refuse};
+
+pub(crate) fn readonly(s: &mut Session, _: Args<'_>) -> Done {
+    s.stale = true;
+    s.out.ok();
+    Ok(())
+}
+
+pub(crate) fn readwrite(s: &mut Session, _: Args<'_>) -> Done {
+    s.stale = false;
+    s.out.ok();
+    Ok(())
+}
+
+/// A lower bound on the number of other nodes that have this connection's writes on disk.
+fn copies(s: &Session, cluster: &Cluster) -> i64 {
+    let known = cluster.describe();
+    let voters = known.members.iter().filter(|m| m.role != "learner");
+    let majority = voters.clone().count() / 2;
+    let written = s.written().unwrap_or(0);
+    let last = known.last_index.unwrap_or(0);
+    let has = |m: &&MemberReply| m.lag.is_some_and(|lag| last.saturating_sub(lag) >= written);
+    let counted = voters.filter(|m| m.node != known.node).filter(has).count();
+    i64::try_from(counted.max(majority)).unwrap_or(i64::MAX)
+}
+
+/// Parses a timeout in milliseconds.
+pub(crate) fn timeout(text: &[u8]) -> Result<u64, Stop> {
+    let ms = integer(text).ok_or(refuse("ERR timeout is not an integer or out of range"))?;
+    u64::try_from(ms).map_err(|_| refuse("ERR timeout is negative"))
+}
+
+pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
+    let replicas = int(args.get(1))?;
+    let ms = timeout(args.get(2))?;
+    // An acknowledged write is already on a quorum. A client that asks for more replicas than have it, or for any on a
+    // standalone server, waits for its whole timeout, capped at one hour. As in Redis, `WAIT` does not block inside a
+    // transaction.
+    if replicas <= 0 || s.is_in_exec {
+        s.out.int(0);
+        return Ok(());
+    }
+    const HOUR_MS: u64 = 3_600_000;
+    let ms = if ms == 0 { HOUR_MS } else { ms.min(HOUR_MS) };
+    let mut have = 0;
+    if let Some(cluster) = s.shared.cluster.clone() {
+        if !s.is_settled() {
+            return Err(Hold::Settle.into());
+        }
+        have = copies(s, &cluster);
+        if have >= replicas {
+            s.out.int(have);
+            return Ok(());
+        }
+    }
+    s.delay = Some((Duration::from_millis(ms), have));
+    Err(Hold::Door.into())
+}
+
+pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> Done {
+    let (local, replicas) = (int(args.get(1))?, int(args.get(2))?);
+    timeout(args.get(3))?;
+    if !(0..=1).contains(&local) || replicas < 0 {
+        return Err(refuse(
+            "ERR value is out of range, must be 0 or 1 for numlocal",
+        ));
+    }
+    s.service().sync_now()?;
+    let cluster = s.shared.cluster.clone();
+    let have = cluster.map_or(0, |cluster| copies(s, &cluster));
+    s.out.array(2);
+    s.out.int(1);
+    s.out.int(have);
+    Ok(())
+}
+
+pub(crate) fn save(s: &mut Session, _: Args<'_>) -> Done {
+    s.service().flush_now()?;
+    s.shared.note_save();
+    s.out.ok();
+    Ok(())
+}
+
+pub(crate) fn bgsave(s: &mut Session, args: Args<'_>) -> Done {
+    if args.len() > 2 || args.len() == 2 && !args.get(1).eq_ignore_ascii_case(b"schedule") {
+        return Err(SYNTAX);
+    }
+    let (shared, service) = (Arc::clone(&s.shared), s.service().clone());
+    tokio::task::spawn_blocking(move || match service.flush_now() {
+        Ok(()) => shared.note_save(),
+        Err(error) => tracing::warn!(%error, "BGSAVE failed"),
+    });
+    s.out.simple("Background saving started");
+    Ok(())
+}
+
+pub(crate) fn bgrewriteaof(s: &mut Session, _: Args<'_>) -> Done {
+    s.out
+        .simple("Background append only file rewriting started");
+    Ok(())
+}
+
+pub(crate) fn lastsave(s: &mut Session, _: Args<'_>) -> Done {
+    let at = s.shared.last_save.load(Ordering::Relaxed);
+    s.out.int(i64::try_from(at).unwrap_or(i64::MAX));
+    Ok(())
+}

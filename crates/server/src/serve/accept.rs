@@ -1,0 +1,256 @@
+//! Accepts HTTP connections and serves each with HTTP/1 or HTTP/2.
+
+use std::io;
+use std::net::SocketAddr;
+use std::num::NonZero;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+
+use crate::cluster::Cluster;
+use crate::config::{Config, Pace};
+use crate::connection::{Activity, Guarded, Protocol};
+use crate::dialect::{Session, Speaker};
+use crate::drain::{Phase, reached};
+use crate::grpc::{self, GrpcDoor};
+use crate::http::{Door, Guest, problem};
+use crate::multiplex::{self, AnyBody, Replies};
+use crate::net::handshake::Handshake;
+use crate::net::listen::Place;
+
+/// Which threads serve HTTP connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Home {
+    /// Chosen by the machine's number of CPUs.
+    #[default]
+    Suited,
+    /// The threads of the server's runtime.
+    Runtime,
+    /// The cluster node's thread, if its runtime can serve sockets.
+    Node,
+}
+
+/// An HTTP listener. A `speaker` of `None` means the native API.
+#[derive(Debug)]
+pub(super) struct Site {
+    pub(super) listener: TcpListener,
+    pub(super) address: SocketAddr,
+    pub(super) speaker: Option<Arc<Speaker>>,
+    pub(super) handshake: Arc<Handshake>,
+}
+
+/// Accepts the next connection from any listener. The polling order rotates with `turn`, so that a flood on one
+/// listener does not starve the others.
+pub(super) async fn accept(
+    sites: &[Site],
+    turn: usize,
+) -> (io::Result<(TcpStream, SocketAddr)>, &Site) {
+    std::future::poll_fn(|cx| {
+        let (later, first) = sites.split_at(turn % sites.len());
+        for site in first.iter().chain(later) {
+            if let Poll::Ready(accepted) = site.listener.poll_accept(cx) {
+                return Poll::Ready((accepted, site));
+            }
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+/// With at most this many CPUs, the cluster node's thread also serves client connections.
+const FEW_PROCESSORS: usize = 2;
+
+/// Returns the runtime that serves connections: the current one, or the node's.
+///
+/// Nearly every request on a cluster node involves the node's thread. With spare CPUs, other threads work in parallel
+/// with it. Without them, a handoff gains nothing and costs two thread wakeups: a fifth of the cost of a read on two
+/// CPUs.
+pub(super) fn connection_runtime(cluster: Option<&Cluster>, home: Home) -> Handle {
+    let processors = std::thread::available_parallelism().map_or(usize::MAX, NonZero::get);
+    let at_node = match home {
+        Home::Suited => processors <= FEW_PROCESSORS,
+        Home::Runtime => false,
+        Home::Node => true,
+    };
+    let sockets = cluster.map(|cluster| cluster.network().sockets());
+    let node = sockets.flatten().filter(|_| at_node);
+    node.unwrap_or_else(Handle::current)
+}
+
+/// Moves a socket to the runtime `home`.
+pub(super) fn move_to(home: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
+    if home.id() == Handle::current().id() {
+        return Ok(stream);
+    }
+    let stream = stream.into_std()?;
+    let _there = home.enter();
+    TcpStream::from_std(stream)
+}
+
+/// What a connection needs to serve each protocol.
+#[derive(Clone)]
+pub(super) struct Builders {
+    pub(super) http1: http1::Builder,
+    pub(super) config: Arc<Config>,
+    pub(super) grpc: Arc<GrpcDoor>,
+}
+
+pub(super) async fn serve_connection(
+    builders: Builders,
+    (stream, peer, _place): (TcpStream, SocketAddr, Place),
+    (door, speaker, handshake): (Arc<Door>, Option<Arc<Speaker>>, Arc<Handshake>),
+    pace: Pace,
+    mut phase: watch::Receiver<Phase>,
+    alive: mpsc::Sender<()>,
+) {
+    let begun = tokio::select! {
+        biased;
+        begun = handshake.begin(stream) => begun,
+        () = reached(&mut phase, Phase::Draining) => return,
+    };
+    let stream = match begun {
+        Ok(stream) => stream,
+        Err(error) => return door.metrics.handshake_failed(&error),
+    };
+    let user = speaker.as_ref().and_then(|speaker| speaker.user.clone());
+    let guest = Arc::new(Guest::stranger(&door, stream.certified(), user));
+    let activity = Arc::new(Activity::of(peer.ip(), stream.certified()));
+    let mut io = Guarded::new(stream, Arc::clone(&activity), pace, door.core.clone());
+    let protocol = match &speaker {
+        // Dialects support only HTTP/1.
+        Some(_) => Ok(Protocol::Http1),
+        None => tokio::select! {
+            protocol = io.protocol() => protocol,
+            () = reached(&mut phase, Phase::Draining) => return,
+        },
+    };
+    let ended = match protocol {
+        Err(error) => {
+            tracing::debug!(%error, "connection ended");
+            return;
+        }
+        Ok(Protocol::Http1) => {
+            let (guest, activity) = (Arc::clone(&guest), Arc::clone(&activity));
+            let session = Arc::new(Session::default());
+            let service = service_fn(move |request| {
+                let (guest, activity) = (Arc::clone(&guest), Arc::clone(&activity));
+                let (speaker, session) = (speaker.clone(), Arc::clone(&session));
+                async move {
+                    let reply = match speaker {
+                        None => guest.handle(request, activity).await,
+                        Some(speaker) => speaker.handle(&guest, request, activity, &session).await,
+                    };
+                    Ok::<_, std::convert::Infallible>(reply)
+                }
+            });
+            let connection = builders.http1.serve_connection(TokioIo::new(io), service);
+            tokio::pin!(connection);
+            tokio::select! {
+                ended = connection.as_mut() => ended,
+                () = reached(&mut phase, Phase::Draining) => {
+                    connection.as_mut().graceful_shutdown();
+                    tokio::select! {
+                        ended = connection.as_mut() => ended,
+                        () = reached(&mut phase, Phase::Cut) => Ok(()),
+                    }
+                }
+            }
+        }
+        Ok(Protocol::Http2) => serve_http2(builders, io, guest, activity, pace, &mut phase).await,
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "connection ended");
+    }
+    drop(alive);
+}
+
+/// Serves an HTTP/2 connection, which multiplexes HTTP and gRPC requests.
+async fn serve_http2(
+    builders: Builders,
+    io: Guarded,
+    guest: Arc<Guest>,
+    activity: Arc<Activity>,
+    pace: Pace,
+    phase: &mut watch::Receiver<Phase>,
+) -> hyper::Result<()> {
+    let replies = Arc::new(Replies::default());
+    let (of_requests, grpc) = (Arc::clone(&replies), builders.grpc);
+    let seen = Arc::clone(&activity);
+    let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+        let (guest, grpc) = (Arc::clone(&guest), Arc::clone(&grpc));
+        let (activity, replies) = (Arc::clone(&seen), Arc::clone(&of_requests));
+        async move {
+            let method = request.method().clone();
+            let reply = if grpc::is_grpc(&request) {
+                grpc.handle(&guest, request, activity)
+                    .await
+                    .map(AnyBody::Grpc)
+            } else {
+                guest.handle(request, activity).await.map(AnyBody::Http)
+            };
+            Ok::<_, std::convert::Infallible>(replies.adopt(&method, reply))
+        }
+    });
+    let mut streams = multiplex::Running::default();
+    let builder = multiplex::builder(&builders.config, streams.begun());
+    let connection = builder.serve_connection(TokioIo::new(io), service);
+    tokio::pin!(connection);
+    let mut look = tokio::time::interval(pace.write.max(Duration::from_millis(1)));
+    look.reset();
+    let rest = tokio::time::sleep(pace.idle);
+    tokio::pin!(rest);
+    let mut rested = activity.rest();
+    let (mut awaited, mut leaving) = (Phase::Draining, false);
+    loop {
+        tokio::select! {
+            ended = streams.beside(connection.as_mut()) => return ended,
+            () = reached(phase, awaited) => {
+                if awaited == Phase::Cut {
+                    return Ok(());
+                }
+                awaited = Phase::Cut;
+                leaving = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            _ = look.tick() => {
+                let stalled = replies.drop_stalled();
+                if stalled > 0 {
+                    tracing::debug!(stalled, "dropped replies that the client did not read in time");
+                }
+            }
+            () = rest.as_mut() => {
+                let now = activity.rest();
+                let idle = now.is_some() && now == rested;
+                rested = now;
+                let mut next = pace.idle;
+                if idle && leaving {
+                    // The client got a GOAWAY and did not close in time.
+                    return Ok(());
+                } else if idle {
+                    leaving = true;
+                    connection.as_mut().graceful_shutdown();
+                    next = pace.header;
+                }
+                rest.as_mut().reset(tokio::time::Instant::now() + next);
+            }
+        }
+    }
+}
+
+/// Returns the response for a client that exceeds `limits.connections`.
+pub(super) fn too_many(config: &Config) -> String {
+    let code = firn_api::code::Code::TooManyConnections;
+    let detail = "too many connections (limits.connections); try again later";
+    problem::raw(&firn_api::http::Problem {
+        limit: Some(config.connections),
+        retry_after_ms: Some(1_000),
+        ..firn_api::http::Problem::new(code, detail)
+    })
+}

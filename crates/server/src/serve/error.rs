@@ -1,0 +1,109 @@
+//! The errors of a server, and their exit codes.
+
+use std::{fmt, io};
+
+use crate::config::ConfigError;
+
+/// Why a server failed to start, run or shut down cleanly.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum ServeError {
+    /// The configuration is invalid.
+    Config(ConfigError),
+    /// The address cannot be listened on.
+    Bind {
+        /// The setting that names the address.
+        setting: &'static str,
+        /// The configured address.
+        address: String,
+        /// The operating system's error.
+        cause: io::Error,
+    },
+    /// The storage engine failed.
+    Engine(firn_engine::Error),
+    /// The cluster node failed to start or close.
+    Replica(firn_replica::Error),
+    /// The cluster node failed while running, for the given reason.
+    NodeFailed(String),
+    /// An I/O error in the runtime or on standard output.
+    Io(io::Error),
+}
+
+impl fmt::Display for ServeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Config(error) => write!(f, "{error}"),
+            Self::Bind {
+                setting,
+                address,
+                cause,
+            } if cause.kind() == io::ErrorKind::AddrInUse => {
+                write!(
+                    f,
+                    "{setting}: {address} is in use; choose another with --{setting} (port 0 picks a \
+                     free one)"
+                )
+            }
+            Self::Bind {
+                setting,
+                address,
+                cause,
+            } => {
+                write!(
+                    f,
+                    "{setting}: cannot listen on {address} (see --{setting}): {cause}"
+                )
+            }
+            Self::Engine(error) => write!(f, "{error}"),
+            Self::Replica(error) => write!(f, "{error}"),
+            Self::NodeFailed(why) => write!(f, "this node has failed, start it again: {why}"),
+            Self::Io(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+impl std::error::Error for ServeError {}
+
+impl From<firn_engine::Error> for ServeError {
+    fn from(error: firn_engine::Error) -> Self {
+        Self::Engine(error)
+    }
+}
+
+impl From<firn_replica::Error> for ServeError {
+    fn from(error: firn_replica::Error) -> Self {
+        match error {
+            firn_replica::Error::Engine(error) => Self::Engine(error),
+            firn_replica::Error::Io(error) => Self::Engine(error.into()),
+            error => Self::Replica(error),
+        }
+    }
+}
+
+impl From<io::Error> for ServeError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl ServeError {
+    /// Returns the process exit code: 2 for a usage error, 3 if the server cannot serve, 4 if the database cannot be
+    /// opened (locked by another process, or a disk error), 5 for corruption, 6 if the cluster node failed while
+    /// running.
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Config(_) => 2,
+            Self::Engine(error) if error.is_corruption() => 5,
+            Self::Engine(_) | Self::Replica(_) => 4,
+            Self::Bind { .. } | Self::Io(_) => 3,
+            Self::NodeFailed(_) => 6,
+        }
+    }
+}
+
+pub(super) fn misconfigured(setting: &str, detail: String) -> ServeError {
+    ServeError::Config(ConfigError {
+        origin: setting.into(),
+        detail,
+    })
+}

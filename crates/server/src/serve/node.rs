@@ -1,0 +1,292 @@
+//! Checks the data directory, determines the identity of a cluster node and starts the node.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_engine::Options;
+use firn_io::Env;
+use firn_io::exec::ThreadPool;
+use firn_peer::Tls;
+use firn_replica::log_store::LogStoreOptions;
+use firn_replica::{Member, NodeOptions};
+
+use crate::bound::Bound;
+use crate::cluster::identity::Identity;
+use crate::cluster::lobby::Lobby;
+use crate::cluster::whereabouts::Here;
+use crate::cluster::{self, Cluster, Wiring};
+use crate::config::Config;
+use crate::logging;
+use crate::serve::BACKGROUND_THREADS;
+use crate::serve::error::{ServeError, misconfigured};
+use crate::serve::start::prepare;
+
+/// Resolves when the cluster node has failed permanently. Never resolves on a standalone server.
+pub(super) async fn node_failed(cluster: Option<Arc<Cluster>>) -> String {
+    match cluster {
+        Some(cluster) => cluster.failed().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Rejects a cluster node's directory for standalone use: the server would see it as empty or miss its newest writes.
+pub(super) fn check_standalone(env: &Env, dir: &Path) -> Result<(), ServeError> {
+    let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
+    if let Some(Identity { cluster, node }) = known {
+        let detail = format!(
+            "{} is node {node} of cluster {cluster}: start it with --peer-addr (peer_addr), as before; a \
+             standalone server would not see all of the node's data",
+            dir.display()
+        );
+        return Err(misconfigured("data_dir", detail));
+    }
+    warn_if_above_database(env, dir)
+}
+
+/// Warns if a new database would be created directly above an existing one, which suggests an incomplete path.
+fn warn_if_above_database(env: &Env, dir: &Path) -> Result<(), ServeError> {
+    if let Some(inner) = firn_engine::directory::below(&*env.fs, dir)? {
+        let (dir, inner) = (dir.display(), inner.display());
+        tracing::warn!("{dir} holds no database, so a new one is created; there is one in {inner}");
+    }
+    Ok(())
+}
+
+/// Returns the directory's identity, after bootstrapping or joining a cluster if it has none. Also returns whether it
+/// is the cluster's first node.
+async fn identify(
+    env: &Env,
+    config: &Config,
+    engine: &Options,
+    member: &Member,
+    lobby: &Lobby,
+) -> Result<(Identity, bool), ServeError> {
+    let dir = &config.data_dir;
+    let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
+    let mut is_first = known.is_some_and(|known| known.node == cluster::FIRST_NODE);
+    let found = || {
+        let (env, dir, engine) = (env.clone(), dir.clone(), engine.clone());
+        let (name, member) = (config.cluster_id, member.clone());
+        tokio::task::spawn_blocking(move || cluster::found(&env, &dir, name, &member, &engine))
+    };
+    let identity = match known {
+        // Complete a bootstrap that a crash may have interrupted.
+        Some(_) if is_first => found().await.map_err(io::Error::other)??,
+        Some(known) => known,
+        None => {
+            warn_if_above_database(env, dir)?;
+            Identity::check_claim(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
+            let joined = if config.join.is_empty() {
+                None
+            } else {
+                if firn_replica::adopt::is_adoptable(env, dir)? {
+                    let detail = "there is a database in data_dir, which joining a cluster would discard: use \
+                        an empty directory";
+                    return Err(misconfigured("join", detail.into()));
+                }
+                let requested_id = (config.node_id != 0).then_some(config.node_id);
+                let joined = cluster::join::join(&config.join, member, requested_id, lobby).await;
+                joined.map_err(|detail| misconfigured("join", detail))?
+            };
+            match joined {
+                Some(joined) => {
+                    let written = joined.write(env, dir);
+                    written.map_err(|detail| misconfigured("data_dir", detail))?;
+                    joined
+                }
+                None if config.init_cluster => {
+                    is_first = true;
+                    found().await.map_err(io::Error::other)??
+                }
+                None => {
+                    let detail = format!(
+                        "{} is not a cluster node yet: pass --init-cluster to bootstrap a new cluster, or \
+                         --join with the address of a member",
+                        dir.display()
+                    );
+                    return Err(misconfigured("peer_addr", detail));
+                }
+            }
+        }
+    };
+    if let Some(wanted) = config.cluster_id
+        && wanted != identity.cluster
+    {
+        let detail = format!("{} belongs to cluster {}", dir.display(), identity.cluster);
+        return Err(misconfigured("cluster_id", detail));
+    }
+    if config.node_id != 0 && config.node_id != identity.node {
+        let detail = format!("{} is node {}", dir.display(), identity.node);
+        return Err(misconfigured("node_id", detail));
+    }
+    Ok((identity, is_first))
+}
+
+pub(super) fn engine_options(config: &Config) -> Options {
+    Options {
+        memory_bytes: usize::try_from(config.memory_bytes).unwrap_or(usize::MAX),
+        background_threads: BACKGROUND_THREADS,
+        changefeed_bytes: match (&config.backup.to, &config.peer_addr) {
+            // Log records that were not backed up before the last shutdown must survive recovery.
+            (Some(_), None) => config.changefeed_bytes.max(config.backup.log_bytes),
+            _ => config.changefeed_bytes,
+        },
+        changefeed_age: config.changefeed_age,
+        ..Options::default()
+    }
+}
+
+/// Loads the client-facing TLS certificates, if configured.
+pub(super) fn certificates(env: &Env, config: &Config) -> Result<Option<Arc<Tls>>, ServeError> {
+    let files = config.door_tls();
+    let loaded = files.map(|files| Tls::load_for_doors(env, files));
+    let loaded = loaded.transpose();
+    loaded.map_err(|error| misconfigured("tls_cert", error.to_string()))
+}
+
+/// Makes the data directory a cluster node, as a server with this configuration would, without starting it. Blocks.
+///
+/// # Errors
+/// As for [`Server::start`](super::Server::start), or an advertised address has port 0.
+pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
+    // Start logging first: joining may wait for other nodes, and logs why.
+    logging::start(config)?;
+    config.validate().map_err(ServeError::Config)?;
+    let Some(peer) = &config.peer_addr else {
+        return Err(misconfigured(
+            "peer_addr",
+            "this setting is required for a cluster node".into(),
+        ));
+    };
+    let member = config.member(peer, &config.http, config.resp.as_deref());
+    for (setting, address) in [
+        ("peer_addr", &member.address),
+        ("http", &member.http),
+        ("resp", &member.resp),
+    ] {
+        if address.ends_with(":0") {
+            let detail =
+                "port 0 is not allowed here, because the port must be advertised to other nodes";
+            return Err(misconfigured(setting, detail.into()));
+        }
+    }
+    let env = Env::os(BACKGROUND_THREADS);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let engine = engine_options(config);
+    let tls = certificates(&env, config)?;
+    let lobby = Lobby::new(&env, config, &member.address, tls);
+    let identified = async {
+        // Respond to other bootstrapping nodes, unless a server already has the address.
+        let listener = match config.join.is_empty() {
+            true => None,
+            false => prepare("http", &config.http, config).await.ok(),
+        };
+        let listener = listener.and_then(|socket| socket.listen().ok());
+        let identified = Box::pin(identify(&env, config, &engine, &member, &lobby));
+        lobby.beside(listener.as_ref(), identified).await
+    };
+    let (identity, _) = runtime.block_on(identified)?;
+    Ok(identity)
+}
+
+/// Starts the cluster node. `told` builds the advertised addresses from the peer address that `wiring` binds. While a
+/// new node waits to join, the HTTP socket already listens and reports that state.
+pub(super) async fn start_node(
+    env: &Env,
+    config: &Config,
+    engine: Options,
+    (peer_addr, wiring): (&String, &dyn Wiring),
+    told: impl Fn(&str) -> Member,
+    (http, tls): (Bound, Option<Arc<Tls>>),
+) -> Result<(Cluster, Bound), ServeError> {
+    let bound = wiring.bind(peer_addr).map_err(|cause| ServeError::Bind {
+        setting: "peer-addr",
+        address: peer_addr.clone(),
+        cause,
+    })?;
+    let member = told(&bound);
+    let known = Identity::read(env, &config.data_dir);
+    let known = known.map_err(|detail| misconfigured("data_dir", detail))?;
+    let lobby = Lobby::new(env, config, &member.address, tls);
+    let is_new = known.is_none();
+    let starting = start_as(env, config, engine, wiring, member, (&lobby, is_new));
+    let starting = Box::pin(starting);
+    if known.is_some() || config.join.is_empty() {
+        return Ok((starting.await?, http));
+    }
+    let listener = http.listen().map_err(|cause| ServeError::Bind {
+        setting: "http",
+        address: config.http.clone(),
+        cause,
+    })?;
+    let cluster = lobby.beside(Some(&listener), starting).await?;
+    Ok((cluster, Bound::Listens(listener)))
+}
+
+/// Upgrades a new cluster to the newest format version once it has three members. It has no data from older builds, and
+/// upgrading on first need might happen years later, when a node is down. A cluster bootstrapped by an older build is
+/// upgraded only on the operator's request or when required.
+async fn upgrade_when_complete(node: firn_replica::Node) {
+    use firn_replica::Replicator as _;
+    const COMPLETE: usize = 3;
+    while node.level() < firn_replica::formats::NEWEST {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if node.leads() && node.status().membership.nodes.len() >= COMPLETE {
+            // Fails while any member runs an older build.
+            let _ = node.upgrade().await;
+        }
+    }
+}
+
+async fn start_as(
+    env: &Env,
+    config: &Config,
+    engine: Options,
+    wiring: &dyn Wiring,
+    member: Member,
+    (lobby, is_new): (&Lobby, bool),
+) -> Result<Cluster, ServeError> {
+    let dir = &config.data_dir;
+    let (identity, is_first) = identify(env, config, &engine, &member, lobby).await?;
+    let network = wiring.connect(env, identity, dir);
+    let network = network.map_err(|detail| misconfigured("peer_addr", detail))?;
+    let cache = usize::try_from(config.memory_bytes / 8).unwrap_or(usize::MAX);
+    let options = NodeOptions {
+        engine,
+        timing: config.timing(),
+        log_bytes: config.cluster_log_bytes,
+        request_timeout: config.request_timeout,
+        log: LogStoreOptions {
+            segment_bytes: (config.cluster_log_bytes / 4).clamp(1 << 20, 64 << 20),
+            cache_bytes: cache.min(64 << 20),
+            ..LogStoreOptions::default()
+        },
+        ..NodeOptions::new(identity.node, dir)
+    };
+    let log_env = Env {
+        // One thread fsyncs while the other prepares the next segment.
+        exec: Arc::new(ThreadPool::new(2)),
+        ..env.clone()
+    };
+    let env = env.clone();
+    let who = (
+        identity,
+        Here::new(config, member.clone()),
+        lobby.ask().clone(),
+    );
+    let starting =
+        tokio::task::spawn_blocking(move || cluster::start(env, log_env, options, who, network));
+    let cluster = starting.await.map_err(io::Error::other)??;
+    if is_first {
+        cluster.begin_alone(member).await?;
+    }
+    // An existing cluster may have been bootstrapped by an older build, and the operator may want to roll back.
+    if is_first && is_new {
+        tokio::spawn(upgrade_when_complete(cluster.node().clone()));
+    }
+    Ok(cluster)
+}

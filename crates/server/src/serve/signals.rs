@@ -1,0 +1,80 @@
+//! Signal handling: SIGHUP reloads certificates, SIGTERM and SIGINT request a shutdown.
+
+use std::path::PathBuf;
+use std::sync::Weak;
+
+use firn_peer::Tls;
+use firn_service::Core;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::cluster::Cluster;
+use crate::credentials;
+use crate::logging;
+
+/// Reloads the users file and the client and peer certificates on each SIGHUP.
+pub(super) async fn reload_on_sighup(
+    mut hangups: Signal,
+    doors: Option<Weak<Tls>>,
+    nodes: Option<Weak<Cluster>>,
+    users: Option<(PathBuf, Core)>,
+) {
+    while hangups.recv().await.is_some() {
+        if let Some((path, core)) = &users {
+            match credentials::book(path) {
+                Ok(book) => {
+                    core.access().set(book);
+                    tracing::info!("reloaded users from {}", path.display());
+                }
+                Err(error) => {
+                    tracing::error!("cannot reload users, keeping the previous ones: {error}")
+                }
+            }
+        }
+        if let Some(doors) = doors.as_ref().and_then(Weak::upgrade) {
+            let renew = move || doors.reload().map_err(|error| error.to_string());
+            renewed("clients", renew).await;
+        }
+        if let Some(nodes) = nodes.as_ref().and_then(Weak::upgrade) {
+            renewed("other nodes", move || nodes.network().renew()).await;
+        }
+    }
+}
+
+/// Reloads the certificates for connections with `whom`, and logs the result.
+async fn renewed(whom: &str, renew: impl FnOnce() -> Result<(), String> + Send + 'static) {
+    let renewing = tokio::task::spawn_blocking(renew).await;
+    match renewing.unwrap_or_else(|error| Err(error.to_string())) {
+        Ok(()) => tracing::info!("reloaded certificates for new connections with {whom}"),
+        Err(error) => tracing::error!(
+            "cannot reload certificates for {whom}, keeping the previous ones: {error}"
+        ),
+    }
+}
+
+/// Resolves on the first SIGTERM or SIGINT. A second signal then exits the process at once, with the exit code 128 plus
+/// the signal number.
+pub async fn termination() {
+    let kinds = [SignalKind::terminate(), SignalKind::interrupt()];
+    let (Ok(mut terminate), Ok(mut interrupt)) = (signal(kinds[0]), signal(kinds[1])) else {
+        // Without handlers, the signals keep their default action.
+        return std::future::pending().await;
+    };
+    // Reuse the streams for both signals, so that a second one right after the first is not lost.
+    let mut next = async move || {
+        tokio::select! {
+            _ = terminate.recv() => kinds[0].as_raw_value(),
+            _ = interrupt.recv() => kinds[1].as_raw_value(),
+        }
+    };
+    let first = next().await;
+    tracing::info!(
+        signal = first,
+        "shutting down; send the signal again to exit immediately"
+    );
+    tokio::spawn(async move {
+        let second = next().await;
+        tracing::warn!("exiting immediately");
+        logging::flush();
+        std::process::exit(128 + second);
+    });
+}

@@ -1,0 +1,356 @@
+//! Server startup: checks the addresses, opens the database, loads the users and binds the listeners.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_engine::Db;
+use firn_io::Env;
+use firn_io::settled::SettledClock;
+use firn_service::{Caller, Core, Parts};
+use tokio::net::TcpSocket;
+
+use crate::backup::Backups;
+use crate::blocking::Blocking;
+use crate::bound::Bound;
+use crate::cluster::{self, Wiring, whereabouts};
+use crate::config::listen::Speech;
+use crate::config::{Config, ConfigError};
+use crate::credentials;
+use crate::dialect::Speaker;
+use crate::exposure;
+use crate::http::cors::Pages;
+use crate::http::{Door, problem};
+use crate::logging::LogEvents;
+use crate::metrics::Metrics;
+use crate::net::handshake::{self, Handshake};
+use crate::net::listen::most_connections;
+use crate::resp;
+use crate::serve::accept::{Home, Site};
+use crate::serve::error::{ServeError, misconfigured};
+use crate::serve::node::{certificates, check_standalone, engine_options, start_node};
+use crate::serve::{BACKGROUND_THREADS, Server};
+
+impl Server {
+    /// Opens the database and starts listening. Recovery finishes first, so a client that can connect is served at
+    /// once.
+    ///
+    /// # Errors
+    /// The configuration is invalid, an address is unavailable, or the database or node cannot be opened.
+    pub async fn start(config: Config) -> Result<Self, ServeError> {
+        Self::start_in(Env::os(BACKGROUND_THREADS), config).await
+    }
+
+    /// Like [`Server::start`], in a custom environment such as a test's clock and disk.
+    ///
+    /// # Errors
+    /// As [`Server::start`].
+    pub async fn start_in(env: Env, config: Config) -> Result<Self, ServeError> {
+        let wiring = cluster::wiring(&config);
+        Self::start_wired(env, config, &wiring).await
+    }
+
+    /// Like [`Server::start_in`], with a custom network between nodes.
+    ///
+    /// # Errors
+    /// As [`Server::start`].
+    pub async fn start_wired(
+        env: Env,
+        config: Config,
+        wiring: &dyn Wiring,
+    ) -> Result<Self, ServeError> {
+        config.validate().map_err(ServeError::Config)?;
+        let mut config = config;
+        config.connections = most_connections(config.connections, env.fs.most_open_files());
+        let mut http_socket = prepare("http", &config.http, &config).await?;
+        let mut sockets = Vec::new();
+        for listen in &config.dialect {
+            let socket = prepare("dialect", &listen.address, &config).await?;
+            let (speech, address) = (listen.speech.clone(), listen.address.clone());
+            sockets.push(("dialect", socket, speech, address));
+        }
+        let resp_socket = match &config.resp {
+            Some(address) => Some(prepare("resp", address, &config).await?),
+            None => None,
+        };
+        let mut bound = vec![http_socket.address()?];
+        bound.extend(resp_socket.as_ref().map(Bound::address).transpose()?);
+        for (_, socket, ..) in &sockets {
+            bound.push(socket.address()?);
+        }
+        let is_exposed = bound.iter().any(|address| !address.ip().is_loopback());
+        let needs_credentials = exposure::needs_credentials(&config, is_exposed);
+        let tls = certificates(&env, &config)?;
+        let options = engine_options(&config);
+        let mut env = env;
+        if config.peer_addr.is_none() {
+            // Standalone only: cluster nodes agree on their own clock.
+            env.clock = Arc::new(SettledClock::new(env.clock));
+        }
+        let parts = Parts {
+            clock: Arc::clone(&env.clock),
+            fs: Arc::clone(&env.fs),
+            exec: Arc::new(Blocking),
+            limits: config.limits.clone(),
+            durability: config.durability,
+            write_delay: config.write_delay,
+            // Absolute, because the client that gets the path may have another working directory.
+            checkpoint_dir: std::path::absolute(config.checkpoint_dir())?,
+            access: credentials::settings(&config, needs_credentials)
+                .map_err(ServeError::Config)?,
+            entropy: Arc::clone(&env.entropy),
+        };
+        let (core, cluster) = if let Some(peer_addr) = &config.peer_addr {
+            let bound = |socket: &Bound| socket.address().map(|addr| addr.to_string());
+            let http = bound(&http_socket)?;
+            let resp = resp_socket.as_ref().map(bound).transpose()?;
+            let member = |peer: &str| config.member(peer, &http, resp.as_deref());
+            let wiring = (peer_addr, wiring);
+            let door = (http_socket, tls.clone());
+            let starting = start_node(&env, &config, options, wiring, member, door);
+            let (cluster, socket) = starting.await?;
+            http_socket = socket;
+            let cluster = Arc::new(cluster);
+            let node = Arc::new(cluster.node().clone());
+            let core = Core::on_node(node, parts);
+            core.serve_calls();
+            (core, Some(cluster))
+        } else {
+            let (env_of_db, dir) = (env.clone(), config.data_dir.clone());
+            check_standalone(&env, &dir)?;
+            let open = move || Db::open_with(env_of_db, dir, options);
+            let opening = tokio::task::spawn_blocking(open);
+            let db = opening.await.map_err(io::Error::other)??;
+            (Core::new(db, parts), None)
+        };
+        if config.no_scripts {
+            core.scripts().disable();
+        }
+        let backups = Backups::new(&env, &config, &core, cluster.as_ref());
+        let backups = backups.map_err(ServeError::Config)?;
+        let metrics = Metrics::new(core.clone(), cluster.clone(), backups.clone());
+        let events = LogEvents(Arc::clone(&metrics.pulse));
+        core.engine().set_listener(Arc::new(events));
+        if core.figures().disk_full {
+            tracing::warn!(
+                "the disk is full: puts are refused until space is freed, but deletes still work"
+            );
+        }
+        if let Some(cluster) = &cluster {
+            cluster.watch_over();
+            let weak = Arc::downgrade(cluster);
+            tokio::spawn(whereabouts::keep_known(weak, config.join.clone()));
+            if !config.join.is_empty() {
+                let (weak, join) = (Arc::downgrade(cluster), config.join.clone());
+                tokio::spawn(cluster::join::become_voter(weak, join));
+            }
+        }
+        let keeper = core.clone();
+        let forget = move || keeper.forget_copies(true);
+        if let Err(error) = core.blocking(forget).await {
+            tracing::debug!(%error, "cannot remove old checkpoint copies");
+        }
+        load_users(&core, &config.data_dir).await?;
+        let door = Arc::new(Door {
+            core: core.clone(),
+            cluster: cluster.clone(),
+            metrics,
+            body_timeout: config.body_pace(),
+            slow_request: config.slow_request,
+            local: exposure::is_local(&config),
+            pages: Pages::of(&config.cors_origins),
+            has_open_metrics: config.metrics_open,
+            is_encrypted: tls.is_some(),
+            started: env.clock.monotonic(),
+        });
+        let (speech, address) = (config.http_dialect.clone(), config.http.clone());
+        sockets.insert(0, ("http", http_socket, speech, address));
+        let mut sites = Vec::with_capacity(sockets.len());
+        for (setting, socket, speech, address) in sockets {
+            let speaker = speaker(&config, &door, speech).await?;
+            let bind_failed = |cause| ServeError::Bind {
+                setting,
+                address: address.clone(),
+                cause,
+            };
+            let listener = socket.listen().map_err(bind_failed)?;
+            let address = listener.local_addr().map_err(bind_failed)?;
+            let alpn = match &speaker {
+                Some(_) => handshake::HTTP1,
+                None => handshake::HTTP,
+            };
+            let plain = problem::plain_to_tls();
+            sites.push(Site {
+                listener,
+                address,
+                speaker,
+                handshake: Handshake::new(tls.clone(), alpn, plain, &config),
+            });
+        }
+        let resp = match resp_socket {
+            Some(socket) => {
+                let listener = socket.listen().map_err(|cause| ServeError::Bind {
+                    setting: "resp",
+                    address: config.resp.clone().unwrap_or_default(),
+                    cause,
+                })?;
+                let (metrics, entropy) = (Arc::clone(&door.metrics), Arc::clone(&env.entropy));
+                let behind = (core.clone(), cluster.clone());
+                let tls = tls.clone();
+                Some(resp::Door::new(
+                    listener, tls, behind, metrics, entropy, &config,
+                ))
+            }
+            None => None,
+        };
+        Ok(Self {
+            config,
+            core,
+            cluster,
+            door,
+            sites,
+            resp,
+            tls,
+            backups,
+            home: Home::default(),
+        })
+    }
+}
+
+/// Loads the users and, on a cluster node, polls for changes.
+async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
+    /// Polling interval, which bounds the delay before a change made on another node applies here.
+    const POLL_INTERVAL: Duration = Duration::from_millis(500);
+    async fn look(core: &Core) -> firn_service::error::Result<bool> {
+        let users = core.clone();
+        core.blocking(move || users.refresh_access()).await
+    }
+    // A restarted node uses its stored users until it has caught up. A new node has none yet.
+    if core.has_state()
+        && let Err(error) = look(core).await
+        && !core.is_node()
+    {
+        tracing::error!("the users cannot be read, so only the administrator can log in: {error}");
+        core.access().close();
+    }
+    if core.access().is_known() && core.access().is_on() && !core.access().has_administrator() {
+        let secret = credentials::administrator(dir);
+        let secret = secret.map_err(|what| misconfigured("data_dir", what))?;
+        core.access().set_administrator(secret);
+    }
+    if !core.is_node() {
+        return Ok(());
+    }
+    let core = core.clone();
+    tokio::spawn(async move {
+        while !core.is_draining() {
+            if !core.access().is_known() && core.read_point(false, None).await.is_err() {
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
+                continue;
+            }
+            if let Err(error) = look(&core).await {
+                tracing::debug!(%error, "cannot refresh users");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    Ok(())
+}
+
+/// Returns the dialect handler for a listener, or `None` for the native API. Creates the dialect's namespace if it does
+/// not exist.
+async fn speaker(
+    config: &Config,
+    door: &Arc<Door>,
+    speech: Speech,
+) -> Result<Option<Arc<Speaker>>, ServeError> {
+    let Some(dialect) = speech.dialect else {
+        return Ok(None);
+    };
+    let (service, namespace) = (door.core.serve(Caller::ANYBODY), speech.namespace);
+    if service.is_node() {
+        // Creating the namespace requires a leader, so retry in the background.
+        let name = namespace.clone();
+        tokio::spawn(async move {
+            while let Err(error) = service.create_namespace(&name).await {
+                if !error.code.is_transient() {
+                    let detail = error.detail;
+                    tracing::error!(detail, "cannot create the dialect's namespace {name:?}");
+                    return;
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+    } else {
+        let made = service.create_namespace(&namespace).await;
+        made.map_err(|error| {
+            let detail = format!("namespace {namespace:?}: {}", error.detail);
+            misconfigured("dialect", detail)
+        })?;
+    }
+    let numbers = config.dialects.clone();
+    let speaker = Speaker::new(dialect, namespace, numbers, config.dialect_user.as_deref());
+    Ok(Some(Arc::new(speaker)))
+}
+
+/// Checks the listen addresses against the bind policy, without binding them. Returns a note for each host that does
+/// not resolve here, because it may resolve on the machine that will run the server.
+///
+/// # Errors
+/// An address is reachable from other machines without the required protection.
+pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
+    let mut notes = Vec::new();
+    let listeners = config
+        .dialect
+        .iter()
+        .map(|listen| ("dialect", &listen.address));
+    let resp = config.resp.iter().map(|address| ("resp", address));
+    for (setting, wanted) in [("http", &config.http)]
+        .into_iter()
+        .chain(listeners)
+        .chain(resp)
+    {
+        match std::net::ToSocketAddrs::to_socket_addrs(wanted.as_str()) {
+            Err(error) => notes.push(format!(
+                "{setting}: cannot resolve {wanted} on this machine: {error}"
+            )),
+            Ok(found) => {
+                for address in found.take(1) {
+                    exposure::check((setting, wanted), address, config)?;
+                }
+            }
+        }
+    }
+    Ok(notes)
+}
+
+/// Binds a socket to `wanted`, if the bind policy allows the address.
+pub(super) async fn prepare(
+    setting: &'static str,
+    wanted: &str,
+    config: &Config,
+) -> Result<Bound, ServeError> {
+    let failed = |cause| ServeError::Bind {
+        setting,
+        address: wanted.to_owned(),
+        cause,
+    };
+    let mut addresses = tokio::net::lookup_host(wanted).await.map_err(failed)?;
+    let Some(address) = addresses.next() else {
+        return Err(failed(io::Error::new(
+            io::ErrorKind::NotFound,
+            "the host has no address",
+        )));
+    };
+    exposure::check((setting, wanted), address, config).map_err(ServeError::Config)?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    };
+    let socket = socket.map_err(failed)?;
+    socket.set_reuseaddr(true).map_err(failed)?;
+    socket.bind(address).map_err(failed)?;
+    Ok(Bound::Silent(socket))
+}
