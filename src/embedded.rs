@@ -74,3 +74,102 @@ pub(crate) fn renew(db: &Db, era: &Era, with_users: bool) -> std::result::Result
     let renewed = runtime.block_on(core.renew(era.passed_ms, with_users));
     renewed.map_err(|error| error.detail)
 }
+
+#[cfg(test)]
+mod tests {
+    use firn_engine::Options;
+    use firn_import::chunked::{MAX_COMMAND_ELEMENTS, make};
+    use firn_service::data::rdb::Object;
+    use firn_service::data::rdb::stream::{GroupObject, PendingObject, StreamObject};
+
+    use super::*;
+
+    /// A stream with deleted entries and a consumer group that has a pending entry.
+    fn log(text: &dyn Fn(u32) -> Vec<u8>) -> StreamObject {
+        let pending = PendingObject {
+            id: (5, 0),
+            consumer: b"ann".to_vec(),
+            delivered_ms: 1_700_000_000_000,
+            times: 3,
+        };
+        StreamObject {
+            entries: vec![
+                ((5, 0), vec![text(1), text(2)]),
+                ((7, 1), vec![text(3), text(4)]),
+            ],
+            last: (9, 0),
+            max_deleted: (8, 0),
+            added: 4,
+            groups: vec![GroupObject {
+                name: b"team".to_vec(),
+                last: (7, 1),
+                read: Some(2),
+                pending: vec![pending],
+                consumers: vec![(b"ann".to_vec(), 0, None), (b"bob".to_vec(), 0, None)],
+            }],
+        }
+    }
+
+    /// After rebuilding an object, `DUMP` returns the same object.
+    #[test]
+    fn collections_of_all_types_come_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path().join("db"), Options::default()).unwrap();
+        let ns = db.default_namespace();
+        let text = |n: u32| format!("element {n}").into_bytes();
+        let many = 0..2 * MAX_COMMAND_ELEMENTS as u32 + 1;
+        let objects = [
+            Object::List(many.clone().map(text).collect()),
+            Object::Set(many.clone().map(text).collect()),
+            Object::Hash(many.clone().map(|n| (text(n), text(n + 1))).collect()),
+            Object::Scored(many.map(|n| (text(n), f64::from(n) / 3.0)).collect()),
+            Object::Expiring(vec![
+                (text(1), text(2), Some(9_000_000_000_000)),
+                (text(3), text(4), None),
+            ]),
+            Object::Stream(Box::new(log(&text))),
+        ];
+        for (n, object) in objects.iter().enumerate() {
+            let key = format!("key {n}").into_bytes();
+            let mut largest = 0;
+            make(&key, object, None, &mut |words| {
+                largest = largest.max(words.len());
+                command(&db, &ns, words)
+            })
+            .unwrap();
+            assert!(
+                largest <= 2 * MAX_COMMAND_ELEMENTS + 2,
+                "{largest} arguments"
+            );
+            let (_, payload) = dumped(&db, &ns, &key).unwrap().unwrap();
+            let back = firn_service::data::dump::restore(&payload, usize::MAX).unwrap();
+            let sorted = |object: &Object| match object.clone() {
+                Object::Set(mut all) => {
+                    all.sort();
+                    Object::Set(all)
+                }
+                Object::Hash(mut all) => {
+                    all.sort();
+                    Object::Hash(all)
+                }
+                Object::Expiring(mut all) => {
+                    all.sort();
+                    Object::Expiring(all)
+                }
+                Object::Stream(mut all) => {
+                    // The commands do not restore the consumers' activity times.
+                    for (_, seen, got) in all.groups.iter_mut().flat_map(|g| &mut g.consumers) {
+                        (*seen, *got) = (0, None);
+                    }
+                    Object::Stream(all)
+                }
+                Object::Scored(mut all) => {
+                    all.sort_by(|a, b| a.0.cmp(&b.0));
+                    Object::Scored(all)
+                }
+                other => other,
+            };
+            assert!(sorted(&back) == sorted(object), "object {n}");
+        }
+    }
+}

@@ -3,6 +3,8 @@
 use std::io;
 use std::process::ExitCode;
 
+use firn_import::error::Cause;
+
 /// The result type of all commands.
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
@@ -206,6 +208,34 @@ impl From<io::Error> for Failure {
             io::ErrorKind::BrokenPipe => Self::silent(Exit::Ok),
             io::ErrorKind::InvalidData => Self::usage(error.to_string()),
             _ => Self::new(Exit::Refused, error.to_string()),
+        }
+    }
+}
+
+impl From<firn_import::error::Failure> for Failure {
+    fn from(error: firn_import::error::Failure) -> Self {
+        let exit = match error.cause {
+            Cause::Usage => Exit::Usage,
+            Cause::Refused => Exit::Refused,
+            Cause::Corruption => Exit::Corruption,
+            Cause::BrokenPipe => Exit::Ok,
+            Cause::Callback(code) => Self::with_code(code, String::new()).exit,
+        };
+        Self {
+            message: error.message,
+            advice: error.advice,
+            ..Self::silent(exit)
+        }
+    }
+}
+
+/// Passes the error of an import callback through the reader, which returns it to the command.
+impl From<Failure> for firn_import::error::Failure {
+    fn from(failure: Failure) -> Self {
+        Self {
+            cause: Cause::Callback(failure.exit as u8),
+            message: failure.message,
+            advice: failure.advice,
         }
     }
 }

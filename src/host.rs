@@ -7,12 +7,14 @@
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
+
+use firn_import::files::open_input;
 
 use crate::exit::{Failure, Result};
 
@@ -36,27 +38,6 @@ pub(crate) fn share_lock(path: &Path) -> bool {
         .unwrap_or_else(PoisonError::into_inner)
         .push(file);
     true
-}
-
-/// Opens an input file; `-` is stdin.
-pub(crate) fn open_input(path: &Path) -> Result<BufReader<Box<dyn Read>>> {
-    const BUFFER: usize = 256 << 10;
-    let input: Box<dyn Read> = if path == Path::new("-") {
-        Box::new(io::stdin())
-    } else {
-        let file = File::open(path).map_err(named(path))?;
-        if file.metadata().map_err(named(path))?.is_dir() {
-            return Err(Failure::usage(format!("{} is a directory", path.display())));
-        }
-        Box::new(file)
-    };
-    Ok(BufReader::with_capacity(BUFFER, input))
-}
-
-/// The length of a regular file, for progress reports; `None` for a pipe.
-pub(crate) fn input_len(path: &Path) -> Option<u64> {
-    let metadata = std::fs::metadata(path).ok()?;
-    metadata.is_file().then_some(metadata.len())
 }
 
 /// Reads a whole input file; `-` is stdin. Fails if the file is longer than `limit` bytes.
@@ -292,76 +273,6 @@ pub(crate) fn write_generated(path: &Path, bytes: &[u8], signature: &str) -> Res
         std::fs::create_dir_all(dir).map_err(named(dir))?;
     }
     std::fs::write(path, bytes).map_err(named(path))
-}
-
-/// A file found by [`walk`].
-pub(crate) struct Found {
-    pub(crate) path: PathBuf,
-    pub(crate) len: u64,
-}
-
-/// The directory entries that [`walk`] skipped.
-#[derive(Debug, Default)]
-pub(crate) struct LeftOut {
-    number: u64,
-    first: PathBuf,
-}
-
-impl LeftOut {
-    /// Reports the skipped entries, if there are any.
-    pub(crate) fn note(&self) {
-        if self.number > 0 {
-            let number = crate::text::count(self.number);
-            let first = self.first.display();
-            crate::output::note(format_args!(
-                "skipped {number} paths that are not regular files; the first is {first}"
-            ));
-        }
-    }
-}
-
-/// Calls `each` with every regular file under `root`, in name order. Follows symbolic links to files, but not links to
-/// directories, which could form a cycle.
-pub(crate) fn walk(root: &Path, each: &mut dyn FnMut(Found) -> Result<()>) -> Result<LeftOut> {
-    let mut left = LeftOut::default();
-    walk_into(root, each, &mut left)?;
-    Ok(left)
-}
-
-fn walk_into(
-    root: &Path,
-    each: &mut dyn FnMut(Found) -> Result<()>,
-    left: &mut LeftOut,
-) -> Result<()> {
-    let mut names: Vec<_> = std::fs::read_dir(root)
-        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-        .map_err(named(root))?
-        .into_iter()
-        .map(|entry| entry.path())
-        .collect();
-    names.sort();
-    for path in names {
-        let itself = std::fs::symlink_metadata(&path).map_err(named(&path))?;
-        if itself.is_dir() {
-            walk_into(&path, each, left)?;
-            continue;
-        }
-        // The link may be dangling.
-        let target = std::fs::metadata(&path).ok();
-        match target.filter(std::fs::Metadata::is_file) {
-            Some(file) => each(Found {
-                path,
-                len: file.len(),
-            })?,
-            None => {
-                if left.number == 0 {
-                    left.first = path;
-                }
-                left.number += 1;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Reads and trims a file in `/proc` or `/sys`. Returns `None` if it cannot be read.

@@ -1,21 +1,17 @@
 //! The `firn` command: parses the arguments, runs a subcommand and sets the exit code.
 //!
-//! Each subcommand has a file under `cmd`. `flags` defines the command line, from which the help, manual pages,
-//! completions and `docs/cli.md` are generated. Data goes to stdout and everything else to stderr. The exit code
-//! identifies the kind of failure (`exit`).
+//! Each subcommand has a file under `cmd`, with its flags. Shared flags are in `flags`. The help, manual pages,
+//! completions and `docs/cli.md` are generated from them. Data goes to stdout and everything else to stderr. The exit
+//! code identifies the kind of failure (`exit`).
 
 mod allocator;
 mod bench;
 mod cmd;
-mod dump;
 mod embedded;
 mod exit;
 mod flags;
-mod foreign;
 mod host;
-mod input;
 mod output;
-mod pieces;
 mod progress;
 mod store;
 mod text;
@@ -28,8 +24,12 @@ fn main() -> ExitCode {
     crate::allocator::tune();
     // If the limit cannot be raised, the store works within the current one.
     let _ = firn_io::fs::os::descriptors::raise_limit();
-    let cli = crate::flags::Cli::parse();
+    let cli = crate::cmd::cli::Cli::parse();
     crate::output::set_quiet(cli.quiet);
+    firn_import::messages::set_printer(firn_import::messages::Printer {
+        note: crate::output::note,
+        complain: crate::output::complain,
+    });
     match crate::cmd::run(cli.verb) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

@@ -3,19 +3,18 @@
 //! Commands use [`Batch`], [`Range`] and [`Item`], which this module translates for `firn_engine` and `firn_client`.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use firn_api::http::Ttl;
 use firn_client::PutOptions;
 use firn_engine::{Condition, Db, Namespace, Options, ScanOptions, SeqNo, WriteBatch};
-use firn_io::clock::Clock;
+use firn_import::chunked;
 use firn_service::data::dump;
 
 use crate::embedded;
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::{Durability, StoreArgs, TlsArgs};
 use crate::host;
-use crate::pieces;
+
+pub(crate) use firn_import::entry::Expiry;
 
 /// The default server address.
 const DEFAULT_SERVER: &str = "127.0.0.1:8080";
@@ -52,51 +51,17 @@ impl Require {
     }
 }
 
-/// When an entry expires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Expiry {
-    /// A time to live, counted on the store's clock from when the store receives the write.
-    After(Duration),
-    /// An absolute time, in Unix milliseconds.
-    AtMs(u64),
-}
-
-impl Expiry {
-    /// Converts a JSON `ttl` field.
-    pub(crate) fn after(ttl: &Ttl) -> std::result::Result<Self, String> {
-        let ttl = match ttl {
-            Ttl::Seconds(seconds) => Duration::from_secs(*seconds),
-            Ttl::Text(text) => firn_api::duration::parse(text)?,
-        };
-        match ttl {
-            Duration::ZERO => Err("ttl must be more than 0".into()),
-            ttl => Ok(Self::After(ttl)),
-        }
-    }
-
-    /// The expiry time in Unix milliseconds, by this machine's clock.
-    fn at_ms(self) -> u64 {
-        match self {
-            Self::AtMs(at) => at,
-            Self::After(ttl) => {
-                let now = firn_io::clock::SystemClock::new().unix_ms();
-                now.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
-            }
-        }
-    }
-
-    /// Converts an expiry to put options, so that the server evaluates a TTL with its own clock.
-    fn remote(expiry: Option<Self>) -> PutOptions {
-        let (ttl, expires_at_ms) = match expiry {
-            None => (None, None),
-            Some(Self::After(ttl)) => (Some(ttl), None),
-            Some(Self::AtMs(at)) => (None, Some(at)),
-        };
-        PutOptions {
-            ttl,
-            expires_at_ms,
-            ..PutOptions::default()
-        }
+/// Converts an expiry to put options, so that the server evaluates a TTL with its own clock.
+fn put_options(expiry: Option<Expiry>) -> PutOptions {
+    let (ttl, expires_at_ms) = match expiry {
+        None => (None, None),
+        Some(Expiry::After(ttl)) => (Some(ttl), None),
+        Some(Expiry::AtMs(at)) => (None, Some(at)),
+    };
+    PutOptions {
+        ttl,
+        expires_at_ms,
+        ..PutOptions::default()
     }
 }
 
@@ -354,11 +319,11 @@ impl Store {
             Self::Embedded { db, ns } => embedded::command(db, ns, words),
             Self::Remote(client) => Ok(client.command(words).map(drop)?),
         };
-        if payload.len() > pieces::LARGE
+        if payload.len() > chunked::LARGE
             && let Ok(object) = dump::restore(payload, usize::MAX)
         {
             let mut run = command;
-            return pieces::make(key, &object, expiry.map(Expiry::at_ms), &mut run);
+            return chunked::make(key, &object, expiry.map(Expiry::at_ms), &mut run);
         }
         let expires_at = expiry.map_or(0, Expiry::at_ms).to_string();
         let expires_at = expires_at.as_bytes();
@@ -565,7 +530,7 @@ fn remote_write(
                 let options = PutOptions {
                     condition,
                     durability,
-                    ..Expiry::remote(expiry)
+                    ..put_options(expiry)
                 };
                 return Ok(client.put_with(key, value, &options)?.version);
             }
@@ -585,7 +550,7 @@ fn remote_write(
     }
     for op in batch.ops {
         sent = match op {
-            Op::Put { key, value, expiry } => sent.put_with(key, value, &Expiry::remote(expiry)),
+            Op::Put { key, value, expiry } => sent.put_with(key, value, &put_options(expiry)),
             Op::Delete { key } => sent.delete(key),
             Op::DeleteRange { start, end } => sent.delete_range(start, end),
             Op::Restore { .. } => return Err(Failure::usage(RESTORE_IN_BATCH)),

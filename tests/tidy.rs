@@ -36,6 +36,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("firn-client", &["firn-api"]),
     (
+        "firn-import",
+        &["firn-api", "firn-service", "firn-engine", "firn-io"],
+    ),
+    (
         "firn-sim",
         &[
             "firn-api",
@@ -51,6 +55,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "firn-api",
             "firn-backup",
             "firn-client",
+            "firn-import",
             "firn-service",
             "firn-server",
             "firn-peer",
@@ -94,6 +99,7 @@ const EMBEDDED: &[(&str, &[&str])] = &[
 /// "Module order": a module names only modules before it.
 const ORDERED: &[&str] = &[
     "crates/backup",
+    "crates/import",
     "crates/io",
     "crates/engine",
     "crates/replica",
@@ -120,6 +126,7 @@ const LONGEST_CIRCLE: usize = 3;
 /// Libraries of which every public item is documented.
 const DOCUMENTED: &[&str] = &[
     "crates/backup",
+    "crates/import",
     "crates/io",
     "crates/engine",
     "crates/replica",

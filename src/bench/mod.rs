@@ -9,6 +9,7 @@
 //! latency is measured from the scheduled time. A stall therefore counts against every operation that it delays, which
 //! avoids coordinated omission.
 
+pub(crate) mod args;
 mod report;
 mod run;
 mod workload;

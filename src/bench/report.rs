@@ -8,9 +8,9 @@ use clap::ValueEnum;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
+use crate::bench::args::{BenchArgs, Mix};
 use crate::cmd;
 use crate::exit::Result;
-use crate::flags::{BenchArgs, Mix};
 use crate::output::{self, ReportFormat, Table};
 use crate::text;
 

@@ -7,10 +7,11 @@ use firn_client::blocking::Client;
 use firn_engine::{Db, Namespace, ScanOptions, WriteBatch, WriteOptions};
 use hdrhistogram::Histogram;
 
+use crate::bench::args::{BenchArgs, Distribution, Mix};
 use crate::bench::report::{self, Outcome};
 use crate::bench::workload::{Chooser, Permutation, Random, Values, write_key, write_missing_key};
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{BenchArgs, Distribution, Durability, Mix};
+use crate::flags::Durability;
 use crate::host::{self, TempDir};
 use crate::output::note;
 use crate::store::{self, Access, Batch, Op, Range, Store};

@@ -1,6 +1,6 @@
 //! Generates keys, values and random numbers from one seed, without allocating per operation.
 
-use crate::flags::Distribution;
+use crate::bench::args::Distribution;
 
 /// A small, fast generator (splitmix64 by Steele, Lea and Flood, 2014). Not cryptographically secure.
 #[derive(Clone, Debug)]

@@ -2,29 +2,94 @@
 
 use std::cell::RefCell;
 use std::io::Write;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use firn_api::copy::CopyReply;
 use firn_backup::base::FileName;
 use firn_backup::catalog::{self, utc};
-use firn_backup::names::BaseName;
+use firn_backup::names::{self, BaseName};
 use firn_backup::pace::Pace;
 use firn_backup::prune::{Keep, prune};
 use firn_backup::send::{self, Files, Local, Progress as Sent};
 use firn_backup::verify::verify;
-use firn_backup::{Error as BackupError, Vault, names, place};
+use firn_backup::{Error as BackupError, Vault, place};
 use firn_engine::SeqNo;
 use firn_io::Env;
 use firn_io::fs::scratch::{ScratchDir, sibling};
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{BackupAction, BackupArgs, PlaceArgs};
+use crate::flags::parse::{parse_duration, path};
+use crate::flags::{PlaceArgs, TlsArgs};
+use crate::host;
 use crate::output::{self, ReportFormat, Table};
 use crate::progress::Progress;
 use crate::store::{self, Access};
-use crate::{host, text};
+use crate::text;
+
+/// Create and manage backups
+///
+/// Backups are incremental: only data that the backup location lacks is uploaded. After a failure, run the command
+/// again to resume. A server with the setting backup.to takes backups automatically and also uploads its log, which
+/// allows point-in-time restore.
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:\n  firn backup /mnt/backups\n  firn backup s3://bucket/shop --server db:8080\n  firn backup list /mnt/backups"
+)]
+pub(crate) struct BackupArgs {
+    #[command(subcommand)]
+    pub(crate) action: Option<BackupAction>,
+    #[command(flatten)]
+    pub(crate) place: PlaceArgs,
+    /// Address of a running server to back up [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(
+        long,
+        value_name = "ADDR",
+        conflicts_with = "data_dir",
+        help_heading = "Store"
+    )]
+    pub(crate) server: Option<String>,
+    /// Data directory to back up; it must not be in use by a server
+    #[arg(long, value_name = "DIR", help_heading = "Store", value_parser = path())]
+    pub(crate) data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupAction {
+    /// List the backups and the latest time that their logs cover
+    List {
+        #[command(flatten)]
+        place: PlaceArgs,
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+        format: ReportFormat,
+    },
+    /// Read all backups and verify every checksum (exit code 5 if any data is damaged)
+    Verify {
+        #[command(flatten)]
+        place: PlaceArgs,
+    },
+    /// Remove backups that are older than the retention period
+    Prune {
+        #[command(flatten)]
+        place: PlaceArgs,
+        /// Retention period for point-in-time restore, such as 30d
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        keep: Duration,
+        /// Number of newest backups to keep regardless of age
+        #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+        keep_count: u64,
+        /// Dry run: report what would be removed
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
 
 const LOCATION_ENV: &str = "FIRN_BACKUP_TO";
 const KEY_FILE_ENV: &str = "FIRN_BACKUP_KEY_FILE";

@@ -1,14 +1,43 @@
 //! `firn batch`: applies operations from a file atomically.
 
 use std::io::{BufRead, Write};
+use std::path::PathBuf;
 
+use clap::Args;
 use firn_api::http::{BatchOp, Object, bytes_member};
+use firn_import::input;
 
 use crate::exit::{Failure, Result};
-use crate::flags::BatchArgs;
+use crate::flags::{DurabilityArgs, StoreArgs};
+use crate::output;
 use crate::store::{Access, Batch, Expiry, Op, Range, Require, Store};
 use crate::text::json_error;
-use crate::{input, output};
+
+/// Apply a batch of operations atomically
+///
+/// Reads one JSON object per line, in the format of the HTTP API's batch operations:
+/// {"op":"put","key":"a","value":"x"}, {"op":"delete","key":"b"},
+/// {"op":"delete_range","start":"c","end":"d"}, {"op":"check","key":"e","if_version":7}.
+/// Any operation on a key accepts if_absent, if_exists or if_version. Use key_b64 and value_b64 for binary data.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  printf '%s\\n' '{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}' '{\"op\":\"delete\",\"key\":\"b\"}' | firn batch"
+)]
+pub(crate) struct BatchArgs {
+    /// File with the operations; `-` is stdin
+    #[arg(value_name = "FILE", default_value = "-")]
+    pub(crate) file: PathBuf,
+    /// Dry run: validate the input without writing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Print the version of the last write
+    #[arg(long)]
+    pub(crate) print_version: bool,
+    #[command(flatten)]
+    pub(crate) durability: DurabilityArgs,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
 
 pub(crate) fn run(args: &BatchArgs) -> Result<()> {
     let mut input = input::open_text(&args.file)?;

@@ -1,12 +1,35 @@
 //! `firn checkpoint`: creates a consistent copy, using hard links where possible.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
 
 use crate::exit::Result;
-use crate::flags::CheckpointArgs;
+use crate::flags::TlsArgs;
+use crate::flags::parse::path;
+use crate::host;
+use crate::output;
 use crate::store::{self, Access};
-use crate::{host, output};
+
+/// Create a consistent copy of the data directory, using hard links where possible
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn checkpoint --data-dir ./data ./copy\n  firn checkpoint before-upgrade"
+)]
+pub(crate) struct CheckpointArgs {
+    /// Directory to create (with --data-dir), or name of the checkpoint on the server's disk
+    #[arg(value_name = "TARGET")]
+    pub(crate) target: String,
+    /// Data directory to copy; it must not be in use by a server
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Address of a running server to checkpoint [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR", conflicts_with = "data_dir")]
+    pub(crate) server: Option<String>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
 
 pub(crate) fn run(args: &CheckpointArgs) -> Result<()> {
     let path = match &args.data_dir {

@@ -1,8 +1,9 @@
 //! `firn cluster`: shows and changes cluster membership.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::{Args, Subcommand};
 use firn_api::code::Code;
 use firn_api::http::ClusterReply;
 use firn_client::blocking::Client;
@@ -11,9 +12,121 @@ use firn_io::Env;
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{ClusterAction, ClusterArgs, MemberArgs};
+use crate::flags::parse::path;
+use crate::flags::{SettingArgs, TlsArgs};
 use crate::output::{self, ReportFormat, note};
 use crate::store;
+
+/// Show and change cluster membership
+///
+/// `init`, `join` and `recover` work on the data directory of a stopped node. The other commands contact a server and
+/// follow its redirect to the leader.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Three nodes on one machine:\n  firn serve --data-dir d1 --peer-addr 127.0.0.1:7001 --init-cluster\n  firn serve --data-dir d2 --http 127.0.0.1:8082 --resp off --peer-addr 127.0.0.1:7002 --join 127.0.0.1:8080\n  firn serve --data-dir d3 --http 127.0.0.1:8083 --resp off --peer-addr 127.0.0.1:7003 --join 127.0.0.1:8080"
+)]
+pub(crate) struct ClusterArgs {
+    #[command(subcommand)]
+    pub(crate) action: ClusterAction,
+}
+
+/// Flags that select the cluster node to contact.
+#[derive(Debug, Args)]
+pub(crate) struct MemberArgs {
+    /// Address of any cluster node [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) server: Option<String>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterAction {
+    /// Bootstrap a new cluster from a data directory, keeping its data; accepts the flags of serve
+    Init {
+        #[command(flatten)]
+        settings: SettingArgs,
+    },
+    /// Prepare an empty data directory as a node of the cluster given with --join; accepts the flags of serve
+    Join {
+        #[command(flatten)]
+        settings: SettingArgs,
+    },
+    /// Print the cluster status as one node sees it
+    Status {
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+        format: ReportFormat,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// List the cluster members as the leader sees them
+    Members {
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+        format: ReportFormat,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Promote a learner that has caught up to a voter
+    Promote {
+        #[arg(value_name = "NODE")]
+        node: u64,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Demote a voter to a learner
+    Demote {
+        #[arg(value_name = "NODE")]
+        node: u64,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Remove a node permanently; its data directory must not be used again
+    Remove {
+        #[arg(value_name = "NODE")]
+        node: u64,
+        /// Remove the node even if the remaining reachable nodes do not form a quorum
+        #[arg(long)]
+        force: bool,
+        /// Skip the confirmation prompt
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Transfer leadership to the given node, or to the most up-to-date one
+    Transfer {
+        #[arg(value_name = "NODE")]
+        node: Option<u64>,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Raise the cluster's format version once every node supports it
+    ///
+    /// Until the upgrade, old and new builds work together. Afterwards, older builds are rejected, and the only way
+    /// back is to restore a copy. If any nodes run an older build or are unreachable, the command fails and lists them.
+    Upgrade {
+        /// Skip the confirmation prompt
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Turn a surviving node into a single-node cluster
+    ///
+    /// Use this only after a permanent loss of quorum. All entries in this node's log are kept, committed or not.
+    /// Acknowledged writes that only the lost nodes had are lost. Never restart the other nodes with their old data:
+    /// give them empty directories and let them join.
+    Recover {
+        /// Data directory; it must not be in use by a server
+        #[arg(long, value_name = "DIR", value_parser = path())]
+        data_dir: PathBuf,
+        /// Skip the confirmation prompt
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
 
 /// Maximum number of nodes to try when following redirects to the leader.
 const MAX_HOPS: usize = 3;

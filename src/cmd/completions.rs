@@ -2,13 +2,42 @@
 
 use std::fmt::Write as _;
 use std::io::Write;
+use std::path::PathBuf;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Args, Command, CommandFactory};
 use firn_server::config::SETTINGS;
 
+use crate::cmd::cli::Cli;
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{Cli, CompletionsArgs, ManArgs, ReferenceArgs};
-use crate::{host, output};
+use crate::flags::parse::path;
+use crate::host;
+use crate::output;
+
+/// Print a shell completion script
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  mkdir -p ~/.local/share/bash-completion/completions\n  firn completions bash > ~/.local/share/bash-completion/completions/firn"
+)]
+pub(crate) struct CompletionsArgs {
+    #[arg(value_enum, value_name = "SHELL")]
+    pub(crate) shell: clap_complete::Shell,
+}
+
+/// Print the command-line reference in Markdown
+#[derive(Debug, Args)]
+pub(crate) struct ReferenceArgs {
+    /// Settings reference instead of the command-line reference
+    #[arg(long)]
+    pub(crate) settings: bool,
+}
+
+/// Write the manual pages
+#[derive(Debug, Args)]
+pub(crate) struct ManArgs {
+    /// Output directory
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    pub(crate) dir: PathBuf,
+}
 
 /// `firn completions`
 pub(crate) fn completions(args: &CompletionsArgs) -> Result<()> {

@@ -2,9 +2,35 @@
 
 use std::io::Write;
 
+use clap::{Args, Subcommand};
+
 use crate::exit::Result;
-use crate::flags::{ConfigAction, ConfigArgs};
+use crate::flags::SettingArgs;
 use crate::output;
+
+/// Check or print the configuration
+#[derive(Debug, Args)]
+pub(crate) struct ConfigArgs {
+    #[command(subcommand)]
+    pub(crate) action: ConfigAction,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigAction {
+    /// Validate the configuration file, environment and flags (exit code 2 if invalid)
+    Check {
+        #[command(flatten)]
+        settings: SettingArgs,
+    },
+    /// Print the default configuration, or with --effective the one that `firn serve` would use
+    Print {
+        /// Effective configuration, including the file, the environment and the flags
+        #[arg(long)]
+        effective: bool,
+        #[command(flatten)]
+        settings: SettingArgs,
+    },
+}
 
 pub(crate) fn run(args: ConfigArgs) -> Result<()> {
     let config = match args.action {

@@ -1,10 +1,40 @@
 //! `firn del`: deletes keys or a range of keys.
 
+use std::ffi::OsString;
+
+use clap::Args;
+
 use crate::exit::Result;
-use crate::flags::DelArgs;
+use crate::flags::{DurabilityArgs, KeyArgs, RangeArgs, StoreArgs};
 use crate::output::note;
 use crate::store::{Access, Batch, Op, Range, Store};
 use crate::text::{count, escape};
+
+/// Delete keys or a range of keys
+///
+/// Deleting a missing key is not an error. Deleting a range requires confirmation or --yes.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn del greeting logo.png\n  firn del --prefix tmp/ --dry-run\n  firn del --prefix tmp/ --yes"
+)]
+pub(crate) struct DelArgs {
+    #[arg(value_name = "KEY", required_unless_present_any = ["prefix", "start", "end"], conflicts_with_all = ["prefix", "start", "end"])]
+    pub(crate) targets: Vec<OsString>,
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
+    /// Dry run: report what would be deleted
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Skip the confirmation prompt
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    #[command(flatten)]
+    pub(crate) durability: DurabilityArgs,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
 
 pub(crate) fn run(args: &DelArgs) -> Result<()> {
     if args.targets.is_empty() {

@@ -12,14 +12,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use clap::Args;
 use firn_client::blocking::Client;
 use firn_io::clock::{Clock, SystemClock};
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::DemoArgs;
+use crate::flags::parse::parse_duration;
 use crate::host::{self, TempDir};
 use crate::output::{self, ReportFormat, note};
+
+/// Demonstrate failover: kill the leader of a three-node cluster under load
+///
+/// Starts three servers on this machine and writes to them from several clients. The leader is killed with SIGKILL and
+/// restarted later. Finally, every acknowledged write is read back; the command exits with code 5 if one is lost. All
+/// files are removed afterwards.
+#[derive(Debug, Args)]
+pub(crate) struct DemoArgs {
+    /// Number of writing clients
+    #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
+    pub(crate) clients: u64,
+    /// Duration of the write load
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s")]
+    pub(crate) time: Duration,
+    /// Election timeout, passed to `firn serve`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "500ms")]
+    pub(crate) cluster_election_timeout: Duration,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+    pub(crate) format: ReportFormat,
+}
 
 const NODES: usize = 3;
 /// Timeout for the cluster to become ready.

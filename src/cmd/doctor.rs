@@ -4,15 +4,33 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Args;
 use firn_io::Env;
 use firn_io::fs::OpenMode;
 use serde_json::{Value, json};
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::DoctorArgs;
+use crate::flags::parse::{parse_size, path};
+use crate::host;
 use crate::output::{self, ReportFormat, Table};
-use crate::text::size;
-use crate::{host, text};
+use crate::text::{self, size};
+
+/// Check this machine for problems that affect the server
+///
+/// Measures fdatasync latency and checks free space, resource limits, the clock, memory and kernel settings. Exits with
+/// code 1 if it recommends a change.
+#[derive(Debug, Args)]
+pub(crate) struct DoctorArgs {
+    /// Existing or planned data directory
+    #[arg(long, value_name = "DIR", default_value = ".", value_parser = path())]
+    pub(crate) data_dir: PathBuf,
+    /// Planned memory budget of the store
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "512MiB")]
+    pub(crate) memory: usize,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+    pub(crate) format: ReportFormat,
+}
 
 /// The result of one check. `advice` is set if a change is recommended.
 struct Finding {

@@ -3,9 +3,10 @@
 use std::io::Write;
 use std::path::Path;
 
-use crate::dump;
+use firn_import::dump;
+
+use crate::cmd::export_args::{ExportArgs, ExportFormat};
 use crate::exit::{Failure, Result};
-use crate::flags::{ExportArgs, ExportFormat};
 use crate::host;
 use crate::output;
 use crate::progress::Progress;

@@ -1,12 +1,34 @@
 //! `firn get`: prints the value of one key.
 
+use std::ffi::OsString;
 use std::io::Write;
 
+use clap::Args;
+
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::GetArgs;
+use crate::flags::{KeyArgs, StoreArgs};
 use crate::output::{self, Format};
 use crate::store::{Access, Store};
 use crate::text::escape;
+
+/// Print the value of a key
+///
+/// Exits with code 1 if the key does not exist.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn get greeting\n  firn get logo.png > logo.png\n  firn get greeting --format json"
+)]
+pub(crate) struct GetArgs {
+    #[arg(value_name = "KEY")]
+    pub(crate) key: OsString,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "raw")]
+    pub(crate) format: Format,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
 
 pub(crate) fn run(args: &GetArgs) -> Result<()> {
     let key = super::key_bytes(&args.key, args.keys)?;

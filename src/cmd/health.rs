@@ -1,12 +1,26 @@
 //! `firn health`: a readiness check for containers that have no curl.
 
+use clap::Args;
 use firn_client::blocking::Client;
 use firn_server::config::Config;
 
 use crate::exit::Result;
-use crate::flags::{HealthArgs, SettingArgs};
+use crate::flags::{SettingArgs, TlsArgs};
 use crate::output::note;
 use crate::store;
+
+/// Check whether a server is ready (for container health checks)
+///
+/// Without --server or FIRN_SERVER, uses the address that `firn serve` would listen on, given the same environment and
+/// the file in FIRN_CONFIG.
+#[derive(Debug, Args)]
+pub(crate) struct HealthArgs {
+    /// Server address [env: FIRN_SERVER]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) server: Option<String>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
 
 pub(crate) fn run(args: &HealthArgs) -> Result<()> {
     let (server, is_native) = match store::named_server(args.server.as_ref()) {

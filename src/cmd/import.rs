@@ -5,75 +5,91 @@
 //! the same result.
 
 use std::collections::HashSet;
+use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{BufRead, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use firn_api::http::{EntryBody, StreamEnd};
+use clap::Args;
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use firn_import::entry::Entry;
+use firn_import::read::{self, Options};
+use firn_import::source::Source;
+use firn_import::{detect, files, input, legacy};
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{ImportArgs, Source};
-use crate::input::{self, Input};
+use crate::flags::parse::parse_size;
+use crate::flags::{DurabilityArgs, StoreArgs};
+use crate::host;
 use crate::output::note;
 use crate::progress::Progress;
-use crate::store::{Access, Batch, Expiry, Op, Store};
+use crate::store::{Access, Batch, Op, Store};
 use crate::text::{count, escape};
-use crate::{dump, foreign, host};
 
-use self::line::Lines;
+/// Import entries from a file, a directory or stdin
+///
+/// Entries are written in batches as they are read, so memory use is bounded. Repeating an import with the same input
+/// gives the same result. If a key occurs more than once, the last entry wins. After an error or a signal, the command
+/// reports how many entries were stored and the `--skip` value to resume with. Input may be compressed with gzip or
+/// zstd, and text may be UTF-8 or UTF-16.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  apt-cache dumpavail | firn import --format deb822 -\n  firn import --format dir /usr/share/doc --prefix doc/\n  firn import people.csv --key id --prefix people/\n  firn import --from put-read /var/lib/old/data\n  firn export | firn import --format ndjson - --ns copy --server other:8080"
+)]
+pub(crate) struct ImportArgs {
+    /// Input format [default: detected from the start of the file]
+    #[arg(
+        long = "format",
+        visible_alias = "from",
+        value_enum,
+        value_name = "KIND"
+    )]
+    pub(crate) from: Option<Source>,
+    /// Input file or directory; `-` is stdin
+    #[arg(value_name = "PATH", default_value = "-")]
+    pub(crate) path: PathBuf,
+    /// Prefix to add to every key
+    #[arg(long, value_name = "KEY", default_value = "")]
+    pub(crate) prefix: OsString,
+    /// Column or field to use as the key. For csv, json and ndjson, the value is the whole row or object. For deb822,
+    /// the default is Package
+    #[arg(long = "key", visible_alias = "key-field", value_name = "FIELD")]
+    pub(crate) key_field: Option<String>,
+    /// Redis database number (rdb only) [default: 0]
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) db: Option<u64>,
+    /// Number of copies to store, under PREFIX0000/, PREFIX0001/... (dir only)
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) repeat: Option<u64>,
+    /// Number of input entries to skip, to resume an interrupted import
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    pub(crate) skip: u64,
+    /// Report and skip unreadable or oversized entries instead of stopping
+    #[arg(long)]
+    pub(crate) skip_bad: bool,
+    /// Dry run: read and validate the input without writing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Batch size in bytes
+    #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = parse_size)]
+    pub(crate) batch_size: usize,
+    #[command(flatten)]
+    pub(crate) durability: DurabilityArgs,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
 
-mod document;
-mod line;
-mod look;
-mod pages;
-mod rdb;
-mod table;
-
-/// Maximum line length: the largest key and value at six bytes per JSON-escaped byte, plus framing.
-const MAX_LINE_BYTES: usize = (MAX_KEY_BYTES + MAX_VALUE_BYTES) * 6 + 4096;
-/// Maximum stanza length. It exceeds the value limit, so that a slightly oversized stanza is a skippable error.
-const MAX_STANZA_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 /// Maximum number of keys tracked for duplicate detection. Duplicates are no longer counted after that.
 const MAX_TRACKED_KEYS: usize = 4 << 20;
 /// Maximum number of operations per batch.
 const MAX_BATCH_OPS: usize = 4096;
-/// The default key field of a stanza.
-const KEY_FIELD: &str = "Package";
-
-/// An input entry. `read` is the number of input bytes consumed.
-struct Entry {
-    key: Vec<u8>,
-    value: Vec<u8>,
-    /// Whether `value` is the `DUMP` payload of a hash, list or other non-string type.
-    is_typed: bool,
-    /// Whether the entry deletes its key.
-    deleted: bool,
-    expiry: Option<Expiry>,
-    read: u64,
-}
-
-impl Entry {
-    /// A string entry without expiry.
-    fn of(key: Vec<u8>, value: Vec<u8>, read: u64) -> Self {
-        Self {
-            key,
-            value,
-            is_typed: false,
-            deleted: false,
-            expiry: None,
-            read,
-        }
-    }
-}
 
 pub(crate) fn run(args: &ImportArgs) -> Result<()> {
     let kind = match args.from {
         Some(kind) => kind,
-        None => look::kind_of(&args.path)?,
+        None => detect::kind_of(&args.path)?,
     };
     let of_directory = kind == Source::Dir || kind.system().is_some();
     let refused = if of_directory && args.path == Path::new("-") {
@@ -180,7 +196,7 @@ impl<'a> Importer<'a> {
         let prefix = args.prefix.as_bytes();
         match (self.kind, self.kind.system()) {
             (Source::Dir, _) => self.dir(&args.path, prefix, args.repeat.unwrap_or(1)),
-            (_, Some(system)) => foreign::read(system, &args.path, &mut |path, change| {
+            (_, Some(system)) => legacy::read(system, &args.path, &mut |path, change| {
                 let entry = change.map(|change| {
                     let (key, deleted) = ([prefix, &change.key].concat(), change.value.is_none());
                     let value = change.value.unwrap_or_default();
@@ -189,45 +205,24 @@ impl<'a> Importer<'a> {
                         ..Entry::of(key, value, change.read)
                     }
                 });
-                self.take(Some(path), entry)
-            }),
+                Ok(self.take(Some(path), entry.map_err(Failure::from))?)
+            })
+            .map_err(Failure::from),
             (kind, None) => {
-                let (head, input) = input::look(match kind {
-                    Source::Dump | Source::Rdb => input::open(&args.path)?,
-                    _ => input::open_text(&args.path)?,
-                })?;
-                let mut lines = Lines::of(&args.store.ns);
-                // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
-                // wrong.
-                let mut first = Some(head);
-                let mut give = |entry: Result<Entry>| {
-                    let entry = match entry {
-                        Ok(entry) => {
-                            first = None;
-                            Ok(Entry {
-                                key: [prefix, &entry.key].concat(),
-                                ..entry
-                            })
-                        }
-                        Err(failure) => Err(look::instead(first.take(), kind, failure)),
-                    };
-                    self.take(None, entry)
+                let options = Options {
+                    key_field: args.key_field.as_deref(),
+                    db: args.db.unwrap_or(0),
+                    namespace: &args.store.ns,
                 };
-                let key = args.key_field.as_deref();
-                let read = match kind {
-                    Source::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut give),
-                    Source::Ndjson => ndjson(input, key, &mut lines, &mut give),
-                    Source::Dump => dumped(input, &mut give),
-                    Source::Json => document::read(input, key, &mut lines, &mut give),
-                    Source::Csv => table::read(input, key, &mut give),
-                    Source::MdbDump => pages::read(input, &mut give),
-                    Source::Rdb => rdb::read(input, args.db.unwrap_or(0), &mut give),
-                    _ => self::lines(input, &mut give),
-                };
-                if read.is_ok() {
-                    lines.note();
-                }
-                read.map_err(|failure| look::instead(first.take(), kind, failure))
+                let input = read::open(kind, &args.path)?;
+                read::entries(kind, input, &options, &mut |entry| {
+                    let entry = entry.map(|entry| Entry {
+                        key: [prefix, &entry.key].concat(),
+                        ..entry
+                    });
+                    Ok(self.take(None, entry.map_err(Failure::from))?)
+                })
+                .map_err(Failure::from)
             }
         }
     }
@@ -443,7 +438,7 @@ impl<'a> Importer<'a> {
                 1 => prefix.to_vec(),
                 _ => [prefix, format!("{turn:04}/").as_bytes()].concat(),
             };
-            let left = host::walk(root, &mut |found| {
+            let left = files::walk(root, &mut |found| {
                 let relative = found.path.strip_prefix(root).unwrap_or(&found.path);
                 let key = [&prefix, relative.as_os_str().as_bytes()].concat();
                 if found.len > MAX_VALUE_BYTES as u64 {
@@ -451,11 +446,11 @@ impl<'a> Importer<'a> {
                         "{}: larger than the maximum value size of {MAX_VALUE_BYTES} bytes",
                         found.path.display()
                     );
-                    return self.take(None, Err(Failure::new(Exit::Refused, message)));
+                    return Ok(self.take(None, Err(Failure::new(Exit::Refused, message)))?);
                 }
                 let value = host::read_input(&found.path, MAX_VALUE_BYTES);
                 let entry = value.map(|value| Entry::of(key, value, found.len));
-                self.take(None, entry)
+                Ok(self.take(None, entry)?)
             })?;
             if turn == 0 {
                 left.note();
@@ -481,284 +476,11 @@ fn within_limits(entry: Entry) -> Result<Entry> {
     Ok(entry)
 }
 
-type Give<'a> = dyn FnMut(Result<Entry>) -> Result<()> + 'a;
-
-/// Reads the next line, including its newline, into `line`. Returns its length, or 0 at the end of the input.
-fn next_line(input: &mut Input, line: &mut Vec<u8>, number: &mut u64) -> Result<usize> {
-    line.clear();
-    let read = input
-        .by_ref()
-        .take(MAX_LINE_BYTES as u64)
-        .read_until(b'\n', line)?;
-    if read == MAX_LINE_BYTES {
-        return Err(Failure::usage(format!(
-            "line {}: longer than {MAX_LINE_BYTES} bytes",
-            *number + 1
-        )));
-    }
-    *number += 1;
-    Ok(read)
-}
-
-/// Reads stanzas of `Field: value` lines separated by blank lines. The value is the unmodified stanza, with its last
-/// newline but without the blank line.
-fn deb822(mut input: Input, field: &str, give: &mut Give<'_>) -> Result<()> {
-    let (mut line, mut number) = (Vec::new(), 0);
-    let mut stanza = Vec::new();
-    let mut key: Option<Vec<u8>> = None;
-    let (mut first_line, mut blank_bytes) = (1, 0);
-    loop {
-        let read = next_line(&mut input, &mut line, &mut number)?;
-        let blank = line.trim_ascii().is_empty();
-        if !blank {
-            if stanza.is_empty() {
-                first_line = number;
-            }
-            if key.is_none() {
-                key = field_value(&line, field);
-            }
-            stanza.extend_from_slice(&line);
-            if stanza.len() > MAX_STANZA_BYTES {
-                return Err(Failure::usage(format!(
-                    "line {first_line}: the stanza is longer than {MAX_STANZA_BYTES} bytes"
-                )));
-            }
-            continue;
-        }
-        blank_bytes += read as u64;
-        if !stanza.is_empty() {
-            let value = std::mem::take(&mut stanza);
-            let read = value.len() as u64 + std::mem::take(&mut blank_bytes);
-            let entry = key.take().filter(|key| !key.is_empty());
-            give(match entry {
-                Some(key) => Ok(Entry::of(key, value, read)),
-                None => Err(Failure::usage(format!(
-                    "line {first_line}: a stanza without {field}: select the key field with --key NAME"
-                ))),
-            })?;
-        }
-        if read == 0 {
-            return Ok(());
-        }
-    }
-}
-
-/// Returns the field's value if `line` is the field `name`. Field names are case-insensitive.
-fn field_value(line: &[u8], name: &str) -> Option<Vec<u8>> {
-    let (head, rest) = line.split_at_checked(name.len())?;
-    let value = rest.strip_prefix(b":")?;
-    head.eq_ignore_ascii_case(name.as_bytes())
-        .then(|| value.trim_ascii().to_vec())
-}
-
-/// Reads one JSON object per line. If `key` is given, it names the field to use as the key. The count in the optional
-/// trailer must match the number of entries.
-fn ndjson(
-    mut input: Input,
-    key: Option<&str>,
-    lines: &mut Lines<'_>,
-    give: &mut Give<'_>,
-) -> Result<()> {
-    let (mut line, mut number) = (Vec::new(), 0);
-    let mut entries = 0;
-    let mut ended = false;
-    loop {
-        let read = next_line(&mut input, &mut line, &mut number)?;
-        if read == 0 {
-            break;
-        }
-        if line.trim_ascii().is_empty() {
-            continue;
-        }
-        if ended {
-            return Err(Failure::usage(format!(
-                "line {number}: data after the trailer"
-            )));
-        }
-        if let Some(trailer) = trailer(&line) {
-            if trailer.count != entries {
-                let promised = trailer.count;
-                let message = format!(
-                    "line {number}: the trailer expects {promised} entries, but {entries} were found"
-                );
-                return Err(Failure::new(Exit::Corruption, message));
-            }
-            if trailer.next_cursor.is_some() {
-                note(format_args!(
-                    "the input is only one page: its trailer indicates more entries"
-                ));
-            }
-            ended = true;
-            continue;
-        }
-        entries += 1;
-        let entry = match key {
-            Some(name) => document::keyed(&line, name),
-            None => lines.entry(&line),
-        };
-        give(entry.map_err(|detail| Failure::usage(format!("line {number}: {detail}"))))?;
-    }
-    if !ended && key.is_none() {
-        note(format_args!(
-            "the input has no trailer: if it is an export, it may be truncated"
-        ));
-    }
-    Ok(())
-}
-
-/// Parses `line` as a trailer. An object with a key is an entry, even if it also has the trailer's fields.
-fn trailer(line: &[u8]) -> Option<StreamEnd> {
-    let trailer: StreamEnd = serde_json::from_slice(line).ok()?;
-    let entry: std::result::Result<EntryBody, _> = serde_json::from_slice(line);
-    let keyed = entry.is_ok_and(|entry| entry.key.is_some() || entry.key_b64.is_some());
-    (trailer.end && !keyed).then_some(trailer)
-}
-
-/// Reads a `firn` dump, verifying its checksums and end marker.
-fn dumped(input: Input, give: &mut Give<'_>) -> Result<()> {
-    let mut reader = dump::Reader::new(input)?;
-    while let Some(dump::Entry {
-        key,
-        value,
-        is_typed,
-        expires_at_ms,
-    }) = reader.next()?
-    {
-        let read = (key.len() + value.len() + 20) as u64;
-        give(Ok(Entry {
-            key,
-            value,
-            is_typed,
-            deleted: false,
-            expiry: expires_at_ms.map(Expiry::AtMs),
-            read,
-        }))?;
-    }
-    Ok(())
-}
-
-/// Reads lines of key, tab and value. The value may contain tabs. If the first line ends in CRLF, CRLF is stripped from
-/// all lines.
-fn lines(mut input: Input, give: &mut Give<'_>) -> Result<()> {
-    let (mut line, mut number) = (Vec::new(), 0);
-    let mut end: &[u8] = b"\n";
-    loop {
-        let read = next_line(&mut input, &mut line, &mut number)? as u64;
-        if read == 0 {
-            return Ok(());
-        }
-        if number == 1 && line.ends_with(b"\r\n") {
-            end = b"\r\n";
-            note(format_args!(
-                "the input has Windows line endings: removing the carriage returns"
-            ));
-        }
-        let text = line.strip_suffix(end).unwrap_or(&line);
-        let text = text.strip_suffix(b"\n").unwrap_or(text);
-        if text.is_empty() {
-            continue;
-        }
-        if number == 1 {
-            check_first_line(text)?;
-        }
-        let tab = text.iter().position(|&byte| byte == b'\t');
-        give(match tab {
-            Some(at) => {
-                let (key, value) = (text[..at].to_vec(), text[at + 1..].to_vec());
-                Ok(Entry::of(key, value, read))
-            }
-            None => Err(Failure::usage(format!(
-                "line {number}: no tab between key and value"
-            ))),
-        })?;
-    }
-}
-
-/// Rejects files with CR-only line endings, and warns about quoted keys, which suggest CSV.
-fn check_first_line(line: &[u8]) -> Result<()> {
-    let mut rows = line.split(|&byte| byte == b'\r');
-    if rows.next().is_some_and(|row| row.contains(&b'\t')) && rows.any(|row| row.contains(&b'\t')) {
-        return Err(Failure::usage(
-            "lines end with carriage returns alone: convert them to newlines with `tr '\\r' '\\n' < FILE`",
-        ));
-    }
-    let key = line.split(|&byte| byte == b'\t').next().unwrap_or_default();
-    if matches!(key, [b'"', .., b'"']) {
-        note(format_args!(
-            "the quotes around the keys are stored as part of the keys: if this is CSV, pass --format csv"
-        ));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use firn_import::input::{Input, MAX_LINE_BYTES};
+
     use super::*;
-
-    #[test]
-    fn a_first_line_that_is_all_lines_is_refused() {
-        assert!(check_first_line(b"a\t1\rb\t2").is_err());
-        assert!(check_first_line(b"a\t1\r2").is_ok());
-        assert!(check_first_line(b"\"a\"\t1").is_ok());
-    }
-
-    fn input(text: &[u8]) -> Input {
-        Input::new(Box::new(std::io::Cursor::new(text.to_vec())))
-    }
-
-    type Parse = fn(Input, &mut Give<'_>) -> Result<()>;
-
-    fn entries(parse: Parse, text: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let mut all = Vec::new();
-        parse(input(text), &mut |entry| {
-            entry.map(|entry| all.push((entry.key, entry.value)))
-        })?;
-        Ok(all)
-    }
-
-    fn ndjson(input: Input, give: &mut Give<'_>) -> Result<()> {
-        super::ndjson(input, None, &mut Lines::of("default"), give)
-    }
-
-    fn packages(input: Input, give: &mut Give<'_>) -> Result<()> {
-        deb822(input, "Package", give)
-    }
-
-    #[test]
-    fn stanzas_are_kept_byte_for_byte() {
-        let text = b"\n\nPackage: a\nX: 1\n more\n\n \nversion: 2\npackage:b\n\n\nPackage: c";
-        let all = entries(packages, text).unwrap();
-        assert_eq!(all.len(), 3);
-        assert_eq!(
-            all[0],
-            (b"a".to_vec(), b"Package: a\nX: 1\n more\n".to_vec())
-        );
-        assert_eq!(all[1], (b"b".to_vec(), b"version: 2\npackage:b\n".to_vec()));
-        assert_eq!(all[2], (b"c".to_vec(), b"Package: c".to_vec()));
-        assert!(entries(packages, b"").unwrap().is_empty());
-        assert!(entries(packages, b"Packages: a\n").is_err());
-        assert!(entries(packages, b"X: 1\n Package: folded\n").is_err());
-        assert!(entries(packages, b"Package:\n").is_err());
-    }
-
-    #[test]
-    fn trailers_are_checked() {
-        let one = b"{\"key\":\"a\",\"value_b64\":\"/w==\",\"version\":3}\n";
-        let with = |rest: &[u8]| entries(ndjson, &[&one[..], rest].concat());
-        assert_eq!(with(b"").unwrap(), [(b"a".to_vec(), b"\xff".to_vec())]);
-        assert_eq!(with(b"{\"end\":true,\"count\":1}\n").unwrap().len(), 1);
-        assert!(with(b"{\"end\":true,\"count\":2}\n").is_err());
-        assert!(with(b"{\"end\":true,\"count\":1}\n{\"key\":\"b\",\"value\":\"\"}\n").is_err());
-        assert!(with(b"{\"key\":\"b\"}\n").is_err());
-        assert!(with(b"nonsense\n").is_err());
-    }
-
-    #[test]
-    fn an_entry_is_no_trailer() {
-        let text = b"{\"key\":\"a\",\"value\":\"1\",\"end\":true,\"count\":7}\n{\"end\":true,\"count\":1}\n";
-        let all = entries(ndjson, text).unwrap();
-        assert_eq!(all, [(b"a".to_vec(), b"1".to_vec())]);
-    }
 
     /// In the longest possible line, every byte of the largest key and value is escaped to six bytes.
     #[test]
@@ -769,23 +491,16 @@ mod tests {
         crate::output::push_json(&mut line, &key, Some(&value), u64::MAX, most);
         assert!(line.len() > 6 * (key.len() + value.len()));
         assert!(line.len() + 6 * (MAX_VALUE_BYTES - value.len()) + 1 < MAX_LINE_BYTES);
-        assert_eq!(entries(ndjson, &line).unwrap(), [(key, value)]);
-    }
-
-    #[test]
-    fn lines_split_at_the_first_tab() {
-        let all = entries(lines, b"a\tb\tc\n\t\n\nlast\tx").unwrap();
-        assert_eq!(all[0], (b"a".to_vec(), b"b\tc".to_vec()));
-        assert_eq!(all[1], (b"".to_vec(), b"".to_vec()));
-        assert_eq!(all[2], (b"last".to_vec(), b"x".to_vec()));
-        assert!(entries(lines, b"no tab\n").is_err());
-        let pair = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
-        let all = entries(lines, b"a\t1\r\nb\t2\r\r\n\r\nc\t3").unwrap();
-        assert_eq!(
-            all,
-            [pair(b"a", b"1"), pair(b"b", b"2\r"), pair(b"c", b"3")]
-        );
-        let all = entries(lines, b"a\t1\nb\t2\r\n").unwrap();
-        assert_eq!(all, [pair(b"a", b"1"), pair(b"b", b"2\r")]);
+        let input = Input::new(Box::new(std::io::Cursor::new(line)));
+        let options = Options {
+            namespace: "default",
+            ..Options::default()
+        };
+        let mut all = Vec::new();
+        read::entries(Source::Ndjson, input, &options, &mut |entry| {
+            entry.map(|entry| all.push((entry.key, entry.value)))
+        })
+        .unwrap();
+        assert_eq!(all, [(key, value)]);
     }
 }

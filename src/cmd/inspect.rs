@@ -1,18 +1,42 @@
 //! `firn inspect`: shows a store's files and statistics. A data directory is opened read-only.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use firn_engine::Stats;
 use firn_engine::names::{self, FileKind};
 use firn_io::Env;
 use serde_json::{Value, json};
 
 use crate::exit::Result;
-use crate::flags::InspectArgs;
+use crate::flags::TlsArgs;
+use crate::flags::parse::path;
 use crate::output::{self, ReportFormat, Table};
 use crate::store::{self, Access};
 use crate::text::{count, escape, size};
+
+/// Show a store's files, levels, log and namespaces
+#[derive(Debug, Args)]
+pub(crate) struct InspectArgs {
+    /// Data directory, opened read-only
+    #[arg(value_name = "DIR", value_parser = path())]
+    pub(crate) dir: Option<PathBuf>,
+    /// Data directory, as an alternative to DIR
+    #[arg(long, value_name = "DIR", conflicts_with = "dir", value_parser = path())]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Address of a running server to inspect [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["dir", "data_dir"])]
+    pub(crate) server: Option<String>,
+    /// List every file
+    #[arg(long)]
+    pub(crate) files: bool,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+    pub(crate) format: ReportFormat,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
 
 pub(crate) fn run(args: &InspectArgs) -> Result<()> {
     let report = match args.dir.as_ref().or(args.data_dir.as_ref()) {

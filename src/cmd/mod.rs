@@ -4,13 +4,15 @@ use std::ffi::OsStr;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 
+use crate::cmd::cli::Verb;
 use crate::exit::{Failure, Result};
-use crate::flags::{KeyArgs, RangeArgs, Verb};
+use crate::flags::{KeyArgs, RangeArgs};
 use crate::store::Range;
 
 mod backup;
 mod batch;
 mod checkpoint;
+pub(crate) mod cli;
 mod cluster;
 mod completions;
 mod config;
@@ -18,6 +20,7 @@ mod del;
 mod demo;
 mod doctor;
 mod export;
+mod export_args;
 mod get;
 mod health;
 mod import;

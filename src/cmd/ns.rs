@@ -2,13 +2,60 @@
 
 use std::io::Write;
 
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{NsAction, NsArgs, NsFormat, StoreArgs};
+use crate::flags::StoreArgs;
 use crate::output;
 use crate::store::{Access, DEFAULT_NAMESPACE, Store};
 use crate::text::escape;
+
+/// List, create and drop namespaces
+#[derive(Debug, Args)]
+pub(crate) struct NsArgs {
+    #[command(subcommand)]
+    pub(crate) action: NsAction,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NsAction {
+    /// List the namespaces
+    List {
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
+        format: NsFormat,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// Create a namespace (exit code 1 if it exists)
+    Create {
+        #[arg(value_name = "NAME")]
+        name: String,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// Drop a namespace and all of its keys
+    Drop {
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// Skip the confirmation prompt
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum NsFormat {
+    /// One name per line
+    Text,
+    /// Names with estimated key counts
+    Table,
+    /// One JSON document
+    Json,
+}
 
 pub(crate) fn run(args: NsArgs) -> Result<()> {
     match args.action {

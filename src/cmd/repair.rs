@@ -1,16 +1,39 @@
 //! `firn repair`: repairs a damaged data directory and reports any data loss.
 
 use std::io::Write;
+use std::path::PathBuf;
 
+use clap::Args;
 use firn_engine::Options;
 use firn_engine::repair::repair_dir;
 use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::RepairArgs;
+use crate::flags::parse::path;
+use crate::host;
 use crate::output::{self, ReportFormat};
 use crate::progress::Progress;
-use crate::{host, text};
+use crate::text;
+
+/// Repair a damaged data directory, keeping all readable data
+///
+/// Unusable data is moved to lost/ and reported. Copy the directory first. Prefer an intact backup to a repair, which
+/// may lose acknowledged writes. Exits with code 5 if data was lost.
+#[derive(Debug, Args)]
+pub(crate) struct RepairArgs {
+    /// Data directory
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    pub(crate) data_dir: PathBuf,
+    /// Dry run: verify and report without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Skip the confirmation prompt
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+    pub(crate) format: ReportFormat,
+}
 
 pub(crate) fn run(args: &RepairArgs) -> Result<()> {
     let dir = host::absolute(&args.data_dir);

@@ -1,25 +1,94 @@
 //! `firn restore`: point-in-time restore into a new data directory or an existing store.
 
+use std::ffi::OsString;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone as _, Utc};
+use clap::Args;
 use firn_backup::catalog::{self, utc};
 use firn_backup::restore::{Era, Moment, restore};
 use firn_backup::{Error as BackupError, Vault};
 use firn_engine::{Db, Options};
+use firn_import::source::Source;
 use firn_io::Env;
 
 use crate::cmd::backup::Line;
-use crate::cmd::{export, import};
+use crate::cmd::export;
+use crate::cmd::export_args::{ExportArgs, ExportFormat};
+use crate::cmd::import::{self, ImportArgs};
+use crate::embedded;
 use crate::exit::{Failure, Result};
-use crate::flags::{
-    Durability, DurabilityArgs, ExportArgs, ExportFormat, ImportArgs, KeyArgs, RangeArgs,
-    RestoreArgs, Source, StoreArgs, TlsArgs,
-};
+use crate::flags::parse::path;
+use crate::flags::{Durability, DurabilityArgs, KeyArgs, PlaceArgs, RangeArgs, StoreArgs, TlsArgs};
+use crate::host;
+use crate::output;
 use crate::store::DEFAULT_NAMESPACE;
 use crate::text::KeyEncoding;
-use crate::{embedded, host, output};
+
+/// Restore a store from backups, optionally to a point in time
+///
+/// With DIR, creates a data directory for `firn serve`. With --server or --data-dir, writes the entries of one
+/// namespace into an existing store, overwriting entries with the same keys; the whole backup is first restored into
+/// the system's temporary directory. Keys keep the remaining time to live that they had at the restore point.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn restore /mnt/backups ./data\n  firn restore s3://bucket/shop ./data --at '2026-12-20 14:05'\n  firn restore /mnt/backups --from-ns shop --prefix user/ --server db:8080 --ns rescued"
+)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    pub(crate) place: PlaceArgs,
+    /// Data directory to create
+    #[arg(value_name = "DIR", value_parser = path(), conflicts_with_all = ["server", "data_dir"])]
+    pub(crate) target: Option<PathBuf>,
+    /// Restore point: '2026-12-20 14:05:30' (local time; append Z for UTC), 14:05 (today) or 10m (ten minutes ago)
+    /// [default: the last write in the backups]
+    #[arg(long, value_name = "TIME")]
+    pub(crate) at: Option<String>,
+    /// Chain to restore, as shown by `firn backup list`, if several stores share the backup location
+    #[arg(long, value_name = "NAME")]
+    pub(crate) chain: Option<String>,
+    /// Include users and roles
+    #[arg(long, conflicts_with_all = ["server", "data_dir"])]
+    pub(crate) with_users: bool,
+    /// Address of a server to write the entries to, instead of creating a directory
+    #[arg(
+        long,
+        value_name = "ADDR",
+        conflicts_with = "data_dir",
+        help_heading = "Store"
+    )]
+    pub(crate) server: Option<String>,
+    /// Existing data directory to write the entries to; it must not be in use by a server
+    #[arg(long, value_name = "DIR", help_heading = "Store", value_parser = path())]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Target namespace, created if it does not exist [default: default]
+    #[arg(
+        long,
+        value_name = "NAME",
+        conflicts_with = "target",
+        help_heading = "Store"
+    )]
+    pub(crate) ns: Option<String>,
+    /// Source namespace in the backup [default: default]
+    #[arg(
+        long,
+        value_name = "NAME",
+        conflicts_with = "target",
+        help_heading = "Store"
+    )]
+    pub(crate) from_ns: Option<String>,
+    /// Prefix of the keys to restore
+    #[arg(
+        long,
+        value_name = "KEY",
+        conflicts_with = "target",
+        help_heading = "Store"
+    )]
+    pub(crate) prefix: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
 
 pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let env = Env::os(2);

@@ -4,11 +4,51 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
+use clap::Args;
+
 use crate::exit::Result;
-use crate::flags::{RangeArgs, ScanArgs};
+use crate::flags::{KeyArgs, RangeArgs, StoreArgs};
 use crate::output::{self, Format};
 use crate::store::{Access, Range, Store};
 use crate::text::{escape, unescape};
+
+/// Print the entries of a range in key order
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn scan user/ --limit 10\n  firn scan --start a --end b --reverse\n  firn scan --values --separator '\\n'      every value, byte for byte, each followed by a newline\n  firn scan --format json | jq '.[].key'"
+)]
+pub(crate) struct ScanArgs {
+    /// Key prefix, as an alternative to --prefix
+    #[arg(value_name = "PREFIX", conflicts_with_all = ["prefix", "start", "end"])]
+    pub(crate) begins: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
+    /// Descending key order
+    #[arg(long)]
+    pub(crate) reverse: bool,
+    /// Maximum number of entries
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) limit: Option<u64>,
+    /// Keys only
+    #[arg(long = "keys", visible_alias = "keys-only")]
+    pub(crate) keys_only: bool,
+    /// Raw values only
+    #[arg(long, conflicts_with_all = ["keys_only", "format"])]
+    pub(crate) values: bool,
+    /// Number of entries only
+    #[arg(long, conflicts_with_all = ["values", "keys_only", "format"])]
+    pub(crate) count: bool,
+    /// Separator after each entry with --values or --format raw; accepts the escapes \n \r \t \0 \\ \xHH
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) separator: Option<OsString>,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
+    pub(crate) format: Format,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
 
 pub(crate) fn run(args: &ScanArgs) -> Result<()> {
     let asked = RangeArgs {

@@ -1,16 +1,134 @@
 //! `firn user` and `firn role`: manage users, roles and permissions.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::{Args, Subcommand};
 use firn_api::http::UserBody;
 use firn_client::blocking::Client;
 use serde_json::json;
 
 use crate::exit::{Failure, Result};
-use crate::flags::{AccessArgs, RoleAction, RoleArgs, UserAction, UserArgs};
+use crate::flags::TlsArgs;
+use crate::flags::parse::path;
 use crate::output::{self, ReportFormat, note};
 use crate::store;
+
+/// Flags that select the server for `firn user` and `firn role`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct AccessArgs {
+    /// Server address; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) server: Option<String>,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
+
+/// Manage users and their permissions
+///
+/// Creating the first user turns on authentication for all clients. The permissions are read, write and admin. Append
+/// :NAMESPACE or :NAMESPACE/PREFIX to limit the scope of a permission.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn user set ada --new-password-file secret.txt --grant read --grant write --grant admin\n  firn user set app --grant read:default/app: --grant write:default/app: --user ada --password-file secret.txt\n  firn user token app ci --user ada --password-file secret.txt"
+)]
+pub(crate) struct UserArgs {
+    #[command(subcommand)]
+    pub(crate) action: UserAction,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserAction {
+    /// List the users and their permissions
+    List {
+        /// Output format
+        #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+        format: ReportFormat,
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Create or update a user; attributes that are not given stay unchanged
+    Set {
+        /// User name
+        name: String,
+        /// File with the new password; `-` is stdin
+        #[arg(long, value_name = "FILE", value_parser = path())]
+        new_password_file: Option<PathBuf>,
+        /// Permission (repeatable); replaces the user's permissions, and `none` removes them all
+        #[arg(long, value_name = "PERMISSION")]
+        grant: Vec<String>,
+        /// Role (repeatable); replaces the user's roles
+        #[arg(long, value_name = "ROLE")]
+        role: Vec<String>,
+        /// Channel pattern for PUBLISH and SUBSCRIBE (repeatable); replaces the user's patterns
+        #[arg(long, value_name = "PATTERN")]
+        channel: Vec<String>,
+        /// Whether the user may log in
+        #[arg(long, value_name = "BOOL")]
+        enabled: Option<bool>,
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Create a token for a user and print it; the token is shown only once
+    Token {
+        /// User name
+        name: String,
+        /// Token label; an existing token with this label is revoked
+        label: String,
+        /// Revoke the token instead of creating it
+        #[arg(long)]
+        delete: bool,
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Delete a user
+    Delete {
+        /// User name
+        name: String,
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Print the hash of a password for use in users_file
+    Hash {
+        /// File with the password; `-` is stdin
+        #[arg(value_name = "FILE", default_value = "-", value_parser = path())]
+        file: PathBuf,
+    },
+}
+
+/// Manage roles, which are named sets of permissions
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  firn role set reader --grant read")]
+pub(crate) struct RoleArgs {
+    #[command(subcommand)]
+    pub(crate) action: RoleAction,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RoleAction {
+    /// List the roles and their permissions
+    List {
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Create or replace a role
+    Set {
+        /// Role name
+        name: String,
+        /// Permission (repeatable)
+        #[arg(long, value_name = "PERMISSION", required = true)]
+        grant: Vec<String>,
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Delete a role
+    Delete {
+        /// Role name
+        name: String,
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+}
 
 /// Maximum size of a password file.
 const MAX_PASSWORD_BYTES: usize = 4 << 10;

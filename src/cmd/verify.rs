@@ -1,16 +1,41 @@
 //! `firn verify`: checks every checksum and invariant of a data directory or a running server.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use firn_engine::verify::{Problem, VerifyProgress, VerifyReport, verify_dir};
 use serde_json::{Value, json};
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::VerifyArgs;
+use crate::flags::TlsArgs;
+use crate::flags::parse::path;
+use crate::host;
 use crate::output::{self, ReportFormat};
 use crate::progress::Progress;
-use crate::{host, store, text};
+use crate::store;
+use crate::text;
+
+/// Read all data and verify every checksum and invariant
+///
+/// Exits with code 5 if any data is damaged.
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    /// Data directory; it must not be in use by a server
+    #[arg(value_name = "DIR", value_parser = path())]
+    pub(crate) dir: Option<PathBuf>,
+    /// Data directory, as an alternative to DIR
+    #[arg(long, value_name = "DIR", conflicts_with = "dir", value_parser = path())]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Address of a running server to verify [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["dir", "data_dir"])]
+    pub(crate) server: Option<String>,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
+    pub(crate) format: ReportFormat,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
 
 pub(crate) fn run(args: &VerifyArgs) -> Result<()> {
     let report = match args.dir.as_ref().or(args.data_dir.as_ref()) {

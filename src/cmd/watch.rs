@@ -1,17 +1,71 @@
 //! `firn watch`: prints changes as they are committed, and the version to resume from.
 
 use std::io::Write;
+use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use firn_api::code::Code;
 use firn_api::http::WatchLine;
 use firn_api::text::base64_encode;
 use firn_client::{Change, Watch, WatchEvent, WatchOptions};
 
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{WatchArgs, WatchFormat};
+use crate::flags::parse::parse_duration;
+use crate::flags::{KeyArgs, RangeArgs, TlsArgs};
 use crate::output;
 use crate::store;
 use crate::text::escape;
+
+/// Output formats of `firn watch`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum WatchFormat {
+    /// Columns: version, operation, namespace, key, value
+    Text,
+    /// One JSON object per line, as in the HTTP API
+    Ndjson,
+}
+
+/// Print changes as they are committed, until interrupted
+///
+/// Only durable changes are printed. After a connection failure the command reconnects without missing or repeating a
+/// change. On exit it prints the version to resume from on stderr. Earlier changes are available for as long as the
+/// server retains them (changefeed.bytes, changefeed.age).
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  firn watch --prefix user/\n  firn watch --all-namespaces --format ndjson --from 1"
+)]
+pub(crate) struct WatchArgs {
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
+    /// First version to print [default: the next commit]
+    #[arg(long, value_name = "VERSION")]
+    pub(crate) from: Option<u64>,
+    /// Number of changes after which to exit
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) limit: Option<u64>,
+    /// Keys only, without values
+    #[arg(long = "keys", visible_alias = "keys-only")]
+    pub(crate) keys_only: bool,
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORMAT", default_value = "text")]
+    pub(crate) format: WatchFormat,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    /// Server address [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR", help_heading = "Store")]
+    pub(crate) server: Option<String>,
+    /// Namespace to watch
+    #[arg(long, value_name = "NAME", default_value = crate::store::DEFAULT_NAMESPACE, help_heading = "Store")]
+    pub(crate) ns: String,
+    /// All namespaces
+    #[arg(long, conflicts_with = "ns", help_heading = "Store")]
+    pub(crate) all_namespaces: bool,
+    /// Timeout for reconnecting to an unreachable server
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "60s", help_heading = "Store")]
+    pub(crate) patience: Duration,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+}
 
 pub(crate) fn run(args: &WatchArgs) -> Result<()> {
     let range = super::range_of(&args.range, args.keys)?;

@@ -21,27 +21,35 @@ use std::path::{Path, PathBuf};
 use firn_api::json::{Json, Kind, Syntax, Utf8};
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-use crate::exit::{Exit, Failure, Result};
-use crate::host;
-use crate::output::{complain, note};
+use crate::error::{Cause, Failure, Result};
+use crate::files;
+use crate::messages::{complain, note};
 use crate::text::count;
 
 /// The legacy server that wrote the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum System {
+pub enum System {
+    /// The `kv-json` server.
     KvJson,
+    /// The `put-read` server.
     PutRead,
+    /// The `v1-raw` server.
     V1Raw,
+    /// The `query` server.
     Query,
+    /// The `kv-verbs` server.
     KvVerbs,
 }
 
-/// A put, or a delete if `value` is `None`. `read` is the number of input bytes consumed.
+/// A put, or a delete if `value` is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
-    pub(crate) key: Vec<u8>,
-    pub(crate) value: Option<Vec<u8>>,
-    pub(crate) read: u64,
+pub struct Change {
+    /// The key.
+    pub key: Vec<u8>,
+    /// The new value.
+    pub value: Option<Vec<u8>>,
+    /// The number of input bytes consumed.
+    pub read: u64,
 }
 
 /// Maximum size of a binary record: the largest key and value, plus framing.
@@ -56,12 +64,12 @@ type Input = BufReader<Box<dyn Read>>;
 type OnChange<'a> = dyn FnMut(&Path, Result<Change>) -> Result<()> + 'a;
 
 /// Calls `emit` with every change in `root`, which is a directory or a single file.
-pub(crate) fn read(system: System, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
+pub fn read(system: System, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
     let mut paths = Vec::new();
-    if host::input_len(root).is_some() {
+    if files::input_len(root).is_some() {
         paths.push(root.to_path_buf());
     } else {
-        let left = host::walk(root, &mut |found| {
+        let left = files::walk(root, &mut |found| {
             paths.push(found.path);
             Ok(())
         })?;
@@ -130,7 +138,7 @@ fn line(input: &mut Input) -> Result<Option<(Vec<u8>, bool)>> {
     let ended = line.last() == Some(&b'\n');
     if !ended && line.len() == MAX_LINE_BYTES {
         let message = format!("a line is longer than {MAX_LINE_BYTES} bytes");
-        return Err(Failure::new(Exit::Corruption, message));
+        return Err(Failure::new(Cause::Corruption, message));
     }
     if ended {
         line.pop();
@@ -156,7 +164,7 @@ fn lines(
     parse: &ParseLine<'_>,
     emit: &mut OnChange<'_>,
 ) -> Result<()> {
-    let mut input = host::open_input(path)?;
+    let mut input = files::open_input(path)?;
     let (mut at, mut number) = (0, 0_u64);
     let named = |failure: Failure| failure.advise(format!("in {}", path.display()));
     while let Some((line, ended)) = line(&mut input).map_err(named)? {
@@ -184,7 +192,7 @@ fn lines(
             }
             Err(why) => {
                 let message = format!("line {number}: {why}");
-                emit(path, Err(Failure::new(Exit::Corruption, message)))?;
+                emit(path, Err(Failure::new(Cause::Corruption, message)))?;
             }
         }
         at += read;
@@ -371,7 +379,7 @@ enum Front {
 impl Window {
     fn open(path: &Path) -> Result<Self> {
         Ok(Self {
-            input: host::open_input(path)?,
+            input: files::open_input(path)?,
             bytes: Vec::new(),
             done: 0,
             at: 0,
@@ -486,7 +494,7 @@ fn records(
         let message =
             format!("{name}: bytes {from} to {to}{rest} are damaged: no valid record found");
         let advice = "pass --skip-bad to skip them and continue";
-        Err(Failure::new(Exit::Corruption, message).advise(advice))
+        Err(Failure::new(Cause::Corruption, message).advise(advice))
     };
     let pass_on = |window: &mut Window, held: (usize, Option<Change>), emit: &mut OnChange<'_>| {
         let (len, change) = held;

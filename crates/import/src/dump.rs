@@ -16,7 +16,7 @@ use std::io::{Read, Write};
 
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-use crate::exit::{Exit, Failure, Result};
+use crate::error::{Cause, Failure, Result};
 
 const MAGIC: [u8; 8] = *b"FIRNDMP2";
 /// Magic of version 1, whose records have no `kind` byte.
@@ -24,18 +24,21 @@ const OLD_MAGIC: [u8; 8] = *b"FIRNDMP1";
 const HEADER_BYTES: usize = 16;
 
 /// Writes a dump.
-pub(crate) struct Writer<W> {
+#[derive(Debug)]
+pub struct Writer<W> {
     out: W,
     records: u64,
 }
 
 impl<W: Write> Writer<W> {
-    pub(crate) fn new(mut out: W) -> Result<Self> {
+    /// Writes the start of a dump to `out`.
+    pub fn new(mut out: W) -> Result<Self> {
         out.write_all(&MAGIC)?;
         Ok(Self { out, records: 0 })
     }
 
-    pub(crate) fn entry(
+    /// Writes an entry. `is_typed` marks a `DUMP` payload, and `expires` is in Unix milliseconds.
+    pub fn entry(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -45,7 +48,7 @@ impl<W: Write> Writer<W> {
         let lengths = (u32::try_from(key.len()), u32::try_from(value.len()));
         let (Ok(key_len), Ok(value_len)) = lengths else {
             return Err(Failure::new(
-                Exit::Refused,
+                Cause::Refused,
                 "an entry is too long for a dump",
             ));
         };
@@ -61,7 +64,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the end marker and flushes.
-    pub(crate) fn finish(mut self) -> Result<()> {
+    pub fn finish<E: From<std::io::Error>>(mut self) -> std::result::Result<(), E> {
         let head = head(u32::MAX, u32::MAX, self.records);
         self.out.write_all(&head)?;
         self.out.write_all(&crc32c::crc32c(&head).to_le_bytes())?;
@@ -116,7 +119,7 @@ impl<R: Read> Reader<R> {
 
     fn damaged(&self, detail: &str) -> Failure {
         Failure::new(
-            Exit::Corruption,
+            Cause::Corruption,
             format!("dump: {detail} at offset {}", self.offset),
         )
     }
@@ -212,7 +215,7 @@ mod tests {
         writer.entry(b"", b"empty key", false, None).unwrap();
         writer.entry(b"k\0\xff", b"", false, Some(7)).unwrap();
         writer.entry(b"z", &[9; 3000], true, None).unwrap();
-        writer.finish().unwrap();
+        writer.finish::<Failure>().unwrap();
         bytes
     }
 
@@ -230,7 +233,7 @@ mod tests {
         let mut bytes = Vec::new();
         let mut writer = Writer::new(&mut bytes).unwrap();
         writer.entry(b"k", b"va", false, Some(7)).unwrap();
-        writer.finish().unwrap();
+        writer.finish::<Failure>().unwrap();
         let mut want = b"FIRNDMP2".to_vec();
         let record = b"\x01\0\0\0\x02\0\0\0\x07\0\0\0\0\0\0\0\0kva";
         let end = b"\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\0\0\0\0";

@@ -5,10 +5,10 @@ use std::path::Path;
 use firn_api::http::Object;
 use serde::de::IgnoredAny;
 
-use super::table;
-use crate::exit::{Failure, Result};
-use crate::flags::Source;
+use crate::csv;
+use crate::error::{Failure, Result};
 use crate::input;
+use crate::source::Source;
 
 /// Supported formats: magic bytes, format and description.
 const SUPPORTED: [(&[u8], Source, &str); 4] = [
@@ -27,7 +27,7 @@ const UNSUPPORTED: [(&[u8], &str, &str); 10] = [
     (
         b"*2\r\n$6\r\nSELECT\r\n",
         "a Redis append-only file",
-        super::rdb::SAVE,
+        crate::rdb::SAVE,
     ),
     (
         b"PK\x03\x04",
@@ -99,7 +99,7 @@ impl Detected {
 }
 
 /// Detects the format of a file when `--format` is not given.
-pub(super) fn kind_of(path: &Path) -> Result<Source> {
+pub fn kind_of(path: &Path) -> Result<Source> {
     let unknown = |why: &str| Failure::usage(format!("{}: {why}", path.display()));
     if path == Path::new("-") {
         return Err(Failure::usage(
@@ -138,7 +138,7 @@ pub(super) fn kind_of(path: &Path) -> Result<Source> {
 
 /// Replaces `failure` with a format hint if `head` does not look like the format `asked`. `head` is `None` once an
 /// entry has been parsed.
-pub(super) fn instead(head: Option<Vec<u8>>, asked: Source, failure: Failure) -> Failure {
+pub(crate) fn instead(head: Option<Vec<u8>>, asked: Source, failure: Failure) -> Failure {
     match head.and_then(|head| at(&head, Some(asked))) {
         Some(detected) => Failure::usage(detected.text()),
         None => failure,
@@ -206,7 +206,7 @@ fn at(head: &[u8], asked: Option<Source>) -> Option<Detected> {
             )),
         };
     }
-    let separator = table::separator(line.as_bytes());
+    let separator = csv::separator(line.as_bytes());
     let is_csv = separator.is_some() && is_asked(Source::Csv);
     if is_csv || is_field(line) && is_asked(Source::Deb822) {
         return None;

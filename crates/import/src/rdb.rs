@@ -12,18 +12,17 @@ use std::io::{self, BufRead as _, Read};
 use firn_engine::options::MAX_VALUE_BYTES;
 use firn_service::data::dump::{crc64, seal, unpack};
 
-use super::{Entry, Give};
-use crate::exit::{Exit, Failure, Result};
+use crate::entry::{Entry, Expiry, Give};
+use crate::error::{Cause, Failure, Result};
 use crate::input::Input;
-use crate::output::note;
-use crate::store::Expiry;
+use crate::messages::note;
 use crate::text::count;
 
 /// Advice for a Redis append-only file (AOF).
-pub(super) const SAVE: &str = "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
+pub(crate) const SAVE: &str = "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
 
 /// Reads the keys of database `wanted`: all types except module types, with their expiry times.
-pub(super) fn read(input: Input, wanted: u64, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn read(input: Input, wanted: u64, give: &mut Give<'_>) -> Result<()> {
     let mut file = File {
         from: input,
         crc: 0,
@@ -124,7 +123,7 @@ impl File {
     fn damaged(&self, what: &str) -> Failure {
         let offset = self.offset;
         Failure::new(
-            Exit::Corruption,
+            Cause::Corruption,
             format!("{what} at offset {offset} of the RDB file"),
         )
     }

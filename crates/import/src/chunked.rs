@@ -7,22 +7,20 @@
 use firn_service::data::rdb::Object;
 use firn_service::data::rdb::stream::StreamObject;
 
-use crate::exit::Result;
-
 /// Maximum payload size in bytes for a single `RESTORE`.
-pub(crate) const LARGE: usize = 16 << 20;
+pub const LARGE: usize = 16 << 20;
 /// Maximum number of elements per command. `MAX_COMMAND_BYTES` limits their total size.
-const MAX_COMMAND_ELEMENTS: usize = 1_000;
+pub const MAX_COMMAND_ELEMENTS: usize = 1_000;
 const MAX_COMMAND_BYTES: usize = 4 << 20;
 
-type Run<'r> = &'r mut dyn FnMut(&[&[u8]]) -> Result<()>;
+type Run<'r, E> = &'r mut dyn FnMut(&[&[u8]]) -> Result<(), E>;
 
 /// Runs the command `head` once per chunk of `elements`. Each element is a list of arguments.
-fn run_in_chunks<'a>(
-    run: Run<'_>,
+fn run_in_chunks<'a, E>(
+    run: Run<'_, E>,
     head: &[&'a [u8]],
     elements: impl Iterator<Item = Vec<&'a [u8]>>,
-) -> Result<()> {
+) -> Result<(), E> {
     let mut words = head.to_vec();
     let (mut count, mut bytes) = (0, 0);
     for element in elements {
@@ -49,7 +47,7 @@ fn number(number: u64) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-fn stream(run: Run<'_>, key: &[u8], stream: &StreamObject) -> Result<()> {
+fn stream<E>(run: Run<'_, E>, key: &[u8], stream: &StreamObject) -> Result<(), E> {
     for (at, fields) in &stream.entries {
         let at = id(*at);
         let mut words = vec![&b"XADD"[..], key, &at];
@@ -109,12 +107,12 @@ fn stream(run: Run<'_>, key: &[u8], stream: &StreamObject) -> Result<()> {
 }
 
 /// Replaces `key` with `object`, calling `run` for each command.
-pub(crate) fn make(
+pub fn make<E>(
     key: &[u8],
     object: &Object,
     expires_at_ms: Option<u64>,
-    run: Run<'_>,
-) -> Result<()> {
+    run: Run<'_, E>,
+) -> Result<(), E> {
     run(&[b"DEL", key])?;
     match object {
         Object::Text(value) => run(&[b"SET", key, value])?,
@@ -150,103 +148,5 @@ pub(crate) fn make(
     match expires_at_ms.map(number) {
         Some(at) => run(&[b"PEXPIREAT", key, &at]),
         None => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use firn_engine::{Db, Options};
-    use firn_service::data::rdb::stream::{GroupObject, PendingObject};
-
-    use super::*;
-    use crate::embedded;
-
-    /// A stream with deleted entries and a consumer group that has a pending entry.
-    fn log(text: &dyn Fn(u32) -> Vec<u8>) -> StreamObject {
-        let pending = PendingObject {
-            id: (5, 0),
-            consumer: b"ann".to_vec(),
-            delivered_ms: 1_700_000_000_000,
-            times: 3,
-        };
-        StreamObject {
-            entries: vec![
-                ((5, 0), vec![text(1), text(2)]),
-                ((7, 1), vec![text(3), text(4)]),
-            ],
-            last: (9, 0),
-            max_deleted: (8, 0),
-            added: 4,
-            groups: vec![GroupObject {
-                name: b"team".to_vec(),
-                last: (7, 1),
-                read: Some(2),
-                pending: vec![pending],
-                consumers: vec![(b"ann".to_vec(), 0, None), (b"bob".to_vec(), 0, None)],
-            }],
-        }
-    }
-
-    /// After rebuilding an object, `DUMP` returns the same object.
-    #[test]
-    fn collections_of_all_types_come_back() {
-        let dir = tempfile::tempdir().unwrap();
-        let db = Db::open(dir.path().join("db"), Options::default()).unwrap();
-        let ns = db.default_namespace();
-        let text = |n: u32| format!("element {n}").into_bytes();
-        let many = 0..2 * MAX_COMMAND_ELEMENTS as u32 + 1;
-        let objects = [
-            Object::List(many.clone().map(text).collect()),
-            Object::Set(many.clone().map(text).collect()),
-            Object::Hash(many.clone().map(|n| (text(n), text(n + 1))).collect()),
-            Object::Scored(many.map(|n| (text(n), f64::from(n) / 3.0)).collect()),
-            Object::Expiring(vec![
-                (text(1), text(2), Some(9_000_000_000_000)),
-                (text(3), text(4), None),
-            ]),
-            Object::Stream(Box::new(log(&text))),
-        ];
-        for (n, object) in objects.iter().enumerate() {
-            let key = format!("key {n}").into_bytes();
-            let mut largest = 0;
-            make(&key, object, None, &mut |words| {
-                largest = largest.max(words.len());
-                embedded::command(&db, &ns, words)
-            })
-            .unwrap();
-            assert!(
-                largest <= 2 * MAX_COMMAND_ELEMENTS + 2,
-                "{largest} arguments"
-            );
-            let (_, payload) = embedded::dumped(&db, &ns, &key).unwrap().unwrap();
-            let back = firn_service::data::dump::restore(&payload, usize::MAX).unwrap();
-            let sorted = |object: &Object| match object.clone() {
-                Object::Set(mut all) => {
-                    all.sort();
-                    Object::Set(all)
-                }
-                Object::Hash(mut all) => {
-                    all.sort();
-                    Object::Hash(all)
-                }
-                Object::Expiring(mut all) => {
-                    all.sort();
-                    Object::Expiring(all)
-                }
-                Object::Stream(mut all) => {
-                    // The commands do not restore the consumers' activity times.
-                    for (_, seen, got) in all.groups.iter_mut().flat_map(|g| &mut g.consumers) {
-                        (*seen, *got) = (0, None);
-                    }
-                    Object::Stream(all)
-                }
-                Object::Scored(mut all) => {
-                    all.sort_by(|a, b| a.0.cmp(&b.0));
-                    Object::Scored(all)
-                }
-                other => other,
-            };
-            assert!(sorted(&back) == sorted(object), "object {n}");
-        }
     }
 }

@@ -20,15 +20,15 @@ use firn_api::text::base64_decode;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::line::Lines;
-use super::{Entry, Give};
-use crate::exit::{Failure, Result};
+use crate::entry::{Entry, Give};
+use crate::error::{Failure, Result};
 use crate::input::Input;
-use crate::output::note;
+use crate::line::Lines;
+use crate::messages::note;
 use crate::text::json_error;
 
 /// Maximum size of a field name or value.
-const MAX_BYTES: usize = super::MAX_LINE_BYTES;
+const MAX_BYTES: usize = crate::input::MAX_LINE_BYTES;
 
 /// Objects up to this size are buffered, in case they turn out to be the first line of an NDJSON file.
 const LINE_BYTES: u64 = 1 << 20;
@@ -47,7 +47,7 @@ fn list_of(head: &[u8]) -> Option<&'static [u8]> {
 }
 
 /// Reads a document. If `key` is given, it names the field of each element to use as the key.
-pub(super) fn read(
+pub(crate) fn read(
     mut input: Input,
     key: Option<&str>,
     lines: &mut Lines<'_>,
@@ -290,7 +290,7 @@ fn stored(value: &[u8]) -> std::result::Result<Vec<u8>, String> {
 }
 
 /// Builds an entry whose key is the object's field `name` and whose value is the whole object.
-pub(super) fn keyed(text: &[u8], name: &str) -> std::result::Result<Entry, String> {
+pub(crate) fn keyed(text: &[u8], name: &str) -> std::result::Result<Entry, String> {
     let text = text.trim_ascii();
     let mut members = BTreeMap::new();
     let mut json = Json::new(text, Utf8::Refuse);

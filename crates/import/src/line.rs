@@ -7,9 +7,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
-use super::Entry;
-use crate::output::note;
-use crate::store::Expiry;
+use crate::entry::{Entry, Expiry};
+use crate::messages::note;
 use crate::text::{count, escape, json_error};
 
 /// The recognized fields of an entry.
@@ -57,14 +56,14 @@ const KNOWN: [&str; 15] = [
 
 /// Parses entries and counts their unknown fields.
 #[derive(Debug)]
-pub(super) struct Lines<'a> {
+pub(crate) struct Lines<'a> {
     /// The import's target namespace.
     namespace: &'a str,
     unknown_fields: BTreeMap<String, u64>,
 }
 
 impl<'a> Lines<'a> {
-    pub(super) fn of(namespace: &'a str) -> Self {
+    pub(crate) fn of(namespace: &'a str) -> Self {
         Self {
             namespace,
             unknown_fields: BTreeMap::new(),
@@ -72,7 +71,7 @@ impl<'a> Lines<'a> {
     }
 
     /// Parses a JSON object into an entry, or returns an error message.
-    pub(super) fn entry(&mut self, object: &[u8]) -> Result<Entry, String> {
+    pub(crate) fn entry(&mut self, object: &[u8]) -> Result<Entry, String> {
         let line = match serde_json::from_slice::<Object<Line>>(object) {
             Ok(line) => line.0,
             Err(error) if error.to_string().starts_with("unknown field") => {
@@ -140,7 +139,7 @@ impl<'a> Lines<'a> {
     }
 
     /// Reports the unknown fields that were ignored.
-    pub(super) fn note(&self) {
+    pub(crate) fn note(&self) {
         if self.unknown_fields.is_empty() {
             return;
         }

@@ -4,15 +4,16 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use firn_api::text::{utf16_order, without_mark};
+use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use flate2::bufread::MultiGzDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError as Error, ReadFrameHeaderError as HeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-use crate::exit::{Failure, Result};
-use crate::host;
+use crate::error::{Failure, Result};
+use crate::files;
 
 /// A file or stdin, decompressed.
-pub(crate) type Input = BufReader<Box<dyn Read>>;
+pub type Input = BufReader<Box<dyn Read>>;
 
 /// Length of the longest magic number.
 const MAGIC_BYTES: usize = 4;
@@ -22,8 +23,8 @@ const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
 const ZSTD_SKIPPABLE: &[u8] = b"\x2a\x4d\x18";
 
 /// Opens an input file and decompresses gzip or zstd data; `-` is stdin.
-pub(crate) fn open(path: &Path) -> Result<Input> {
-    let mut input = host::open_input(path)?;
+pub fn open(path: &Path) -> Result<Input> {
+    let mut input = files::open_input(path)?;
     let first = first_bytes(&mut input)?;
     let compression = compression(&first);
     let whole = BufReader::new(Cursor::new(first.clone()).chain(input));
@@ -35,14 +36,14 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
 }
 
 /// Like [`open`], but also strips the BOM and converts UTF-16 to UTF-8.
-pub(crate) fn open_text(path: &Path) -> Result<Input> {
+pub fn open_text(path: &Path) -> Result<Input> {
     text(open(path)?)
 }
 
 /// Number of leading bytes used for format detection.
 pub(crate) const HEAD_BYTES: usize = 4096;
 
-/// Returns the first [`HEAD_BYTES`] bytes, and a reader that still yields the whole input.
+/// Returns the first `HEAD_BYTES` bytes, and a reader that still yields the whole input.
 pub(crate) fn look(mut input: Input) -> Result<(Vec<u8>, Input)> {
     let mut head = Vec::new();
     input
@@ -54,9 +55,9 @@ pub(crate) fn look(mut input: Input) -> Result<(Vec<u8>, Input)> {
 }
 
 /// The length of a regular file, for progress reports; `None` for a pipe or a compressed file.
-pub(crate) fn len(path: &Path) -> Option<u64> {
-    let len = host::input_len(path)?;
-    let first = first_bytes(&mut host::open_input(path).ok()?).ok()?;
+pub fn len(path: &Path) -> Option<u64> {
+    let len = files::input_len(path)?;
+    let first = first_bytes(&mut files::open_input(path).ok()?).ok()?;
     compression(&first).is_none().then_some(len)
 }
 
@@ -241,4 +242,24 @@ impl<R: Read> Read for Utf16<R> {
             }
         }
     }
+}
+
+/// Maximum line length: the largest key and value at six bytes per JSON-escaped byte, plus framing.
+pub const MAX_LINE_BYTES: usize = (MAX_KEY_BYTES + MAX_VALUE_BYTES) * 6 + 4096;
+
+/// Reads the next line, including its newline, into `line`. Returns its length, or 0 at the end of the input.
+pub(crate) fn next_line(input: &mut Input, line: &mut Vec<u8>, number: &mut u64) -> Result<usize> {
+    line.clear();
+    let read = input
+        .by_ref()
+        .take(MAX_LINE_BYTES as u64)
+        .read_until(b'\n', line)?;
+    if read == MAX_LINE_BYTES {
+        return Err(Failure::usage(format!(
+            "line {}: longer than {MAX_LINE_BYTES} bytes",
+            *number + 1
+        )));
+    }
+    *number += 1;
+    Ok(read)
 }

@@ -9,9 +9,9 @@ use std::io::BufRead;
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use firn_api::text::push_json_string;
 
-use super::{Entry, Give, MAX_LINE_BYTES};
-use crate::exit::{Failure, Result};
-use crate::input::Input;
+use crate::entry::{Entry, Give};
+use crate::error::{Failure, Result};
+use crate::input::{Input, MAX_LINE_BYTES};
 
 /// Supported column separators.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
@@ -19,7 +19,7 @@ const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
 const NOT_UTF8: &str = "invalid UTF-8: save the file as UTF-8";
 
 /// Returns the most frequent unquoted separator in the first line, if there is one.
-pub(super) fn separator(head: &[u8]) -> Option<u8> {
+pub(crate) fn separator(head: &[u8]) -> Option<u8> {
     let line = head.split(|&byte| byte == b'\n').next().unwrap_or(head);
     let mut quoted = false;
     let mut counts = [0_usize; SEPARATORS.len()];
@@ -162,7 +162,7 @@ impl Row {
     }
 }
 
-pub(super) fn read(mut input: Input, key: Option<&str>, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn read(mut input: Input, key: Option<&str>, give: &mut Give<'_>) -> Result<()> {
     let head = input.fill_buf()?;
     // Excel's `sep=` line declares the separator.
     let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();

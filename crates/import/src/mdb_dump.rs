@@ -10,12 +10,12 @@
 //! DATA=END
 //! ```
 
-use super::{Entry, Give, next_line};
-use crate::exit::{Exit, Failure, Result};
-use crate::input::Input;
-use crate::text::KeyEncoding;
+use crate::entry::{Entry, Give};
+use crate::error::{Cause, Failure, Result};
+use crate::input::{Input, next_line};
+use crate::text::hex_decode;
 
-pub(super) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let (mut is_print, mut is_head, mut databases) = (false, true, 0);
     let mut key = None;
@@ -48,7 +48,7 @@ pub(super) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
                     .ok_or_else(|| wrong("expected a space before the data"))?;
                 let bytes = match is_print {
                     true => printed(digits),
-                    false => KeyEncoding::Hex.decode(digits).ok(),
+                    false => hex_decode(digits),
                 };
                 let bytes = bytes
                     .ok_or_else(|| wrong("the data does not match the format in the header"))?;
@@ -61,7 +61,7 @@ pub(super) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
     }
     if !is_head || databases == 0 {
         let message = "the dump has no DATA=END line: it was cut short";
-        return Err(Failure::new(Exit::Corruption, message));
+        return Err(Failure::new(Cause::Corruption, message));
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ fn printed(text: &[u8]) -> Option<Vec<u8>> {
         }
         match bytes.next()? {
             b'\\' => out.push(b'\\'),
-            high => out.extend(KeyEncoding::Hex.decode(&[high, bytes.next()?]).ok()?),
+            high => out.extend(hex_decode(&[high, bytes.next()?])?),
         }
     }
     Some(out)

@@ -1,0 +1,110 @@
+//! Opens and lists the files that the user names.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the user's files are outside the database's I/O layer"
+)]
+
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use crate::error::{Failure, Result};
+
+fn named(path: &Path) -> impl Fn(io::Error) -> Failure {
+    let path = path.to_path_buf();
+    move |error| Failure::usage(format!("{}: {error}", path.display()))
+}
+
+/// Opens an input file; `-` is stdin.
+pub fn open_input(path: &Path) -> Result<BufReader<Box<dyn Read>>> {
+    const BUFFER: usize = 256 << 10;
+    let input: Box<dyn Read> = if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        let file = File::open(path).map_err(named(path))?;
+        if file.metadata().map_err(named(path))?.is_dir() {
+            return Err(Failure::usage(format!("{} is a directory", path.display())));
+        }
+        Box::new(file)
+    };
+    Ok(BufReader::with_capacity(BUFFER, input))
+}
+
+/// The length of a regular file, for progress reports; `None` for a pipe.
+pub(crate) fn input_len(path: &Path) -> Option<u64> {
+    let metadata = std::fs::metadata(path).ok()?;
+    metadata.is_file().then_some(metadata.len())
+}
+
+/// A file found by [`walk`].
+#[derive(Debug)]
+pub struct Found {
+    /// The path, which starts with the root of the walk.
+    pub path: PathBuf,
+    /// The length in bytes.
+    pub len: u64,
+}
+
+/// The directory entries that [`walk`] skipped.
+#[derive(Debug, Default)]
+pub struct LeftOut {
+    number: u64,
+    first: PathBuf,
+}
+
+impl LeftOut {
+    /// Reports the skipped entries, if there are any.
+    pub fn note(&self) {
+        if self.number > 0 {
+            let number = crate::text::count(self.number);
+            let first = self.first.display();
+            crate::messages::note(format_args!(
+                "skipped {number} paths that are not regular files; the first is {first}"
+            ));
+        }
+    }
+}
+
+/// Calls `each` with every regular file under `root`, in name order. Follows symbolic links to files, but not links to
+/// directories, which could form a cycle.
+pub fn walk(root: &Path, each: &mut dyn FnMut(Found) -> Result<()>) -> Result<LeftOut> {
+    let mut left = LeftOut::default();
+    walk_into(root, each, &mut left)?;
+    Ok(left)
+}
+
+fn walk_into(
+    root: &Path,
+    each: &mut dyn FnMut(Found) -> Result<()>,
+    left: &mut LeftOut,
+) -> Result<()> {
+    let mut names: Vec<_> = std::fs::read_dir(root)
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+        .map_err(named(root))?
+        .into_iter()
+        .map(|entry| entry.path())
+        .collect();
+    names.sort();
+    for path in names {
+        let itself = std::fs::symlink_metadata(&path).map_err(named(&path))?;
+        if itself.is_dir() {
+            walk_into(&path, each, left)?;
+            continue;
+        }
+        // The link may be dangling.
+        let target = std::fs::metadata(&path).ok();
+        match target.filter(std::fs::Metadata::is_file) {
+            Some(file) => each(Found {
+                path,
+                len: file.len(),
+            })?,
+            None => {
+                if left.number == 0 {
+                    left.first = path;
+                }
+                left.number += 1;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Newline-delimited JSON, as `firn export` writes it.
+
+use firn_api::http::{EntryBody, StreamEnd};
+
+use crate::document;
+use crate::entry::Give;
+use crate::error::{Cause, Failure, Result};
+use crate::input::{Input, next_line};
+use crate::line::Lines;
+use crate::messages::note;
+
+/// Reads one JSON object per line. If `key` is given, it names the field to use as the key. The count in the optional
+/// trailer must match the number of entries.
+pub(crate) fn ndjson(
+    mut input: Input,
+    key: Option<&str>,
+    lines: &mut Lines<'_>,
+    give: &mut Give<'_>,
+) -> Result<()> {
+    let (mut line, mut number) = (Vec::new(), 0);
+    let mut entries = 0;
+    let mut ended = false;
+    loop {
+        let read = next_line(&mut input, &mut line, &mut number)?;
+        if read == 0 {
+            break;
+        }
+        if line.trim_ascii().is_empty() {
+            continue;
+        }
+        if ended {
+            return Err(Failure::usage(format!(
+                "line {number}: data after the trailer"
+            )));
+        }
+        if let Some(trailer) = trailer(&line) {
+            if trailer.count != entries {
+                let promised = trailer.count;
+                let message = format!(
+                    "line {number}: the trailer expects {promised} entries, but {entries} were found"
+                );
+                return Err(Failure::new(Cause::Corruption, message));
+            }
+            if trailer.next_cursor.is_some() {
+                note(format_args!(
+                    "the input is only one page: its trailer indicates more entries"
+                ));
+            }
+            ended = true;
+            continue;
+        }
+        entries += 1;
+        let entry = match key {
+            Some(name) => document::keyed(&line, name),
+            None => lines.entry(&line),
+        };
+        give(entry.map_err(|detail| Failure::usage(format!("line {number}: {detail}"))))?;
+    }
+    if !ended && key.is_none() {
+        note(format_args!(
+            "the input has no trailer: if it is an export, it may be truncated"
+        ));
+    }
+    Ok(())
+}
+
+/// Parses `line` as a trailer. An object with a key is an entry, even if it also has the trailer's fields.
+fn trailer(line: &[u8]) -> Option<StreamEnd> {
+    let trailer: StreamEnd = serde_json::from_slice(line).ok()?;
+    let entry: std::result::Result<EntryBody, _> = serde_json::from_slice(line);
+    let keyed = entry.is_ok_and(|entry| entry.key.is_some() || entry.key_b64.is_some());
+    (trailer.end && !keyed).then_some(trailer)
+}

@@ -1,0 +1,184 @@
+//! Reads a file or a stream in one of the formats.
+
+use std::path::Path;
+
+use crate::csv;
+use crate::deb822::deb822;
+use crate::detect;
+use crate::document;
+use crate::dump;
+use crate::entry::{Entry, Expiry, Give};
+use crate::error::Result;
+use crate::input::{self, Input};
+use crate::line::Lines;
+use crate::mdb_dump;
+use crate::ndjson::ndjson;
+use crate::rdb;
+use crate::source::Source;
+use crate::tsv;
+
+/// The default key field of a stanza.
+const KEY_FIELD: &str = "Package";
+
+/// Settings that some formats need.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options<'a> {
+    /// The field or column that holds the key.
+    pub key_field: Option<&'a str>,
+    /// The Redis database to read from an RDB file.
+    pub db: u64,
+    /// The namespace that the entries are imported into.
+    pub namespace: &'a str,
+}
+
+/// Opens `path` as binary data or as text, depending on the format. `-` is stdin.
+pub fn open(kind: Source, path: &Path) -> Result<Input> {
+    match kind {
+        Source::Dump | Source::Rdb => input::open(path),
+        _ => input::open_text(path),
+    }
+}
+
+/// Calls `each` with every entry of `input`. Directories are read with [`crate::files::walk`] or
+/// [`crate::legacy::read`] instead.
+pub fn entries(
+    kind: Source,
+    input: Input,
+    options: &Options<'_>,
+    each: &mut Give<'_>,
+) -> Result<()> {
+    let (head, input) = input::look(input)?;
+    let mut lines = Lines::of(options.namespace);
+    // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
+    // wrong.
+    let mut first = Some(head);
+    let mut give = |entry: Result<Entry>| {
+        let entry = match entry {
+            Ok(entry) => {
+                first = None;
+                Ok(entry)
+            }
+            Err(failure) => Err(detect::instead(first.take(), kind, failure)),
+        };
+        each(entry)
+    };
+    let key = options.key_field;
+    let read = match kind {
+        Source::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut give),
+        Source::Ndjson => ndjson(input, key, &mut lines, &mut give),
+        Source::Dump => dumped(input, &mut give),
+        Source::Json => document::read(input, key, &mut lines, &mut give),
+        Source::Csv => csv::read(input, key, &mut give),
+        Source::MdbDump => mdb_dump::read(input, &mut give),
+        Source::Rdb => rdb::read(input, options.db, &mut give),
+        _ => tsv::lines(input, &mut give),
+    };
+    if read.is_ok() {
+        lines.note();
+    }
+    read.map_err(|failure| detect::instead(first.take(), kind, failure))
+}
+
+/// Reads a `firn` dump, verifying its checksums and end marker.
+fn dumped(input: Input, give: &mut Give<'_>) -> Result<()> {
+    let mut reader = dump::Reader::new(input)?;
+    while let Some(dump::Entry {
+        key,
+        value,
+        is_typed,
+        expires_at_ms,
+    }) = reader.next()?
+    {
+        let read = (key.len() + value.len() + 20) as u64;
+        give(Ok(Entry {
+            key,
+            value,
+            is_typed,
+            deleted: false,
+            expiry: expires_at_ms.map(Expiry::AtMs),
+            read,
+        }))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tsv::lines;
+
+    fn input(text: &[u8]) -> Input {
+        Input::new(Box::new(std::io::Cursor::new(text.to_vec())))
+    }
+
+    type Parse = fn(Input, &mut Give<'_>) -> Result<()>;
+
+    fn entries(parse: Parse, text: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        let mut all = Vec::new();
+        parse(input(text), &mut |entry| {
+            entry.map(|entry| all.push((entry.key, entry.value)))
+        })?;
+        Ok(all)
+    }
+
+    fn ndjson(input: Input, give: &mut Give<'_>) -> Result<()> {
+        super::ndjson(input, None, &mut Lines::of("default"), give)
+    }
+
+    fn packages(input: Input, give: &mut Give<'_>) -> Result<()> {
+        deb822(input, "Package", give)
+    }
+
+    #[test]
+    fn stanzas_are_kept_byte_for_byte() {
+        let text = b"\n\nPackage: a\nX: 1\n more\n\n \nversion: 2\npackage:b\n\n\nPackage: c";
+        let all = entries(packages, text).unwrap();
+        assert_eq!(all.len(), 3);
+        assert_eq!(
+            all[0],
+            (b"a".to_vec(), b"Package: a\nX: 1\n more\n".to_vec())
+        );
+        assert_eq!(all[1], (b"b".to_vec(), b"version: 2\npackage:b\n".to_vec()));
+        assert_eq!(all[2], (b"c".to_vec(), b"Package: c".to_vec()));
+        assert!(entries(packages, b"").unwrap().is_empty());
+        assert!(entries(packages, b"Packages: a\n").is_err());
+        assert!(entries(packages, b"X: 1\n Package: folded\n").is_err());
+        assert!(entries(packages, b"Package:\n").is_err());
+    }
+
+    #[test]
+    fn trailers_are_checked() {
+        let one = b"{\"key\":\"a\",\"value_b64\":\"/w==\",\"version\":3}\n";
+        let with = |rest: &[u8]| entries(ndjson, &[&one[..], rest].concat());
+        assert_eq!(with(b"").unwrap(), [(b"a".to_vec(), b"\xff".to_vec())]);
+        assert_eq!(with(b"{\"end\":true,\"count\":1}\n").unwrap().len(), 1);
+        assert!(with(b"{\"end\":true,\"count\":2}\n").is_err());
+        assert!(with(b"{\"end\":true,\"count\":1}\n{\"key\":\"b\",\"value\":\"\"}\n").is_err());
+        assert!(with(b"{\"key\":\"b\"}\n").is_err());
+        assert!(with(b"nonsense\n").is_err());
+    }
+
+    #[test]
+    fn an_entry_is_no_trailer() {
+        let text = b"{\"key\":\"a\",\"value\":\"1\",\"end\":true,\"count\":7}\n{\"end\":true,\"count\":1}\n";
+        let all = entries(ndjson, text).unwrap();
+        assert_eq!(all, [(b"a".to_vec(), b"1".to_vec())]);
+    }
+
+    #[test]
+    fn lines_split_at_the_first_tab() {
+        let all = entries(lines, b"a\tb\tc\n\t\n\nlast\tx").unwrap();
+        assert_eq!(all[0], (b"a".to_vec(), b"b\tc".to_vec()));
+        assert_eq!(all[1], (b"".to_vec(), b"".to_vec()));
+        assert_eq!(all[2], (b"last".to_vec(), b"x".to_vec()));
+        assert!(entries(lines, b"no tab\n").is_err());
+        let pair = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
+        let all = entries(lines, b"a\t1\r\nb\t2\r\r\n\r\nc\t3").unwrap();
+        assert_eq!(
+            all,
+            [pair(b"a", b"1"), pair(b"b", b"2\r"), pair(b"c", b"3")]
+        );
+        let all = entries(lines, b"a\t1\nb\t2\r\n").unwrap();
+        assert_eq!(all, [pair(b"a", b"1"), pair(b"b", b"2\r")]);
+    }
+}

@@ -1,0 +1,12 @@
+//! Groups of flags and value parsers that several subcommands share.
+
+mod backup;
+mod keys;
+pub(crate) mod parse;
+mod settings;
+mod store;
+
+pub(crate) use crate::flags::backup::PlaceArgs;
+pub(crate) use crate::flags::keys::{KeyArgs, RangeArgs};
+pub(crate) use crate::flags::settings::SettingArgs;
+pub(crate) use crate::flags::store::{Durability, DurabilityArgs, StoreArgs, TlsArgs};
