@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use firn_api::limits::Limits;
-use firn_backup::restore::Era;
+use firn_backup::restore::RestoreTime;
 use firn_engine::{Db, Durability, Namespace};
 use firn_io::Env;
 use firn_io::clock::Clock;
@@ -16,7 +16,7 @@ use crate::exit::{Exit, Failure, Result};
 static ENV: LazyLock<Env> = LazyLock::new(|| Env::os(1));
 
 fn service(db: &Db) -> Service {
-    core(db, Arc::clone(&ENV.clock)).serve(Caller::ANYBODY)
+    core(db, Arc::clone(&ENV.clock)).serve(Caller::UNRESTRICTED)
 }
 
 fn core(db: &Db, clock: Arc<dyn Clock>) -> Core {
@@ -44,13 +44,11 @@ fn failure(error: &firn_service::error::Error) -> Failure {
 }
 
 /// Returns the type name and `DUMP` payload of a key that holds a non-string value.
-pub(crate) fn dumped(
-    db: &Db,
-    ns: &Namespace,
-    key: &[u8],
-) -> Result<Option<(&'static str, Vec<u8>)>> {
+pub(crate) fn dump(db: &Db, ns: &Namespace, key: &[u8]) -> Result<Option<(&'static str, Vec<u8>)>> {
     let service = service(db);
-    let place = service.place(ns.name()).map_err(|e| failure(&e))?;
+    let place = service
+        .scoped_namespace(ns.name())
+        .map_err(|e| failure(&e))?;
     service.dumped(&place, key).map_err(|e| failure(&e))
 }
 
@@ -65,22 +63,26 @@ pub(crate) fn command(db: &Db, ns: &Namespace, words: &[&[u8]]) -> Result<()> {
 }
 
 /// Runs the service's post-restore steps on a restored store. Returns whether the backup contained users.
-pub(crate) fn renew(db: &Db, era: &Era, with_users: bool) -> std::result::Result<bool, String> {
+pub(crate) fn post_restore(
+    db: &Db,
+    era: &RestoreTime,
+    with_users: bool,
+) -> std::result::Result<bool, String> {
     let core = core(db, Arc::clone(&era.clock));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let renewed = runtime.block_on(core.renew(era.passed_ms, with_users));
+    let renewed = runtime.block_on(core.post_restore(era.elapsed_ms, with_users));
     renewed.map_err(|error| error.detail)
 }
 
 #[cfg(test)]
 mod tests {
     use firn_engine::Options;
-    use firn_import::chunked::{MAX_COMMAND_ELEMENTS, make};
-    use firn_service::data::rdb::Object;
-    use firn_service::data::rdb::stream::{GroupObject, PendingObject, StreamObject};
+    use firn_import::chunked::{MAX_COMMAND_ELEMENTS, rebuild};
+    use firn_service::redis::rdb::Object;
+    use firn_service::redis::rdb::stream::{GroupObject, PendingObject, StreamObject};
 
     use super::*;
 
@@ -90,7 +92,7 @@ mod tests {
             id: (5, 0),
             consumer: b"ann".to_vec(),
             delivered_ms: 1_700_000_000_000,
-            times: 3,
+            delivery_count: 3,
         };
         StreamObject {
             entries: vec![
@@ -122,8 +124,8 @@ mod tests {
             Object::List(many.clone().map(text).collect()),
             Object::Set(many.clone().map(text).collect()),
             Object::Hash(many.clone().map(|n| (text(n), text(n + 1))).collect()),
-            Object::Scored(many.map(|n| (text(n), f64::from(n) / 3.0)).collect()),
-            Object::Expiring(vec![
+            Object::SortedSet(many.map(|n| (text(n), f64::from(n) / 3.0)).collect()),
+            Object::HashWithExpiry(vec![
                 (text(1), text(2), Some(9_000_000_000_000)),
                 (text(3), text(4), None),
             ]),
@@ -132,7 +134,7 @@ mod tests {
         for (n, object) in objects.iter().enumerate() {
             let key = format!("key {n}").into_bytes();
             let mut largest = 0;
-            make(&key, object, None, &mut |words| {
+            rebuild(&key, object, None, &mut |words| {
                 largest = largest.max(words.len());
                 command(&db, &ns, words)
             })
@@ -141,8 +143,8 @@ mod tests {
                 largest <= 2 * MAX_COMMAND_ELEMENTS + 2,
                 "{largest} arguments"
             );
-            let (_, payload) = dumped(&db, &ns, &key).unwrap().unwrap();
-            let back = firn_service::data::dump::restore(&payload, usize::MAX).unwrap();
+            let (_, payload) = dump(&db, &ns, &key).unwrap().unwrap();
+            let back = firn_service::redis::dump::restore(&payload, usize::MAX).unwrap();
             let sorted = |object: &Object| match object.clone() {
                 Object::Set(mut all) => {
                     all.sort();
@@ -152,9 +154,9 @@ mod tests {
                     all.sort();
                     Object::Hash(all)
                 }
-                Object::Expiring(mut all) => {
+                Object::HashWithExpiry(mut all) => {
                     all.sort();
-                    Object::Expiring(all)
+                    Object::HashWithExpiry(all)
                 }
                 Object::Stream(mut all) => {
                     // The commands do not restore the consumers' activity times.
@@ -163,9 +165,9 @@ mod tests {
                     }
                     Object::Stream(all)
                 }
-                Object::Scored(mut all) => {
+                Object::SortedSet(mut all) => {
                     all.sort_by(|a, b| a.0.cmp(&b.0));
-                    Object::Scored(all)
+                    Object::SortedSet(all)
                 }
                 other => other,
             };

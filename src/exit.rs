@@ -21,7 +21,7 @@ pub(crate) enum Exit {
 }
 
 /// The exit codes with their descriptions, for the help and the documentation.
-pub(crate) const TABLE: [(Exit, &str); 7] = [
+pub(crate) const EXIT_CODES: [(Exit, &str); 7] = [
     (Exit::Ok, "success"),
     (
         Exit::NotFound,
@@ -86,10 +86,10 @@ impl Failure {
     /// Prints the failure to stderr and returns the process exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if let Some(message) = &self.message {
-            crate::output::complain(format_args!("firn: {message}"));
+            crate::output::warn(format_args!("firn: {message}"));
         }
         if let Some(advice) = &self.advice {
-            crate::output::complain(format_args!("      {advice}"));
+            crate::output::warn(format_args!("      {advice}"));
         }
         ExitCode::from(self.exit as u8)
     }
@@ -106,7 +106,7 @@ impl Failure {
 
     /// Sets the advice line unless the failure already has one.
     #[must_use]
-    pub(crate) fn advise_at_least(self, advice: impl FnOnce() -> String) -> Self {
+    pub(crate) fn advise_if_unset(self, advice: impl FnOnce() -> String) -> Self {
         match self.advice {
             None => self.advise(advice()),
             Some(_) => self,
@@ -114,7 +114,7 @@ impl Failure {
     }
 
     fn with_code(code: u8, message: String) -> Self {
-        let exit = TABLE
+        let exit = EXIT_CODES
             .iter()
             .map(|row| row.0)
             .find(|exit| *exit as u8 == code);

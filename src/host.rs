@@ -130,12 +130,12 @@ fn target_of(path: &Path) -> Result<PathBuf> {
 /// Calls `each` on SIGINT, SIGTERM or SIGHUP, then exits with code 128 plus the signal number. A signal that was
 /// ignored at startup (under `nohup`, or in a background job) stays ignored. If a handler cannot be installed, that
 /// signal ends the process without calling `each`.
-pub(crate) fn on_end(each: impl FnOnce() + Send + 'static) -> Result<()> {
+pub(crate) fn on_signal(each: impl FnOnce() + Send + 'static) -> Result<()> {
     at_signals(each, None::<fn()>)
 }
 
-/// Like [`on_end`], but a second signal calls `again` and exits even if `each` is still running.
-pub(crate) fn on_end_or_again(
+/// Like [`on_signal`], but a second signal calls `again` and exits even if `each` is still running.
+pub(crate) fn on_signal_or_second(
     each: impl FnOnce() + Send + 'static,
     again: impl FnOnce() + Send + 'static,
 ) -> Result<()> {
@@ -204,7 +204,7 @@ fn at_signals(
 
 /// Returns the mask of ignored signals. Bit 0 is signal 1.
 fn ignored_signals() -> u64 {
-    let status = kernel("/proc/self/status").unwrap_or_default();
+    let status = read_kernel_file("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
         .unwrap_or(0)
@@ -223,7 +223,7 @@ impl Partial {
         // Locked during file creation, so that the signal handler knows the path of any file that exists.
         let made = Arc::new(Mutex::new(None::<PathBuf>));
         let ours = Arc::clone(&made);
-        on_end(move || {
+        on_signal(move || {
             if let Some(path) = &*ours.lock().unwrap_or_else(PoisonError::into_inner) {
                 let _ = std::fs::remove_file(path);
             }
@@ -276,15 +276,15 @@ pub(crate) fn write_generated(path: &Path, bytes: &[u8], signature: &str) -> Res
 }
 
 /// Reads and trims a file in `/proc` or `/sys`. Returns `None` if it cannot be read.
-pub(crate) fn kernel(path: &str) -> Option<String> {
+pub(crate) fn read_kernel_file(path: &str) -> Option<String> {
     std::fs::read_to_string(path)
         .ok()
         .map(|text| text.trim().to_owned())
 }
 
 /// Expands a leading `~`, as the server does for its settings.
-pub(crate) fn at_home(mut path: PathBuf) -> PathBuf {
-    firn_server::config::at_home(&mut path, std::env::var("HOME").ok().as_deref());
+pub(crate) fn expand_home(mut path: PathBuf) -> PathBuf {
+    firn_server::config::expand_home(&mut path, std::env::var("HOME").ok().as_deref());
     path
 }
 
@@ -360,19 +360,19 @@ pub(crate) fn remove_all(dir: &Path) {
 }
 
 /// The path in an environment variable, if it is set and not empty.
-pub(crate) fn path_in(variable: &str) -> Option<PathBuf> {
+pub(crate) fn env_path(variable: &str) -> Option<PathBuf> {
     let found = environment()
         .into_iter()
         .find(|(name, path)| name == variable && !path.is_empty());
-    found.map(|(_, path)| at_home(firn_server::config::variable(&path).into()))
+    found.map(|(_, path)| expand_home(firn_server::config::unquote_variable(&path).into()))
 }
 
 /// The value of an environment variable, if it is set and not empty.
-pub(crate) fn variable(name: &str) -> Option<String> {
+pub(crate) fn env_var(name: &str) -> Option<String> {
     let found = environment()
         .into_iter()
         .find(|(known, value)| known == name && !value.is_empty());
-    found.map(|(_, value)| firn_server::config::variable(&value).to_owned())
+    found.map(|(_, value)| firn_server::config::unquote_variable(&value).to_owned())
 }
 
 /// The environment as string pairs. Skips variables that are not UTF-8, which cannot be settings.

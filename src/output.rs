@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::exit::Result;
 
-use crate::store::Seen;
+use crate::store::ScanEntry;
 
 static QUIET: AtomicBool = AtomicBool::new(false);
 
@@ -26,7 +26,7 @@ pub(crate) fn quiet() -> bool {
 /// Prints an informational message to stderr, unless `--quiet` was given.
 pub(crate) fn note(message: fmt::Arguments<'_>) {
     if !quiet() {
-        complain(message);
+        warn(message);
     }
 }
 
@@ -44,9 +44,9 @@ fn escape_controls(text: &str) -> String {
 
 /// Prints a message to stderr, even with `--quiet`. Write errors are ignored. In a running server the message goes
 /// through the logger, so that a blocked stderr does not block the caller.
-pub(crate) fn complain(message: fmt::Arguments<'_>) {
+pub(crate) fn warn(message: fmt::Arguments<'_>) {
     let line = escape_controls(&format!("{message}\n"));
-    if !firn_server::logging::say(&line) {
+    if !firn_server::logging::print_stderr(&line) {
         let _ = io::stderr().lock().write_all(line.as_bytes());
     }
 }
@@ -99,7 +99,7 @@ pub(crate) fn push_json(
 }
 
 /// Appends an entry of a scan.
-pub(crate) fn push_seen(out: &mut Vec<u8>, seen: Seen<'_>, with_value: bool) {
+pub(crate) fn push_scan_entry(out: &mut Vec<u8>, seen: ScanEntry<'_>, with_value: bool) {
     let value = with_value.then_some(seen.value);
     let (version, expires) = (seen.version, seen.expires_at_ms);
     // reason: only the encoding `Utf8` can fail.

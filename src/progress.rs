@@ -69,9 +69,9 @@ impl Progress {
     }
 
     fn show(&mut self, position: u64) {
-        const EVERY: Duration = Duration::from_millis(100);
+        const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
         let now = host::now();
-        if now - self.shown >= EVERY {
+        if now - self.shown >= REFRESH_INTERVAL {
             self.shown = now;
             self.bar.set_position(position);
             self.bar.set_message(self.rates());
@@ -91,7 +91,7 @@ impl Progress {
     }
 
     /// Returns a handle with which another thread can clear the bar.
-    pub(crate) fn shown(&self) -> ProgressBar {
+    pub(crate) fn bar(&self) -> ProgressBar {
         self.bar.clone()
     }
 

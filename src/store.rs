@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use firn_client::PutOptions;
 use firn_engine::{Condition, Db, Namespace, Options, ScanOptions, SeqNo, WriteBatch};
 use firn_import::chunked;
-use firn_service::data::dump;
+use firn_service::redis::dump;
 
 use crate::embedded;
 use crate::exit::{Exit, Failure, Result};
@@ -35,13 +35,13 @@ pub(crate) struct Item {
 
 /// A precondition on a key, which must hold for a batch to be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Require {
+pub(crate) enum Precondition {
     Absent,
     Exists,
     Version(u64),
 }
 
-impl Require {
+impl Precondition {
     fn remote(self) -> firn_client::Condition {
         match self {
             Self::Absent => firn_client::Condition::Absent,
@@ -91,7 +91,7 @@ pub(crate) enum Op {
 /// Operations that are applied atomically.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
-    pub(crate) requires: Vec<(Vec<u8>, Require)>,
+    pub(crate) requires: Vec<(Vec<u8>, Precondition)>,
     pub(crate) ops: Vec<Op>,
 }
 
@@ -105,12 +105,12 @@ pub(crate) struct Range {
     pub(crate) limit: Option<u64>,
     /// Read from a single snapshot. Embedded scans always do. A remote snapshot scan cannot resume after a connection
     /// failure.
-    pub(crate) one_instant: bool,
+    pub(crate) snapshot: bool,
 }
 
 /// An entry of a scan.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seen<'a> {
+pub(crate) struct ScanEntry<'a> {
     pub(crate) key: &'a [u8],
     /// Empty in a keys-only scan.
     pub(crate) value: &'a [u8],
@@ -121,7 +121,7 @@ pub(crate) struct Seen<'a> {
 }
 
 /// Callback for each entry of a scan. Returns whether to continue.
-pub(crate) type Visit<'a> = dyn FnMut(Seen<'_>) -> Result<bool> + 'a;
+pub(crate) type Visit<'a> = dyn FnMut(ScanEntry<'_>) -> Result<bool> + 'a;
 
 /// A handle to one namespace of an open store.
 pub(crate) enum Store {
@@ -131,7 +131,7 @@ pub(crate) enum Store {
 
 /// The server address from the flag or the environment, if any, with the default port added if it has none.
 pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
-    let named = flag.cloned().or_else(|| host::variable(SERVER))?;
+    let named = flag.cloned().or_else(|| host::env_var(SERVER))?;
     let has_port = match named.strip_prefix('[') {
         Some(rest) => !rest.ends_with(']'),
         None => named.contains([':', '/']),
@@ -166,7 +166,7 @@ impl TlsArgs {
     pub(crate) fn builder(&self, server: &str) -> Result<firn_client::Builder> {
         let mut builder = firn_client::Client::builder(server);
         if server.starts_with("https://") {
-            let ca = self.ca.clone().or_else(|| host::path_in(CA));
+            let ca = self.ca.clone().or_else(|| host::env_path(CA));
             if let Some(ca) = ca {
                 builder = builder.ca(host::read_input(&ca, MAX_PEM_BYTES)?);
             }
@@ -190,7 +190,7 @@ impl TlsArgs {
         if let Some(user) = &self.user {
             let password = match &self.password_file {
                 Some(file) => secret(file)?,
-                None => host::variable(PASSWORD)
+                None => host::env_var(PASSWORD)
                     .map(|password| password.trim_end_matches(['\r', '\n']).to_owned())
                     .ok_or_else(|| {
                         Failure::usage(format!(
@@ -202,7 +202,7 @@ impl TlsArgs {
         }
         let token = match &self.token_file {
             Some(file) => Some(secret(file)?),
-            None => host::variable(TOKEN),
+            None => host::env_var(TOKEN),
         };
         Ok(match token {
             Some(token) => builder.token(token.trim()),
@@ -231,7 +231,7 @@ pub(crate) enum Access {
 /// Opens the database in `dir`.
 pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -> Result<Db> {
     // A read-only engine takes no lock, and files deleted by a running server would look like corruption.
-    if access == Access::Read && !host::share_lock(&dir.join(firn_engine::names::LOCK)) {
+    if access == Access::Read && !host::share_lock(&dir.join(firn_engine::filenames::LOCK)) {
         return Err(firn_engine::Error::Locked(dir.to_path_buf()).into());
     }
     let mut options = Options {
@@ -254,7 +254,7 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
     let db = Db::open(dir, options)?;
     if access != Access::Read {
         // Remove the backup time index, which maps the server's writes to times and would not cover these writes.
-        firn_backup::times::remove(&*firn_io::Env::os(1).fs, &dir.join("TIMES"));
+        firn_backup::time_index::remove(&*firn_io::Env::os(1).fs, &dir.join("TIMES"));
     }
     Ok(db)
 }
@@ -291,7 +291,7 @@ impl Store {
             Self::Embedded { db, ns } => {
                 let entry = db.get_entry(ns, key)?;
                 if let Some((kind, _)) = match &entry {
-                    Some(entry) if entry.value.is_typed() => embedded::dumped(db, ns, key)?,
+                    Some(entry) if entry.value.is_typed() => embedded::dump(db, ns, key)?,
                     _ => None,
                 } {
                     let message = format!("the key holds a {kind}");
@@ -319,11 +319,11 @@ impl Store {
             Self::Embedded { db, ns } => embedded::command(db, ns, words),
             Self::Remote(client) => Ok(client.command(words).map(drop)?),
         };
-        if payload.len() > chunked::LARGE
+        if payload.len() > chunked::MAX_RESTORE_BYTES
             && let Ok(object) = dump::restore(payload, usize::MAX)
         {
             let mut run = command;
-            return chunked::make(key, &object, expiry.map(Expiry::at_ms), &mut run);
+            return chunked::rebuild(key, &object, expiry.map(Expiry::at_ms), &mut run);
         }
         let expires_at = expiry.map_or(0, Expiry::at_ms).to_string();
         let expires_at = expires_at.as_bytes();
@@ -345,9 +345,9 @@ impl Store {
                 let mut encoded = WriteBatch::new();
                 for (key, require) in &batch.requires {
                     let condition = match *require {
-                        Require::Absent => Condition::Absent,
-                        Require::Exists => Condition::Exists,
-                        Require::Version(version) => Condition::VersionEquals(SeqNo(version)),
+                        Precondition::Absent => Condition::Absent,
+                        Precondition::Exists => Condition::Exists,
+                        Precondition::Version(version) => Condition::VersionEquals(SeqNo(version)),
                     };
                     encoded.require(ns, key, condition)?;
                 }
@@ -390,7 +390,7 @@ impl Store {
                 let mut scan = db.scan(ns, options)?;
                 while left > 0 && scan.next()? {
                     let dumped = match scan.is_typed() && !range.keys_only {
-                        true => embedded::dumped(db, ns, scan.key())?,
+                        true => embedded::dump(db, ns, scan.key())?,
                         false => None,
                     };
                     let (kind, value) = match &dumped {
@@ -398,7 +398,7 @@ impl Store {
                         None if range.keys_only => (None, &[][..]),
                         None => (None, scan.value()),
                     };
-                    let seen = Seen {
+                    let seen = ScanEntry {
                         key: scan.key(),
                         value,
                         kind,
@@ -420,7 +420,7 @@ impl Store {
                     limit: range.limit,
                     ..Default::default()
                 });
-                if range.one_instant {
+                if range.snapshot {
                     scan = scan.one_instant();
                 }
                 while left > 0 {
@@ -432,7 +432,7 @@ impl Store {
                     } else {
                         &entry.value[..]
                     };
-                    let seen = Seen {
+                    let seen = ScanEntry {
                         key: &entry.key,
                         value,
                         kind: scan.kind(),
@@ -574,7 +574,7 @@ pub(crate) fn existing_dir(dir: &Path) -> Result<PathBuf> {
     let env = firn_io::Env::os(1);
     firn_engine::directory::check(&*env.fs, &dir)?;
     firn_engine::directory::check_owner(&*env.fs, &dir)?;
-    if env.fs.exists(&dir.join(firn_engine::names::CURRENT))? {
+    if env.fs.exists(&dir.join(firn_engine::filenames::CURRENT))? {
         return Ok(dir);
     }
     Err(
@@ -590,7 +590,7 @@ impl Failure {
         let names = env.fs.list(dir).unwrap_or_default();
         if names
             .iter()
-            .any(|entry| firn_engine::names::parse(&entry.name).is_some())
+            .any(|entry| firn_engine::filenames::parse(&entry.name).is_some())
         {
             self.advise(
                 "the directory has database files but no CURRENT file: `firn repair` rebuilds it",

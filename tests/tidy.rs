@@ -113,7 +113,7 @@ const ORDERED: &[&str] = &[
 /// below what acts on it. The modules of every other folder stand together.
 const SPREAD: &[&str] = &[
     "crates/engine/src/compaction",
-    "crates/engine/src/external",
+    "crates/engine/src/state_machine",
     "crates/server/src/cluster",
     "crates/server/src/net",
 ];

@@ -5,7 +5,7 @@ use std::path::Path;
 use firn_backup::base::Base;
 use firn_backup::log::Segment;
 use firn_backup::names::{self, BaseName};
-use firn_backup::times::Times;
+use firn_backup::time_index::TimeIndex;
 use firn_engine::SeqNo;
 use firn_io::fs::mem::MemFs;
 
@@ -15,7 +15,7 @@ pub fn backup_base(data: &[u8]) {
         assert!(base.files.len() <= data.len());
     }
     if let Ok(name) = std::str::from_utf8(data) {
-        let _ = names::parse_piece(name);
+        let _ = names::parse_chunk(name);
         if let Some(base) = BaseName::parse(name) {
             assert_eq!(BaseName::parse(&base.object()), Some(base));
         }
@@ -33,7 +33,7 @@ pub fn backup_log(data: &[u8]) {
 pub fn backup_times(data: &[u8]) {
     let disk = MemFs::new();
     disk.write_file("/TIMES", data).expect("a disk in memory");
-    let times = Times::open(&disk, Path::new("/TIMES"), SeqNo(1_000), (0, 1 << 40));
-    times.note(SeqNo(1_001), 1 << 40);
-    assert!(times.of(SeqNo(1_001)).is_some());
+    let times = TimeIndex::open(&disk, Path::new("/TIMES"), SeqNo(1_000), (0, 1 << 40));
+    times.record(SeqNo(1_001), 1 << 40);
+    assert!(times.written_at(SeqNo(1_001)).is_some());
 }

@@ -126,7 +126,7 @@ fn exchange(dialect: Option<Dialect>, data: &[u8]) -> Vec<u8> {
     let (db, env) = database();
     let mut frontend = Loopback::new(db.clone(), &env);
     if let Some(dialect) = dialect {
-        frontend = frontend.speaking(dialect);
+        frontend = frontend.with_dialect(dialect);
     }
     let timeout = Duration::from_secs(10);
     let exchange = async { tokio::time::timeout(timeout, frontend.exchange(data)).await };

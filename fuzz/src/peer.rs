@@ -4,7 +4,7 @@
 use bytes::BytesMut;
 use firn_io::checksum::{crc32c, crc32c_append};
 use firn_peer::frame::{Decoded, Frame, HEADER_BYTES, decode};
-use firn_peer::hello::{Hello, Refusal, Welcome};
+use firn_peer::handshake::{Hello, Refusal, Welcome};
 
 /// Maximum body size. It is small so that inputs reach the limit.
 const MAX_BODY_BYTES: usize = 4096;
@@ -74,7 +74,7 @@ fn with_checksums(data: &[u8]) -> Vec<u8> {
 fn hellos(data: &[u8]) {
     if let Some(hello) = Hello::decode(data) {
         assert_eq!(hello.encode(), data);
-        let _ = hello.version(0);
+        let _ = hello.negotiate_version(0);
     }
     if let Some(welcome) = Welcome::decode(data) {
         assert_eq!(welcome.encode(), data);

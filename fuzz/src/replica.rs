@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use firn_replica::command::{Command, Write};
-use firn_replica::message::{Answer, Request};
+use firn_replica::message::{Request, Response};
 use firn_replica::types::Entry;
 
 /// Decodes a log entry and its command.
@@ -43,8 +43,8 @@ pub fn replica_message(data: &[u8]) {
         let again = Request::decode(&request.encode().into());
         assert_eq!(again, Ok(request), "a request changed in a round trip");
     }
-    if let Ok(answer) = Answer::decode(data) {
-        let again = Answer::decode(&answer.encode());
+    if let Ok(answer) = Response::decode(data) {
+        let again = Response::decode(&answer.encode());
         assert_eq!(again, Ok(answer), "a response changed in a round trip");
     }
 }

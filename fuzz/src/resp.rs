@@ -1,10 +1,10 @@
 //! Fuzz target for the RESP parser and the argument decoders.
 
 use firn_server::resp::parse;
-use firn_server::resp::parse::{Found, Parser};
-use firn_service::data::dump;
-use firn_service::data::glob;
-use firn_service::data::number::{Float, Parsed};
+use firn_server::resp::parse::{ParseStatus, Parser};
+use firn_service::redis::dump;
+use firn_service::redis::glob;
+use firn_service::redis::number::{Float, Parsed};
 
 const MAX_BULK: usize = 1_000;
 
@@ -21,16 +21,16 @@ fn requests(data: &[u8], sizes: &[usize]) -> (Vec<Vec<Vec<u8>>>, Option<String>)
         rest = behind;
         loop {
             match parser.next(&buffer) {
-                Ok(Found::Request) => {
+                Ok(ParseStatus::Request) => {
                     let args = parser.args(&buffer);
                     assert!(!args.is_empty());
                     found.push(args.iter().map(<[u8]>::to_vec).collect());
                 }
-                Ok(Found::Incomplete) => break,
+                Ok(ParseStatus::Incomplete) => break,
                 Err(error) => return (found, Some(error.to_string())),
             }
         }
-        assert!(parser.lacks(&buffer) <= MAX_BULK + 2);
+        assert!(parser.missing_bytes(&buffer) <= MAX_BULK + 2);
         buffer.drain(..parser.consumed());
         parser.removed();
     }
@@ -64,7 +64,7 @@ pub fn resp(data: &[u8]) {
             if let Ok(value) = dump::restore(&dumped, MAX_BULK) {
                 let bytes = value.encode();
                 // Re-encoding a compressed value may exceed the size limit.
-                if let Ok(again) = dump::restore(&dump::seal(bytes.clone()), MAX_BULK) {
+                if let Ok(again) = dump::restore(&dump::append_footer(bytes.clone()), MAX_BULK) {
                     assert_eq!(again.encode(), bytes);
                 }
             }

@@ -12,7 +12,7 @@ use firn_io::fs::mem::MemFs;
 use firn_io::rng::Rng;
 use firn_server::config::Config;
 use firn_server::serve::Server;
-use firn_service::data::script::function_names;
+use firn_service::redis::script::function_names;
 
 /// Time between two `PING`s of the other client while a script runs.
 const PING_INTERVAL: Duration = Duration::from_millis(20);

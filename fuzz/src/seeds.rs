@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use firn_api::cursor::{self, Query};
-use firn_backup::base::{Base, File, FileName};
-use firn_backup::log::Builder;
-use firn_backup::times::Times;
-use firn_backup::vault::PieceId;
+use firn_backup::base::{Base, File, FileId as BackupFileId};
+use firn_backup::log::SegmentBuilder;
+use firn_backup::repository::ChunkId;
+use firn_backup::time_index::TimeIndex;
 use firn_engine::blob::{BlobFile, BlobWriter};
 use firn_engine::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
 use firn_engine::range_del::RangeTombstone;
@@ -23,7 +23,7 @@ use firn_io::fs::{Fs, OpenMode};
 use firn_io::wal::{Log, LogOptions};
 use firn_peer::ClusterId;
 use firn_peer::frame::{self as peer, Frame};
-use firn_peer::hello::{Hello, Welcome};
+use firn_peer::handshake::{Hello, Welcome};
 use firn_replica::command::{CommandBuilder, Write};
 use firn_replica::transport::Class;
 use firn_replica::{message, types as replica};
@@ -35,17 +35,17 @@ pub type Seed = (&'static str, Vec<u8>);
 
 fn backup_base() -> Vec<u8> {
     let file = |name: &str, len, pieces: &[u8]| File {
-        file: FileName {
+        file: BackupFileId {
             name: name.into(),
             len,
             modified_ns: 7,
         },
-        pieces: pieces.iter().map(|&byte| PieceId([byte; 32])).collect(),
+        chunks: pieces.iter().map(|&byte| ChunkId([byte; 32])).collect(),
     };
     let base = Base {
         version: SeqNo(300),
         time_ms: 5,
-        level: 3,
+        format_version: 3,
         files: vec![
             file("CURRENT", 16, &[1]),
             file("000012.sst", 17 << 20, &[2, 3]),
@@ -58,7 +58,7 @@ fn backup_log() -> Vec<u8> {
     let db =
         Db::open_with(world(&MemFs::new()), "/db", Options::default()).expect("a new database");
     let mut watch = db.watch(WatchOptions::default()).expect("a watch");
-    let mut builder = Builder::default();
+    let mut builder = SegmentBuilder::default();
     for key in [b"a", b"b"] {
         db.put(key, b"value").expect("a put");
         if let Ok(Step::Batch(batch)) = watch.step() {
@@ -71,9 +71,9 @@ fn backup_log() -> Vec<u8> {
 
 fn backup_times() -> Vec<u8> {
     let disk = MemFs::new();
-    let times = Times::open(&disk, Path::new("/TIMES"), SeqNo(0), (5, 1_000));
-    times.note(SeqNo(3), 1_000);
-    times.note(SeqNo(9), 2_000);
+    let times = TimeIndex::open(&disk, Path::new("/TIMES"), SeqNo(0), (5, 1_000));
+    times.record(SeqNo(3), 1_000);
+    times.record(SeqNo(9), 2_000);
     disk.read_file("/TIMES").expect("a file in memory")
 }
 
@@ -400,13 +400,16 @@ fn replica_messages() -> Vec<Seed> {
         actual: Some(SeqNo(7)),
     };
     let id = replica::LogId { term: 3, index: 4 };
-    let higher = message::AppendAnswer::HigherVote(vote);
+    let higher = message::AppendResponse::HigherVote(vote);
     vec![
         ("append", message::Request::Append(append).encode()),
         ("vote", message::Request::Vote(ask).encode()),
         ("read_index", message::Request::ReadIndex.encode()),
-        ("higher", message::Answer::Append(higher).encode()),
-        ("done", message::Answer::Propose(id, vec![outcome]).encode()),
+        ("higher", message::Response::Append(higher).encode()),
+        (
+            "done",
+            message::Response::Propose(id, vec![outcome]).encode(),
+        ),
     ]
 }
 
@@ -445,7 +448,7 @@ fn peer_words() -> Vec<Seed> {
         frame(peer::Kind::Ping, 2, 1, Vec::new()),
     ];
     let told = [
-        frame(peer::Kind::Answer, 2, 0, b"some answer".to_vec()),
+        frame(peer::Kind::Response, 2, 0, b"some answer".to_vec()),
         frame(peer::Kind::Pong, 2, 1, Vec::new()),
         frame(peer::Kind::Credit, 2, 0, 12_u64.to_le_bytes().to_vec()),
     ];

@@ -34,7 +34,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         _ => None,
     };
     if let Some(dir) = temporary.as_ref().map(|dir| dir.path().to_owned()) {
-        host::on_end(move || host::remove_all(&dir))?;
+        host::on_signal(move || host::remove_all(&dir))?;
     }
     let mut own = None;
     let dir = args
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
             if ns != store::DEFAULT_NAMESPACE {
                 let made = client.create_namespace(&ns).map_err(Failure::from);
                 made.map_err(|failure| match is_own {
-                    true => failure.advise_at_least(|| {
+                    true => failure.advise_if_unset(|| {
                         "without --ns, the benchmark creates a namespace, which requires the permission admin".into()
                     }),
                     false => failure,
@@ -142,7 +142,7 @@ impl TempNamespace {
                 "the namespace {left} may still exist; remove it with: firn ns drop {left}"
             ));
         };
-        host::on_end_or_again(drop, leave)?;
+        host::on_signal_or_second(drop, leave)?;
         Ok(Self { client, name })
     }
 }

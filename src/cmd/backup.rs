@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use firn_api::copy::CopyReply;
-use firn_backup::base::FileName;
+use firn_api::checkpoint::CopyReply;
+use firn_backup::base::FileId;
 use firn_backup::catalog::{self, utc};
 use firn_backup::names::{self, BaseName};
-use firn_backup::pace::Pace;
-use firn_backup::prune::{Keep, prune};
-use firn_backup::send::{self, Files, Local, Progress as Sent};
+use firn_backup::prune::{Retention, prune};
+use firn_backup::rate_limit::RateLimiter;
+use firn_backup::upload::{self, Files, LocalFiles, Progress as Sent};
 use firn_backup::verify::verify;
-use firn_backup::{Error as BackupError, Vault, place};
+use firn_backup::{Error as BackupError, Repository, storage};
 use firn_engine::SeqNo;
 use firn_io::Env;
 use firn_io::fs::scratch::{ScratchDir, sibling};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::{parse_duration, path};
-use crate::flags::{PlaceArgs, TlsArgs};
+use crate::flags::{BackupLocationArgs, TlsArgs};
 use crate::host;
 use crate::output::{self, ReportFormat, Table};
 use crate::progress::Progress;
@@ -44,7 +44,7 @@ pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) action: Option<BackupAction>,
     #[command(flatten)]
-    pub(crate) place: PlaceArgs,
+    pub(crate) place: BackupLocationArgs,
     /// Address of a running server to back up [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(
         long,
@@ -65,7 +65,7 @@ pub(crate) enum BackupAction {
     /// List the backups and the latest time that their logs cover
     List {
         #[command(flatten)]
-        place: PlaceArgs,
+        place: BackupLocationArgs,
         /// Output format
         #[arg(long, value_enum, value_name = "FORMAT", default_value = "table")]
         format: ReportFormat,
@@ -73,12 +73,12 @@ pub(crate) enum BackupAction {
     /// Read all backups and verify every checksum (exit code 5 if any data is damaged)
     Verify {
         #[command(flatten)]
-        place: PlaceArgs,
+        place: BackupLocationArgs,
     },
     /// Remove backups that are older than the retention period
     Prune {
         #[command(flatten)]
-        place: PlaceArgs,
+        place: BackupLocationArgs,
         /// Retention period for point-in-time restore, such as 30d
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep: Duration,
@@ -107,17 +107,17 @@ impl From<BackupError> for Failure {
             BackupError::Engine(error) => error.into(),
             BackupError::Usage(_) => Self::usage(message),
             BackupError::Damaged(_) => Self::new(Exit::Corruption, message),
-            BackupError::Place(_) => Self::new(Exit::Unreachable, message)
+            BackupError::Storage(_) => Self::new(Exit::Unreachable, message)
                 .advise("run the command again: data that is already uploaded is not sent twice"),
             _ => Self::new(Exit::Refused, message),
         }
     }
 }
 
-impl PlaceArgs {
+impl BackupLocationArgs {
     /// The backup location from the argument or the environment.
-    pub(crate) fn named(&self) -> Result<String> {
-        let named = self.place.clone().or_else(|| host::variable(LOCATION_ENV));
+    pub(crate) fn location(&self) -> Result<String> {
+        let named = self.place.clone().or_else(|| host::env_var(LOCATION_ENV));
         named.ok_or_else(|| {
             let detail = format!(
                 "a backup location is required: pass a directory or s3://bucket/path, or set {LOCATION_ENV}"
@@ -127,18 +127,18 @@ impl PlaceArgs {
     }
 
     /// Opens the backup repository. If `create` is set, a missing repository is created.
-    pub(crate) fn open(&self, env: &Env, create: bool) -> Result<Vault> {
-        let named = self.named()?;
+    pub(crate) fn open(&self, env: &Env, create: bool) -> Result<Repository> {
+        let named = self.location()?;
         let named = match named.contains("://") {
             true => named,
-            false => host::absolute(&host::at_home(named.into()))
+            false => host::absolute(&host::expand_home(named.into()))
                 .display()
                 .to_string(),
         };
         let key = self
             .key_file
             .clone()
-            .or_else(|| host::path_in(KEY_FILE_ENV));
+            .or_else(|| host::env_path(KEY_FILE_ENV));
         let secret = match key {
             None => None,
             Some(file) => {
@@ -147,26 +147,26 @@ impl PlaceArgs {
                 Some(text.trim().to_owned())
             }
         };
-        let place = place::open(env, &named, &host::environment())?;
+        let place = storage::open(env, &named, &host::environment())?;
         let secret = secret.as_ref().map(|secret| secret.as_bytes());
-        Ok(Vault::open(place, secret, create)?)
+        Ok(Repository::open(place, secret, create)?)
     }
 
-    pub(crate) fn pace(&self, env: &Env) -> Pace {
+    pub(crate) fn rate_limiter(&self, env: &Env) -> RateLimiter {
         let rate = self.rate.unwrap_or_default() as u64;
-        Pace::new(Arc::clone(&env.clock), rate, Arc::default())
+        RateLimiter::new(Arc::clone(&env.clock), rate, Arc::default())
     }
 }
 
 /// A progress bar that counts bytes.
-pub(crate) struct Line(RefCell<Progress>);
+pub(crate) struct ByteProgress(RefCell<Progress>);
 
-impl Line {
+impl ByteProgress {
     pub(crate) fn new(what: &'static str) -> Self {
         Self(RefCell::new(Progress::new(what, Some(0))))
     }
 
-    pub(crate) fn tell(&self, now: Sent) {
+    pub(crate) fn update(&self, now: Sent) {
         self.0.borrow_mut().set(0, now.done, now.total);
     }
 
@@ -182,8 +182,8 @@ struct Remote<'a> {
 }
 
 impl Files for Remote<'_> {
-    fn list(&self) -> firn_backup::Result<Vec<FileName>> {
-        let files = self.copy.files.iter().map(|file| FileName {
+    fn list(&self) -> firn_backup::Result<Vec<FileId>> {
+        let files = self.copy.files.iter().map(|file| FileId {
             name: file.name.clone(),
             len: file.bytes,
             modified_ns: file.modified_ns,
@@ -193,7 +193,7 @@ impl Files for Remote<'_> {
 
     fn read(
         &self,
-        file: &FileName,
+        file: &FileId,
         offset: u64,
         len: usize,
         into: &mut Vec<u8>,
@@ -204,14 +204,14 @@ impl Files for Remote<'_> {
         while at < end {
             let bytes = PART_BYTES.min(end - at);
             let part = self.client.copied(&self.copy.copy, &file.name, at, bytes);
-            let part = part.map_err(|error| BackupError::Place(error.to_string()))?;
+            let part = part.map_err(|error| BackupError::Storage(error.to_string()))?;
             if part.len() as u64 != bytes {
                 let detail = format!(
                     "{}: the server sent {} bytes instead of {bytes}",
                     file.name,
                     part.len()
                 );
-                return Err(BackupError::Place(detail));
+                return Err(BackupError::Storage(detail));
             }
             into.extend_from_slice(&part);
             at += bytes;
@@ -232,19 +232,19 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
             keep_count,
             dry_run,
         }) => {
-            let keep = Keep {
+            let keep = Retention {
                 age: Some(*keep),
                 count: usize::try_from(*keep_count).unwrap_or(usize::MAX),
             };
-            let vault = place.open(&env, false)?;
-            let gone = prune(&vault, &keep, env.clock.unix_ms(), *dry_run)?;
+            let repository = place.open(&env, false)?;
+            let gone = prune(&repository, &keep, env.clock.unix_ms(), *dry_run)?;
             let what = if *dry_run { "would remove" } else { "removed" };
             let bytes = text::size(gone.bytes);
             let mut out = output::stdout();
             writeln!(
                 out,
                 "{what} {} backups, {} log objects and {} chunks, {bytes}",
-                gone.bases, gone.logs, gone.pieces
+                gone.bases, gone.logs, gone.chunks
             )?;
             Ok(out.flush()?)
         }
@@ -252,7 +252,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
 }
 
 fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
-    let (pace, line) = (args.place.pace(env), Line::new("backup"));
+    let (pace, line) = (args.place.rate_limiter(env), ByteProgress::new("backup"));
     let chain = names::chain(env.clock.unix_ms(), env.entropy.next_u64());
     // A manual backup starts its own chain, which has no log.
     let name = |version: SeqNo, time_ms| BaseName {
@@ -264,14 +264,14 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     let sent = std::cell::Cell::new(Sent::default());
     let tell = |now: Sent| {
         sent.set(now);
-        line.tell(now);
+        line.update(now);
     };
     let base = match &args.data_dir {
         Some(dir) => {
             let dir = store::existing_dir(dir)?;
             let db = store::open_db(&dir, None, Access::Write)?;
             // Before the scratch directory is created, which may otherwise take the destination's name.
-            let vault = args.place.open(env, true)?;
+            let repository = args.place.open(env, true)?;
             let scratch = ScratchDir::create(&env.fs, &sibling(&dir, ".backup"))?;
             let copy = scratch.path().join("db");
             let done = db
@@ -279,8 +279,8 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
                 .map_err(BackupError::from)
                 .and_then(|version| {
                     let base = name(version, env.clock.unix_ms());
-                    let (files, level) = (Local { env, dir: &copy }, db.format_level());
-                    send::send(&vault, env, &files, (&base, level), &pace, &tell)?;
+                    let (files, level) = (LocalFiles { env, dir: &copy }, db.format_level());
+                    upload::upload_base(&repository, env, &files, (&base, level), &pace, &tell)?;
                     Ok(base)
                 });
             scratch.remove()?;
@@ -288,7 +288,7 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
             done?
         }
         None => {
-            let vault = args.place.open(env, true)?;
+            let repository = args.place.open(env, true)?;
             let server = store::server(args.server.as_ref());
             let client = args.tls.connect(&server)?;
             let copy = client.deadline(CHECKPOINT_TIMEOUT).copy()?;
@@ -297,7 +297,8 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
                 client: &client,
                 copy: &copy,
             };
-            let done = send::send(&vault, env, &files, (&base, copy.level), &pace, &tell);
+            let done =
+                upload::upload_base(&repository, env, &files, (&base, copy.level), &pace, &tell);
             // If this fails, the server removes the checkpoint after a timeout.
             let _ = client.forget_copy(&copy.copy);
             done?;
@@ -312,17 +313,17 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
     Ok(out.flush()?)
 }
 
-fn list(vault: &Vault, format: ReportFormat) -> Result<()> {
+fn list(repository: &Repository, format: ReportFormat) -> Result<()> {
     let mut rows = Vec::new();
-    for chain in catalog::chains(vault)? {
+    for chain in catalog::chains(repository)? {
         let Some(last) = chain.bases.last() else {
             continue;
         };
-        let log = catalog::log_size(vault, &chain.bases[0])?;
+        let log = catalog::log_size(repository, &chain.bases[0])?;
         let until_ms = log.until_ms.max(last.time_ms);
         let name = chain.name.rsplit('/').next().unwrap_or_default().to_owned();
         for base in &chain.bases {
-            let object = vault.need(&base.object());
+            let object = repository.get_required(&base.object());
             let list = object.map(|object| firn_backup::base::Base::decode(&object));
             // Only mark a damaged backup here; `firn backup verify` reports the details.
             let bytes = match list {
@@ -352,10 +353,12 @@ fn list(vault: &Vault, format: ReportFormat) -> Result<()> {
     Ok(out.flush()?)
 }
 
-fn check(env: &Env, place: &PlaceArgs) -> Result<()> {
-    let vault = place.open(env, false)?;
-    let line = Line::new("verify");
-    let report = verify(&vault, &place.pace(env), &|now| line.tell(now))?;
+fn check(env: &Env, place: &BackupLocationArgs) -> Result<()> {
+    let repository = place.open(env, false)?;
+    let line = ByteProgress::new("verify");
+    let report = verify(&repository, &place.rate_limiter(env), &|now| {
+        line.update(now)
+    })?;
     line.finish();
     let mut out = output::stdout();
     let verdict = match report.problems.is_empty() {
@@ -366,7 +369,7 @@ fn check(env: &Env, place: &PlaceArgs) -> Result<()> {
         out,
         "{verdict}: {} backups, {} chunks, {} log objects, {}",
         report.bases,
-        report.pieces,
+        report.chunks,
         report.logs,
         text::size(report.bytes)
     )?;

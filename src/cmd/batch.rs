@@ -10,7 +10,7 @@ use firn_import::input;
 use crate::exit::{Failure, Result};
 use crate::flags::{DurabilityArgs, StoreArgs};
 use crate::output;
-use crate::store::{Access, Batch, Expiry, Op, Range, Require, Store};
+use crate::store::{Access, Batch, Expiry, Op, Precondition, Range, Store};
 use crate::text::json_error;
 
 /// Apply a batch of operations atomically
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<()> {
 /// A parsed input line. A range delete stays in `range` until the store is open, because an unbounded range needs the
 /// last key.
 struct Parsed {
-    require: Option<(Vec<u8>, Require)>,
+    require: Option<(Vec<u8>, Precondition)>,
     op: Option<Op>,
     range: Option<Range>,
 }
@@ -106,9 +106,9 @@ fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
     let end = bytes_member("end", op.end.as_deref(), op.end_b64.as_deref())?;
     let prefix = bytes_member("prefix", op.prefix.as_deref(), op.prefix_b64.as_deref())?;
     let conditions = [
-        op.if_absent.then_some(Require::Absent),
-        op.if_exists.then_some(Require::Exists),
-        op.if_version.map(Require::Version),
+        op.if_absent.then_some(Precondition::Absent),
+        op.if_exists.then_some(Precondition::Exists),
+        op.if_version.map(Precondition::Version),
     ];
     let mut conditions = conditions.into_iter().flatten();
     let condition = conditions.next();
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn good_lines() {
         let put = read(r#"{"op":"put","key":"a","value_b64":"/w==","if_version":3}"#).unwrap();
-        assert_eq!(put.require, Some((b"a".to_vec(), Require::Version(3))));
+        assert_eq!(put.require, Some((b"a".to_vec(), Precondition::Version(3))));
         let value = vec![0xff];
         assert_eq!(
             put.op,

@@ -28,11 +28,11 @@ use crate::cmd::serve::ServeArgs;
 use crate::cmd::user::{RoleArgs, UserArgs};
 use crate::cmd::verify::VerifyArgs;
 use crate::cmd::watch::WatchArgs;
-use crate::exit::TABLE;
+use crate::exit::EXIT_CODES;
 
 fn exit_codes() -> String {
     let mut help = String::from("Exit codes:\n");
-    for (exit, meaning) in TABLE {
+    for (exit, meaning) in EXIT_CODES {
         help.push_str(&format!("  {}  {meaning}\n", exit as u8));
     }
     help.push_str("\nData goes to stdout, messages to stderr.");
@@ -47,11 +47,11 @@ pub(crate) struct Cli {
     #[arg(long, short, global = true)]
     pub(crate) quiet: bool,
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) verb: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CliCommand {
     Serve(ServeArgs),
     Get(GetArgs),
     #[command(visible_alias = "set")]

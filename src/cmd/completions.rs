@@ -134,7 +134,7 @@ fn markdown() -> std::result::Result<String, std::fmt::Error> {
         writeln!(out, "{about}\n")?;
     }
     writeln!(out, "| Exit code | Meaning |\n|---|---|")?;
-    for (exit, meaning) in crate::exit::TABLE {
+    for (exit, meaning) in crate::exit::EXIT_CODES {
         writeln!(out, "| {} | {meaning} |", exit as u8)?;
     }
     writeln!(

@@ -213,7 +213,7 @@ struct Report {
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     let dir = TempDir::new("firn-demo")?;
     let left = dir.path().to_owned();
-    host::on_end(move || {
+    host::on_signal(move || {
         let processes = PROCESSES.lock().unwrap_or_else(PoisonError::into_inner);
         processes.iter().for_each(end);
         host::remove_all(&left);

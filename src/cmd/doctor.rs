@@ -170,7 +170,7 @@ fn space(env: &Env, dir: &Path) -> Result<Finding> {
 fn open_files() -> Option<Finding> {
     /// Covers the default `limits.connections` plus the store's own files.
     const MIN_OPEN_FILES: u64 = 32_768;
-    let limits = host::kernel("/proc/self/limits")?;
+    let limits = host::read_kernel_file("/proc/self/limits")?;
     let line = limits
         .lines()
         .find(|line| line.starts_with("Max open files"))?;
@@ -198,7 +198,8 @@ fn clock(env: &Env) -> Finding {
     let elapsed = Duration::from_millis(wall_later.saturating_sub(wall));
     let drift = elapsed.abs_diff(mono_later.saturating_sub(mono));
     let sane = (TOO_EARLY_MS..TOO_LATE_MS).contains(&wall);
-    let source = host::kernel("/sys/devices/system/clocksource/clocksource0/current_clocksource");
+    let source =
+        host::read_kernel_file("/sys/devices/system/clocksource/clocksource0/current_clocksource");
     let source = source.unwrap_or_else(|| "unknown".into());
     let found = format!("Unix time {}, source {source}", wall / 1000);
     let advice = if sane {
@@ -210,7 +211,7 @@ fn clock(env: &Env) -> Finding {
 }
 
 fn memory_limit(budget: u64) -> Finding {
-    let total = host::kernel("/proc/meminfo").and_then(|text| {
+    let total = host::read_kernel_file("/proc/meminfo").and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
         line.split_whitespace()
             .nth(1)?
@@ -218,8 +219,8 @@ fn memory_limit(budget: u64) -> Finding {
             .ok()
             .map(|kib| kib << 10)
     });
-    let group = host::kernel("/sys/fs/cgroup/memory.max")
-        .or_else(|| host::kernel("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
+    let group = host::read_kernel_file("/sys/fs/cgroup/memory.max")
+        .or_else(|| host::read_kernel_file("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
         .and_then(|text| text.parse::<u64>().ok());
     let limit = [total, group].into_iter().flatten().min();
     let Some(limit) = limit else {
@@ -234,7 +235,7 @@ fn memory_limit(budget: u64) -> Finding {
 
 fn kernel() -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let Some(pages) = host::kernel("/sys/kernel/mm/transparent_hugepage/enabled") {
+    if let Some(pages) = host::read_kernel_file("/sys/kernel/mm/transparent_hugepage/enabled") {
         findings.push(
             Finding::new("transparent huge pages", pages.clone()).advise(
                 pages.contains("[always]"),
@@ -243,8 +244,9 @@ fn kernel() -> Vec<Finding> {
             ),
         );
     }
-    if let Some(swappiness) = host::kernel("/proc/sys/vm/swappiness") {
-        let swap = host::kernel("/proc/swaps").is_some_and(|text| text.lines().count() > 1);
+    if let Some(swappiness) = host::read_kernel_file("/proc/sys/vm/swappiness") {
+        let swap =
+            host::read_kernel_file("/proc/swaps").is_some_and(|text| text.lines().count() > 1);
         let found = format!("{swappiness}{}", if swap { "" } else { ", no swap" });
         let high = swap && swappiness.parse::<u64>().is_ok_and(|value| value > 10);
         findings.push(Finding::new("vm.swappiness", found).advise(
@@ -253,7 +255,7 @@ fn kernel() -> Vec<Finding> {
         ));
     }
     if let Some(ratio) =
-        host::kernel("/proc/sys/vm/dirty_ratio").and_then(|r| r.parse::<u64>().ok())
+        host::read_kernel_file("/proc/sys/vm/dirty_ratio").and_then(|r| r.parse::<u64>().ok())
     {
         findings.push(Finding::new("vm.dirty_ratio", ratio.to_string()).advise(
             ratio > 40,
@@ -265,12 +267,12 @@ fn kernel() -> Vec<Finding> {
 
 /// Describes this machine for the report of `firn bench`.
 pub(crate) fn machine(env: &Env, dir: Option<&Path>) -> Vec<(&'static str, String)> {
-    let cpu = host::kernel("/proc/cpuinfo").and_then(|text| {
+    let cpu = host::read_kernel_file("/proc/cpuinfo").and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("model name"))?;
         Some(line.split_once(':')?.1.trim().to_owned())
     });
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let memory = host::kernel("/proc/meminfo").and_then(|text| {
+    let memory = host::read_kernel_file("/proc/meminfo").and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
         line.split_whitespace().nth(1)?.parse::<u64>().ok()
     });
@@ -288,7 +290,8 @@ pub(crate) fn machine(env: &Env, dir: Option<&Path>) -> Vec<(&'static str, Strin
         ),
         (
             "kernel",
-            host::kernel("/proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".into()),
+            host::read_kernel_file("/proc/sys/kernel/osrelease")
+                .unwrap_or_else(|| "unknown".into()),
         ),
     ];
     if let Some(dir) = dir

@@ -14,7 +14,7 @@ use crate::store::{Access, Range, Store};
 
 pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let range = Range {
-        one_instant: true,
+        snapshot: true,
         ..super::range_of(&args.range, args.keys)?
     };
     if let Some(path) = &args.output {
@@ -81,7 +81,7 @@ fn write(
             let mut line = Vec::new();
             store.scan(range, &mut |seen| {
                 line.clear();
-                output::push_seen(&mut line, seen, true);
+                output::push_scan_entry(&mut line, seen, true);
                 line.push(b'\n');
                 out.write_all(&line)?;
                 progress.advance(1, (seen.key.len() + seen.value.len()) as u64, 0);

@@ -16,7 +16,7 @@ use clap::Args;
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use firn_import::entry::Entry;
 use firn_import::read::{self, Options};
-use firn_import::source::Source;
+use firn_import::source::ImportFormat;
 use firn_import::{detect, files, input, legacy};
 
 use crate::exit::{Exit, Failure, Result};
@@ -46,7 +46,7 @@ pub(crate) struct ImportArgs {
         value_enum,
         value_name = "KIND"
     )]
-    pub(crate) from: Option<Source>,
+    pub(crate) from: Option<ImportFormat>,
     /// Input file or directory; `-` is stdin
     #[arg(value_name = "PATH", default_value = "-")]
     pub(crate) path: PathBuf,
@@ -89,16 +89,16 @@ const MAX_BATCH_OPS: usize = 4096;
 pub(crate) fn run(args: &ImportArgs) -> Result<()> {
     let kind = match args.from {
         Some(kind) => kind,
-        None => detect::kind_of(&args.path)?,
+        None => detect::detect_format(&args.path)?,
     };
-    let of_directory = kind == Source::Dir || kind.system().is_some();
+    let of_directory = kind == ImportFormat::Dir || kind.system().is_some();
     let refused = if of_directory && args.path == Path::new("-") {
         "this format cannot be read from stdin: pass a directory"
-    } else if args.repeat.is_some() && kind != Source::Dir {
+    } else if args.repeat.is_some() && kind != ImportFormat::Dir {
         "--repeat requires --format dir"
     } else if args.key_field.is_some() && !kind.has_fields() {
         "--key requires --format csv, json, ndjson or deb822"
-    } else if args.db.is_some() && kind != Source::Rdb {
+    } else if args.db.is_some() && kind != ImportFormat::Rdb {
         "--db requires --format rdb"
     } else {
         let mut importer = Importer::open(args, kind)?;
@@ -132,7 +132,7 @@ impl ResumePoint {
 /// Collects entries into batches and writes them.
 struct Importer<'a> {
     args: &'a ImportArgs,
-    kind: Source,
+    kind: ImportFormat,
     store: Option<Store>,
     /// Pending operations, each with the number of its entry in the input.
     batch: Vec<(u64, Op)>,
@@ -153,20 +153,20 @@ struct Importer<'a> {
 }
 
 impl<'a> Importer<'a> {
-    fn open(args: &'a ImportArgs, kind: Source) -> Result<Self> {
+    fn open(args: &'a ImportArgs, kind: ImportFormat) -> Result<Self> {
         let store = if args.dry_run {
             None
         } else {
             Some(Store::open(&args.store, Access::Create)?)
         };
-        let total = (kind != Source::Dir)
+        let total = (kind != ImportFormat::Dir)
             .then(|| input::len(&args.path))
             .flatten();
         let progress = Progress::new("import", total);
         let reached = Arc::new(ResumePoint::default());
         if store.is_some() {
-            let (shown, reached) = (progress.shown(), Arc::clone(&reached));
-            host::on_end(move || {
+            let (shown, reached) = (progress.bar(), Arc::clone(&reached));
+            host::on_signal(move || {
                 shown.finish_and_clear();
                 reached.note();
             })?;
@@ -195,7 +195,7 @@ impl<'a> Importer<'a> {
         let args = self.args;
         let prefix = args.prefix.as_bytes();
         match (self.kind, self.kind.system()) {
-            (Source::Dir, _) => self.dir(&args.path, prefix, args.repeat.unwrap_or(1)),
+            (ImportFormat::Dir, _) => self.dir(&args.path, prefix, args.repeat.unwrap_or(1)),
             (_, Some(system)) => legacy::read(system, &args.path, &mut |path, change| {
                 let entry = change.map(|change| {
                     let (key, deleted) = ([prefix, &change.key].concat(), change.value.is_none());
@@ -239,7 +239,7 @@ impl<'a> Importer<'a> {
             Ok(entry) => entry,
             Err(failure) => {
                 let failure = match path {
-                    Some(path) => failure.advise_at_least(|| format!("in {}", path.display())),
+                    Some(path) => failure.advise_if_unset(|| format!("in {}", path.display())),
                     None => failure,
                 };
                 return self.skip_bad_entry(failure);
@@ -328,7 +328,7 @@ impl<'a> Importer<'a> {
             | Op::Restore { key, .. }) = &op;
             let key = key.get(..64).unwrap_or(key).to_vec();
             if let Err(failure) = self.write_at_once(vec![op]) {
-                let failure = failure.advise_at_least(|| format!("the key is {}", escape(&key)));
+                let failure = failure.advise_if_unset(|| format!("the key is {}", escape(&key)));
                 if !failure.is_too_large() || !self.args.skip_bad {
                     return Err(failure);
                 }
@@ -497,7 +497,7 @@ mod tests {
             ..Options::default()
         };
         let mut all = Vec::new();
-        read::entries(Source::Ndjson, input, &options, &mut |entry| {
+        read::entries(ImportFormat::Ndjson, input, &options, &mut |entry| {
             entry.map(|entry| all.push((entry.key, entry.value)))
         })
         .unwrap();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use firn_engine::Stats;
-use firn_engine::names::{self, FileKind};
+use firn_engine::filenames::{self, FileKind};
 use firn_io::Env;
 use serde_json::{Value, json};
 
@@ -71,7 +71,7 @@ fn files(dir: &Path, each: bool) -> Result<Value> {
     let env = Env::os(1);
     let mut kinds: Vec<(&str, u64, u64)> = Vec::new();
     let mut list = Vec::new();
-    let wal = dir.join(names::WAL_DIR);
+    let wal = dir.join(filenames::WAL_DIR);
     let mut entries: Vec<_> = env
         .fs
         .list(dir)?
@@ -79,20 +79,20 @@ fn files(dir: &Path, each: bool) -> Result<Value> {
         .map(|e| (String::new(), e))
         .collect();
     if env.fs.exists(&wal)? {
-        let prefix = format!("{}/", names::WAL_DIR);
+        let prefix = format!("{}/", filenames::WAL_DIR);
         entries.extend(env.fs.list(&wal)?.into_iter().map(|e| (prefix.clone(), e)));
     }
     for (prefix, entry) in entries {
         if entry.is_dir {
             continue;
         }
-        let kind = match names::parse(&entry.name) {
+        let kind = match filenames::parse(&entry.name) {
             _ if !prefix.is_empty() => "log",
             Some(FileKind::Sstable(_)) => "sstable",
             Some(FileKind::Blob(_)) => "blob",
             Some(FileKind::Manifest(_)) => "manifest",
-            None if entry.name == names::CURRENT => "current",
-            None if entry.name == names::BALLAST => "ballast",
+            None if entry.name == filenames::CURRENT => "current",
+            None if entry.name == filenames::BALLAST => "ballast",
             None => "other",
         };
         match kinds.iter_mut().find(|row| row.0 == kind) {
@@ -128,7 +128,7 @@ fn current(env: &Env, dir: &Path) -> Result<String> {
     const MAX_CURRENT_BYTES: usize = 4096;
     let file = env
         .fs
-        .open(&dir.join(names::CURRENT), firn_io::fs::OpenMode::Read)?;
+        .open(&dir.join(filenames::CURRENT), firn_io::fs::OpenMode::Read)?;
     let mut bytes = vec![0; MAX_CURRENT_BYTES];
     let read = file.read_at(&mut bytes, 0)?;
     Ok(escape(bytes[..read].trim_ascii()))

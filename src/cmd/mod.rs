@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 
-use crate::cmd::cli::Verb;
+use crate::cmd::cli::CliCommand;
 use crate::exit::{Failure, Result};
 use crate::flags::{KeyArgs, RangeArgs};
 use crate::store::Range;
@@ -38,35 +38,35 @@ mod watch;
 pub(crate) use crate::cmd::doctor::machine;
 
 /// Runs a subcommand.
-pub(crate) fn run(verb: Verb) -> Result<()> {
+pub(crate) fn run(verb: CliCommand) -> Result<()> {
     match verb {
-        Verb::Serve(args) => serve::run(args),
-        Verb::Get(args) => get::run(&args),
-        Verb::Put(args) => put::run(args),
-        Verb::Del(args) => del::run(&args),
-        Verb::Scan(args) => scan::run(&args),
-        Verb::Batch(args) => batch::run(&args),
-        Verb::Import(args) => import::run(&args),
-        Verb::Export(args) => export::run(&args),
-        Verb::Ns(args) => ns::run(args),
-        Verb::Cluster(args) => cluster::run(args),
-        Verb::User(args) => user::run(args),
-        Verb::Role(args) => user::roles(args),
-        Verb::Watch(args) => watch::run(&args),
-        Verb::Bench(args) => crate::bench::run(&args),
-        Verb::Verify(args) => verify::run(&args),
-        Verb::Repair(args) => repair::run(&args),
-        Verb::Checkpoint(args) => checkpoint::run(&args),
-        Verb::Backup(args) => backup::run(&args),
-        Verb::Restore(args) => restore::run(args),
-        Verb::Inspect(args) => inspect::run(&args),
-        Verb::Config(args) => config::run(args),
-        Verb::Doctor(args) => doctor::run(&args),
-        Verb::Health(args) => health::run(&args),
-        Verb::Demo(args) => demo::run(&args),
-        Verb::Completions(args) => completions::completions(&args),
-        Verb::Man(args) => completions::man(&args),
-        Verb::Reference(args) => completions::reference(&args),
+        CliCommand::Serve(args) => serve::run(args),
+        CliCommand::Get(args) => get::run(&args),
+        CliCommand::Put(args) => put::run(args),
+        CliCommand::Del(args) => del::run(&args),
+        CliCommand::Scan(args) => scan::run(&args),
+        CliCommand::Batch(args) => batch::run(&args),
+        CliCommand::Import(args) => import::run(&args),
+        CliCommand::Export(args) => export::run(&args),
+        CliCommand::Ns(args) => ns::run(args),
+        CliCommand::Cluster(args) => cluster::run(args),
+        CliCommand::User(args) => user::run(args),
+        CliCommand::Role(args) => user::roles(args),
+        CliCommand::Watch(args) => watch::run(&args),
+        CliCommand::Bench(args) => crate::bench::run(&args),
+        CliCommand::Verify(args) => verify::run(&args),
+        CliCommand::Repair(args) => repair::run(&args),
+        CliCommand::Checkpoint(args) => checkpoint::run(&args),
+        CliCommand::Backup(args) => backup::run(&args),
+        CliCommand::Restore(args) => restore::run(args),
+        CliCommand::Inspect(args) => inspect::run(&args),
+        CliCommand::Config(args) => config::run(args),
+        CliCommand::Doctor(args) => doctor::run(&args),
+        CliCommand::Health(args) => health::run(&args),
+        CliCommand::Demo(args) => demo::run(&args),
+        CliCommand::Completions(args) => completions::completions(&args),
+        CliCommand::Man(args) => completions::man(&args),
+        CliCommand::Reference(args) => completions::reference(&args),
     }
 }
 

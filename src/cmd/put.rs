@@ -14,7 +14,7 @@ use crate::flags::parse::{parse_duration, path};
 use crate::flags::{DurabilityArgs, KeyArgs, StoreArgs};
 use crate::host;
 use crate::output;
-use crate::store::{Access, Batch, Expiry, Op, Require, Store};
+use crate::store::{Access, Batch, Expiry, Op, Precondition, Store};
 
 /// Store a value under a key
 #[derive(Debug, Args)]
@@ -65,11 +65,11 @@ pub(crate) fn run(args: PutArgs) -> Result<()> {
         (None, _) => host::read_input(Path::new("-"), MAX_VALUE_BYTES)?,
     };
     let require = if args.if_absent {
-        Some(Require::Absent)
+        Some(Precondition::Absent)
     } else if args.if_exists {
-        Some(Require::Exists)
+        Some(Precondition::Exists)
     } else {
-        args.if_version.map(Require::Version)
+        args.if_version.map(Precondition::Version)
     };
     let batch = Batch {
         requires: require

@@ -7,20 +7,22 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone as _, Utc};
 use clap::Args;
 use firn_backup::catalog::{self, utc};
-use firn_backup::restore::{Era, Moment, restore};
-use firn_backup::{Error as BackupError, Vault};
+use firn_backup::restore::{RestorePoint, RestoreTime, restore};
+use firn_backup::{Error as BackupError, Repository};
 use firn_engine::{Db, Options};
-use firn_import::source::Source;
+use firn_import::source::ImportFormat;
 use firn_io::Env;
 
-use crate::cmd::backup::Line;
+use crate::cmd::backup::ByteProgress;
 use crate::cmd::export;
 use crate::cmd::export_args::{ExportArgs, ExportFormat};
 use crate::cmd::import::{self, ImportArgs};
 use crate::embedded;
 use crate::exit::{Failure, Result};
 use crate::flags::parse::path;
-use crate::flags::{Durability, DurabilityArgs, KeyArgs, PlaceArgs, RangeArgs, StoreArgs, TlsArgs};
+use crate::flags::{
+    BackupLocationArgs, Durability, DurabilityArgs, KeyArgs, RangeArgs, StoreArgs, TlsArgs,
+};
 use crate::host;
 use crate::output;
 use crate::store::DEFAULT_NAMESPACE;
@@ -37,7 +39,7 @@ use crate::text::KeyEncoding;
 )]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
-    pub(crate) place: PlaceArgs,
+    pub(crate) place: BackupLocationArgs,
     /// Data directory to create
     #[arg(value_name = "DIR", value_parser = path(), conflicts_with_all = ["server", "data_dir"])]
     pub(crate) target: Option<PathBuf>,
@@ -96,7 +98,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     if args.target.is_none() && !into_store {
         // If the environment supplies the backup location, a single argument is the target directory.
         let only = args.place.place.take();
-        let only = only.filter(|only| !only.contains("://") && args.place.named().is_ok());
+        let only = only.filter(|only| !only.contains("://") && args.place.location().is_ok());
         args.target = only.map(PathBuf::from);
         if args.target.is_none() {
             return Err(Failure::usage(
@@ -118,10 +120,10 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     let now_ms = env.clock.unix_ms();
     let at_ms = args.at.as_deref().map(|at| parse_time(at, now_ms));
     let at_ms = at_ms.transpose().map_err(Failure::usage)?;
-    let vault = args.place.open(&env, false)?;
+    let repository = args.place.open(&env, false)?;
     if let Some(target) = &args.target {
         let target = host::absolute(target);
-        let done = make(&env, &vault, &args, at_ms, &target)?;
+        let done = make(&env, &repository, &args, at_ms, &target)?;
         let mut out = output::stdout();
         writeln!(out, "{}: as of {}", target.display(), done.describe())?;
         return Ok(out.flush()?);
@@ -129,7 +131,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     // Restore to a temporary directory, then export and import, which handles all data types.
     let scratch = host::TempDir::new("firn-restore")?;
     let (dir, dump) = (scratch.path().join("store"), scratch.path().join("dump"));
-    let done = make(&env, &vault, &args, at_ms, &dir)?;
+    let done = make(&env, &repository, &args, at_ms, &dir)?;
     let keys = KeyArgs {
         key_encoding: KeyEncoding::Text,
     };
@@ -151,7 +153,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
         },
     })?;
     import::run(&ImportArgs {
-        from: Some(Source::Dump),
+        from: Some(ImportFormat::Dump),
         path: dump,
         prefix: Default::default(),
         key_field: None,
@@ -182,29 +184,29 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
 /// Restores the backup into the new directory `target`.
 fn make(
     env: &Env,
-    vault: &Vault,
+    repository: &Repository,
     args: &RestoreArgs,
     at_ms: Option<u64>,
     target: &Path,
-) -> Result<Moment> {
-    let bases = catalog::choose(vault, at_ms, args.chain.as_deref())?;
+) -> Result<RestorePoint> {
+    let bases = catalog::choose(repository, at_ms, args.chain.as_deref())?;
     if let Some(at_ms) = at_ms {
         output::note(format_args!("restoring the state of {}", utc(at_ms)));
     }
-    let line = Line::new("restore");
+    let line = ByteProgress::new("restore");
     let mut had_users = false;
-    let mut finish = |db: &Db, era: &Era| {
-        let renewed = embedded::renew(db, era, args.with_users);
+    let mut finish = |db: &Db, era: &RestoreTime| {
+        let renewed = embedded::post_restore(db, era, args.with_users);
         had_users = renewed.map_err(BackupError::Usage)?;
         Ok(())
     };
     let done = restore(
-        vault,
+        repository,
         env,
         (&bases, at_ms),
         (target, &Options::default()),
-        &args.place.pace(env),
-        &|now| line.tell(now),
+        &args.place.rate_limiter(env),
+        &|now| line.update(now),
         &mut finish,
     );
     line.finish();

@@ -140,7 +140,7 @@ fn print(
                 line.clear();
                 line.extend_from_slice(if first { b"\n  " } else { b",\n  " });
                 first = false;
-                output::push_seen(&mut line, seen, !keys_only);
+                output::push_scan_entry(&mut line, seen, !keys_only);
                 out.write_all(&line)?;
                 Ok(true)
             })?;
@@ -151,7 +151,7 @@ fn print(
             let mut entries = 0_u64;
             store.scan(range, &mut |seen| {
                 line.clear();
-                output::push_seen(&mut line, seen, !keys_only);
+                output::push_scan_entry(&mut line, seen, !keys_only);
                 line.push(b'\n');
                 out.write_all(&line)?;
                 entries += 1;

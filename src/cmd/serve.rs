@@ -30,7 +30,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
 
 /// Loads and validates the configuration. Flags override the environment, which overrides the file.
 pub(crate) fn load(settings: &SettingArgs) -> Result<firn_server::config::Config> {
-    let file = settings.config.clone().or_else(|| host::path_in(CONFIG));
+    let file = settings.config.clone().or_else(|| host::env_path(CONFIG));
     let environment = host::environment();
     let config = firn_server::config::load(file.as_deref(), environment, &settings.flags)?;
     config.validate()?;

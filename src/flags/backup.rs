@@ -8,7 +8,7 @@ use crate::flags::parse::{parse_size, path};
 
 /// Flags for the backup location, encryption key and rate limit.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct PlaceArgs {
+pub(crate) struct BackupLocationArgs {
     /// Backup location: a directory, s3://bucket/path, gs://bucket/path or az://container/path [env: FIRN_BACKUP_TO]
     #[arg(value_name = "PLACE")]
     pub(crate) place: Option<String>,

@@ -6,7 +6,7 @@ pub(crate) mod parse;
 mod settings;
 mod store;
 
-pub(crate) use crate::flags::backup::PlaceArgs;
+pub(crate) use crate::flags::backup::BackupLocationArgs;
 pub(crate) use crate::flags::keys::{KeyArgs, RangeArgs};
 pub(crate) use crate::flags::settings::SettingArgs;
 pub(crate) use crate::flags::store::{Durability, DurabilityArgs, StoreArgs, TlsArgs};

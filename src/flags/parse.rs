@@ -7,7 +7,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 
 /// Parses a path and expands a leading `~`, because few shells expand it in `--data-dir=~/data`.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().map(crate::host::at_home)
+    PathBufValueParser::new().map(crate::host::expand_home)
 }
 
 pub(crate) fn parse_size(text: &str) -> Result<usize, String> {

@@ -1,7 +1,7 @@
 //! Users and the join token with real processes, following the commands in docs/security.md.
 
 use crate::nodes::{Node, until};
-use crate::process::{Place, Server};
+use crate::process::{Server, TestDir};
 
 fn read(path: &std::path::Path) -> String {
     std::fs::read_to_string(path).unwrap()
@@ -9,7 +9,7 @@ fn read(path: &std::path::Path) -> String {
 
 #[test]
 fn users_are_made_and_asked_by_the_command() {
-    let place = Place::new();
+    let place = TestDir::new();
     let data = place.path("data");
     let server = Server::start(&data, &["--access-control"]);
     std::fs::write(place.path("ada.txt"), "s\u{e9}cret: 1\r\n").unwrap();
@@ -63,7 +63,7 @@ fn users_are_made_and_asked_by_the_command() {
 
 #[test]
 fn nodes_join_by_a_token_and_know_the_same_users() {
-    let place = Place::new();
+    let place = TestDir::new();
     std::fs::write(place.path("join"), "a secret that nobody guesses\n").unwrap();
     let token = place.path("join").to_str().unwrap().to_owned();
     let mut one = Node::new(&place, "n1");

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::process::{Place, Server};
+use crate::process::{Server, TestDir};
 
 /// Runs a Redis command over HTTP and returns the reply as text.
-fn command(place: &Place, server: &Server, words: &[&str]) -> String {
+fn command(place: &TestDir, server: &Server, words: &[&str]) -> String {
     let body = serde_json::to_vec(words).unwrap();
     let mut connection = crate::http::Connection::open(&server.address).unwrap();
     let reply = connection.request("POST", "/v1/command", &body).unwrap();
@@ -19,7 +19,7 @@ fn command(place: &Place, server: &Server, words: &[&str]) -> String {
 
 #[test]
 fn a_store_is_backed_up_by_hand_and_restored() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("data"), &[]);
     let at = ["--server", &*server.address];
     place.run(&[&["put", "a", "1"], &at[..]].concat()).ok();
@@ -122,7 +122,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
 
 #[test]
 fn users_come_back_only_if_asked_for() {
-    let place = Place::new();
+    let place = TestDir::new();
     let data = place.path("data");
     let server = Server::start(&data, &["--access-control"]);
     std::fs::write(place.path("ada.txt"), "a long password\n").unwrap();

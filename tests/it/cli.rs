@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::address::free_address;
 use crate::child::{self, ChildExt};
-use crate::process::{Place, command};
+use crate::process::{TestDir, command};
 
 /// Keys and values that break code that is not binary-safe.
 fn odd_values() -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -23,8 +23,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn place_with_odd_values() -> Place {
-    let place = Place::new();
+fn place_with_odd_values() -> TestDir {
+    let place = TestDir::new();
     for (key, value) in odd_values() {
         let args = [
             "put",
@@ -71,7 +71,7 @@ fn values_come_back_byte_for_byte() {
 
 #[test]
 fn a_missing_key_is_exit_code_one() {
-    let place = Place::new();
+    let place = TestDir::new();
     place.run(&["put", "--data-dir", "d", "a", "1"]).ok();
     let ended = place.run(&["get", "--data-dir", "d", "b"]).fails(1);
     assert!(ended.stdout.is_empty());
@@ -84,7 +84,7 @@ fn a_missing_key_is_exit_code_one() {
 
 #[test]
 fn conditions() {
-    let place = Place::new();
+    let place = TestDir::new();
     let put = |args: &[&str]| place.run(&[&["put", "--data-dir", "d"], args].concat());
     put(&["k", "0", "--if-exists"]).fails(1);
     let version = put(&["k", "1", "--if-absent", "--print-version"]).ok();
@@ -99,7 +99,7 @@ fn conditions() {
 
 #[test]
 fn wrong_command_lines_are_exit_code_two() {
-    let place = Place::new();
+    let place = TestDir::new();
     for args in [
         &["steal"][..],
         &[],
@@ -125,7 +125,7 @@ fn wrong_command_lines_are_exit_code_two() {
 
 #[test]
 fn reading_makes_no_store() {
-    let place = Place::new();
+    let place = TestDir::new();
     assert_ne!(place.run(&["get", "--data-dir", "d", "k"]).code, 0);
     assert_ne!(place.run(&["scan", "--data-dir", "d"]).code, 0);
     place.run(&["verify", "--data-dir", "d"]).fails(2);
@@ -135,7 +135,7 @@ fn reading_makes_no_store() {
 
 #[test]
 fn scans() {
-    let place = Place::new();
+    let place = TestDir::new();
     let lines = b"a\t1\nb/1\t2\nb/2\t3\nb0\t4\nc\t5\n";
     place
         .run_with(&["import", "--data-dir", "d", "--from", "lines"], lines)
@@ -178,7 +178,7 @@ fn scans() {
 
 #[test]
 fn a_closed_pipe_is_no_failure() {
-    let place = Place::new();
+    let place = TestDir::new();
     let lines: String = (0..20_000).map(|i| format!("key{i:06}\tvalue\n")).collect();
     place
         .run_with(
@@ -204,7 +204,7 @@ fn a_closed_pipe_is_no_failure() {
 }
 
 /// Names of the temporary files of unfinished exports.
-fn partials(place: &Place) -> Vec<String> {
+fn partials(place: &TestDir) -> Vec<String> {
     let names = fs::read_dir(place.dir.path()).unwrap();
     names
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -216,7 +216,7 @@ fn partials(place: &Place) -> Vec<String> {
 #[test]
 fn broken_exports_leave_nothing() {
     child::stop_ignoring_signals();
-    let place = Place::new();
+    let place = TestDir::new();
     for (signal, code) in [("INT", 130), ("TERM", 143), ("HUP", 129)] {
         // A server that takes the request and never answers.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -292,7 +292,7 @@ fn exports_come_back() {
 #[test]
 fn exports_go_where_the_name_leads() {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
-    let place = Place::new();
+    let place = TestDir::new();
     place.run(&["put", "--data-dir", "d", "k", "v"]).ok();
     let export = |out: &str| place.run(&["export", "--data-dir", "d", "--output", out]);
     let expected = place.run(&["export", "--data-dir", "d"]).ok();
@@ -346,7 +346,7 @@ Version: 3
 
 #[test]
 fn stanzas_come_back_byte_for_byte() {
-    let place = Place::new();
+    let place = TestDir::new();
     let import = ["import", "--data-dir", "d", "--from", "deb822", "-"];
     let ended = place.run_with(&import, STANZAS.as_bytes());
     assert!(
@@ -392,7 +392,7 @@ fn stanzas_come_back_byte_for_byte() {
 
 #[test]
 fn directories_come_in() {
-    let place = Place::new();
+    let place = TestDir::new();
     fs::create_dir_all(place.path("tree/sub")).unwrap();
     fs::write(place.path("tree/one"), b"1").unwrap();
     fs::write(place.path("tree/sub/two"), b"\x00\xff").unwrap();
@@ -430,7 +430,7 @@ fn directories_come_in() {
 #[test]
 fn links_come_in_and_the_rest_is_told() {
     use std::os::unix::fs::symlink;
-    let place = Place::new();
+    let place = TestDir::new();
     fs::create_dir_all(place.path("tree/sub")).unwrap();
     fs::create_dir_all(place.path("old")).unwrap();
     fs::write(place.path("elsewhere"), b"1").unwrap();
@@ -458,7 +458,7 @@ fn links_come_in_and_the_rest_is_told() {
 
 #[test]
 fn damaged_files_of_other_systems_are_told() {
-    let place = Place::new();
+    let place = TestDir::new();
     fs::create_dir(place.path("old")).unwrap();
     let good = b"1700000000;1;1;a;1\n";
     let rest = b"1700000001;1;1;b;2\n";
@@ -498,7 +498,7 @@ fn damaged_files_of_other_systems_are_told() {
 
 #[test]
 fn files_of_other_systems_come_in() {
-    let place = Place::new();
+    let place = TestDir::new();
     let write = |name: &str, bytes: &[u8]| {
         let path = place.path(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -536,7 +536,7 @@ fn files_of_other_systems_come_in() {
 
 #[test]
 fn imports_resume_and_dry_run() {
-    let place = Place::new();
+    let place = TestDir::new();
     let import = ["import", "--data-dir", "d", "--from", "lines"];
     let with = |args: &[&str]| place.run_with(&[&import[..], args].concat(), b"a\t1\nb\t2\nc\t3\n");
     with(&["--dry-run"]).ok();
@@ -555,7 +555,7 @@ fn imports_resume_and_dry_run() {
 /// An import that ends early stores the complete records and prints how to resume.
 #[test]
 fn imports_that_end_early_say_how_to_go_on() {
-    let place = Place::new();
+    let place = TestDir::new();
     let import = |dir: &str, kind: &str, args: &[&str], input: &[u8]| {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
         place.run_with(&all, input)
@@ -612,7 +612,7 @@ fn imports_that_end_early_say_how_to_go_on() {
 fn an_import_that_is_told_to_stop_says_how_to_go_on() {
     use std::io::{Read as _, Write as _};
     use std::process::Stdio;
-    let place = Place::new();
+    let place = TestDir::new();
     let mut import = command()
         .args(["import", "--data-dir", "d", "--from", "lines"])
         .args(["--batch-size", "1", "--durability", "buffered"])
@@ -644,7 +644,7 @@ fn an_import_that_is_told_to_stop_says_how_to_go_on() {
 
 #[test]
 fn flags_of_other_kinds_are_refused() {
-    let place = Place::new();
+    let place = TestDir::new();
     for (args, words) in [
         (&["--from", "kv-json"][..], "pass a directory"),
         (&["--format", "dir", "-"], "pass a directory"),
@@ -659,7 +659,7 @@ fn flags_of_other_kinds_are_refused() {
 
 #[test]
 fn batches_are_whole() {
-    let place = Place::new();
+    let place = TestDir::new();
     let batch = |text: &str| place.run_with(&["batch", "--data-dir", "d"], text.as_bytes());
     batch(
         "{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n\n\
@@ -690,7 +690,7 @@ fn batches_are_whole() {
 
 #[test]
 fn ranges_are_deleted_only_with_yes() {
-    let place = Place::new();
+    let place = TestDir::new();
     let lines = b"a\t1\nb/1\t2\nb/2\t3\nc\t4\n";
     place
         .run_with(&["import", "--data-dir", "d", "--from", "lines"], lines)
@@ -727,7 +727,7 @@ fn ranges_are_deleted_only_with_yes() {
 
 #[test]
 fn namespaces() {
-    let place = Place::new();
+    let place = TestDir::new();
     place.run(&["ns", "create", "one", "--data-dir", "d"]).ok();
     place
         .run(&["ns", "create", "one", "--data-dir", "d"])
@@ -814,7 +814,7 @@ fn inspection_changes_nothing() {
 
 #[test]
 fn the_load_generator_reports() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mixes =
         "fillseq,overwrite,readrandom,readmissing,readseq,readreverse,seek,mixed,deleterandom";
     let ycsb = "ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f";
@@ -868,7 +868,7 @@ fn the_load_generator_reports() {
 
 #[test]
 fn the_configuration_is_one_table() {
-    let place = Place::new();
+    let place = TestDir::new();
     fs::write(
         place.path("firn.toml"),
         "memory = \"64MiB\"\nhttp = \"127.0.0.1:1\"\n",
@@ -917,7 +917,7 @@ fn the_configuration_is_one_table() {
 
 #[test]
 fn generated_pages() {
-    let place = Place::new();
+    let place = TestDir::new();
     for shell in ["bash", "zsh", "fish"] {
         let script = place.run(&["completions", shell]).ok();
         assert!(
@@ -945,7 +945,7 @@ fn generated_pages() {
 
 #[test]
 fn the_doctor_looks() {
-    let place = Place::new();
+    let place = TestDir::new();
     let ended = place.run(&["doctor", "--data-dir", "not/yet/there", "--format", "json"]);
     assert!(ended.code == 0 || ended.code == 1, "{ended:?}");
     let findings: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
@@ -962,7 +962,7 @@ fn the_doctor_looks() {
 
 #[test]
 fn no_server_is_exit_code_three() {
-    let place = Place::new();
+    let place = TestDir::new();
     let address = free_address();
     let ended = place.run(&["get", "k", "--server", &address]).fails(3);
     assert!(ended.stderr.contains("firn serve"), "{}", ended.stderr);
@@ -971,7 +971,7 @@ fn no_server_is_exit_code_three() {
 
 #[test]
 fn a_time_to_live_is_more_than_nothing() {
-    let place = Place::new();
+    let place = TestDir::new();
     let put = ["put", "--data-dir", "d", "k", "v", "--ttl", "0s"];
     let ended = place.run(&put).fails(2);
     assert!(ended.stderr.contains("more than 0"), "{}", ended.stderr);
@@ -979,7 +979,7 @@ fn a_time_to_live_is_more_than_nothing() {
 
 #[test]
 fn broken_json_is_named_by_the_line_of_the_file_alone() {
-    let place = Place::new();
+    let place = TestDir::new();
     let input = b"{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\n";
     let ended = place
         .run_with(&["batch", "--data-dir", "d"], input)
@@ -990,7 +990,7 @@ fn broken_json_is_named_by_the_line_of_the_file_alone() {
 
 #[test]
 fn home_is_found_behind_flags_and_in_variables() {
-    let place = Place::new();
+    let place = TestDir::new();
     std::fs::write(place.path("firn.toml"), "http = \"127.0.0.1:1\"\n").unwrap();
     let run = |args: &[&str]| {
         let ended = child::output(

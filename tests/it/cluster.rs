@@ -29,12 +29,12 @@ use crate::address::free_address;
 use crate::child;
 use crate::http::{Connection, Reply};
 use crate::nodes::until;
-use crate::process::{Place, Server, command_of};
+use crate::process::{Server, TestDir, command_of};
 
 const WRITERS: usize = 4;
 const REGISTERS: usize = 6;
 const READERS: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(60);
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Held by the tests that saturate the CPU. Side by side they would starve each other's heartbeats.
 static HEAVY_TEST: Mutex<()> = Mutex::new(());
@@ -138,7 +138,7 @@ impl Drop for Wires {
 }
 
 pub(crate) struct Cluster {
-    pub(crate) place: Place,
+    pub(crate) place: TestDir,
     pub(crate) http: Vec<String>,
     pub(crate) peer: Vec<String>,
     resp: Vec<String>,
@@ -168,7 +168,7 @@ impl Cluster {
             None => free_address(),
         };
         Self {
-            place: Place::new(),
+            place: TestDir::new(),
             http: (0..3).map(|at| address(at, 8080)).collect(),
             peer: (0..3).map(|at| address(at, 7000)).collect(),
             resp: (0..3).map(|at| address(at, 6379)).collect(),
@@ -255,7 +255,7 @@ impl Cluster {
             // Leadership may have moved in the meantime, so a failure is retried.
             let args = ["cluster", "transfer", &node, "--server", server];
             self.place.run(&args);
-            assert!(begun.elapsed() < PATIENCE, "node {at} does not lead");
+            assert!(begun.elapsed() < CLUSTER_TIMEOUT, "node {at} does not lead");
         }
     }
 
@@ -279,7 +279,7 @@ impl Cluster {
                     break;
                 }
                 assert!(
-                    begun.elapsed() < PATIENCE,
+                    begun.elapsed() < CLUSTER_TIMEOUT,
                     "node {at} is not ready: {known}"
                 );
                 std::thread::sleep(Duration::from_millis(50));
@@ -301,7 +301,7 @@ impl Cluster {
                     return at;
                 }
             }
-            assert!(begun.elapsed() < PATIENCE, "nobody leads");
+            assert!(begun.elapsed() < CLUSTER_TIMEOUT, "nobody leads");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -576,7 +576,7 @@ impl Load {
     fn must_progress(&self, what: &str) {
         let (before, begun) = (self.acks.load(Ordering::Relaxed), Instant::now());
         while self.acks.load(Ordering::Relaxed) < before + 10 {
-            if begun.elapsed() > PATIENCE / 2 {
+            if begun.elapsed() > CLUSTER_TIMEOUT / 2 {
                 let known = self.http.iter().map(|http| known_at(http));
                 let known: Vec<_> = known.map(Option::unwrap_or_default).collect();
                 panic!("no progress: {what}: {known:#?}");
@@ -867,7 +867,7 @@ fn what_is_left_goes_on_alone() {
             assert_eq!(got.body, b"yes");
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "{got:?}");
+        assert!(begun.elapsed() < CLUSTER_TIMEOUT, "{got:?}");
     }
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     let first = cluster.http[2].clone();
@@ -898,7 +898,7 @@ fn a_watch_goes_on_at_another_node() {
             let begun = Instant::now();
             let path = format!("/v1/keys/k{n}");
             while connection.request("PUT", &path, b"v").unwrap().status != 204 {
-                assert!(begun.elapsed() < PATIENCE, "nobody takes a write");
+                assert!(begun.elapsed() < CLUSTER_TIMEOUT, "nobody takes a write");
             }
         }
     };
@@ -931,7 +931,7 @@ fn a_watch_goes_on_at_another_node() {
 
 #[test]
 fn the_commands_of_clusters_say_what_is_wrong() {
-    let place = Place::new();
+    let place = TestDir::new();
     let none = ["cluster", "status", "--server", "127.0.0.1:1"];
     place.run(&none).fails(3);
     let alone = ["serve", "--data-dir", "x", "--join", "127.0.0.1:1"];

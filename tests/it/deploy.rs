@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::child;
 use crate::http::Connection;
-use crate::process::{Place, Server, command};
+use crate::process::{Server, TestDir, command};
 
 fn deploy(name: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -67,7 +67,7 @@ fn samples(page: &str) -> BTreeSet<String> {
 
 /// The metrics that a cluster's first node exports after some requests.
 fn exported() -> BTreeSet<String> {
-    let place = Place::new();
+    let place = TestDir::new();
     let backups = place.path("backups");
     let backups = backups.to_str().unwrap();
     let flags = [

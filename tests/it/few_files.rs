@@ -4,10 +4,10 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use crate::http::Connection;
-use crate::process::{Place, Server, command, spawn_by};
+use crate::process::{Server, TestDir, command, spawn_by};
 
 /// Starts a server under these limits of `ulimit`.
-fn start_under(limits: &str, place: &Place) -> Server {
+fn start_under(limits: &str, place: &TestDir) -> Server {
     let firn = command();
     let mut shell = Command::new("sh");
     for (name, value) in firn.get_envs() {
@@ -24,7 +24,7 @@ fn start_under(limits: &str, place: &Place) -> Server {
 #[test]
 fn a_server_does_with_few_open_files() {
     const TABLES: usize = 150;
-    let place = Place::new();
+    let place = TestDir::new();
     let mut server = Server::start(&place.path("d"), &[]);
     let mut http = Connection::open(&server.address).unwrap();
     for i in 0..TABLES {

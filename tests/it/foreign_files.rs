@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::bucket::Bucket;
 use crate::nodes::{Node, until};
-use crate::process::{Ended, Place, Server, command, spawn_by};
+use crate::process::{Ended, Server, TestDir, command, spawn_by};
 
 /// File contents by relative path.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
@@ -85,7 +85,7 @@ fn assert_unchanged(root: &Path, planted: &Files) {
 }
 
 /// Runs a command line whose words have no spaces.
-pub(crate) fn run(place: &Place, line: &str) -> Ended {
+pub(crate) fn run(place: &TestDir, line: &str) -> Ended {
     place.run(&line.split(' ').collect::<Vec<_>>())
 }
 
@@ -95,13 +95,13 @@ fn mode(path: &Path) -> u32 {
 
 /// A backup destination: the directory `dest`, or a prefix in a bucket.
 struct Destination {
-    place: Place,
+    place: TestDir,
     bucket: Option<Bucket>,
 }
 
 impl Destination {
     fn new(bucket: Option<Bucket>) -> Self {
-        let place = Place::new();
+        let place = TestDir::new();
         fs::write(place.path("key"), "a key of thirty-two characters..").unwrap();
         run(&place, "put a 1 --data-dir data").ok();
         Self { place, bucket }
@@ -279,7 +279,7 @@ fn foreign_objects_in_a_bucket_stay() {
 
 #[test]
 fn foreign_directories_with_scratch_names_stay() {
-    let place = Place::new();
+    let place = TestDir::new();
     let scratch_names = [
         "data.backup",
         "copy.partial",
@@ -354,7 +354,7 @@ fn foreign_directories_with_scratch_names_stay() {
 
 #[test]
 fn a_destination_may_be_beside_or_inside_the_data_directory() {
-    let place = Place::new();
+    let place = TestDir::new();
     run(&place, "put a 1 --data-dir data").ok();
     for dest in ["data.backup", "data/backups"] {
         run(&place, &format!("backup {dest} --data-dir data")).ok();
@@ -380,7 +380,7 @@ fn a_destination_may_be_beside_or_inside_the_data_directory() {
 
 #[test]
 fn no_database_is_created_over_foreign_files() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut cases: Vec<Files> = ENGINE_NAMES.map(|name| foreign([name])).into();
     // As LevelDB and RocksDB leave it.
     let mut other_engine = foreign(["000001.sst", "MANIFEST-000005", "LOCK", "TIMES"]);
@@ -413,7 +413,7 @@ fn no_database_is_created_over_foreign_files() {
 
 #[test]
 fn no_node_is_created_over_foreign_files() {
-    let place = Place::new();
+    let place = TestDir::new();
     let flags = ["--init-cluster", "--peer-addr", "127.0.0.1:0"];
     for (at, name) in NODE_NAMES.iter().chain(&ENGINE_NAMES).enumerate() {
         let (dir, files) = (place.path(&format!("d{at}")), foreign([name]));
@@ -427,7 +427,7 @@ fn no_node_is_created_over_foreign_files() {
 
 #[test]
 fn a_node_leaves_files_that_are_put_into_its_directory() {
-    let place = Place::new();
+    let place = TestDir::new();
     run(&place, "put a 1 --data-dir node").ok();
     run(&place, "checkpoint copy --data-dir node").ok();
     // The log is on another disk, next to other files.
@@ -458,7 +458,7 @@ fn a_node_leaves_files_that_are_put_into_its_directory() {
 
 #[test]
 fn repair_replaces_nothing_in_lost() {
-    let place = Place::new();
+    let place = TestDir::new();
     run(&place, "put a 1 --data-dir data").ok();
     run(&place, "checkpoint db --data-dir data").ok();
     let dir = place.path("db");
@@ -475,7 +475,7 @@ fn repair_replaces_nothing_in_lost() {
 
 #[test]
 fn new_data_directories_are_private_and_existing_ones_keep_their_mode() {
-    let place = Place::new();
+    let place = TestDir::new();
     fs::create_dir(place.path("shared")).unwrap();
     fs::set_permissions(place.path("shared"), fs::Permissions::from_mode(0o755)).unwrap();
     for line in [
@@ -526,7 +526,7 @@ fn only_a_writer_removes_its_own_temporary_files() {
 
 #[test]
 fn an_export_replaces_only_an_earlier_export() {
-    let place = Place::new();
+    let place = TestDir::new();
     run(&place, "put a 1 --data-dir data").ok();
     fs::write(place.path("notes"), "{\"key\":\"mine\",\"value\":\"1\"}\n").unwrap();
     for file in ["notes", "data/CURRENT"] {
@@ -547,7 +547,7 @@ fn an_export_replaces_only_an_earlier_export() {
 #[test]
 fn a_benchmark_changes_existing_keys_only_in_a_namespace_that_it_was_given() {
     const KEY: &str = "0000000000000001";
-    let place = Place::new();
+    let place = TestDir::new();
     let check = |store: &str| {
         run(&place, &format!("put {KEY} mine {store}")).ok();
         let namespaces = run(&place, &format!("ns list {store}"))

@@ -5,11 +5,11 @@ use std::io::Write as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::process::{Ended, Place};
+use crate::process::{Ended, TestDir};
 
 /// Imports into a new store. Returns the command's result and the output of `firn scan`.
 fn import(kind: &str, more: &[&str], input: &[u8]) -> (Ended, String) {
-    let place = Place::new();
+    let place = TestDir::new();
     let args = [&["import", "--format", kind, "--data-dir", "d"], more].concat();
     let ended = place.run_with(&args, input);
     let stored = place.run(&["scan", "--data-dir", "d"]).stdout;
@@ -58,7 +58,7 @@ fn texts_are_read_as_people_save_them() {
     );
     let json = "{\"key\":\"a\",\"value\":\"\u{1f600}\"}\r\n\r\n";
     stores("ndjson", &[], &utf16(json), "a\t\u{1f600}\n");
-    let place = Place::new();
+    let place = TestDir::new();
     let ops = "\u{feff}{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\r\n";
     for input in [ops.as_bytes(), &utf16(&ops[3..]), &gzip(ops.as_bytes())] {
         place.run_with(&["batch", "--data-dir", "d"], input).ok();
@@ -69,7 +69,7 @@ fn texts_are_read_as_people_save_them() {
 
 #[test]
 fn what_is_packed_is_unpacked() {
-    let place = Place::new();
+    let place = TestDir::new();
     place.run(&["put", "--data-dir", "d", "a", "1"]).ok();
     for format in ["ndjson", "dump"] {
         let export = place
@@ -96,7 +96,7 @@ fn what_is_packed_is_unpacked() {
 
 #[test]
 fn lines_mean_what_they_mean_to_a_batch() {
-    let place = Place::new();
+    let place = TestDir::new();
     place.run(&["put", "--data-dir", "d", "old", "secret"]).ok();
     let lines = "{\"key\":\"session/1\",\"value\":\"x\",\"ttl\":\"30s\"}\n{\"op\":\"delete\",\"key\":\"old\"}\n";
     let import = ["import", "--format", "ndjson", "--data-dir", "d"];
@@ -212,7 +212,7 @@ fn values_of_redis_are_read() {
     let mut file = b"REDIS0010\xfa\x09redis-ver\x057.0.0\xfe\0\xfb\x03\x01".to_vec();
     file.extend(b"\0\x01a\xc0\x07\xfc\0\0\0\0\0\x02\0\0\0\x01b\x05hello");
     file.extend(b"\x01\x01l\x02\x01x\x01y\xfe\x01\0\x01c\x011\xff");
-    let crc = firn_service::data::dump::crc64(0, &file);
+    let crc = firn_service::redis::dump::crc64(0, &file);
     file.extend(crc.to_le_bytes());
     let (ended, stored) = import("rdb", &[], &file);
     assert_eq!(
@@ -223,7 +223,7 @@ fn values_of_redis_are_read() {
     assert!(ended.stderr.contains("--db 1"));
     stores("rdb", &["--db", "1"], &file, "c\t1\n");
     refuses("ndjson", &[], &file, "--format rdb");
-    let place = Place::new();
+    let place = TestDir::new();
     let import = ["import", "--format", "rdb", "--data-dir", "d"];
     let expiring = place.run_with(&import, &file).ok();
     assert!(expiring.is_empty());

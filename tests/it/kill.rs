@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::child::ChildExt;
 use crate::http::Connection;
-use crate::process::{Place, Server, spawn};
+use crate::process::{Server, TestDir, spawn};
 
 const WRITERS: usize = 6;
 /// Keys per writer and namespace. The number is small, so that most keys are overwritten and deleted.
@@ -413,7 +413,7 @@ fn tend(address: &str, random: &mut Rng, counts: &Counts) -> Vec<String> {
 
 /// State shared by all rounds.
 struct Trial {
-    place: Place,
+    place: TestDir,
     random: Rng,
     writers: Vec<Writer>,
     counts: Counts,
@@ -431,7 +431,7 @@ impl Trial {
             written: 0,
         };
         Self {
-            place: Place::new(),
+            place: TestDir::new(),
             random: Rng::new(seed),
             writers: (0..WRITERS).map(writer).collect(),
             counts: Counts::default(),

@@ -7,7 +7,7 @@ use firn_io::rng::Rng;
 use serde_json::Value;
 
 use crate::http::Connection;
-use crate::process::{Place, Server};
+use crate::process::{Server, TestDir};
 
 /// Enough elements that the lists, the set and the sorted set use subkeys, and can shrink below the inline limit again.
 const ELEMENTS: usize = 200;
@@ -78,7 +78,7 @@ fn check(address: &str, least: u64) -> u64 {
 
 #[test]
 fn elements_are_neither_lost_nor_doubled() {
-    let (place, mut random, mut tries) = (Place::new(), Rng::new(7), 0);
+    let (place, mut random, mut tries) = (TestDir::new(), Rng::new(7), 0);
     for round in 0..6 {
         let server = Server::try_start(&place.path("d"), &SETTINGS).unwrap();
         if round == 0 {

@@ -13,6 +13,7 @@
 mod access;
 mod address;
 mod backups;
+mod bootstrap;
 mod bucket;
 #[path = "../../crates/peer/tests/it/certificates.rs"]
 mod certificates;
@@ -22,12 +23,11 @@ mod cluster;
 mod deploy;
 mod few_files;
 mod foreign_files;
-mod founding;
+mod format_version;
 mod http;
 mod import;
 mod kill;
 mod kill_types;
-mod level;
 mod moved;
 mod node_dir;
 mod nodes;

@@ -7,7 +7,7 @@ use firn_io::checksum;
 use crate::address::free_address;
 use crate::child;
 use crate::nodes::{Node, three, until, wait_until_whole};
-use crate::process::Place;
+use crate::process::TestDir;
 
 /// Waits until the membership on `at` has the current addresses of all nodes.
 #[track_caller]
@@ -26,7 +26,7 @@ fn wait_until_known(at: &Node, nodes: &[Node]) {
 
 #[test]
 fn a_node_that_moved_is_found_again() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut nodes = three(&place);
     // Change the peer address first, then only the client address.
     for peer in [true, false] {
@@ -64,7 +64,7 @@ fn a_node_that_moved_is_found_again() {
 
 #[test]
 fn nobody_takes_the_place_of_a_node() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut nodes = three(&place);
     nodes[2].kill();
     // An impostor with the node's cluster ID, node ID and data, but a different incarnation.

@@ -1,7 +1,7 @@
 //! Commands that are given a cluster node's directory as if it were a standalone database.
 
 use crate::nodes::{Node, three, wait_until_whole};
-use crate::process::Place;
+use crate::process::TestDir;
 
 /// Every command that opens a data directory.
 fn commands(dir: &str) -> Vec<Vec<&str>> {
@@ -33,7 +33,7 @@ fn commands(dir: &str) -> Vec<Vec<&str>> {
 
 #[test]
 fn only_the_node_opens_its_directory() {
-    let place = Place::new();
+    let place = TestDir::new();
     // The first node starts from a standalone database, whose files stay in place.
     place.run(&["put", "old", "1", "--data-dir", "n1"]).ok();
     let mut nodes = three(&place);
@@ -102,7 +102,7 @@ fn only_the_node_opens_its_directory() {
 
 #[test]
 fn damage_in_the_log_of_a_node_is_found() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut node = Node::new(&place, "n1");
     node.flags(&["--init-cluster"]);
     node.start();

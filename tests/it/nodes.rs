@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::address::free_address;
 use crate::child::{self, ChildExt};
 use crate::http::{Connection, Reply};
-use crate::process::{PATIENCE, Place, command};
+use crate::process::{TIMEOUT, TestDir, command};
 
 /// Polls `look` until it returns a value. Fails with `what` after a timeout.
 #[track_caller]
@@ -20,7 +20,7 @@ pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = look() {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}");
+        assert!(begun.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -36,7 +36,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(place: &Place, name: &str) -> Self {
+    pub(crate) fn new(place: &TestDir, name: &str) -> Self {
         Self {
             dir: place.path(name),
             http: free_address(),
@@ -148,7 +148,7 @@ impl Drop for Node {
 }
 
 /// Starts a cluster of three voters.
-pub(crate) fn three(place: &Place) -> Vec<Node> {
+pub(crate) fn three(place: &TestDir) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
         .map(|at| Node::new(place, &format!("n{at}")))
         .collect();

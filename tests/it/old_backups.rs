@@ -4,17 +4,17 @@
 use std::path::Path;
 
 use crate::foreign_files::{plant, read_tree, run};
-use crate::process::Place;
+use crate::process::TestDir;
 
-fn with_fixtures() -> Place {
-    let place = Place::new();
+fn with_fixtures() -> TestDir {
+    let place = TestDir::new();
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/released_backups");
     plant(place.dir.path(), &read_tree(&fixtures));
     place
 }
 
 #[track_caller]
-fn assert_restores(place: &Place, source: &str, target: &str) {
+fn assert_restores(place: &TestDir, source: &str, target: &str) {
     run(place, &format!("backup verify {source}")).ok();
     run(place, &format!("restore {source} {target}")).ok();
     let get = |key: &str| run(place, &format!("get {key} --data-dir {target}")).ok();

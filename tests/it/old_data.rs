@@ -20,7 +20,7 @@ use crate::address::free_address;
 use crate::child;
 use crate::http::{Connection, Reply};
 use crate::nodes::until;
-use crate::process::{Place, Server, command_of, spawn_by};
+use crate::process::{Server, TestDir, command_of, spawn_by};
 use crate::releases::Release;
 
 /// The start of the year 2100, in Unix seconds.
@@ -269,7 +269,7 @@ fn start(binary: Option<&Path>, dir: &Path, flags: &[&str]) -> Server {
 }
 
 fn create_users(binary: &Path, server: &Server) {
-    let place = Place::new();
+    let place = TestDir::new();
     for (name, password) in [ADMIN, READER] {
         fs::write(place.path(name), password).unwrap();
     }
@@ -298,7 +298,7 @@ fn check_users(server: &Server) {
 
 /// Runs the release's binary, and packs what it wrote into `archive`.
 fn generate(release: Release, archive: &Path) {
-    let (binary, place) = (release.binary(), Place::new());
+    let (binary, place) = (release.binary(), TestDir::new());
     for (name, flags) in [("single", &[][..]), ("node", &["--init-cluster"])] {
         let server = start(Some(&binary), &place.path(name), flags);
         let mut client = Client::new(&server, None);
@@ -337,7 +337,7 @@ fn generate(release: Release, archive: &Path) {
 
 /// Opens everything in the archive with this build.
 fn check(release: Release, archive: &Path) {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut tar = Command::new("tar");
     child::succeed(tar.arg("-xzf").arg(archive).current_dir(place.dir.path()));
     let admin = (release != Release::First).then_some(ADMIN);
@@ -388,7 +388,7 @@ mod compat {
     #[ignore = "needs an older release: cargo xtask compat"]
     fn newly_written_data_of_each_release_opens() {
         for release in [Release::First, Release::Previous] {
-            let place = Place::new();
+            let place = TestDir::new();
             let archive = place.path("data.tar.gz");
             generate(release, &archive);
             check(release, &archive);

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use crate::http::Connection;
-use crate::process::{Place, Server, command, spawn};
+use crate::process::{Server, TestDir, command, spawn};
 
 /// The number of dropped log lines, from the server's metrics.
 fn lost(http: &mut Connection) -> u64 {
@@ -35,7 +35,7 @@ fn work(server: &Server) {
 
 #[test]
 fn a_log_that_cannot_be_written_harms_nobody() {
-    let place = Place::new();
+    let place = TestDir::new();
     let args = ["--log-level", "debug"];
     // The log's reader has closed the pipe.
     let mut child = spawn(&place.path("d"), &args);
@@ -62,7 +62,7 @@ fn a_log_that_cannot_be_written_harms_nobody() {
 
 #[test]
 fn a_log_that_nobody_reads_holds_nobody_up() {
-    let place = Place::new();
+    let place = TestDir::new();
     let args = ["--log-level", "debug"];
     let start = || {
         let mut child = spawn(&place.path("d"), &args);
@@ -84,7 +84,7 @@ fn a_log_that_nobody_reads_holds_nobody_up() {
 
 #[test]
 fn nobody_has_to_hear_that_it_is_ready() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut child = spawn(&place.path("d"), &[]);
     drop(child.stdout.take());
     let mut log = BufReader::new(child.stderr.take().unwrap()).lines();

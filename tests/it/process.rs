@@ -55,11 +55,11 @@ pub(crate) fn command_of(build: Option<&Path>) -> Command {
 }
 
 /// A directory for one test.
-pub(crate) struct Place {
+pub(crate) struct TestDir {
     pub(crate) dir: TempDir,
 }
 
-impl Place {
+impl TestDir {
     pub(crate) fn new() -> Self {
         Self {
             dir: tempfile::tempdir().unwrap(),
@@ -108,7 +108,7 @@ pub(crate) struct Server {
 }
 
 /// Timeout for a server's response, generous enough for a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Server {
     pub(crate) fn start(dir: &Path, extra: &[&str]) -> Self {
@@ -134,11 +134,11 @@ impl Server {
             // Keeps the pipe open until the server ends.
             let _ = std::io::copy(&mut stdout, &mut std::io::sink());
         });
-        let line = match receive.recv_timeout(PATIENCE) {
+        let line = match receive.recv_timeout(TIMEOUT) {
             Ok(line) => line.unwrap(),
             Err(_) => {
                 child.kill().unwrap();
-                panic!("no ready line within {PATIENCE:?}");
+                panic!("no ready line within {TIMEOUT:?}");
             }
         };
         if !line.starts_with("ready") {

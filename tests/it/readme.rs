@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::child;
-use crate::process::{Place, Server};
+use crate::process::{Server, TestDir};
 
 const README: &str = include_str!("../../README.md");
 
@@ -22,7 +22,7 @@ fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
 fn the_commands_print_what_is_written() {
     // The README's examples need curl.
     child::succeed(Command::new("curl").arg("--version"));
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &[]);
     // The README uses the default address, but the test server listens on another.
     let script = format!(
@@ -66,7 +66,7 @@ fn the_commands_print_what_is_written() {
 
 #[test]
 fn the_configuration_is_one() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut checked = 0;
     for block in blocks("toml") {
         std::fs::write(place.path("firn.toml"), block).unwrap();

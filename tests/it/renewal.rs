@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::address::free_address;
 use crate::certificates::{Authority, authority, issue};
 use crate::http::Connection;
-use crate::process::{PATIENCE, Place, Server, command};
+use crate::process::{Server, TIMEOUT, TestDir, command};
 
 struct Node {
     server: Server,
@@ -56,7 +56,7 @@ impl Node {
     fn hang_up(&self) -> String {
         self.server.signal("HUP");
         loop {
-            let line = self.log.recv_timeout(PATIENCE).unwrap();
+            let line = self.log.recv_timeout(TIMEOUT).unwrap();
             if line.contains("reload") && line.contains("certificates") {
                 return line;
             }
@@ -79,7 +79,7 @@ impl Node {
             if known["trouble"].is_null() && voters == wanted {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "not ready: {known}");
+            assert!(begun.elapsed() < TIMEOUT, "not ready: {known}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -87,7 +87,7 @@ impl Node {
 
 #[test]
 fn certificates_change_without_a_restart() {
-    let place = Place::new();
+    let place = TestDir::new();
     let dirs = ["a", "b", "c"].map(|name| place.path(name));
     let (old, new) = (authority(1), authority(2));
     let issue = |at: usize, by: &Authority, trusted: &[&Authority]| {

@@ -7,11 +7,11 @@ use std::net::{TcpListener, TcpStream};
 use crate::address::free_address;
 use crate::child::ChildExt;
 use crate::http::Connection;
-use crate::process::{Place, Server, spawn};
+use crate::process::{Server, TestDir, spawn};
 
 #[test]
 fn it_says_ready_serves_and_drains() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut server = Server::start(&place.path("d"), &[]);
     assert!(server.ready_line.ends_with('\n'), "{:?}", server.ready_line);
     assert!(!server.address.ends_with(":0"), "{:?}", server.ready_line);
@@ -30,7 +30,7 @@ fn it_says_ready_serves_and_drains() {
 
 #[test]
 fn listeners_speak_dialects() {
-    let place = Place::new();
+    let place = TestDir::new();
     let listen = [
         "--dialect",
         "kv-verbs/shop=127.0.0.1:0",
@@ -66,7 +66,7 @@ fn listeners_speak_dialects() {
 
 #[test]
 fn it_finishes_what_it_has_begun() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut server = Server::start(&place.path("d"), &[]);
     // The signal arrives while a request is half sent.
     let mut stream = TcpStream::connect(&server.address).unwrap();
@@ -87,7 +87,7 @@ fn it_finishes_what_it_has_begun() {
 
 #[test]
 fn a_second_signal_ends_it_at_once() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut server = Server::start(&place.path("d"), &["--drain-timeout", "5m"]);
     let mut stream = TcpStream::connect(&server.address).unwrap();
     stream
@@ -106,7 +106,7 @@ fn a_second_signal_ends_it_at_once() {
 
 #[test]
 fn one_process_holds_a_directory() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &[]);
     let ended = match Server::try_start(&place.path("d"), &[]) {
         Ok(_) => panic!("two servers on one directory"),
@@ -131,7 +131,7 @@ fn one_process_holds_a_directory() {
 
 #[test]
 fn a_taken_port_is_told() {
-    let place = Place::new();
+    let place = TestDir::new();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let args = ["serve", "--data-dir", "d", "--http", &address];
@@ -142,7 +142,7 @@ fn a_taken_port_is_told() {
 
 #[test]
 fn a_bad_configuration_is_exit_code_two() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut child = spawn(&place.path("d"), &["--memory", "lots"]);
     assert_eq!(child.wait_or_kill().code(), Some(2));
     fs::write(place.path("bad.toml"), "memroy = \"1GiB\"\n").unwrap();
@@ -152,7 +152,7 @@ fn a_bad_configuration_is_exit_code_two() {
 
 #[test]
 fn the_verbs_speak_to_a_server() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &[]);
     let address = server.address.as_str();
     let run = |args: &[&str], input: &[u8]| {
@@ -215,7 +215,7 @@ fn the_verbs_speak_to_a_server() {
 fn an_export_is_of_one_instant() {
     use firn_client::ScanOptions;
     use firn_client::blocking::Client;
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &["--durability", "buffered"]);
     let client = Client::connect(&server.address).unwrap();
     // More data than the buffers between server and client can hold.
@@ -248,7 +248,7 @@ fn an_export_is_of_one_instant() {
 /// A stream without a valid trailer is truncated, so the export fails.
 #[test]
 fn a_cut_stream_is_no_export() {
-    let place = Place::new();
+    let place = TestDir::new();
     let line = "{\"key\":\"a\",\"value\":\"1\",\"version\":1}\n";
     for end in ["", "{\"end\":true,\"count\":2,\"next_cursor\":null}\n"] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -280,7 +280,7 @@ fn a_cut_stream_is_no_export() {
 /// A server's size limits may be lower than those of the storage engine.
 #[test]
 fn what_a_server_refuses_for_its_size_can_be_left_out() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &["--limits-value-bytes", "1KiB"]);
     let with = |args: &[&str]| {
         let long = "x".repeat(2000);
@@ -315,7 +315,7 @@ fn what_a_server_refuses_for_its_size_can_be_left_out() {
 
 #[test]
 fn a_server_takes_its_settings_from_the_environment() {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut child = crate::process::command()
         .arg("serve")
         .env("FIRN_DATA_DIR", place.path("env"))
@@ -330,7 +330,7 @@ fn a_server_takes_its_settings_from_the_environment() {
 
 #[test]
 fn a_time_to_live_begins_by_the_clock_of_the_server() {
-    let place = Place::new();
+    let place = TestDir::new();
     let batch = br#"{"op":"put","key":"k","value":"v","ttl":"30s"}"#;
     for (args, input) in [
         (&["put", "k", "v", "--ttl", "30s"][..], &b""[..]),
@@ -370,7 +370,7 @@ fn idle_connections() -> usize {
 
 #[test]
 fn idle_connections_and_slow_heads_disturb_nobody() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &[]);
     let idle: Vec<TcpStream> = (0..idle_connections())
         .map(|i| {
@@ -409,7 +409,7 @@ fn idle_connections_and_slow_heads_disturb_nobody() {
 
 #[test]
 fn changes_are_watched_from_a_version_on() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("d"), &[]);
     let address = server.address.as_str();
     for (key, value) in [("a", "1"), ("user/b", "2"), ("user/c", "3")] {
@@ -448,7 +448,7 @@ fn changes_are_watched_from_a_version_on() {
 /// When a watch is refused, the server accepts the start version that the error suggests.
 #[test]
 fn a_refused_watch_names_a_version_that_is_taken() {
-    let place = Place::new();
+    let place = TestDir::new();
     let dir = place.path("d");
     let peer = free_address();
     let node = ["--peer-addr", &peer, "--init-cluster"];

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::child::{self, ChildExt};
 use crate::nodes::until;
-use crate::process::{Ended, Place, Server, command};
+use crate::process::{Ended, Server, TestDir, command};
 
 fn run(mut command: Command) -> Ended {
     let output = child::output(&mut command);
@@ -18,7 +18,7 @@ fn run(mut command: Command) -> Ended {
 
 #[test]
 fn one_variable_names_the_server_for_all_verbs() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("data"), &[]);
     let firn = |words: &str| {
         let mut command = command();
@@ -57,14 +57,14 @@ fn one_variable_names_the_server_for_all_verbs() {
 #[test]
 fn names_do_not_reach_the_terminal_as_they_are() {
     let name = "no\u{1b}[31mne";
-    let ended = Place::new().run(&["verify", name]).fails(2);
+    let ended = TestDir::new().run(&["verify", name]).fails(2);
     assert!(ended.stderr.contains("no\\u{1b}[31mne"), "{ended:?}");
     assert!(!ended.stderr.contains('\u{1b}'), "{ended:?}");
 }
 
 #[test]
 fn an_address_without_a_host_is_refused() {
-    let refused = Place::new()
+    let refused = TestDir::new()
         .run(&["get", "a", "--server", "18080"])
         .fails(2);
     assert!(refused.stderr.contains("127.0.0.1:18080"), "{refused:?}");
@@ -72,7 +72,7 @@ fn an_address_without_a_host_is_refused() {
 
 #[test]
 fn health_asks_where_the_server_listens() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("data"), &[]);
     let port = server.address.rsplit_once(':').unwrap().1;
     let mut of_container = command();
@@ -95,7 +95,7 @@ fn health_asks_where_the_server_listens() {
 
 #[test]
 fn directories_are_named_without_a_flag() {
-    let place = Place::new();
+    let place = TestDir::new();
     place.run(&["put", "a", "1", "--data-dir", "data"]).ok();
     assert!(place.run(&["verify", "data"]).text().starts_with("clean"));
     assert!(
@@ -108,7 +108,7 @@ fn directories_are_named_without_a_flag() {
 
 #[test]
 fn a_file_says_itself_what_it_is() {
-    let place = Place::new();
+    let place = TestDir::new();
     for (name, text) in [
         ("people.csv", "key,value\nu/1,Ada\n"),
         ("object.json", "{\"u/2\": \"Grace\"}"),
@@ -133,7 +133,7 @@ fn a_file_says_itself_what_it_is() {
 /// However a benchmark ends, it leaves nothing on the server or in the temporary directory.
 #[test]
 fn a_measurement_leaves_nothing() {
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("data"), &[]);
     fs::create_dir(place.path("tmp")).unwrap();
     let firn = |words: &[&str]| {
@@ -168,7 +168,7 @@ fn a_measurement_leaves_nothing() {
 #[test]
 fn a_second_signal_ends_a_measurement_at_once() {
     child::stop_ignoring_signals();
-    let place = Place::new();
+    let place = TestDir::new();
     let server = Server::start(&place.path("data"), &[]);
     let address = server.address.as_str();
     let mut bench = command();

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::address::free_address;
 use crate::certificates::{authority, issue};
 use crate::child;
-use crate::process::{Place, Server, command};
+use crate::process::{Server, TestDir, command};
 
 /// A server whose certificate is in `dir`.
 fn start(dir: &Path, extra: &[&str]) -> Server {
@@ -17,7 +17,7 @@ fn start(dir: &Path, extra: &[&str]) -> Server {
 
 #[test]
 fn the_command_knows_whom_it_talks_to() {
-    let place = Place::new();
+    let place = TestDir::new();
     let (ours, other) = (authority(1), authority(2));
     issue(place.dir.path(), &ours, &[&ours], "127.0.0.1");
     std::fs::write(place.path("other.crt"), other.pem()).unwrap();
@@ -51,7 +51,7 @@ fn the_command_knows_whom_it_talks_to() {
 
 #[test]
 fn nodes_join_each_other_under_tls() {
-    let place = Place::new();
+    let place = TestDir::new();
     let ca = authority(1);
     let dirs = ["a", "b"].map(|name| place.path(name));
     for dir in &dirs {

@@ -12,11 +12,11 @@ pub struct HistoryReply {
     /// Metric samples, oldest first.
     pub samples: Vec<SampleBody>,
     /// Recent slow requests, newest first.
-    pub slow: Vec<SlowBody>,
+    pub slow: Vec<SlowRequestBody>,
     /// Recent events, newest first.
     pub events: Vec<EventBody>,
     /// Running compactions.
-    pub merges: Vec<MergeBody>,
+    pub merges: Vec<CompactionBody>,
     /// Each namespace with its levels.
     pub trees: Vec<TreeBody>,
     /// Backup status, if backups are configured.
@@ -62,7 +62,7 @@ pub struct SampleBody {
 
 /// A slow request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SlowBody {
+pub struct SlowRequestBody {
     /// Completion time in Unix milliseconds.
     pub at_ms: u64,
     /// The protocol: `http`, `grpc`.
@@ -90,7 +90,7 @@ pub struct EventBody {
 
 /// A running compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MergeBody {
+pub struct CompactionBody {
     /// The namespace id.
     pub namespace: u32,
     /// The input level.
@@ -113,3 +113,9 @@ pub struct TreeBody {
     /// The levels, starting with L0.
     pub levels: Vec<LevelBody>,
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::CompactionBody as MergeBody;
+#[doc(hidden)]
+pub use self::SlowRequestBody as SlowBody;

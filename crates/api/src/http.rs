@@ -174,7 +174,7 @@ pub struct UpgradeReply {
 
 /// Request header in which a joining node sends the latest format version that it supports. It is a header because
 /// older servers reject unknown members in the body.
-pub const LEVEL_HEADER: &str = "firn-level";
+pub const FORMAT_VERSION_HEADER: &str = "firn-level";
 
 /// `POST /v1/cluster/members`: a request to join the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -618,7 +618,7 @@ pub struct MgetBody {
 /// The name or an argument of a Redis command.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Word {
+pub enum CommandArg {
     /// Text.
     Text(String),
     /// A JSON number.
@@ -630,7 +630,7 @@ pub enum Word {
     },
 }
 
-impl Word {
+impl CommandArg {
     /// Uses text for valid UTF-8 and base64 otherwise.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
@@ -650,9 +650,9 @@ impl Word {
 )]
 pub enum CommandBody {
     /// One command.
-    One(Vec<Word>),
+    One(Vec<CommandArg>),
     /// Several commands, run as one transaction.
-    Many(Vec<Vec<Word>>),
+    Many(Vec<Vec<CommandArg>>),
 }
 
 /// The reply to a multi-get. All keys are read from one snapshot.
@@ -795,6 +795,12 @@ pub fn bytes_member(
         (None, None) => Ok(None),
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::CommandArg as Word;
+#[doc(hidden)]
+pub use self::FORMAT_VERSION_HEADER as LEVEL_HEADER;
 
 #[cfg(test)]
 mod tests {

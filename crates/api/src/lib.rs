@@ -4,9 +4,9 @@
 //! |---|---|
 //! | [`code`] | the table of error codes: HTTP status, RESP prefix, gRPC status, exit code, advice |
 //! | [`http`] | JSON bodies of the HTTP API, and `application/problem+json` |
-//! | [`copy`] | temporary checkpoints for backup clients |
+//! | [`checkpoint`] | temporary checkpoints for backup clients |
 //! | [`history`] | a server's metrics and events of the last hour |
-//! | [`json`] | a lenient JSON pull parser for the dialects |
+//! | [`lenient_json`] | a lenient JSON pull parser for the dialects |
 //! | [`text`] | text encodings of bytes: percent-encoding, base64, JSON strings |
 //! | [`cursor`] | the pagination token of range scans |
 //! | [`duration`], [`size`] | parsing and formatting of values such as `30s` and `512MiB` |
@@ -15,13 +15,19 @@
 //! This crate does no I/O and does not depend on the engine.
 #![deny(missing_docs)]
 
+pub mod checkpoint;
 pub mod code;
-pub mod copy;
 pub mod cursor;
 pub mod duration;
 pub mod history;
 pub mod http;
-pub mod json;
+pub mod lenient_json;
 pub mod limits;
 pub mod size;
 pub mod text;
+
+// Former module paths, kept for compatibility.
+#[doc(hidden)]
+pub use self::checkpoint as copy;
+#[doc(hidden)]
+pub use self::lenient_json as json;

@@ -17,15 +17,15 @@ use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
 
 use crate::error::{Error, Result};
 use crate::names;
-use crate::vault::{PieceId, Vault};
+use crate::repository::{ChunkId, Repository};
 
 /// Maximum size of a chunk in bytes.
-pub const PIECE_BYTES: u64 = 16 << 20;
+pub const CHUNK_BYTES: u64 = 16 << 20;
 const VERSION: u8 = 1;
 
 /// Identifies a database file.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct FileName {
+pub struct FileId {
     /// File name, without a directory.
     pub name: String,
     /// Length in bytes.
@@ -38,9 +38,9 @@ pub struct FileName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
     /// The file's identity.
-    pub file: FileName,
+    pub file: FileId,
     /// Chunk IDs in file order.
-    pub pieces: Vec<PieceId>,
+    pub chunks: Vec<ChunkId>,
 }
 
 /// The file list of a base backup.
@@ -51,7 +51,7 @@ pub struct Base {
     /// Time of that version, in Unix milliseconds.
     pub time_ms: u64,
     /// Format version of the database.
-    pub level: u16,
+    pub format_version: u16,
     /// The database files.
     pub files: Vec<File>,
 }
@@ -63,10 +63,14 @@ impl Base {
         put_u8(&mut out, VERSION);
         put_varint_u64(&mut out, self.version.0);
         put_u64(&mut out, self.time_ms);
-        put_varint_u64(&mut out, self.level.into());
-        put_varint_u64(&mut out, PIECE_BYTES);
+        put_varint_u64(&mut out, self.format_version.into());
+        put_varint_u64(&mut out, CHUNK_BYTES);
         put_varint_u64(&mut out, self.files.len() as u64);
-        for File { file, pieces } in &self.files {
+        for File {
+            file,
+            chunks: pieces,
+        } in &self.files
+        {
             put_bytes(&mut out, file.name.as_bytes());
             put_varint_u64(&mut out, file.len);
             put_u64(&mut out, file.modified_ns);
@@ -93,7 +97,7 @@ impl Base {
         let mut base = Self {
             version: SeqNo(r.varint_u64()?),
             time_ms: r.u64()?,
-            level: u16::try_from(r.varint_u64()?).ok()?,
+            format_version: u16::try_from(r.varint_u64()?).ok()?,
             files: Vec::new(),
         };
         let piece_bytes = r.varint_u64()?.max(1);
@@ -107,14 +111,17 @@ impl Base {
             let count = len.div_ceil(piece_bytes);
             let mut pieces = Vec::new();
             for _ in 0..count {
-                pieces.push(PieceId(r.array()?));
+                pieces.push(ChunkId(r.array()?));
             }
-            let file = FileName {
+            let file = FileId {
                 name,
                 len,
                 modified_ns,
             };
-            base.files.push(File { file, pieces });
+            base.files.push(File {
+                file,
+                chunks: pieces,
+            });
         }
         r.is_empty().then_some(base)
     }
@@ -129,10 +136,10 @@ impl Base {
 ///
 /// # Errors
 /// The chunk is missing or damaged, or the destination failed.
-pub fn need_piece(vault: &Vault, piece: PieceId) -> Result<Vec<u8>> {
-    let name = names::piece(piece);
-    let content = vault.need(&name)?;
-    if vault.piece(&content) != piece {
+pub fn read_chunk(repository: &Repository, piece: ChunkId) -> Result<Vec<u8>> {
+    let name = names::chunk(piece);
+    let content = repository.get_required(&name)?;
+    if repository.chunk_id(&content) != piece {
         let detail = format!("{name}: the content does not match the chunk's hash");
         return Err(Error::Damaged(detail));
     }
@@ -141,17 +148,21 @@ pub fn need_piece(vault: &Vault, piece: PieceId) -> Result<Vec<u8>> {
 
 /// Files and chunks that the destination already has.
 #[derive(Debug, Default)]
-pub struct Known {
-    files: HashMap<FileName, Vec<PieceId>>,
-    pieces: HashSet<PieceId>,
+pub struct Uploaded {
+    files: HashMap<FileId, Vec<ChunkId>>,
+    pieces: HashSet<ChunkId>,
     /// Lengths of objects that have a chunk's name but are in none of the added file lists.
-    unlisted: HashMap<PieceId, u64>,
+    unlisted: HashMap<ChunkId, u64>,
 }
 
-impl Known {
+impl Uploaded {
     /// Adds the files and chunks of `base`.
     pub fn add(&mut self, base: &Base) {
-        for File { file, pieces } in &base.files {
+        for File {
+            file,
+            chunks: pieces,
+        } in &base.files
+        {
             self.pieces.extend(pieces);
             if file.modified_ns != 0 {
                 self.files.insert(file.clone(), pieces.clone());
@@ -161,7 +172,7 @@ impl Known {
 
     /// Forgets the chunks that are not in `there`, and the files that need them. `there` has the length of each object
     /// in the destination that has a chunk's name.
-    pub fn keep_only(&mut self, mut there: HashMap<PieceId, u64>) {
+    pub fn keep_only(&mut self, mut there: HashMap<ChunkId, u64>) {
         self.pieces.retain(|piece| there.contains_key(piece));
         self.files
             .retain(|_, pieces| pieces.iter().all(|piece| there.contains_key(piece)));
@@ -170,17 +181,17 @@ impl Known {
     }
 
     /// Length of the existing object that an upload of this chunk would replace.
-    pub fn replaced_len(&self, piece: PieceId) -> Option<u64> {
+    pub fn replaced_len(&self, piece: ChunkId) -> Option<u64> {
         self.unlisted.get(&piece).copied()
     }
 
     /// The chunks of an already uploaded file, which need not be read again.
-    pub fn file(&self, file: &FileName) -> Option<&Vec<PieceId>> {
+    pub fn file(&self, file: &FileId) -> Option<&Vec<ChunkId>> {
         self.files.get(file)
     }
 
     /// Records a chunk. Returns whether it is new.
-    pub fn note(&mut self, piece: PieceId) -> bool {
+    pub fn insert_chunk(&mut self, piece: ChunkId) -> bool {
         self.pieces.insert(piece)
     }
 }
@@ -191,20 +202,20 @@ mod tests {
 
     fn base() -> Base {
         let file = |name: &str, len, modified_ns, pieces: &[u8]| File {
-            file: FileName {
+            file: FileId {
                 name: name.into(),
                 len,
                 modified_ns,
             },
-            pieces: pieces.iter().map(|&byte| PieceId([byte; 32])).collect(),
+            chunks: pieces.iter().map(|&byte| ChunkId([byte; 32])).collect(),
         };
         Base {
             version: SeqNo(300),
             time_ms: 5,
-            level: 3,
+            format_version: 3,
             files: vec![
                 file("CURRENT", 16, 0, &[1]),
-                file("000012.sst", PIECE_BYTES + 1, 7, &[2, 3]),
+                file("000012.sst", CHUNK_BYTES + 1, 7, &[2, 3]),
                 file("empty", 0, 9, &[]),
             ],
         }
@@ -237,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_file_is_known_by_name_length_and_time() {
-        let mut known = Known::default();
+        let mut known = Uploaded::default();
         known.add(&base());
         let mut file = base().files[1].file.clone();
         assert_eq!(known.file(&file).map(Vec::len), Some(2));
@@ -248,6 +259,6 @@ mod tests {
             None,
             "its modification time is unknown"
         );
-        assert!(!known.note(PieceId([3; 32])) && known.note(PieceId([4; 32])));
+        assert!(!known.insert_chunk(ChunkId([3; 32])) && known.insert_chunk(ChunkId([4; 32])));
     }
 }

@@ -6,8 +6,8 @@ use crate::base::Base;
 use crate::error::{Error, Result};
 use crate::log::Segment;
 use crate::names::{self, BaseName};
-use crate::place::Listed;
-use crate::vault::Vault;
+use crate::repository::Repository;
+use crate::storage::ObjectInfo;
 
 /// How long two chains of one store may overlap, for example during a leader change.
 const OVERLAP_MS: u64 = 60_000;
@@ -38,11 +38,11 @@ pub struct LogSize {
 ///
 /// # Errors
 /// The destination failed.
-pub fn chains(vault: &Vault) -> Result<Vec<Chain>> {
+pub fn chains(repository: &Repository) -> Result<Vec<Chain>> {
     let mut chains = Vec::new();
-    let folders = vault.place().folders(names::CHAINS)?.into_iter();
+    let folders = repository.storage().folders(names::CHAINS)?.into_iter();
     for name in folders.filter(|name| names::is_chain(name)) {
-        let bases = bases(vault, &name)?;
+        let bases = bases(repository, &name)?;
         chains.push(Chain { name, bases });
     }
     chains.sort_by(|a, b| a.name.cmp(&b.name));
@@ -53,10 +53,10 @@ pub fn chains(vault: &Vault) -> Result<Vec<Chain>> {
 ///
 /// # Errors
 /// The destination failed.
-pub fn bases(vault: &Vault, chain: &str) -> Result<Vec<BaseName>> {
+pub fn bases(repository: &Repository, chain: &str) -> Result<Vec<BaseName>> {
     let mut bases = Vec::new();
-    vault
-        .place()
+    repository
+        .storage()
         .list(&names::bases(chain), None, &mut |listed| {
             bases.extend(BaseName::parse(&listed.name));
             Ok(true)
@@ -68,11 +68,11 @@ pub fn bases(vault: &Vault, chain: &str) -> Result<Vec<BaseName>> {
 ///
 /// # Errors
 /// The destination failed.
-pub fn log(vault: &Vault, chain: &str, from: SeqNo) -> Result<Vec<Listed>> {
+pub fn log(repository: &Repository, chain: &str, from: SeqNo) -> Result<Vec<ObjectInfo>> {
     let mut found = Vec::new();
     let before = from.0.checked_sub(1).map(SeqNo);
     let before = before.map(|before| names::log(chain, before));
-    let place = vault.place();
+    let place = repository.storage();
     place.list(&names::logs(chain), before.as_deref(), &mut |listed| {
         if names::parse_log(&listed.name).is_some() {
             found.push(listed);
@@ -86,9 +86,9 @@ pub fn log(vault: &Vault, chain: &str, from: SeqNo) -> Result<Vec<Listed>> {
 ///
 /// # Errors
 /// The destination failed.
-pub fn log_start(vault: &Vault, chain: &str) -> Result<Option<SeqNo>> {
+pub fn log_start(repository: &Repository, chain: &str) -> Result<Option<SeqNo>> {
     let mut first = None;
-    let place = vault.place();
+    let place = repository.storage();
     place.list(&names::logs(chain), None, &mut |listed| {
         first = names::parse_log(&listed.name);
         Ok(first.is_none())
@@ -100,23 +100,23 @@ pub fn log_start(vault: &Vault, chain: &str) -> Result<Option<SeqNo>> {
 ///
 /// # Errors
 /// The destination failed.
-pub fn log_behind(vault: &Vault, base: &BaseName) -> Result<Vec<Listed>> {
-    log(vault, &base.chain, base.log_from)
+pub fn log_after(repository: &Repository, base: &BaseName) -> Result<Vec<ObjectInfo>> {
+    log(repository, &base.chain, base.log_from)
 }
 
 /// Measures the log after `base`.
 ///
 /// # Errors
 /// The destination failed.
-pub fn log_size(vault: &Vault, base: &BaseName) -> Result<LogSize> {
-    let all = log_behind(vault, base)?;
+pub fn log_size(repository: &Repository, base: &BaseName) -> Result<LogSize> {
+    let all = log_after(repository, base)?;
     let mut size = LogSize {
         objects: all.len() as u64,
         bytes: all.iter().map(|listed| listed.len).sum(),
         ..LogSize::default()
     };
     if let Some(last) = all.last() {
-        let read = vault.need(&last.name);
+        let read = repository.get_required(&last.name);
         let read = read.and_then(|bytes| {
             let segment = Segment::read_object(&last.name, &bytes)?;
             let until_ms = segment.records.last().map_or(0, |record| record.time_ms);
@@ -148,12 +148,17 @@ impl Coverage<'_> {
 
     /// Whether writes may have happened between the end of this chain and `at_ms`. `next` is the first base of the next
     /// chain, and is later than `at_ms`.
-    fn may_lack_writes(&self, vault: &Vault, next: &BaseName, at_ms: u64) -> Result<bool> {
+    fn may_lack_writes(
+        &self,
+        repository: &Repository,
+        next: &BaseName,
+        at_ms: u64,
+    ) -> Result<bool> {
         if next.log_from.0 > self.last.0.saturating_add(1) {
             return Ok(true);
         }
-        for listed in log_behind(vault, next)? {
-            let bytes = vault.need(&listed.name)?;
+        for listed in log_after(repository, next)? {
+            let bytes = repository.get_required(&listed.name)?;
             for record in Segment::read_object(&listed.name, &bytes)?.records {
                 // A store that was restored to an earlier time has lower versions, so compare times too.
                 if record.last > self.last || record.time_ms > self.until_ms {
@@ -165,9 +170,9 @@ impl Coverage<'_> {
     }
 
     /// Size of the newest base in MiB.
-    fn mib(&self, vault: &Vault) -> Result<u64> {
+    fn mib(&self, repository: &Repository) -> Result<u64> {
         let newest = self.bases[self.bases.len() - 1].object();
-        match vault.need(&newest) {
+        match repository.get_required(&newest) {
             // An unreadable file list in another chain must not prevent a restore.
             Err(Error::Damaged(_)) => Ok(0),
             list => Ok(Base::decode(&list?).map_or(0, |list| list.bytes() >> 20)),
@@ -180,15 +185,19 @@ impl Coverage<'_> {
 ///
 /// # Errors
 /// No backup covers the time, or several stores wrote to the destination and the choice is ambiguous.
-pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<Vec<BaseName>> {
-    let all = chains(vault)?;
+pub fn choose(
+    repository: &Repository,
+    at_ms: Option<u64>,
+    chain: Option<&str>,
+) -> Result<Vec<BaseName>> {
+    let all = chains(repository)?;
     let mut coverages = Vec::new();
     for own in &all {
         let is_wanted = chain.is_none_or(|name| own.name.ends_with(name));
         let (Some(last), true) = (own.bases.last(), is_wanted) else {
             continue;
         };
-        let log = log_size(vault, last)?;
+        let log = log_size(repository, last)?;
         coverages.push(Coverage {
             bases: &own.bases,
             begun_ms: own.bases[0].time_ms,
@@ -230,7 +239,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
             )));
         }
         if at_ms.is_none() && other.has_log && other.begun_ms < best.begun_ms {
-            let (was, is) = (other.mib(vault)?, best.mib(vault)?);
+            let (was, is) = (other.mib(repository)?, best.mib(repository)?);
             if was > 2 * is + 1 {
                 return Err(Error::Usage(format!(
                     "the newest backups are of a {is} MiB store, but those until {} are of a {was} MiB store. A \
@@ -250,7 +259,7 @@ pub fn choose(vault: &Vault, at_ms: Option<u64>, chain: Option<&str>) -> Result<
         .min_by_key(|other| other.begun_ms);
     if let (Some(at_ms), Some(next)) = (at_ms, next)
         && at_ms > best.until_ms
-        && best.may_lack_writes(vault, &next.bases[0], at_ms)?
+        && best.may_lack_writes(repository, &next.bases[0], at_ms)?
     {
         return Err(Error::Usage(format!(
             "the backups have a gap between {} and {}: choose a time before or after it",

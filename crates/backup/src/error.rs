@@ -9,23 +9,23 @@ pub enum Error {
     /// The request or configuration is invalid, or the requested backup does not exist.
     Usage(String),
     /// The destination is unreachable or rejected a request. The failure may be temporary.
-    Place(String),
+    Storage(String),
     /// An object is damaged, missing, or from a newer build.
     Damaged(String),
     /// The database or the local disk failed.
     Engine(firn_engine::Error),
     /// The operation was cancelled.
-    Stopped,
+    Cancelled,
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(detail) | Self::Place(detail) | Self::Damaged(detail) => {
+            Self::Usage(detail) | Self::Storage(detail) | Self::Damaged(detail) => {
                 f.write_str(detail)
             }
             Self::Engine(error) => write!(f, "{error}"),
-            Self::Stopped => f.write_str("the operation was cancelled"),
+            Self::Cancelled => f.write_str("the operation was cancelled"),
         }
     }
 }

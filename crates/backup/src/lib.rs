@@ -2,8 +2,8 @@
 //!
 //! # Layout
 //!
-//! A **destination** holds the backups of one store. It is a directory, or a prefix in an object store ([`place`]).
-//! Every object has a checksum, and is encrypted if the user supplies a key ([`vault`]).
+//! A **destination** holds the backups of one store. It is a directory, or a prefix in an object store ([`storage`]).
+//! Every object has a checksum, and is encrypted if the user supplies a key ([`repository`]).
 //!
 //! ```text
 //! firn-backups                             header: marks the destination, holds the salt and a key check
@@ -17,7 +17,7 @@
 //! Files that are in the newest base are not read again, and chunks that the destination has are not uploaded again
 //! ([`base`]). The **log** holds every later batch, in order and without gaps ([`log`]). A **chain** is a continuous
 //! log together with the bases taken along it. A server continues a chain only if it can prove that the chain ends with
-//! its own history. Otherwise it starts a new chain with a new base ([`sender`]).
+//! its own history. Otherwise it starts a new chain with a new base ([`shipper`]).
 //!
 //! A restore downloads the last base before the requested time and replays the log up to that time ([`restore`]).
 //!
@@ -41,31 +41,32 @@
 //!
 //! FirnDB never removes or replaces data that it did not write:
 //!
-//! * A destination that holds other data is not claimed ([`vault`]). One that is in use may hold foreign objects, so
-//!   [`prune`] needs proof of ownership for each object, and [`send`] replaces only chunks that have FirnDB's header.
+//! * A destination that holds other data is not claimed ([`repository`]). One that is in use may hold foreign objects,
+//!   so [`prune`] needs proof of ownership for each object, and [`upload`] replaces only chunks that have FirnDB's
+//!   header.
 //! * Listing, verifying, restoring and a dry run write nothing to the destination.
 //! * Local working files are in [scratch directories](firn_io::fs::scratch).
 
-// Module order, bottom first: `error`, `place`, `pace`, `names`, `vault`, `times`, `base`, `log`, `catalog`, `prune`,
-// `send`, `duty`, `sender`, `verify`, `restore`.
+// Module order, bottom first: `error`, `storage`, `rate_limit`, `names`, `repository`, `time_index`, `base`, `log`,
+// `catalog`, `prune`, `upload`, `failover`, `shipper`, `verify`, `restore`.
 
 #![deny(missing_docs)]
 
 pub mod base;
 pub mod catalog;
-pub mod duty;
 pub mod error;
+pub mod failover;
 pub mod log;
 pub mod names;
-pub mod pace;
-pub mod place;
 pub mod prune;
+pub mod rate_limit;
+pub mod repository;
 pub mod restore;
-pub mod send;
-pub mod sender;
-pub mod times;
-pub mod vault;
+pub mod shipper;
+pub mod storage;
+pub mod time_index;
+pub mod upload;
 pub mod verify;
 
 pub use crate::error::{Error, Result};
-pub use crate::vault::Vault;
+pub use crate::repository::Repository;

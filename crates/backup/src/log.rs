@@ -32,7 +32,7 @@ const MAX_COMPARED_KEYS: usize = 1_000;
 
 /// Builds a log segment.
 #[derive(Debug, Default)]
-pub struct Builder {
+pub struct SegmentBuilder {
     first: Option<SeqNo>,
     last: SeqNo,
     names: BTreeMap<NamespaceId, String>,
@@ -40,7 +40,7 @@ pub struct Builder {
     count: u64,
 }
 
-impl Builder {
+impl SegmentBuilder {
     /// Whether the segment has no records.
     pub fn is_empty(&self) -> bool {
         self.count == 0
@@ -89,7 +89,7 @@ impl Builder {
 
     /// Serializes the segment. `listed` is a time and all namespaces at that time, if they changed since the last
     /// segment.
-    pub fn finish(self, level: u16, listed: Option<(u64, &Spaces)>) -> Vec<u8> {
+    pub fn finish(self, level: u16, listed: Option<(u64, &Namespaces)>) -> Vec<u8> {
         let mut names: BTreeMap<NamespaceId, (&str, bool)> = BTreeMap::new();
         names.extend(self.names.iter().map(|(id, name)| (*id, (&**name, false))));
         let all = listed.into_iter().flat_map(|(_, spaces)| spaces);
@@ -113,20 +113,20 @@ impl Builder {
 }
 
 /// Namespace names by ID.
-pub type Spaces = BTreeMap<NamespaceId, String>;
+pub type Namespaces = BTreeMap<NamespaceId, String>;
 
 /// Progress of a log replay.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ReplayState {
     /// Version of the newest write in the store.
     pub last: SeqNo,
     /// Time of that write, in Unix milliseconds.
     pub time_ms: u64,
     dropped: BTreeSet<NamespaceId>,
-    listed: Spaces,
+    listed: Namespaces,
 }
 
-impl Applied {
+impl ReplayState {
     /// Starts a replay onto a store whose newest write is `last`.
     pub fn begin(last: SeqNo, time_ms: u64) -> Self {
         Self {
@@ -166,7 +166,7 @@ pub struct Record<'a> {
 #[derive(Debug)]
 pub struct Segment<'a> {
     /// Format version of the database.
-    pub level: u16,
+    pub format_version: u16,
     /// Version of the first write.
     pub first: SeqNo,
     /// Version of the last write.
@@ -192,7 +192,7 @@ impl<'a> Segment<'a> {
 
     fn read(r: &mut Reader<'a>) -> Option<Self> {
         let mut segment = Self {
-            level: u16::try_from(r.varint_u64()?).ok()?,
+            format_version: u16::try_from(r.varint_u64()?).ok()?,
             first: SeqNo(r.varint_u64()?),
             last: SeqNo(r.varint_u64()?),
             listed_ms: r.u64()?,
@@ -247,7 +247,7 @@ impl<'a> Segment<'a> {
     ///
     /// # Errors
     /// The database failed.
-    pub fn is_in(&self, db: &Db) -> Result<bool> {
+    pub fn matches_store(&self, db: &Db) -> Result<bool> {
         let mut seen = BTreeSet::new();
         let mut found = false;
         for record in self.records.iter().rev() {
@@ -296,9 +296,9 @@ impl<'a> Segment<'a> {
     ///
     /// # Errors
     /// There is a gap before this segment, or the database failed.
-    pub fn apply(&self, db: &Db, applied: &mut Applied, until_ms: u64) -> Result<bool> {
-        if db.format_level() < self.level {
-            db.need_format_level(self.level)?;
+    pub fn apply(&self, db: &Db, applied: &mut ReplayState, until_ms: u64) -> Result<bool> {
+        if db.format_level() < self.format_version {
+            db.need_format_level(self.format_version)?;
         }
         if self.first.0 > applied.last.0 + 1 {
             return Err(Error::Damaged(format!(

@@ -14,28 +14,28 @@ pub const DATA: &str = "data";
 
 /// Identifies a chunk: the SHA-256 of its content, or an HMAC if backups are encrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PieceId(pub [u8; 32]);
+pub struct ChunkId(pub [u8; 32]);
 
-impl fmt::Display for PieceId {
+impl fmt::Display for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for PieceId {
+impl fmt::Debug for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PieceId({self})")
+        write!(f, "ChunkId({self})")
     }
 }
 
 /// The object name of a chunk.
-pub fn piece(id: PieceId) -> String {
+pub fn chunk(id: ChunkId) -> String {
     let id = id.to_string();
     format!("{DATA}/{}/{id}", &id[..2])
 }
 
 /// Parses the object name of a chunk.
-pub fn parse_piece(name: &str) -> Option<PieceId> {
+pub fn parse_chunk(name: &str) -> Option<ChunkId> {
     let digits = name.rsplit('/').next()?;
     if digits.len() != 64 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -44,10 +44,10 @@ pub fn parse_piece(name: &str) -> Option<PieceId> {
     for (at, byte) in id.iter_mut().enumerate() {
         *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).ok()?;
     }
-    Some(PieceId(id)).filter(|&id| piece(id) == name)
+    Some(ChunkId(id)).filter(|&id| chunk(id) == name)
 }
 
-/// The folder name of a chain that starts at `begun_ms`.
+/// The folder name of a chain that starts at `started_ms`.
 pub fn chain(begun_ms: u64, random: u64) -> String {
     format!("{CHAINS}/{begun_ms:013}-{:08x}", random as u32)
 }
@@ -58,12 +58,12 @@ pub fn is_chain(name: &str) -> bool {
         .rsplit('-')
         .next()
         .and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let parts = begun_ms(name).zip(random);
+    let parts = started_ms(name).zip(random);
     parts.is_some_and(|(begun_ms, random)| chain(begun_ms, random) == name)
 }
 
 /// The start time of a chain, in Unix milliseconds.
-pub fn begun_ms(chain: &str) -> Option<u64> {
+pub fn started_ms(chain: &str) -> Option<u64> {
     let name = chain.rsplit('/').next()?;
     name.split('-').next()?.parse().ok()
 }
@@ -140,7 +140,7 @@ mod tests {
     fn golden_names() {
         let chain = chain(1_800_000_000_000, 0x1234_5678_9abc_def0);
         assert_eq!(chain, "chains/1800000000000-9abcdef0");
-        assert_eq!(begun_ms(&chain), Some(1_800_000_000_000));
+        assert_eq!(started_ms(&chain), Some(1_800_000_000_000));
         let base = BaseName {
             chain: chain.clone(),
             version: SeqNo(300),
@@ -151,9 +151,9 @@ mod tests {
         assert_eq!(base.object(), object);
         assert_eq!(BaseName::parse(&object), Some(base));
         assert_eq!(BaseName::parse(&object[..object.len() - 17]), None);
-        let id = PieceId([0xab; 32]);
-        assert_eq!(piece(id), format!("data/ab/{}", "ab".repeat(32)));
-        assert_eq!(parse_piece(&piece(id)), Some(id));
+        let id = ChunkId([0xab; 32]);
+        assert_eq!(chunk(id), format!("data/ab/{}", "ab".repeat(32)));
+        assert_eq!(parse_chunk(&chunk(id)), Some(id));
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
             format!("data/cd/{id}"),
             format!("data/AB/{}", id.to_uppercase()),
         ] {
-            assert_eq!(parse_piece(&name), None, "{name}");
+            assert_eq!(parse_chunk(&name), None, "{name}");
         }
         assert_eq!(parse_log(&log(&chain, SeqNo(7))), Some(SeqNo(7)));
         for last in ["7", "old/0000000000000007", "0000000000000007.bak"] {

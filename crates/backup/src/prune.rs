@@ -29,8 +29,8 @@ use crate::base::Base;
 use crate::catalog::{self, Chain};
 use crate::error::{Error, Result};
 use crate::names::{self, BaseName};
-use crate::place::{Listed, OBJECT_MAGIC};
-use crate::vault::{PieceId, Vault};
+use crate::repository::{ChunkId, Repository};
+use crate::storage::{OBJECT_MAGIC, ObjectInfo};
 
 /// Minimum age of an unreferenced chunk before it is removed: an upload may be about to write its file list.
 const GRACE_MS: u64 = 24 * 3_600_000;
@@ -39,14 +39,14 @@ const DELETE_BATCH_SIZE: usize = 1_000;
 
 /// The retention policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep {
+pub struct Retention {
     /// Any time within this period before now stays restorable. `None` keeps everything.
     pub age: Option<Duration>,
     /// Number of newest bases that are kept regardless of age.
     pub count: usize,
 }
 
-impl Default for Keep {
+impl Default for Retention {
     fn default() -> Self {
         Self {
             age: None,
@@ -63,16 +63,16 @@ pub struct Pruned {
     /// Number of log segments.
     pub logs: u64,
     /// Number of chunks.
-    pub pieces: u64,
+    pub chunks: u64,
     /// Total size of the log segments and chunks in bytes.
     pub bytes: u64,
 }
 
 /// The bases that the retention policy does not keep.
 fn expired_bases(
-    vault: &Vault,
+    repository: &Repository,
     chains: &[Chain],
-    keep: &Keep,
+    keep: &Retention,
     now_ms: u64,
 ) -> Result<HashSet<BaseName>> {
     let Some(age) = keep.age else {
@@ -85,7 +85,7 @@ fn expired_bases(
         let Some(last) = chain.bases.last() else {
             continue;
         };
-        let log = catalog::log_size(vault, last)?;
+        let log = catalog::log_size(repository, last)?;
         let old = chain.bases.partition_point(|base| base.time_ms < oldest_ms);
         kept.extend(&chain.bases[old..]);
         let has_log = log.objects > 0 || chain.bases.len() > 1;
@@ -106,18 +106,18 @@ fn expired_bases(
         .collect())
 }
 
-fn pieces_of(list: Base) -> impl Iterator<Item = PieceId> {
-    list.files.into_iter().flat_map(|file| file.pieces)
+fn pieces_of(list: Base) -> impl Iterator<Item = ChunkId> {
+    list.files.into_iter().flat_map(|file| file.chunks)
 }
 
 /// Lists all chains, but clears the bases of any chain in which no base has FirnDB's magic number. Such foreign objects
 /// would otherwise count toward retention and displace real backups.
-fn own_chains(vault: &Vault) -> Result<Vec<Chain>> {
-    let mut chains = catalog::chains(vault)?;
+fn own_chains(repository: &Repository) -> Result<Vec<Chain>> {
+    let mut chains = catalog::chains(repository)?;
     for chain in &mut chains {
         let mut is_own = false;
         for base in &chain.bases {
-            let object = vault.place().get(&base.object())?;
+            let object = repository.storage().get(&base.object())?;
             is_own = object.is_some_and(|object| object.starts_with(OBJECT_MAGIC));
             if is_own {
                 break;
@@ -132,7 +132,7 @@ fn own_chains(vault: &Vault) -> Result<Vec<Chain>> {
 
 /// Removes objects in batches, or only counts them.
 struct Remover<'a> {
-    vault: &'a Vault,
+    repository: &'a Repository,
     dry: bool,
     pruned: Pruned,
 }
@@ -141,18 +141,18 @@ impl Remover<'_> {
     fn remove(&self, names: &[String]) -> Result<()> {
         match self.dry || names.is_empty() {
             true => Ok(()),
-            false => self.vault.place().remove(names),
+            false => self.repository.storage().remove(names),
         }
     }
 
     /// Removes the `objects` that have FirnDB's header and satisfy `is_proven`. Returns their number.
     fn remove_own(
         &mut self,
-        objects: Vec<Listed>,
+        objects: Vec<ObjectInfo>,
         is_proven: &mut dyn FnMut(&str) -> Result<bool>,
     ) -> Result<u64> {
         let mut names = Vec::new();
-        for listed in self.vault.with_own_head(objects)? {
+        for listed in self.repository.retain_own(objects)? {
             if is_proven(&listed.name)? {
                 self.pruned.bytes += listed.len;
                 names.push(listed.name);
@@ -170,14 +170,14 @@ impl Remover<'_> {
         needed_from: Option<SeqNo>,
         mut is_own: bool,
     ) -> Result<()> {
-        let vault = self.vault;
+        let repository = self.repository;
         let mut is_proven = |name: &str| {
-            is_own = is_own || vault.get_authentic(name)?.is_some();
+            is_own = is_own || repository.get_authentic(name)?.is_some();
             Ok(is_own)
         };
         let (mut batch, mut before) = (Vec::new(), None);
-        vault
-            .place()
+        repository
+            .storage()
             .list(&names::logs(chain), None, &mut |listed| {
                 let Some(first) = names::parse_log(&listed.name) else {
                     return Ok(true);
@@ -200,29 +200,31 @@ impl Remover<'_> {
     /// Removes old chunks that are not `needed`. `listed` has the chunks that an authentic file list references.
     fn remove_pieces(
         &mut self,
-        needed: &HashSet<PieceId>,
-        listed: &HashSet<PieceId>,
+        needed: &HashSet<ChunkId>,
+        listed: &HashSet<ChunkId>,
         now_ms: u64,
     ) -> Result<()> {
-        let vault = self.vault;
+        let repository = self.repository;
         let mut is_proven = |name: &str| {
-            let is_listed = names::parse_piece(name).is_some_and(|id| listed.contains(&id));
-            Ok(is_listed || vault.get_authentic(name)?.is_some())
+            let is_listed = names::parse_chunk(name).is_some_and(|id| listed.contains(&id));
+            Ok(is_listed || repository.get_authentic(name)?.is_some())
         };
         let mut batch = Vec::new();
-        vault.place().list(names::DATA, None, &mut |object| {
-            let is_unused =
-                names::parse_piece(&object.name).is_some_and(|id| !needed.contains(&id));
-            if is_unused && object.modified_ms + GRACE_MS < now_ms {
-                batch.push(object);
-            }
-            if batch.len() >= DELETE_BATCH_SIZE {
-                self.pruned.pieces +=
-                    self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
-            }
-            Ok(true)
-        })?;
-        self.pruned.pieces += self.remove_own(batch, &mut is_proven)?;
+        repository
+            .storage()
+            .list(names::DATA, None, &mut |object| {
+                let is_unused =
+                    names::parse_chunk(&object.name).is_some_and(|id| !needed.contains(&id));
+                if is_unused && object.modified_ms + GRACE_MS < now_ms {
+                    batch.push(object);
+                }
+                if batch.len() >= DELETE_BATCH_SIZE {
+                    self.pruned.chunks +=
+                        self.remove_own(std::mem::take(&mut batch), &mut is_proven)?;
+                }
+                Ok(true)
+            })?;
+        self.pruned.chunks += self.remove_own(batch, &mut is_proven)?;
         Ok(())
     }
 }
@@ -231,19 +233,19 @@ impl Remover<'_> {
 ///
 /// # Errors
 /// A retained file list is damaged, in which case nothing is removed. The destination failed.
-pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Pruned> {
+pub fn prune(repository: &Repository, keep: &Retention, now_ms: u64, dry: bool) -> Result<Pruned> {
     // Chunks uploaded after this listing are protected by the grace period.
-    let chains = own_chains(vault)?;
-    let expired = expired_bases(vault, &chains, keep, now_ms)?;
+    let chains = own_chains(repository)?;
+    let expired = expired_bases(repository, &chains, keep, now_ms)?;
     let mut remover = Remover {
-        vault,
+        repository,
         dry,
         pruned: Pruned::default(),
     };
     let (mut needed, mut released) = (HashSet::new(), HashSet::new());
     let (mut old_lists, mut old_logs) = (Vec::new(), Vec::new());
     let read = |name: &str| -> Result<Option<Base>> {
-        Ok(vault
+        Ok(repository
             .get_authentic(name)?
             .and_then(|body| Base::decode(&body).ok()))
     };
@@ -252,7 +254,7 @@ pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Prune
             chain.bases.iter().partition(|base| expired.contains(base));
         let mut is_own = !kept.is_empty();
         for name in kept.iter().map(|base| base.object()) {
-            let list = Base::decode(&vault.need(&name)?);
+            let list = Base::decode(&repository.get_required(&name)?);
             let list = list.map_err(|what| Error::Damaged(format!("{name}: {what}")))?;
             needed.extend(pieces_of(list));
         }
@@ -276,7 +278,7 @@ pub fn prune(vault: &Vault, keep: &Keep, now_ms: u64, dry: bool) -> Result<Prune
         }
         // The chain's first base may still be uploading.
         let is_begun = at + 1 == chains.len()
-            || names::begun_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
+            || names::started_ms(&chain.name) > Some(now_ms.saturating_sub(GRACE_MS));
         if !kept.is_empty() || !(is_begun || is_sending) {
             old_logs.push((&chain.name, kept.first().map(|base| base.log_from), is_own));
         }

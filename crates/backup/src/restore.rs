@@ -21,14 +21,14 @@ use firn_io::clock::Clock;
 use firn_io::fs::scratch::{ScratchDir, sibling};
 use firn_io::fs::{OpenMode, copy, link_or_copy, parent_of};
 
-use crate::base::{Base, File, PIECE_BYTES, need_piece};
-use crate::catalog::{log_behind, log_size, utc};
+use crate::base::{Base, CHUNK_BYTES, File, read_chunk};
+use crate::catalog::{log_after, log_size, utc};
 use crate::error::{Error, Result};
-use crate::log::{Applied, Segment};
+use crate::log::{ReplayState, Segment};
 use crate::names::BaseName;
-use crate::pace::Pace;
-use crate::send::Progress;
-use crate::vault::Vault;
+use crate::rate_limit::RateLimiter;
+use crate::repository::Repository;
+use crate::upload::Progress;
 
 const MARK: &str = "BASE";
 /// Size in bytes of the batches that shift expiry times.
@@ -36,7 +36,7 @@ const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Moment {
+pub struct RestorePoint {
     /// Version of the newest restored write.
     pub version: SeqNo,
     /// Time of that write, in Unix milliseconds.
@@ -74,14 +74,14 @@ fn io<T>(result: firn_io::error::Result<T>) -> Result<T> {
 
 /// Downloads the files of a base into `dir`, skipping those that are already there.
 fn fetch(
-    vault: &Vault,
+    repository: &Repository,
     env: &Env,
     (name, dir): (&BaseName, &Path),
-    pace: &Pace,
+    pace: &RateLimiter,
     tell: &dyn Fn(Progress),
 ) -> Result<Base> {
     let object = name.object();
-    let base = Base::decode(&vault.need(&object)?)
+    let base = Base::decode(&repository.get_required(&object)?)
         .map_err(|what| Error::Damaged(format!("{object}: {what}")))?;
     let fs = &env.fs;
     let mark = dir.join(MARK);
@@ -102,7 +102,11 @@ fn fetch(
         total: base.bytes(),
         ..Progress::default()
     };
-    for File { file, pieces } in &base.files {
+    for File {
+        file,
+        chunks: pieces,
+    } in &base.files
+    {
         let path = dir.join(&file.name);
         if io(fs.exists(&path))? {
             progress.done += file.len;
@@ -112,8 +116,8 @@ fn fetch(
         let out = io(fs.open(&aside, OpenMode::Create))?;
         let mut offset = 0;
         for &piece in pieces {
-            pace.take(PIECE_BYTES.min(file.len.saturating_sub(offset)))?;
-            let content = need_piece(vault, piece)?;
+            pace.acquire(CHUNK_BYTES.min(file.len.saturating_sub(offset)))?;
+            let content = read_chunk(repository, piece)?;
             if pace.is_limited() {
                 // A rate limit suggests a live store on the same disk, as in a test restore.
                 io(out.write_gently(&content, offset))?;
@@ -143,23 +147,23 @@ fn fetch(
 }
 
 /// Time of the last batch after `base`, or of the base itself if there is none.
-fn end_ms(vault: &Vault, base: &BaseName) -> Result<u64> {
-    Ok(log_size(vault, base)?.until_ms.max(base.time_ms))
+fn end_ms(repository: &Repository, base: &BaseName) -> Result<u64> {
+    Ok(log_size(repository, base)?.until_ms.max(base.time_ms))
 }
 
 /// Replays the log after `base` up to `until_ms`.
 fn replay_log(
-    vault: &Vault,
+    repository: &Repository,
     db: &Db,
     base: &BaseName,
     until_ms: u64,
-    pace: &Pace,
-) -> Result<Moment> {
-    let mut applied = Applied::begin(base.version, base.time_ms);
+    pace: &RateLimiter,
+) -> Result<RestorePoint> {
+    let mut applied = ReplayState::begin(base.version, base.time_ms);
     let mut is_reached = false;
-    for listed in log_behind(vault, base)? {
-        pace.take(listed.len)?;
-        let bytes = vault.need(&listed.name)?;
+    for listed in log_after(repository, base)? {
+        pace.acquire(listed.len)?;
+        let bytes = repository.get_required(&listed.name)?;
         let segment = Segment::read_object(&listed.name, &bytes)?;
         if !segment.apply(db, &mut applied, until_ms)? {
             is_reached = true;
@@ -167,7 +171,7 @@ fn replay_log(
         }
     }
     applied.finish(db)?;
-    Ok(Moment {
+    Ok(RestorePoint {
         version: applied.last,
         time_ms: applied.time_ms,
         is_reached,
@@ -231,15 +235,15 @@ fn unlimited_stall() -> WriteOptions {
 
 /// The time frame of a store that is being restored.
 #[derive(Clone, Debug)]
-pub struct Era {
+pub struct RestoreTime {
     /// A clock frozen at the restored time.
     pub clock: Arc<dyn Clock>,
     /// Milliseconds between the restored time and now. Expiry times were shifted by this amount.
-    pub passed_ms: u64,
+    pub elapsed_ms: u64,
 }
 
 /// Callback that modifies the restored store before it is renamed to the target.
-pub type Finish<'a> = dyn FnMut(&Db, &Era) -> Result<()> + 'a;
+pub type Finish<'a> = dyn FnMut(&Db, &RestoreTime) -> Result<()> + 'a;
 
 /// Restores the state at `at_ms`, or the latest state for `None`, into `target`, which must not exist. `bases` are the
 /// candidates, newest first. If one is damaged, the restore uses the next one and replays more log.
@@ -248,14 +252,14 @@ pub type Finish<'a> = dyn FnMut(&Db, &Era) -> Result<()> + 'a;
 /// The target exists, the backups are damaged, the destination or disk failed, or the restore was cancelled.
 #[allow(clippy::too_many_arguments, reason = "the arguments are unrelated")]
 pub fn restore(
-    vault: &Vault,
+    repository: &Repository,
     env: &Env,
     (bases, at_ms): (&[BaseName], Option<u64>),
     (target, options): (&Path, &Options),
-    pace: &Pace,
+    pace: &RateLimiter,
     tell: &dyn Fn(Progress),
     finish: &mut Finish<'_>,
-) -> Result<Moment> {
+) -> Result<RestorePoint> {
     let fs = &env.fs;
     if io(fs.exists(target))? {
         let detail = format!("{} exists already: name a new directory", target.display());
@@ -267,7 +271,7 @@ pub fn restore(
     let mut skipped = Vec::new();
     let mut found = None;
     for (at, base) in bases.iter().enumerate() {
-        match fetch(vault, env, (base, &files), pace, tell) {
+        match fetch(repository, env, (base, &files), pace, tell) {
             Err(Error::Damaged(what)) if at + 1 < bases.len() => skipped.push(what),
             list => {
                 found = Some((base, list?));
@@ -278,7 +282,7 @@ pub fn restore(
     let Some((base, list)) = found else {
         return Err(Error::Usage("no complete backup exists yet".into()));
     };
-    if let Some(what) = firn_engine::formats::unknown(list.level) {
+    if let Some(what) = firn_engine::formats::unknown(list.format_version) {
         return Err(Error::Damaged(format!("{}: {what}", base.object())));
     }
     lay_out(env, &list, &files, &store)?;
@@ -286,14 +290,14 @@ pub fn restore(
     let until_ms = at_ms.unwrap_or(u64::MAX);
     let at_ms = match at_ms {
         Some(at_ms) => at_ms.min(now_ms),
-        None => end_ms(vault, base)?,
+        None => end_ms(repository, base)?,
     };
-    let era = Era {
+    let era = RestoreTime {
         clock: Arc::new(FrozenClock {
             at_ms,
             inner: Arc::clone(&env.clock),
         }),
-        passed_ms: now_ms.saturating_sub(at_ms),
+        elapsed_ms: now_ms.saturating_sub(at_ms),
     };
     let frozen_env = Env {
         clock: Arc::clone(&era.clock),
@@ -304,8 +308,8 @@ pub fn restore(
         ..options.clone()
     };
     let db = Db::open_with(frozen_env, &store, options)?;
-    let moment = replay_log(vault, &db, base, until_ms, pace)?;
-    shift_expiry(&db, era.passed_ms)?;
+    let moment = replay_log(repository, &db, base, until_ms, pace)?;
+    shift_expiry(&db, era.elapsed_ms)?;
     finish(&db, &era)?;
     db.flush()?;
     db.close()?;
@@ -315,10 +319,10 @@ pub fn restore(
         io(fs.sync_dir(parent))?;
     }
     io(scratch.remove())?;
-    Ok(Moment { skipped, ..moment })
+    Ok(RestorePoint { skipped, ..moment })
 }
 
-impl Moment {
+impl RestorePoint {
     /// The restored time and version, for display.
     pub fn describe(&self) -> String {
         format!("{}, version {}", utc(self.time_ms), self.version.0)

@@ -2,14 +2,14 @@
 
 use std::collections::HashSet;
 
-use crate::base::{Base, need_piece};
-use crate::catalog::{self, Chain, log_behind};
+use crate::base::{Base, read_chunk};
+use crate::catalog::{self, Chain, log_after};
 use crate::error::{Error, Result};
 use crate::log::Segment;
 use crate::names::BaseName;
-use crate::pace::Pace;
-use crate::send::Progress;
-use crate::vault::{PieceId, Vault};
+use crate::rate_limit::RateLimiter;
+use crate::repository::{ChunkId, Repository};
+use crate::upload::Progress;
 
 /// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Report {
     /// Number of bases.
     pub bases: u64,
     /// Number of chunks.
-    pub pieces: u64,
+    pub chunks: u64,
     /// Number of log segments.
     pub logs: u64,
     /// Bytes of chunks and log segments.
@@ -41,9 +41,13 @@ fn record_damage<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>>
 ///
 /// # Errors
 /// The destination failed, or the verification was cancelled.
-pub fn verify(vault: &Vault, pace: &Pace, on_progress: &dyn Fn(Progress)) -> Result<Report> {
+pub fn verify(
+    repository: &Repository,
+    pace: &RateLimiter,
+    on_progress: &dyn Fn(Progress),
+) -> Result<Report> {
     let mut all = Check {
-        vault,
+        repository,
         pace,
         on_progress,
         report: Report::default(),
@@ -52,8 +56,8 @@ pub fn verify(vault: &Vault, pace: &Pace, on_progress: &dyn Fn(Progress)) -> Res
     };
     all.report
         .problems
-        .extend(vault.header_problem().map(str::to_owned));
-    for mut chain in catalog::chains(vault)? {
+        .extend(repository.header_problem().map(str::to_owned));
+    for mut chain in catalog::chains(repository)? {
         loop {
             let (report, seen) = (all.report.clone(), all.seen.clone());
             all.chain(&chain)?;
@@ -61,7 +65,7 @@ pub fn verify(vault: &Vault, pace: &Pace, on_progress: &dyn Fn(Progress)) -> Res
                 break;
             }
             // A concurrent prune may have caused the problems. Check again if the bases have changed.
-            let now = catalog::bases(vault, &chain.name)?;
+            let now = catalog::bases(repository, &chain.name)?;
             if now == chain.bases {
                 break;
             }
@@ -73,12 +77,12 @@ pub fn verify(vault: &Vault, pace: &Pace, on_progress: &dyn Fn(Progress)) -> Res
 }
 
 struct Check<'a> {
-    vault: &'a Vault,
-    pace: &'a Pace,
+    repository: &'a Repository,
+    pace: &'a RateLimiter,
     on_progress: &'a dyn Fn(Progress),
     report: Report,
     progress: Progress,
-    seen: HashSet<PieceId>,
+    seen: HashSet<ChunkId>,
 }
 
 impl Check<'_> {
@@ -95,26 +99,27 @@ impl Check<'_> {
     fn base(&mut self, base: &BaseName) -> Result<()> {
         self.report.bases += 1;
         let name = base.object();
-        let read = self.vault.need(&name).and_then(|bytes| {
+        let read = self.repository.get_required(&name).and_then(|bytes| {
             Base::decode(&bytes).map_err(|what| Error::Damaged(format!("{name}: {what}")))
         });
         let Some(list) = record_damage(&mut self.report, read)? else {
             return Ok(());
         };
         self.progress.total = self.progress.total.max(list.bytes());
-        for &piece in list.files.iter().flat_map(|file| &file.pieces) {
+        for &piece in list.files.iter().flat_map(|file| &file.chunks) {
             if !self.seen.insert(piece) {
                 continue;
             }
             self.pace.check()?;
-            let Some(content) = record_damage(&mut self.report, need_piece(self.vault, piece))?
+            let Some(content) =
+                record_damage(&mut self.report, read_chunk(self.repository, piece))?
             else {
                 continue;
             };
             let len = content.len() as u64;
-            self.report.pieces += 1;
+            self.report.chunks += 1;
             self.report.bytes += len;
-            self.pace.take(len)?;
+            self.pace.acquire(len)?;
             self.progress.done += len;
             self.progress.total = self.progress.total.max(self.progress.done);
             (self.on_progress)(self.progress);
@@ -124,11 +129,11 @@ impl Check<'_> {
 
     fn log(&mut self, first: &BaseName) -> Result<()> {
         let mut last = Some(first.version);
-        for listed in log_behind(self.vault, first)? {
-            self.pace.take(listed.len)?;
+        for listed in log_after(self.repository, first)? {
+            self.pace.acquire(listed.len)?;
             self.report.logs += 1;
             self.report.bytes += listed.len;
-            let read = self.vault.need(&listed.name);
+            let read = self.repository.get_required(&listed.name);
             let read = read.and_then(|bytes| {
                 let segment = Segment::read_object(&listed.name, &bytes)?;
                 Ok((segment.first, segment.last))

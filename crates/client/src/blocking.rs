@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_api::copy::CopyReply;
+use firn_api::checkpoint::CopyReply;
 use firn_api::http::{
     BatchReply, ClusterReply, NamespaceBody, StatsReply, UserBody, UserReply, VerifyReply,
 };
@@ -220,7 +220,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Reads the whole range from one snapshot, like [`scan::Scan::one_instant`].
+    /// Reads the whole range from one snapshot, like [`scan::Scan::snapshot`].
     #[must_use]
     pub fn one_instant(self) -> Self {
         Self {

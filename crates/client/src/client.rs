@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_api::checkpoint::CopyReply;
 use firn_api::code::Code;
-use firn_api::copy::CopyReply;
 use firn_api::http::{
-    CheckpointBody, CheckpointReply, ClusterReply, CommandBody, KV_DURABILITY, KV_EXPIRES_AT,
-    KV_VERSION, KeyRef, MgetBody, MgetReply, NamespaceBody, NamespacesReply, NodeBody, RoleBody,
-    RolesReply, StatsReply, TokenReply, UpgradeReply, UserBody, UserReply, UsersReply, VerifyReply,
-    Word, bytes_member,
+    CheckpointBody, CheckpointReply, ClusterReply, CommandArg, CommandBody, KV_DURABILITY,
+    KV_EXPIRES_AT, KV_VERSION, KeyRef, MgetBody, MgetReply, NamespaceBody, NamespacesReply,
+    NodeBody, RoleBody, RolesReply, StatsReply, TokenReply, UpgradeReply, UserBody, UserReply,
+    UsersReply, VerifyReply, bytes_member,
 };
 use firn_api::{duration, text};
 use http::Method;
@@ -21,7 +21,7 @@ use crate::batch::Batch;
 use crate::error::{Error, ErrorKind, Result};
 use crate::scan::{Scan, ScanOptions};
 use crate::tls::Pem;
-use crate::transport::{Answer, Call, Credentials, Transport};
+use crate::transport::{ApiRequest, ApiResponse, Credentials, Transport};
 use crate::watch::{Watch, WatchOptions};
 
 /// A value with its version.
@@ -99,9 +99,9 @@ pub struct Written {
 #[derive(Clone, Debug)]
 pub struct Builder {
     address: String,
-    deadline: Duration,
+    timeout: Duration,
     retries: u32,
-    repeat_writes: bool,
+    retry_writes: bool,
     pem: Pem,
     credentials: Option<Credentials>,
 }
@@ -110,7 +110,10 @@ impl Builder {
     /// Sets the timeout of each call, including retries. Default: 30 s.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
-        Self { deadline, ..self }
+        Self {
+            timeout: deadline,
+            ..self
+        }
     }
 
     /// Sets the maximum number of retries of a call that is safe to retry. Default: 4.
@@ -124,7 +127,7 @@ impl Builder {
     #[must_use]
     pub fn repeat_writes(self, repeat_writes: bool) -> Self {
         Self {
-            repeat_writes,
+            retry_writes: repeat_writes,
             ..self
         }
     }
@@ -132,14 +135,14 @@ impl Builder {
     /// Trusts only these CA certificates (PEM) for `https://` servers. Default: the system's trust store.
     #[must_use]
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.pem.authorities = Some(pem.into());
+        self.pem.ca = Some(pem.into());
         self
     }
 
     /// Sets the client certificate and its private key (both PEM) for mutual TLS. Requires `https://`.
     #[must_use]
     pub fn certificate(mut self, pem: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.pem.own = Some((pem.into(), key.into()));
+        self.pem.identity = Some((pem.into(), key.into()));
         self
     }
 
@@ -165,9 +168,9 @@ impl Builder {
         let transport = Transport::new(
             &self.address,
             &self.pem,
-            self.deadline,
+            self.timeout,
             self.retries,
-            self.repeat_writes,
+            self.retry_writes,
             self.credentials,
         )?;
         Ok(Client {
@@ -198,9 +201,9 @@ impl Client {
     pub fn builder(address: &str) -> Builder {
         Builder {
             address: address.into(),
-            deadline: Duration::from_secs(30),
+            timeout: Duration::from_secs(30),
             retries: 4,
-            repeat_writes: false,
+            retry_writes: false,
             pem: Pem::default(),
             credentials: None,
         }
@@ -233,7 +236,7 @@ impl Client {
         let Some((target, query)) = self.key_target(key) else {
             return Ok(self.multi_get(&[key]).await?.pop().flatten());
         };
-        let call = Call::new(Method::GET, query.after(target));
+        let call = ApiRequest::new(Method::GET, query.append_to(target));
         match self.transport.call(call).await {
             Ok(answer) => entry(answer).map(Some),
             Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
@@ -250,8 +253,8 @@ impl Client {
             .iter()
             .map(|key| KeyRef::from_bytes(key.as_ref()))
             .collect();
-        let mut call = Call::new(Method::POST, self.target("mget"));
-        call.repeatable = true;
+        let mut call = ApiRequest::new(Method::POST, self.target("mget"));
+        call.idempotent = true;
         call.body = encode(&MgetBody { keys })?;
         let reply: MgetReply = self.json(call).await?;
         let read = |body: firn_api::http::EntryBody| -> Result<Entry> {
@@ -279,8 +282,10 @@ impl Client {
     /// # Errors
     /// The command is unknown or the key has the wrong type. Otherwise fails like [`Client::put`].
     pub async fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
-        let words = words.iter().map(|word| Word::from_bytes(word.as_ref()));
-        let mut call = Call::new(Method::POST, self.target("command"));
+        let words = words
+            .iter()
+            .map(|word| CommandArg::from_bytes(word.as_ref()));
+        let mut call = ApiRequest::new(Method::POST, self.target("command"));
         call.body = encode(&CommandBody::One(words.collect()))?;
         let mut reply: serde_json::Value = self.json(call).await?;
         Ok(reply["reply"].take())
@@ -319,8 +324,8 @@ impl Client {
             "durability",
             options.durability.map(|d| d.name().to_owned()),
         );
-        let mut call = Call::new(Method::PUT, query.after(target));
-        call.absolute = options.condition.is_none();
+        let mut call = ApiRequest::new(Method::PUT, query.append_to(target));
+        call.unconditional_write = options.condition.is_none();
         call.headers.extend(options.condition.map(condition_header));
         call.body = value;
         written(&self.transport.call(call).await?.headers)
@@ -352,8 +357,8 @@ impl Client {
             "durability",
             options.durability.map(|d| d.name().to_owned()),
         );
-        let mut call = Call::new(Method::DELETE, query.after(target));
-        call.absolute = options.condition.is_none();
+        let mut call = ApiRequest::new(Method::DELETE, query.append_to(target));
+        call.unconditional_write = options.condition.is_none();
         call.headers.extend(options.condition.map(condition_header));
         written(&self.transport.call(call).await?.headers)
     }
@@ -399,8 +404,8 @@ impl Client {
     ) -> Result<firn_api::http::BatchReply> {
         let mut query = Query::default();
         query.add("durability", durability.map(|d| d.name().to_owned()));
-        let mut call = Call::new(Method::POST, query.after(self.target("batch")));
-        call.absolute = !batch.has_conditions();
+        let mut call = ApiRequest::new(Method::POST, query.append_to(self.target("batch")));
+        call.unconditional_write = !batch.has_conditions();
         call.body = encode(&batch.into_body())?;
         self.json(call).await
     }
@@ -441,7 +446,9 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn namespaces(&self) -> Result<Vec<NamespaceBody>> {
-        let reply: NamespacesReply = self.json(Call::new(Method::GET, "/v1/ns".into())).await?;
+        let reply: NamespacesReply = self
+            .json(ApiRequest::new(Method::GET, "/v1/ns".into()))
+            .await?;
         Ok(reply.namespaces)
     }
 
@@ -450,8 +457,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn create_namespace(&self, name: &str) -> Result<bool> {
-        let mut call = Call::new(Method::PUT, namespace_target(name));
-        call.repeatable = true;
+        let mut call = ApiRequest::new(Method::PUT, namespace_target(name));
+        call.idempotent = true;
         Ok(self.transport.call(call).await?.status == http::StatusCode::CREATED)
     }
 
@@ -461,7 +468,7 @@ impl Client {
     /// Fails like [`Client::put`].
     pub async fn drop_namespace(&self, name: &str) -> Result<()> {
         self.transport
-            .call(Call::new(Method::DELETE, namespace_target(name)))
+            .call(ApiRequest::new(Method::DELETE, namespace_target(name)))
             .await
             .map(drop)
     }
@@ -472,7 +479,7 @@ impl Client {
     /// The server is not ready (the error gives the reason) or could not be reached.
     pub async fn ready(&self) -> Result<()> {
         self.transport
-            .call(Call::new(Method::GET, "/readyz".into()))
+            .call(ApiRequest::new(Method::GET, "/readyz".into()))
             .await
             .map(drop)
     }
@@ -483,7 +490,7 @@ impl Client {
     /// Fails like [`Client::get`].
     pub async fn users(&self) -> Result<Vec<UserReply>> {
         let reply: UsersReply = self
-            .json(Call::new(Method::GET, "/v1/users".into()))
+            .json(ApiRequest::new(Method::GET, "/v1/users".into()))
             .await?;
         Ok(reply.users)
     }
@@ -494,7 +501,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn set_user(&self, name: &str, change: &UserBody) -> Result<Option<String>> {
-        let mut call = Call::new(Method::PUT, access_target("users", name));
+        let mut call = ApiRequest::new(Method::PUT, access_target("users", name));
         call.body = encode(change)?;
         let answer = self.transport.call(call).await?;
         if answer.status == http::StatusCode::NO_CONTENT {
@@ -510,8 +517,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete_user(&self, name: &str) -> Result<()> {
-        let mut call = Call::new(Method::DELETE, access_target("users", name));
-        call.repeatable = true;
+        let mut call = ApiRequest::new(Method::DELETE, access_target("users", name));
+        call.idempotent = true;
         self.transport.call(call).await.map(drop)
     }
 
@@ -521,7 +528,7 @@ impl Client {
     /// Fails like [`Client::get`].
     pub async fn roles(&self) -> Result<BTreeMap<String, Vec<String>>> {
         let reply: RolesReply = self
-            .json(Call::new(Method::GET, "/v1/roles".into()))
+            .json(ApiRequest::new(Method::GET, "/v1/roles".into()))
             .await?;
         Ok(reply.roles)
     }
@@ -531,8 +538,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn set_role(&self, name: &str, grants: &[String]) -> Result<()> {
-        let mut call = Call::new(Method::PUT, access_target("roles", name));
-        call.repeatable = true;
+        let mut call = ApiRequest::new(Method::PUT, access_target("roles", name));
+        call.idempotent = true;
         let grants = grants.to_vec();
         call.body = encode(&RoleBody { grants })?;
         self.transport.call(call).await.map(drop)
@@ -543,8 +550,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::put`].
     pub async fn delete_role(&self, name: &str) -> Result<()> {
-        let mut call = Call::new(Method::DELETE, access_target("roles", name));
-        call.repeatable = true;
+        let mut call = ApiRequest::new(Method::DELETE, access_target("roles", name));
+        call.idempotent = true;
         self.transport.call(call).await.map(drop)
     }
 
@@ -553,7 +560,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn stats(&self) -> Result<StatsReply> {
-        self.json(Call::new(Method::GET, "/v1/admin/stats".into()))
+        self.json(ApiRequest::new(Method::GET, "/v1/admin/stats".into()))
             .await
     }
 
@@ -563,7 +570,7 @@ impl Client {
     /// Fails like [`Client::get`].
     pub async fn flush(&self) -> Result<()> {
         self.transport
-            .call(Call::new(Method::POST, "/v1/admin/flush".into()))
+            .call(ApiRequest::new(Method::POST, "/v1/admin/flush".into()))
             .await
             .map(drop)
     }
@@ -577,7 +584,7 @@ impl Client {
         query.add("ns", Some(self.namespace.clone()));
         query.add_bytes("start", start);
         query.add_bytes("end", end);
-        let call = Call::new(Method::POST, query.after("/v1/admin/compact".into()));
+        let call = ApiRequest::new(Method::POST, query.append_to("/v1/admin/compact".into()));
         self.transport.call(call).await.map(drop)
     }
 
@@ -586,7 +593,7 @@ impl Client {
     /// # Errors
     /// A checkpoint with this name exists. Otherwise fails like [`Client::get`].
     pub async fn checkpoint(&self, name: Option<&str>) -> Result<String> {
-        let mut call = Call::new(Method::POST, "/v1/admin/checkpoint".into());
+        let mut call = ApiRequest::new(Method::POST, "/v1/admin/checkpoint".into());
         call.body = encode(&CheckpointBody {
             name: name.map(str::to_owned),
         })?;
@@ -599,7 +606,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn copy(&self) -> Result<CopyReply> {
-        self.json(Call::new(Method::POST, "/v1/admin/copies".into()))
+        self.json(ApiRequest::new(Method::POST, "/v1/admin/copies".into()))
             .await
     }
 
@@ -609,7 +616,10 @@ impl Client {
     /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn copied(&self, copy: &str, file: &str, offset: u64, bytes: u64) -> Result<Bytes> {
         let path = format!("/v1/admin/copies/{copy}/{file}?offset={offset}&bytes={bytes}");
-        let reply = self.transport.call(Call::new(Method::GET, path)).await?;
+        let reply = self
+            .transport
+            .call(ApiRequest::new(Method::GET, path))
+            .await?;
         Ok(reply.body)
     }
 
@@ -619,7 +629,7 @@ impl Client {
     /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn forget_copy(&self, copy: &str) -> Result<()> {
         let path = format!("/v1/admin/copies/{copy}");
-        let call = Call::new(Method::DELETE, path);
+        let call = ApiRequest::new(Method::DELETE, path);
         self.transport.call(call).await.map(drop)
     }
 
@@ -628,7 +638,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`]. Corruption is reported in the reply, not as an error.
     pub async fn verify(&self) -> Result<VerifyReply> {
-        self.json(Call::new(Method::POST, "/v1/admin/verify".into()))
+        self.json(ApiRequest::new(Method::POST, "/v1/admin/verify".into()))
             .await
     }
 
@@ -637,12 +647,12 @@ impl Client {
     /// # Errors
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn cluster(&self) -> Result<ClusterReply> {
-        self.json(Call::new(Method::GET, "/v1/cluster".into()))
+        self.json(ApiRequest::new(Method::GET, "/v1/cluster".into()))
             .await
     }
 
-    async fn change_cluster(&self, what: &str, body: NodeBody) -> Result<Answer> {
-        let mut call = Call::new(Method::POST, format!("/v1/cluster/{what}"));
+    async fn change_cluster(&self, what: &str, body: NodeBody) -> Result<ApiResponse> {
+        let mut call = ApiRequest::new(Method::POST, format!("/v1/cluster/{what}"));
         call.body = encode(&body)?;
         self.transport.call(call).await
     }
@@ -701,7 +711,7 @@ impl Client {
     /// # Errors
     /// A member is unreachable or does not support the version. Otherwise fails like [`Client::promote`].
     pub async fn upgrade(&self) -> Result<u16> {
-        let call = Call::new(Method::POST, "/v1/cluster/upgrade".into());
+        let call = ApiRequest::new(Method::POST, "/v1/cluster/upgrade".into());
         let reply: UpgradeReply = self.json(call).await?;
         Ok(reply.level)
     }
@@ -733,7 +743,7 @@ impl Client {
         (target.len() <= longest).then_some((target, query))
     }
 
-    pub(crate) async fn json<T: DeserializeOwned>(&self, call: Call) -> Result<T> {
+    pub(crate) async fn json<T: DeserializeOwned>(&self, call: ApiRequest) -> Result<T> {
         let answer = self.transport.call(call).await?;
         serde_json::from_slice(&answer.body).map_err(|e| Error::new(ErrorKind::Protocol, e))
     }
@@ -764,7 +774,7 @@ fn condition_header(condition: Condition) -> (&'static str, String) {
     }
 }
 
-fn entry(answer: Answer) -> Result<Entry> {
+fn entry(answer: ApiResponse) -> Result<Entry> {
     let missing = || {
         Error::new(
             ErrorKind::Protocol,
@@ -828,7 +838,7 @@ impl Query {
         }
     }
 
-    pub(crate) fn after(self, path: String) -> String {
+    pub(crate) fn append_to(self, path: String) -> String {
         path + &self.0
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A server that rejects a request from its headers responds immediately, drains the body for a while and closes. The
 //! client's write then fails while the response is still unread, and hyper reports whichever event comes first.
-//! [`Answering`] therefore discards writes once the peer has closed, so that hyper goes on to read the response or EOF.
-//! This cannot make a failed request look successful, because only the response decides that.
+//! [`EarlyResponseStream`] therefore discards writes once the peer has closed, so that hyper goes on to read the
+//! response or EOF. This cannot make a failed request look successful, because only the response decides that.
 
 use std::future::Future;
 use std::io;
@@ -21,9 +21,9 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tower_service::Service;
 
-use crate::tls::encrypt;
+use crate::tls::handshake;
 
-/// Opens [`Answering`] connections.
+/// Opens [`EarlyResponseStream`] connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     pub(crate) tcp: HttpConnector,
@@ -35,7 +35,7 @@ type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Answering<Stream>>;
+    type Response = TokioIo<EarlyResponseStream<Stream>>;
     type Error = Box<dyn std::error::Error + Send + Sync>;
     type Future = Connecting<Self::Response, Self::Error>;
 
@@ -49,22 +49,22 @@ impl Service<Uri> for Connector {
             let stream = connecting.await?.into_inner();
             let stream = match tls {
                 None => Either::Left(stream),
-                Some(tls) => Either::Right(encrypt(tls, &uri, stream).await?),
+                Some(tls) => Either::Right(handshake(tls, &uri, stream).await?),
             };
-            Ok(TokioIo::new(Answering::new(stream)))
+            Ok(TokioIo::new(EarlyResponseStream::new(stream)))
         })
     }
 }
 
 /// A stream that discards writes after the peer has closed, so that an early response can still be read.
 #[derive(Debug)]
-pub(crate) struct Answering<T> {
+pub(crate) struct EarlyResponseStream<T> {
     inner: T,
     /// The peer no longer accepts data.
     peer_closed: bool,
 }
 
-impl<T> Answering<T> {
+impl<T> EarlyResponseStream<T> {
     fn new(inner: T) -> Self {
         Self {
             inner,
@@ -90,7 +90,7 @@ impl<T> Answering<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Answering<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -100,7 +100,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Answering<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Answering<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -145,7 +145,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Answering<T> {
     }
 }
 
-impl<T> Connection for Answering<T> {
+impl<T> Connection for EarlyResponseStream<T> {
     fn connected(&self) -> Connected {
         Connected::new()
     }
@@ -219,7 +219,7 @@ mod tests {
             answer,
             reader: None,
         };
-        let io = TokioIo::new(Answering::new(breaking));
+        let io = TokioIo::new(EarlyResponseStream::new(breaking));
         let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
         tokio::spawn(connection);
         let body = Full::new(Bytes::from(vec![b'x'; 1 << 20]));

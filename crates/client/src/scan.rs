@@ -1,7 +1,7 @@
 //! Range scans, paginated or streamed.
 //!
 //! In a paginated scan each page comes from its own snapshot and can be requested again after a broken connection. A
-//! streamed scan ([`Scan::one_instant`]) reads the whole range from one snapshot and cannot resume after a broken
+//! streamed scan ([`Scan::snapshot`]) reads the whole range from one snapshot and cannot resume after a broken
 //! connection.
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use http::Method;
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
-use crate::transport::Call;
+use crate::transport::ApiRequest;
 
 /// Options of a scan. The default scans all keys in ascending order.
 #[derive(Clone, Debug, Default)]
@@ -82,13 +82,13 @@ pub struct ScanEntry {
     pub expires_at_ms: Option<u64>,
 }
 
-/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::one_instant`] is used.
+/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::snapshot`] is used.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
     options: ScanOptions,
     page: std::vec::IntoIter<EntryBody>,
-    one_instant: bool,
+    snapshot: bool,
     stream: Option<Lines>,
     /// Number of entries received from the stream.
     streamed: u64,
@@ -105,7 +105,7 @@ impl Scan {
             client,
             options,
             page: Vec::new().into_iter(),
-            one_instant: false,
+            snapshot: false,
             stream: None,
             streamed: 0,
             cursor: None,
@@ -121,7 +121,7 @@ impl Scan {
     #[must_use]
     pub fn one_instant(self) -> Self {
         Self {
-            one_instant: true,
+            snapshot: true,
             ..self
         }
     }
@@ -135,10 +135,10 @@ impl Scan {
     /// Returns the next entry, or `None` at the end.
     ///
     /// # Errors
-    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::one_instant`]
+    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::snapshot`]
     /// scan that has started.
     pub async fn next(&mut self) -> Result<Option<ScanEntry>> {
-        if self.one_instant {
+        if self.snapshot {
             return self.next_of_stream().await;
         }
         loop {
@@ -160,12 +160,13 @@ impl Scan {
         if self.stream.is_none() {
             let mut query = self.query();
             query.add("limit", self.left.map(|left| left.to_string()));
-            let mut call = Call::new(Method::GET, query.after(self.client.target("range")));
+            let mut call =
+                ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
             call.headers.push(("accept", NDJSON.into()));
-            let body = self.client.transport().open_repeatedly(&call).await?;
+            let body = self.client.transport().open_with_retries(&call).await?;
             self.stream = Some(Lines::new(body));
         }
-        let silence = self.client.transport().longest_wait();
+        let silence = self.client.transport().idle_timeout();
         let Some(stream) = &mut self.stream else {
             return Ok(None);
         };
@@ -223,7 +224,7 @@ impl Scan {
             (page, None) => page,
         };
         query.add("limit", limit.map(|limit| limit.to_string()));
-        let mut call = Call::new(Method::GET, query.after(self.client.target("range")));
+        let mut call = ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
         if let Some(cursor) = &self.cursor {
             // Send the cursor in a header: it contains a key, which may be too long for a URL.
             call.headers.push((KV_CURSOR, cursor.clone()));

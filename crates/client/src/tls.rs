@@ -18,9 +18,9 @@ use crate::error::{Error, ErrorKind, Result};
 #[derive(Clone, Default)]
 pub(crate) struct Pem {
     /// Trusted CAs. `None` uses the system's trust store.
-    pub(crate) authorities: Option<Vec<u8>>,
+    pub(crate) ca: Option<Vec<u8>>,
     /// The client certificate and its private key.
-    pub(crate) own: Option<(Vec<u8>, Vec<u8>)>,
+    pub(crate) identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Omits all fields to keep the private key out of logs.
@@ -49,7 +49,7 @@ impl Pem {
     /// A certificate or key is not valid PEM, or no CA is trusted.
     pub(crate) fn config(&self) -> Result<Arc<ClientConfig>> {
         let mut roots = RootCertStore::empty();
-        if let Some(pem) = &self.authorities {
+        if let Some(pem) = &self.ca {
             for authority in certificates("CA bundle", pem)? {
                 roots.add(authority).map_err(usage_error)?;
             }
@@ -66,7 +66,7 @@ impl Pem {
             .with_safe_default_protocol_versions()
             .map_err(usage_error)?
             .with_root_certificates(roots);
-        let mut config = match &self.own {
+        let mut config = match &self.identity {
             None => config.with_no_client_auth(),
             Some((pem, key)) => {
                 let what = "client certificate";
@@ -84,7 +84,7 @@ impl Pem {
 }
 
 /// Performs the TLS handshake with the host of `uri`.
-pub(crate) async fn encrypt(
+pub(crate) async fn handshake(
     config: Arc<ClientConfig>,
     uri: &Uri,
     stream: TcpStream,
@@ -98,7 +98,7 @@ pub(crate) async fn encrypt(
 
 /// Describes the TLS failure behind `error`, if any: the client rejected the server, or the server rejected the client.
 /// The request was not executed, because the client did not send it or the server did not read it.
-pub(crate) fn objection(error: &(dyn StdError + 'static), is_connect: bool) -> Option<String> {
+pub(crate) fn tls_failure(error: &(dyn StdError + 'static), is_connect: bool) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         let inner = error

@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use crate::connection::Connector;
 use crate::error::{Error, ErrorKind, Result};
-use crate::tls::{Pem, objection};
+use crate::tls::{Pem, tls_failure};
 
 /// The value of the `Authorization` header. Omitted from `Debug` output.
 #[derive(Clone)]
@@ -63,19 +63,19 @@ pub(crate) struct Transport {
 
 /// An HTTP request.
 #[derive(Clone, Debug)]
-pub(crate) struct Call {
+pub(crate) struct ApiRequest {
     pub(crate) method: Method,
     /// Path and query, encoded.
     pub(crate) target: String,
     pub(crate) headers: Vec<(&'static str, String)>,
     pub(crate) body: Bytes,
     /// The request is idempotent and always safe to retry.
-    pub(crate) repeatable: bool,
+    pub(crate) idempotent: bool,
     /// The request is an unconditional write: applying it twice is harmless unless another client writes in between.
-    pub(crate) absolute: bool,
+    pub(crate) unconditional_write: bool,
 }
 
-impl Call {
+impl ApiRequest {
     pub(crate) fn new(method: Method, target: String) -> Self {
         let repeatable = matches!(method, Method::GET | Method::HEAD);
         Self {
@@ -83,15 +83,15 @@ impl Call {
             target,
             headers: Vec::new(),
             body: Bytes::new(),
-            repeatable,
-            absolute: false,
+            idempotent: repeatable,
+            unconditional_write: false,
         }
     }
 }
 
 /// A successful response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ApiResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -124,7 +124,7 @@ impl Transport {
         };
         let tls = match scheme {
             "https" => Some(pem.config()?),
-            _ if pem.own.is_some() => {
+            _ if pem.identity.is_some() => {
                 let detail = format!("{base}: a client certificate requires https://");
                 return Err(Error::new(ErrorKind::Usage, detail));
             }
@@ -163,14 +163,14 @@ impl Transport {
         }
     }
 
-    pub(crate) async fn call(&self, call: Call) -> Result<Answer> {
+    pub(crate) async fn call(&self, call: ApiRequest) -> Result<ApiResponse> {
         match tokio::time::timeout(self.deadline, self.call_with_retries(&call)).await {
             Ok(outcome) => outcome,
             Err(_) => Err(self.timeout_error()),
         }
     }
 
-    async fn call_with_retries(&self, call: &Call) -> Result<Answer> {
+    async fn call_with_retries(&self, call: &ApiRequest) -> Result<ApiResponse> {
         let mut pause = INITIAL_BACKOFF;
         // The error of an earlier attempt whose write may have been applied.
         let mut in_doubt: Option<Error> = None;
@@ -184,7 +184,7 @@ impl Transport {
             let is_in_vain = failed.error.code() == Some(Code::NoLeader)
                 && begun.elapsed() >= NO_LEADER_RETRY_LIMIT;
             let left = if is_in_vain { 0 } else { left };
-            let is_in_doubt = !call.repeatable && failed.is_outcome_unknown();
+            let is_in_doubt = !call.idempotent && failed.is_outcome_unknown();
             let doubt = is_in_doubt.then(|| failed.error.clone());
             if let Err(error) = self.back_off(call, failed, left, &mut pause).await {
                 // A rejection of this attempt does not prove that earlier attempts were not applied.
@@ -203,7 +203,7 @@ impl Transport {
     }
 
     /// Calls [`Transport::open`], with retries where they are safe.
-    pub(crate) async fn open_repeatedly(&self, call: &Call) -> Result<Incoming> {
+    pub(crate) async fn open_with_retries(&self, call: &ApiRequest) -> Result<Incoming> {
         let mut pause = INITIAL_BACKOFF;
         for left in (0..=self.retries).rev() {
             let failed = match self.open(call).await {
@@ -217,7 +217,7 @@ impl Transport {
     }
 
     /// Idle timeout of a streaming response.
-    pub(crate) fn longest_wait(&self) -> Duration {
+    pub(crate) fn idle_timeout(&self) -> Duration {
         self.deadline
     }
 
@@ -225,25 +225,25 @@ impl Transport {
     /// are `left`.
     async fn back_off(
         &self,
-        call: &Call,
-        failed: Failed,
+        call: &ApiRequest,
+        failed: AttemptError,
         left: u32,
         pause: &mut Duration,
     ) -> Result<()> {
         let (again, wait) = match &failed.error.kind {
             ErrorKind::Unreachable => (true, *pause),
             ErrorKind::Unknown => {
-                let again = call.repeatable || call.absolute && self.repeat_writes;
+                let again = call.idempotent || call.unconditional_write && self.repeat_writes;
                 (again, failed.retry_after.unwrap_or(*pause))
             }
             ErrorKind::Api(_) if failed.error.code() == Some(Code::OutcomeUnknown) => {
-                let again = call.repeatable || call.absolute && self.repeat_writes;
+                let again = call.idempotent || call.unconditional_write && self.repeat_writes;
                 (again, *pause)
             }
             // A server error with a retry delay means that nothing was written, so writes can be retried too. A
             // poisoned log is permanent. A proxy's error has no code and gives no such guarantee.
             ErrorKind::Api(_) if failed.error.code() != Some(Code::LogPoisoned) => {
-                let is_safe = call.repeatable || failed.error.code().is_some();
+                let is_safe = call.idempotent || failed.error.code().is_some();
                 let again = is_safe && failed.retry_after.is_some();
                 (again, failed.retry_after.unwrap_or(*pause))
             }
@@ -252,13 +252,16 @@ impl Transport {
         if !again || left == 0 {
             return Err(failed.error);
         }
-        tokio::time::sleep(scattered(wait)).await;
+        tokio::time::sleep(with_jitter(wait)).await;
         *pause = (*pause * 2).min(Duration::from_secs(2));
         Ok(())
     }
 
     /// Opens a streaming response. Returns when the headers arrive or the timeout expires. Does not retry.
-    pub(crate) async fn open(&self, call: &Call) -> std::result::Result<Incoming, Failed> {
+    pub(crate) async fn open(
+        &self,
+        call: &ApiRequest,
+    ) -> std::result::Result<Incoming, AttemptError> {
         let opening = async {
             let reply = self.send(call).await?;
             if reply.status().is_success() {
@@ -273,7 +276,10 @@ impl Transport {
         }
     }
 
-    async fn send(&self, call: &Call) -> std::result::Result<http::Response<Incoming>, Failed> {
+    async fn send(
+        &self,
+        call: &ApiRequest,
+    ) -> std::result::Result<http::Response<Incoming>, AttemptError> {
         let mut request = Request::builder()
             .method(call.method.clone())
             .uri(format!("{}{}", self.base, call.target));
@@ -285,17 +291,17 @@ impl Transport {
         }
         let request = request
             .body(Full::new(call.body.clone()))
-            .map_err(|e| Failed::from(Error::new(ErrorKind::Usage, e)))?;
+            .map_err(|e| AttemptError::from(Error::new(ErrorKind::Usage, e)))?;
         self.pool.request(request).await.map_err(|e| {
-            if let Some(detail) = objection(&e, e.is_connect()) {
-                return Failed::from(Error::new(ErrorKind::Tls, detail));
+            if let Some(detail) = tls_failure(&e, e.is_connect()) {
+                return AttemptError::from(Error::new(ErrorKind::Tls, detail));
             }
             let detail = match e.source().filter(|_| e.is_connect()) {
                 Some(cause) => format!("{}: {}", self.base, chain(cause)),
                 None => format!("{}: {}", self.base, chain(&e)),
             };
             let of_http = e.source().and_then(|e| e.downcast_ref::<hyper::Error>());
-            Failed::from(if e.is_connect() {
+            AttemptError::from(if e.is_connect() {
                 Error::new(ErrorKind::Unreachable, detail)
             } else if of_http.is_some_and(hyper::Error::is_parse) {
                 let detail = format!("the port may belong to another protocol: {detail}");
@@ -306,12 +312,12 @@ impl Transport {
         })
     }
 
-    async fn call_once(&self, call: &Call) -> std::result::Result<Answer, Failed> {
+    async fn call_once(&self, call: &ApiRequest) -> std::result::Result<ApiResponse, AttemptError> {
         let (parts, body) = self.send(call).await?.into_parts();
         let body = read(body).await?;
         let status = parts.status;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
-            return Ok(Answer {
+            return Ok(ApiResponse {
                 status,
                 headers: parts.headers,
                 body,
@@ -353,20 +359,20 @@ fn address(base: &str) -> Result<Uri> {
 }
 
 /// Adds up to 50% random jitter to `time`, so that clients rejected together do not retry together.
-pub(crate) fn scattered(time: Duration) -> Duration {
+pub(crate) fn with_jitter(time: Duration) -> Duration {
     let random = RandomState::new().build_hasher().finish();
     time + time.mul_f64((random >> 32) as f64 / f64::from(u32::MAX) / 2.0)
 }
 
-async fn read(body: Incoming) -> std::result::Result<Bytes, Failed> {
+async fn read(body: Incoming) -> std::result::Result<Bytes, AttemptError> {
     let read = body.collect().await;
     Ok(read
-        .map_err(|e| Failed::from(Error::new(ErrorKind::Unknown, chain(&e))))?
+        .map_err(|e| AttemptError::from(Error::new(ErrorKind::Unknown, chain(&e))))?
         .to_bytes())
 }
 
 /// Converts an error response into a failed attempt.
-fn failure(parts: &http::response::Parts, body: &[u8]) -> Failed {
+fn failure(parts: &http::response::Parts, body: &[u8]) -> AttemptError {
     let retry_after = parts
         .headers
         .get(RETRY_AFTER)
@@ -383,17 +389,17 @@ fn failure(parts: &http::response::Parts, body: &[u8]) -> Failed {
         }
         Err(_) => non_problem_error(parts, body),
     };
-    Failed { error, retry_after }
+    AttemptError { error, retry_after }
 }
 
 /// A failed attempt.
-pub(crate) struct Failed {
+pub(crate) struct AttemptError {
     pub(crate) error: Error,
     /// Retry delay suggested by the server.
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl Failed {
+impl AttemptError {
     /// Returns whether a write may have been applied despite the error.
     fn is_outcome_unknown(&self) -> bool {
         match self.error.kind {
@@ -407,7 +413,7 @@ impl Failed {
     }
 }
 
-impl From<Error> for Failed {
+impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         Self {
             error,

@@ -15,7 +15,7 @@ use http::Method;
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
-use crate::transport::{Call, Failed, scattered};
+use crate::transport::{ApiRequest, AttemptError, with_jitter};
 
 /// The heartbeat interval requested from the server, and the idle timeout after which the client reconnects.
 const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -136,7 +136,7 @@ pub struct Watch {
 /// The reason why reading a line failed.
 enum WatchFailure {
     /// Reconnect after the longer of the server's suggested delay and the client's backoff.
-    Retry(Failed),
+    Retry(AttemptError),
     Fatal(Error),
 }
 
@@ -206,7 +206,7 @@ impl Watch {
         let pause = failed.retry_after.unwrap_or(self.pause).max(self.pause);
         self.pause = (self.pause * 2).min(MAX_BACKOFF);
         self.unreachable_for += pause;
-        tokio::time::sleep(scattered(pause)).await;
+        tokio::time::sleep(with_jitter(pause)).await;
         Ok(())
     }
 
@@ -307,7 +307,7 @@ impl Watch {
         } else {
             self.client.target("watch")
         };
-        let mut call = Call::new(Method::GET, query.after(path));
+        let mut call = ApiRequest::new(Method::GET, query.append_to(path));
         call.headers.push(("accept", NDJSON.into()));
         match self.client.transport().open(&call).await {
             Ok(body) => {

@@ -15,17 +15,17 @@ use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::{LEVELS, MAX_NAMESPACE_BYTES, Options};
 use crate::commit::{Ticket, WriteOptions};
-use crate::compaction::work;
+use crate::compaction::scheduler;
 use crate::core::Core;
-use crate::external::apply::Applier;
-use crate::external::state::ExternalLog;
 use crate::integrity::checkpoint;
+use crate::integrity::peer_repair::{self, Damage, RangeView, RepairOutcome};
 use crate::integrity::recovery;
-use crate::integrity::refill::{self, Damage, RangeView, Refill};
 use crate::integrity::verify::{self, VerifyReport};
 use crate::read::value::{Entry, Value};
 use crate::read::watch::{Watch, WatchOptions};
 use crate::read::{Scan, ScanOptions};
+use crate::state_machine::apply::Applier;
+use crate::state_machine::state::ExternalLog;
 use crate::tree::Tree;
 use crate::tree::version::KeyRange;
 
@@ -109,7 +109,7 @@ impl Db {
     }
 
     /// Opens the database in `dir` as the state machine of a replicated log, without a WAL. Read through the [`Db`] and
-    /// write through the [`Applier`]. See [`crate::external`].
+    /// write through the [`Applier`]. See [`crate::state_machine`].
     ///
     /// Errors: as for [`Db::open`], or the WAL holds unflushed operations because the database was not closed cleanly.
     #[doc(hidden)]
@@ -171,7 +171,7 @@ impl Db {
         if core.external.is_some() {
             return Err(Error::FormatLevel { needs: level, has });
         }
-        let raised = core.counted(|| core.versions.raise_format_level(level));
+        let raised = core.run_as_job(|| core.versions.raise_format_level(level));
         core.schedule_soon();
         raised
     }
@@ -296,7 +296,7 @@ impl Db {
             ));
         }
         // Flushes and compactions must not add files to a namespace that is being dropped.
-        let _no_compaction = work::CompactionPause::new(core);
+        let _no_compaction = scheduler::CompactionPause::new(core);
         let log = core.log()?;
         let (last, end) = {
             let mut commit = core.lock_commit();
@@ -311,11 +311,12 @@ impl Db {
             core.trees.store(Arc::new(trees));
             (commit.last_seqno, log.appended())
         };
-        core.sync_log(log, end).map_err(Error::in_doubt)?;
+        core.sync_log(log, end)
+            .map_err(Error::with_unknown_outcome)?;
         core.wait_for(|_| (!tree.flushing.load(Ordering::Acquire)).then_some(()));
         match core.versions.drop_namespace(tree.id, last) {
             // The drop is durable in the WAL. The manifest is updated once there is space, which the drop may free.
-            Err(error) if error.is_out_of_space() => work::disk_full(core, &error.to_string()),
+            Err(error) if error.is_out_of_space() => scheduler::disk_full(core, &error.to_string()),
             dropped => {
                 dropped?;
                 core.leaving.lock().retain(|other| other.id != tree.id);
@@ -533,13 +534,13 @@ impl Db {
                 core.rotate(&commit, tree)?;
             }
         }
-        work::wait_for_flushes(core)
+        scheduler::wait_for_flushes(core)
     }
 
     /// Waits until no flush or compaction is running or due.
     pub fn wait_idle(&self) -> Result<()> {
         self.core().check_open()?;
-        work::wait_idle(self.core())
+        scheduler::wait_idle(self.core())
     }
 
     /// Compacts the keys from `start` (inclusive) to `end` (exclusive) into the last level with data, and waits for
@@ -552,7 +553,7 @@ impl Db {
     ) -> Result<()> {
         self.core().check_tree(&namespace.0)?;
         self.flush()?;
-        let _alone = work::CompactionPause::new(self.core());
+        let _alone = scheduler::CompactionPause::new(self.core());
         crate::compaction::run::compact_range(self.core(), &namespace.0, start, end)
     }
 
@@ -611,7 +612,7 @@ impl Db {
     #[doc(hidden)]
     pub fn damages(&self) -> Result<Vec<Damage>> {
         self.core().check_open()?;
-        refill::damages(self.core())
+        peer_repair::damages(self.core())
     }
 
     /// Returns the visible entries in a key range, up to about `most` bytes of keys and values, for repairing another
@@ -623,7 +624,7 @@ impl Db {
             let detail = format!("there is no namespace {}", namespace.0);
             return Err(Error::InvalidArgument(detail));
         };
-        refill::view(self.core(), &tree, range, most)
+        peer_repair::view(self.core(), &tree, range, most)
     }
 
     /// Repairs a damaged SSTable online from another replica's views. The views must cover the damaged ranges in order,
@@ -632,12 +633,12 @@ impl Db {
     /// Errors: the database is not a replica; the views do not match the ranges or contradict the local data; an I/O
     /// error. Nothing is changed on error.
     #[doc(hidden)]
-    pub fn refill(&self, damage: &Damage, views: &[RangeView]) -> Result<Refill> {
+    pub fn refill(&self, damage: &Damage, views: &[RangeView]) -> Result<RepairOutcome> {
         let Some(tree) = self.tree(damage.namespace)? else {
-            return Ok(Refill::Gone);
+            return Ok(RepairOutcome::Gone);
         };
-        let done = refill::refill(self.core(), &tree, damage, views);
-        work::schedule(self.core());
+        let done = peer_repair::refill(self.core(), &tree, damage, views);
+        scheduler::schedule(self.core());
         done
     }
 
@@ -887,7 +888,7 @@ fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
                 .try_for_each(|tree| core.rotate(&commit, tree).map(|_| ()))
         };
         let until = most.and_then(|most| core.env.clock.monotonic().checked_add(most));
-        let _ = rotated.and_then(|()| work::wait_for_flushes_until(core, until));
+        let _ = rotated.and_then(|()| scheduler::wait_for_flushes_until(core, until));
     }
     {
         // The commit lock ensures that every admitted write reaches the WAL before it is closed.
@@ -900,7 +901,7 @@ fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
     core.feed.wake();
     // Wait for all manifest writers: once the directory is unlocked, another process may open it.
     let _no_change = core.namespace_change.lock();
-    work::wait_stopped(core);
+    scheduler::wait_stopped(core);
     if core.external.is_some() {
         core.removals.finish();
         *core.lock.lock() = None;

@@ -55,15 +55,15 @@
 //! * The feature `zstd` adds [`Compression::Zstd`], and needs a C compiler.
 
 // Module order, bottom first (a module names only modules above it in this list): `base::sync`, `base::prefetch`,
-// `base::error`, `base::formats`, `base::key`, `base::options`, `base::names`, `base::directory`, `base::event`,
+// `base::error`, `base::formats`, `base::key`, `base::options`, `base::filenames`, `base::directory`, `base::event`,
 // `base::batch`, `table::range_del`, `table::iterator`, `table::cache`, `table::memtable`, `table::file_writer`,
-// `table::sstable`, `table::blob`, `table::merge`, `tree::version`, `tree::read_debt`, `tree::voids`,
-// `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`, `tree::trees`, `tree::overview`,
-// `core::publish`, `core::snapshot`, `core::group`, `core::feed`, `external::state`, `core`, `read::value`, `read`,
-// `read::multi_get`, `read::watch`, `compaction::reclaim`, `compaction::output`, `compaction::flush`,
-// `external::flush`, `external::own_log`, `compaction::warm`, `compaction::run`, `compaction::work`, `commit`,
-// `integrity::verify`, `integrity::refill`, `integrity::checkpoint`, `external::apply`, `integrity::repair`,
-// `integrity::inspect`, `integrity::recovery`, `db`.
+// `table::sstable`, `table::blob`, `table::merge`, `tree::version`, `tree::read_debt`, `tree::deleted_ranges`,
+// `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`, `tree::trees`, `tree::schedule_state`,
+// `core::publish`, `core::snapshot`, `core::group`, `core::changefeed`, `state_machine::state`, `core`, `read::value`,
+// `read`, `read::multi_get`, `read::watch`, `compaction::reclaim`, `compaction::output`, `compaction::flush`,
+// `state_machine::flush`, `state_machine::wal_check`, `compaction::warm`, `compaction::run`, `compaction::scheduler`,
+// `commit`, `integrity::verify`, `integrity::peer_repair`, `integrity::checkpoint`, `state_machine::apply`,
+// `integrity::repair`, `integrity::inspect`, `integrity::recovery`, `db`.
 
 #![deny(missing_docs)]
 
@@ -76,11 +76,11 @@ pub mod compaction;
 pub mod core;
 #[doc(hidden)]
 pub mod db;
-#[doc(hidden)]
-pub mod external;
 mod integrity;
 #[doc(hidden)]
 pub mod read;
+#[doc(hidden)]
+pub mod state_machine;
 mod table;
 #[doc(hidden)]
 pub mod tree;
@@ -110,7 +110,10 @@ pub mod types {
     };
     pub use crate::base::key::NamespaceId;
     pub use crate::read::Pairs;
-    pub use crate::read::watch::{Events, Place, Step};
+    pub use crate::read::watch::{EventCursor, Events, Step};
+
+    #[doc(hidden)]
+    pub use crate::read::watch::Place;
 }
 
 #[doc(hidden)]
@@ -118,23 +121,24 @@ pub use crate::base::event::Counters;
 
 // For `firn-replica`, whose Raft log replaces the WAL.
 #[doc(hidden)]
-pub use crate::external::{
+pub use crate::integrity::peer_repair::{Damage, RangeView, Refill, RepairOutcome, ViewEntry};
+#[doc(hidden)]
+pub use crate::state_machine::{
     apply::{Applier, Outcome},
     state::ExternalLog,
 };
-#[doc(hidden)]
-pub use crate::integrity::refill::{Damage, RangeView, Refill, ViewEntry};
 
 // Former module paths, kept for compatibility.
 #[doc(hidden)]
 pub use crate::{
-    base::{batch, directory, error, event, formats, key, names, options},
-    compaction::{flush, reclaim, work},
-    core::{feed, publish, snapshot},
-    integrity::{checkpoint, inspect, recovery, refill, repair, verify},
+    base::{batch, directory, error, event, filenames, filenames as names, formats, key, options},
+    compaction::{flush, reclaim, scheduler as work},
+    core::{changefeed as feed, publish, snapshot},
+    integrity::{checkpoint, inspect, peer_repair as refill, recovery, repair, verify},
     read::{multi_get, value, watch},
+    state_machine as external,
     table::{blob, cache, iterator, memtable, merge, range_del, sstable},
-    tree::{overview, read_debt, trees, version, voids},
+    tree::{deleted_ranges as voids, read_debt, schedule_state as overview, trees, version},
 };
 
 /// Compiles the README's example as a doctest.

@@ -4,11 +4,11 @@
 //! chunks, as in a Redis AOF rewrite. This is not atomic: concurrent readers see a partial collection. If an import is
 //! interrupted, resuming it rebuilds the collection from the start.
 
-use firn_service::data::rdb::Object;
-use firn_service::data::rdb::stream::StreamObject;
+use firn_service::redis::rdb::Object;
+use firn_service::redis::rdb::stream::StreamObject;
 
 /// Maximum payload size in bytes for a single `RESTORE`.
-pub const LARGE: usize = 16 << 20;
+pub const MAX_RESTORE_BYTES: usize = 16 << 20;
 /// Maximum number of elements per command. `MAX_COMMAND_BYTES` limits their total size.
 pub const MAX_COMMAND_ELEMENTS: usize = 1_000;
 const MAX_COMMAND_BYTES: usize = 4 << 20;
@@ -86,7 +86,7 @@ fn stream<E>(run: Run<'_, E>, key: &[u8], stream: &StreamObject) -> Result<(), E
         }
         for pending in &group.pending {
             let (at, since) = (id(pending.id), number(pending.delivered_ms));
-            let times = number(pending.times);
+            let times = number(pending.delivery_count);
             run(&[
                 b"XCLAIM",
                 key,
@@ -107,7 +107,7 @@ fn stream<E>(run: Run<'_, E>, key: &[u8], stream: &StreamObject) -> Result<(), E
 }
 
 /// Replaces `key` with `object`, calling `run` for each command.
-pub fn make<E>(
+pub fn rebuild<E>(
     key: &[u8],
     object: &Object,
     expires_at_ms: Option<u64>,
@@ -115,7 +115,7 @@ pub fn make<E>(
 ) -> Result<(), E> {
     run(&[b"DEL", key])?;
     match object {
-        Object::Text(value) => run(&[b"SET", key, value])?,
+        Object::String(value) => run(&[b"SET", key, value])?,
         Object::List(all) | Object::Set(all) => {
             let name: &[u8] = match object {
                 Object::List(_) => b"RPUSH",
@@ -128,7 +128,7 @@ pub fn make<E>(
             let pairs = all.iter().map(|(field, value)| vec![&field[..], value]);
             run_in_chunks(run, &[b"HSET", key], pairs)?;
         }
-        Object::Expiring(all) => {
+        Object::HashWithExpiry(all) => {
             let pairs = all.iter().map(|(field, value, _)| vec![&field[..], value]);
             run_in_chunks(run, &[b"HSET", key], pairs)?;
             for (field, _, at) in all {
@@ -137,7 +137,7 @@ pub fn make<E>(
                 }
             }
         }
-        Object::Scored(all) => {
+        Object::SortedSet(all) => {
             let scores: Vec<_> = all.iter().map(|(_, score)| score.to_string()).collect();
             let pairs = all.iter().zip(&scores);
             let pairs = pairs.map(|((member, _), score)| vec![score.as_bytes(), member]);

@@ -9,7 +9,7 @@ use std::io::BufRead;
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use firn_api::text::push_json_string;
 
-use crate::entry::{Entry, Give};
+use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
 use crate::input::{Input, MAX_LINE_BYTES};
 
@@ -162,7 +162,7 @@ impl Row {
     }
 }
 
-pub(crate) fn read(mut input: Input, key: Option<&str>, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn read(mut input: Input, key: Option<&str>, give: &mut OnEntry<'_>) -> Result<()> {
     let head = input.fill_buf()?;
     // Excel's `sep=` line declares the separator.
     let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();

@@ -2,7 +2,7 @@
 
 use firn_engine::options::MAX_VALUE_BYTES;
 
-use crate::entry::{Entry, Give};
+use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
 use crate::input::{Input, next_line};
 
@@ -11,7 +11,7 @@ const MAX_STANZA_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 
 /// Reads stanzas of `Field: value` lines separated by blank lines. The value is the unmodified stanza, with its last
 /// newline but without the blank line.
-pub(crate) fn deb822(mut input: Input, field: &str, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn deb822(mut input: Input, field: &str, give: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut stanza = Vec::new();
     let mut key: Option<Vec<u8>> = None;

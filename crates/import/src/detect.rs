@@ -8,16 +8,20 @@ use serde::de::IgnoredAny;
 use crate::csv;
 use crate::error::{Failure, Result};
 use crate::input;
-use crate::source::Source;
+use crate::source::ImportFormat;
 
 /// Supported formats: magic bytes, format and description.
-const SUPPORTED: [(&[u8], Source, &str); 4] = [
-    (b"FIRNDMP", Source::Dump, "this is a FirnDB dump"),
-    (b"REDIS", Source::Rdb, "this is a Redis RDB file"),
-    (b"Package: ", Source::Deb822, "this is a list of packages"),
+const SUPPORTED: [(&[u8], ImportFormat, &str); 4] = [
+    (b"FIRNDMP", ImportFormat::Dump, "this is a FirnDB dump"),
+    (b"REDIS", ImportFormat::Rdb, "this is a Redis RDB file"),
+    (
+        b"Package: ",
+        ImportFormat::Deb822,
+        "this is a list of packages",
+    ),
     (
         b"VERSION=",
-        Source::MdbDump,
+        ImportFormat::MdbDump,
         "this is the output of mdb_dump or db_dump",
     ),
 ];
@@ -27,7 +31,7 @@ const UNSUPPORTED: [(&[u8], &str, &str); 10] = [
     (
         b"*2\r\n$6\r\nSELECT\r\n",
         "a Redis append-only file",
-        crate::rdb::SAVE,
+        crate::rdb::AOF_ADVICE,
     ),
     (
         b"PK\x03\x04",
@@ -84,7 +88,7 @@ const SEPARATORS: [(&str, &str); 5] = [
 /// The result of format detection.
 enum Detected {
     /// A supported format and its description.
-    Kind(Source, &'static str),
+    Kind(ImportFormat, &'static str),
     /// A description with advice, for input that cannot be imported automatically.
     Other(String),
 }
@@ -99,7 +103,7 @@ impl Detected {
 }
 
 /// Detects the format of a file when `--format` is not given.
-pub fn kind_of(path: &Path) -> Result<Source> {
+pub fn detect_format(path: &Path) -> Result<ImportFormat> {
     let unknown = |why: &str| Failure::usage(format!("{}: {why}", path.display()));
     if path == Path::new("-") {
         return Err(Failure::usage(
@@ -118,14 +122,14 @@ pub fn kind_of(path: &Path) -> Result<Source> {
             "cannot detect the format of a pipe or a missing file; check the path, or pass --format",
         ));
     }
-    let (head, _) = input::look(input::open(path)?)?;
+    let (head, _) = input::peek_head(input::open(path)?)?;
     if head.is_empty() {
         return Err(unknown("the file is empty"));
     }
     let detected = match known(&head) {
         Some(detected) => Some(detected),
         None => {
-            let (head, _) = input::look(input::open_text(path)?)?;
+            let (head, _) = input::peek_head(input::open_text(path)?)?;
             at(&head, None)
         }
     };
@@ -138,7 +142,11 @@ pub fn kind_of(path: &Path) -> Result<Source> {
 
 /// Replaces `failure` with a format hint if `head` does not look like the format `asked`. `head` is `None` once an
 /// entry has been parsed.
-pub(crate) fn instead(head: Option<Vec<u8>>, asked: Source, failure: Failure) -> Failure {
+pub(crate) fn with_format_hint(
+    head: Option<Vec<u8>>,
+    asked: ImportFormat,
+    failure: Failure,
+) -> Failure {
     match head.and_then(|head| at(&head, Some(asked))) {
         Some(detected) => Failure::usage(detected.text()),
         None => failure,
@@ -162,8 +170,8 @@ fn known(head: &[u8]) -> Option<Detected> {
 }
 
 /// Detects a format by magic bytes or text heuristics. Returns `None` if the format is unknown or matches `asked`.
-fn at(head: &[u8], asked: Option<Source>) -> Option<Detected> {
-    let is_asked = |kind: Source| asked == Some(kind);
+fn at(head: &[u8], asked: Option<ImportFormat>) -> Option<Detected> {
+    let is_asked = |kind: ImportFormat| asked == Some(kind);
     if let Some(detected) = known(head) {
         let is_new = !matches!(&detected, Detected::Kind(kind, _) if is_asked(*kind));
         return is_new.then_some(detected);
@@ -185,7 +193,7 @@ fn at(head: &[u8], asked: Option<Source>) -> Option<Detected> {
                 .any(|own| text.starts_with(own))
         {
             return Some(Detected::Kind(
-                Source::Ndjson,
+                ImportFormat::Ndjson,
                 "this is NDJSON (one JSON object per line)",
             ));
         }
@@ -197,31 +205,34 @@ fn at(head: &[u8], asked: Option<Source>) -> Option<Detected> {
         // A single object without a `key` field is a map of keys to values.
         let is_alone = asked.is_none() && text.lines().count() == 1;
         return match is_cut || is_alone {
-            _ if is_asked(Source::Json) => None,
-            true => Some(Detected::Kind(Source::Json, "this is one JSON document")),
-            false if is_asked(Source::Ndjson) => None,
+            _ if is_asked(ImportFormat::Json) => None,
+            true => Some(Detected::Kind(
+                ImportFormat::Json,
+                "this is one JSON document",
+            )),
+            false if is_asked(ImportFormat::Ndjson) => None,
             false => Some(Detected::Kind(
-                Source::Ndjson,
+                ImportFormat::Ndjson,
                 "this is NDJSON (one JSON object per line)",
             )),
         };
     }
     let separator = csv::separator(line.as_bytes());
-    let is_csv = separator.is_some() && is_asked(Source::Csv);
-    if is_csv || is_field(line) && is_asked(Source::Deb822) {
+    let is_csv = separator.is_some() && is_asked(ImportFormat::Csv);
+    if is_csv || is_field(line) && is_asked(ImportFormat::Deb822) {
         return None;
     }
     let names_key = |name: &str| name.trim_matches('"').eq_ignore_ascii_case("key");
     let has_names = separator == Some(b'\t') && line.split('\t').any(names_key);
     if matches!(separator, Some(b',' | b';')) || asked.is_none() && has_names {
-        return Some(Detected::Kind(Source::Csv, "this is CSV"));
+        return Some(Detected::Kind(ImportFormat::Csv, "this is CSV"));
     }
     let (between, script) = SEPARATORS
         .into_iter()
         .find(|(between, _)| line.contains(between))?;
     if between == "\t" {
         let detected = "this is tab-separated text: pass --format lines, or --format csv if the first line is a header";
-        let is_either = is_asked(Source::Lines) || is_asked(Source::Csv);
+        let is_either = is_asked(ImportFormat::Lines) || is_asked(ImportFormat::Csv);
         return (!is_either).then(|| Detected::Other(detected.into()));
     }
     Some(Detected::Other(format!(
@@ -247,19 +258,22 @@ mod tests {
             _ => None,
         };
         for (head, is) in [
-            (&b"FIRNDMP"[..], Some(Source::Dump)),
-            (b"id,name\n1,Ada\n", Some(Source::Csv)),
-            (b"{\"a\":\"1\",\"b\":\"2\"}\n", Some(Source::Json)),
-            (b"{\"key\":\"a\",\"value\":\"2\"}\n", Some(Source::Ndjson)),
-            (b"{\"id\":1}\n{\"id\":2}\n", Some(Source::Ndjson)),
-            (b"[{\"id\":1}]", Some(Source::Json)),
-            (b"{\"end\":true,\"count\":0}\n", Some(Source::Ndjson)),
+            (&b"FIRNDMP"[..], Some(ImportFormat::Dump)),
+            (b"id,name\n1,Ada\n", Some(ImportFormat::Csv)),
+            (b"{\"a\":\"1\",\"b\":\"2\"}\n", Some(ImportFormat::Json)),
+            (
+                b"{\"key\":\"a\",\"value\":\"2\"}\n",
+                Some(ImportFormat::Ndjson),
+            ),
+            (b"{\"id\":1}\n{\"id\":2}\n", Some(ImportFormat::Ndjson)),
+            (b"[{\"id\":1}]", Some(ImportFormat::Json)),
+            (b"{\"end\":true,\"count\":0}\n", Some(ImportFormat::Ndjson)),
             (
                 &[b"{\"key\":\"a\",\"value\":\"", &[b'v'; 5_000][..]].concat(),
-                Some(Source::Ndjson),
+                Some(ImportFormat::Ndjson),
             ),
             (&[b"{\"id\":\"", &[b'v'; 5_000][..]].concat(), None),
-            (b"key\tvalue\na\t1\n", Some(Source::Csv)),
+            (b"key\tvalue\na\t1\n", Some(ImportFormat::Csv)),
             // Ambiguous: a TSV header or a key/value line.
             (b"a\t1\n", None),
         ] {
@@ -283,20 +297,20 @@ mod tests {
             (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "BGSAVE"),
             (b"user/1: Ada\n", "s/: /\\t/"),
         ] {
-            let detected = at(head, Some(Source::Deb822)).unwrap().text();
+            let detected = at(head, Some(ImportFormat::Deb822)).unwrap().text();
             assert!(detected.contains(part), "{detected}");
         }
         for (head, asked) in [
-            (&b""[..], Source::Ndjson),
-            (b"\xff\x00\x01", Source::Ndjson),
-            (b"word\nword\n", Source::Lines),
-            (b"{\"kee\":\"a\"}\n{", Source::Ndjson),
-            (b"{\"a\":", Source::Json),
-            (b"id;name\n", Source::Csv),
-            (b"id\ta=b\n", Source::Csv),
-            (b"Name: foo, bar\n", Source::Deb822),
-            (b"Package: foo\n", Source::Deb822),
-            (b"FIRNDMP", Source::Dump),
+            (&b""[..], ImportFormat::Ndjson),
+            (b"\xff\x00\x01", ImportFormat::Ndjson),
+            (b"word\nword\n", ImportFormat::Lines),
+            (b"{\"kee\":\"a\"}\n{", ImportFormat::Ndjson),
+            (b"{\"a\":", ImportFormat::Json),
+            (b"id;name\n", ImportFormat::Csv),
+            (b"id\ta=b\n", ImportFormat::Csv),
+            (b"Name: foo, bar\n", ImportFormat::Deb822),
+            (b"Package: foo\n", ImportFormat::Deb822),
+            (b"FIRNDMP", ImportFormat::Dump),
         ] {
             assert!(at(head, Some(asked)).is_none(), "{asked:?}");
         }

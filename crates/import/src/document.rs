@@ -15,15 +15,15 @@ use std::collections::BTreeMap;
 use std::io::BufRead;
 
 use firn_api::http::Object;
-use firn_api::json::{Json, Utf8};
+use firn_api::lenient_json::{Json, Utf8};
 use firn_api::text::base64_decode;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::entry::{Entry, Give};
+use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
 use crate::input::Input;
-use crate::line::Lines;
+use crate::line::EntryParser;
 use crate::messages::note;
 use crate::text::json_error;
 
@@ -50,8 +50,8 @@ fn list_of(head: &[u8]) -> Option<&'static [u8]> {
 pub(crate) fn read(
     mut input: Input,
     key: Option<&str>,
-    lines: &mut Lines<'_>,
-    give: &mut Give<'_>,
+    lines: &mut EntryParser<'_>,
+    give: &mut OnEntry<'_>,
 ) -> Result<()> {
     let list = list_of(input.fill_buf()?);
     let mut number = 0;
@@ -266,7 +266,7 @@ fn entry(
     element: &[u8],
     key: Option<&str>,
     is_etcd: bool,
-    lines: &mut Lines<'_>,
+    lines: &mut EntryParser<'_>,
 ) -> std::result::Result<Entry, String> {
     const FLAGS: &[u8] = b"\"flags\"";
     if let Some(name) = key {

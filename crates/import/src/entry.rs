@@ -73,4 +73,4 @@ impl Expiry {
 }
 
 /// Callback that receives an entry, or the error for an invalid one. An error that it returns stops the reader.
-pub type Give<'a> = dyn FnMut(Result<Entry>) -> Result<()> + 'a;
+pub type OnEntry<'a> = dyn FnMut(Result<Entry>) -> Result<()> + 'a;

@@ -38,7 +38,7 @@ pub(crate) fn input_len(path: &Path) -> Option<u64> {
 
 /// A file found by [`walk`].
 #[derive(Debug)]
-pub struct Found {
+pub struct WalkEntry {
     /// The path, which starts with the root of the walk.
     pub path: PathBuf,
     /// The length in bytes.
@@ -47,12 +47,12 @@ pub struct Found {
 
 /// The directory entries that [`walk`] skipped.
 #[derive(Debug, Default)]
-pub struct LeftOut {
+pub struct SkippedPaths {
     number: u64,
     first: PathBuf,
 }
 
-impl LeftOut {
+impl SkippedPaths {
     /// Reports the skipped entries, if there are any.
     pub fn note(&self) {
         if self.number > 0 {
@@ -67,16 +67,16 @@ impl LeftOut {
 
 /// Calls `each` with every regular file under `root`, in name order. Follows symbolic links to files, but not links to
 /// directories, which could form a cycle.
-pub fn walk(root: &Path, each: &mut dyn FnMut(Found) -> Result<()>) -> Result<LeftOut> {
-    let mut left = LeftOut::default();
+pub fn walk(root: &Path, each: &mut dyn FnMut(WalkEntry) -> Result<()>) -> Result<SkippedPaths> {
+    let mut left = SkippedPaths::default();
     walk_into(root, each, &mut left)?;
     Ok(left)
 }
 
 fn walk_into(
     root: &Path,
-    each: &mut dyn FnMut(Found) -> Result<()>,
-    left: &mut LeftOut,
+    each: &mut dyn FnMut(WalkEntry) -> Result<()>,
+    left: &mut SkippedPaths,
 ) -> Result<()> {
     let mut names: Vec<_> = std::fs::read_dir(root)
         .and_then(Iterator::collect::<io::Result<Vec<_>>>)
@@ -94,7 +94,7 @@ fn walk_into(
         // The link may be dangling.
         let target = std::fs::metadata(&path).ok();
         match target.filter(std::fs::Metadata::is_file) {
-            Some(file) => each(Found {
+            Some(file) => each(WalkEntry {
                 path,
                 len: file.len(),
             })?,

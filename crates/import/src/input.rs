@@ -44,7 +44,7 @@ pub fn open_text(path: &Path) -> Result<Input> {
 pub(crate) const HEAD_BYTES: usize = 4096;
 
 /// Returns the first `HEAD_BYTES` bytes, and a reader that still yields the whole input.
-pub(crate) fn look(mut input: Input) -> Result<(Vec<u8>, Input)> {
+pub(crate) fn peek_head(mut input: Input) -> Result<(Vec<u8>, Input)> {
     let mut head = Vec::new();
     input
         .by_ref()

@@ -18,7 +18,7 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use firn_api::json::{Json, Kind, Syntax, Utf8};
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 use crate::error::{Cause, Failure, Result};
@@ -28,7 +28,7 @@ use crate::text::count;
 
 /// The legacy server that wrote the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum System {
+pub enum LegacyFormat {
     /// The `kv-json` server.
     KvJson,
     /// The `put-read` server.
@@ -64,7 +64,7 @@ type Input = BufReader<Box<dyn Read>>;
 type OnChange<'a> = dyn FnMut(&Path, Result<Change>) -> Result<()> + 'a;
 
 /// Calls `emit` with every change in `root`, which is a directory or a single file.
-pub fn read(system: System, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
+pub fn read(system: LegacyFormat, root: &Path, emit: &mut OnChange<'_>) -> Result<()> {
     let mut paths = Vec::new();
     if files::input_len(root).is_some() {
         paths.push(root.to_path_buf());
@@ -76,15 +76,15 @@ pub fn read(system: System, root: &Path, emit: &mut OnChange<'_>) -> Result<()> 
         left.note();
     }
     match system {
-        System::KvJson => kv_json(&paths, root, emit),
-        System::PutRead => matching_files(&paths, "", ".dat", root)?
+        LegacyFormat::KvJson => kv_json(&paths, root, emit),
+        LegacyFormat::PutRead => matching_files(&paths, "", ".dat", root)?
             .iter()
             .try_for_each(|path| records(path, &semicolon_record, Some(b'\n'), emit)),
-        System::V1Raw => v1_raw(&paths, root, emit),
-        System::Query => matching_files(&paths, "seg_", ".dat", root)?
+        LegacyFormat::V1Raw => v1_raw(&paths, root, emit),
+        LegacyFormat::Query => matching_files(&paths, "seg_", ".dat", root)?
             .iter()
             .try_for_each(|path| records(path, &blob, None, emit)),
-        System::KvVerbs => matching_files(&paths, "wal-", ".wal", root)?
+        LegacyFormat::KvVerbs => matching_files(&paths, "wal-", ".wal", root)?
             .iter()
             .try_for_each(|path| lines(path, LastLine::MayLackNewline, &ops, emit)),
     }
@@ -307,7 +307,7 @@ struct Op {
 }
 
 impl Op {
-    fn member(&mut self, json: &mut Json<'_>, name: &str) -> std::result::Result<(), Syntax> {
+    fn member(&mut self, json: &mut Json<'_>, name: &str) -> std::result::Result<(), SyntaxError> {
         match name {
             "op" => self.op = json.string_or_kind()?.ok(),
             "k" => self.keys[0] = Some(json.string_or_kind()?),
@@ -320,7 +320,7 @@ impl Op {
     }
 
     /// Reads a value. A non-string value is kept as its original JSON text.
-    fn value(json: &mut Json<'_>) -> std::result::Result<Vec<u8>, Syntax> {
+    fn value(json: &mut Json<'_>) -> std::result::Result<Vec<u8>, SyntaxError> {
         if json.kind()? != Kind::String {
             return json.source().map(<[u8]>::to_vec);
         }
@@ -790,7 +790,7 @@ mod tests {
 
     type Pair = (String, Option<String>);
 
-    fn changes(system: System, files: &[(&str, &[u8])]) -> Result<Vec<Pair>> {
+    fn changes(system: LegacyFormat, files: &[(&str, &[u8])]) -> Result<Vec<Pair>> {
         let (all, errors) = salvaged(system, files);
         match errors.into_iter().next() {
             None => Ok(all),
@@ -799,7 +799,7 @@ mod tests {
     }
 
     /// Returns the changes and the errors of an import with `--skip-bad`.
-    fn salvaged(system: System, files: &[(&str, &[u8])]) -> (Vec<Pair>, Vec<Failure>) {
+    fn salvaged(system: LegacyFormat, files: &[(&str, &[u8])]) -> (Vec<Pair>, Vec<Failure>) {
         let dir = tempfile::tempdir().unwrap();
         for (name, bytes) in files {
             let path = dir.path().join(name);
@@ -835,13 +835,13 @@ mod tests {
             b"{\"key\":\"a:b\",\"value\":\"1\\n2\"}\n{\"key\":\"a\",\"value\":\"<\"}\n{\"ke";
         let log = b"a:1\nb:2:3\n";
         let files: &[(&str, &[u8])] = &[("sstable.db", table), ("wal/wal_1.log", log)];
-        let found = changes(System::KvJson, files).unwrap();
+        let found = changes(LegacyFormat::KvJson, files).unwrap();
         assert_eq!(found, [pair("a:b", "1\n2"), pair("a", "<")]);
         let files: &[(&str, &[u8])] = &[("wal/wal_17.log", b"a:9\n"), ("wal/wal_1.log", log)];
-        let found = changes(System::KvJson, files).unwrap();
+        let found = changes(LegacyFormat::KvJson, files).unwrap();
         assert_eq!(found, [pair("a", "1"), pair("b", "2:3"), pair("a", "9")]);
-        assert!(changes(System::KvJson, &[("x", b"")]).is_err());
-        assert!(changes(System::KvJson, &[("sstable.db", b"nonsense\n{}\n")]).is_err());
+        assert!(changes(LegacyFormat::KvJson, &[("x", b"")]).is_err());
+        assert!(changes(LegacyFormat::KvJson, &[("sstable.db", b"nonsense\n{}\n")]).is_err());
     }
 
     #[test]
@@ -854,7 +854,7 @@ mod tests {
             ),
             ("999999999.dat", one),
         ];
-        let found = changes(System::PutRead, files).unwrap();
+        let found = changes(LegacyFormat::PutRead, files).unwrap();
         assert_eq!(found, [pair("a;b", "v;\n;1"), gone("x"), pair("x", "hi")]);
     }
 
@@ -892,7 +892,7 @@ mod tests {
             ),
             ("wal/kv.log", &log),
         ];
-        let found = changes(System::V1Raw, files).unwrap();
+        let found = changes(LegacyFormat::V1Raw, files).unwrap();
         let expected = [
             pair("a", "1"),
             pair("b", "2"),
@@ -901,7 +901,7 @@ mod tests {
             gone("b"),
         ];
         assert_eq!(found, expected);
-        assert!(changes(System::V1Raw, &[("log.wal", b"x")]).is_err());
+        assert!(changes(LegacyFormat::V1Raw, &[("log.wal", b"x")]).is_err());
     }
 
     fn record(key: &[u8], value: &[u8], deleted: bool) -> Vec<u8> {
@@ -916,13 +916,13 @@ mod tests {
         let first = [record(b"a", b"1", false), record(b"b", b"2", false)].concat();
         let mut second = [record(b"a", b"", true), record(b"c", b"3", false)].concat();
         let files: &[(&str, &[u8])] = &[("seg_10.dat", &second), ("seg_9.dat", &first)];
-        let found = changes(System::Query, files).unwrap();
+        let found = changes(LegacyFormat::Query, files).unwrap();
         let expected = [pair("a", "1"), pair("b", "2"), gone("a"), pair("c", "3")];
         assert_eq!(found, expected);
         // A flipped bit is an error, even in the last record.
         let last = second.len() - 6;
         second[last] ^= 1;
-        let (found, errors) = salvaged(System::Query, &[("seg_10.dat", &second)]);
+        let (found, errors) = salvaged(LegacyFormat::Query, &[("seg_10.dat", &second)]);
         assert_eq!((found, errors.len()), (vec![gone("a")], 1));
     }
 
@@ -939,10 +939,10 @@ mod tests {
         let blobs = ["a", "b", "c"].map(|key| record(key.as_bytes(), b"value", false));
         let whole = [pair("a", "value"), pair("b", "value"), pair("c", "value")];
         for (system, name, records) in [
-            (System::V1Raw, "kv.log", logs),
-            (System::V1Raw, "snapshot.1.0.dat", tables),
-            (System::PutRead, "1.dat", lines),
-            (System::Query, "seg_1.dat", blobs),
+            (LegacyFormat::V1Raw, "kv.log", logs),
+            (LegacyFormat::V1Raw, "snapshot.1.0.dat", tables),
+            (LegacyFormat::PutRead, "1.dat", lines),
+            (LegacyFormat::Query, "seg_1.dat", blobs),
         ] {
             let [first, middle, last] = &records;
             assert_eq!(
@@ -951,7 +951,11 @@ mod tests {
             );
             // A torn record, followed by records written after a restart. For `put-read`, cut after the timestamp: a
             // partial timestamp would merge with the next one into a valid number.
-            let least = if system == System::PutRead { 11 } else { 1 };
+            let least = if system == LegacyFormat::PutRead {
+                11
+            } else {
+                1
+            };
             for len in least..middle.len() {
                 let bytes = [first, &middle[..len], last].concat();
                 let (found, errors) = salvaged(system, &[(name, &bytes)]);
@@ -960,14 +964,19 @@ mod tests {
                 assert!(exit.contains("Corruption") && exit.contains(name), "{exit}");
                 assert_eq!(found[0], whole[0], "{system:?} {len}");
                 // For `put-read`, the next record is lost because it does not follow a newline.
-                if system != System::PutRead {
+                if system != LegacyFormat::PutRead {
                     assert_eq!(found.last(), whole.last(), "{system:?} {len}");
                 }
             }
             // A length that points past the end of the file.
             let mut bytes = records.concat();
-            let place = first.len() + if system == System::PutRead { 11 } else { 0 };
-            bytes[place] = if system == System::PutRead {
+            let place = first.len()
+                + if system == LegacyFormat::PutRead {
+                    11
+                } else {
+                    0
+                };
+            bytes[place] = if system == LegacyFormat::PutRead {
                 b'9'
             } else {
                 0xff
@@ -988,7 +997,7 @@ mod tests {
     #[test]
     fn lines_of_put_read_may_end_as_texts_do() {
         let file = b"1700000000;1;2;a;hi\r\n1700000001;1;3;b;hi\r\n1700000002;1;1;c;x\r\n";
-        let found = changes(System::PutRead, &[("1.dat", file)]).unwrap();
+        let found = changes(LegacyFormat::PutRead, &[("1.dat", file)]).unwrap();
         assert_eq!(found[0], pair("a", "hi"));
         assert_eq!(found[2], pair("c", "x"));
         // The length field makes this carriage return part of the value.
@@ -1016,7 +1025,7 @@ mod tests {
              {{\"op\":\"put\",\"k\":\"o\",\"v\":{{\"b\":1, \"a\":12345678901234567890123}}}}\n\
              {{\"op\":\"put\",\"k\":\"d\",\"v\":{deep}}}\n"
         );
-        let found = changes(System::KvVerbs, &[("wal-1.wal", log.as_bytes())]).unwrap();
+        let found = changes(LegacyFormat::KvVerbs, &[("wal-1.wal", log.as_bytes())]).unwrap();
         let expected = [
             pair("a", "\u{fffd}x"),
             pair("\u{fffd}", "1.0e400"),
@@ -1028,15 +1037,18 @@ mod tests {
 
     #[test]
     fn a_torn_line_of_a_log_is_not_taken() {
-        let found = changes(System::KvJson, &[("wal_1.log", b"a:1\nb:23")]).unwrap();
+        let found = changes(LegacyFormat::KvJson, &[("wal_1.log", b"a:1\nb:23")]).unwrap();
         assert_eq!(found, [pair("a", "1")]);
     }
 
     #[test]
     fn an_empty_table_gives_way_to_the_logs() {
         let files: &[(&str, &[u8])] = &[("sstable.db", b"\n"), ("wal/wal_1.log", b"a:1\n")];
-        assert_eq!(changes(System::KvJson, files).unwrap(), [pair("a", "1")]);
-        let empty = changes(System::KvJson, &[("sstable.db", b"")]).unwrap();
+        assert_eq!(
+            changes(LegacyFormat::KvJson, files).unwrap(),
+            [pair("a", "1")]
+        );
+        let empty = changes(LegacyFormat::KvJson, &[("sstable.db", b"")]).unwrap();
         assert_eq!(empty, []);
     }
 
@@ -1044,7 +1056,7 @@ mod tests {
     fn logs_of_kv_verbs() {
         let log = b"{\"op\":\"put\",\"k\":\"a\",\"v\":\"1\",\"ts\":1}\n{\"op\":\"put\",\"k\":\"n\",\"v\":{\"x\":5}}\n\
 {\"op\":\"del\",\"k\":\"a\",\"ts\":2}\n{\"recs\":[{\"op\":\"put\",\"k\":\"b\",\"v\":\"2\"},{\"op\":\"del\",\"k\":\"c\"}]}\n{\"op\":";
-        let found = changes(System::KvVerbs, &[("wal/wal-1.wal", log)]).unwrap();
+        let found = changes(LegacyFormat::KvVerbs, &[("wal/wal-1.wal", log)]).unwrap();
         let expected = [
             pair("a", "1"),
             pair("n", "{\"x\":5}"),
@@ -1055,7 +1067,7 @@ mod tests {
         assert_eq!(found, expected);
         assert!(
             changes(
-                System::KvVerbs,
+                LegacyFormat::KvVerbs,
                 &[("wal-1.wal", b"{\"op\":\"x\",\"k\":\"a\"}\n")]
             )
             .is_err()
@@ -1096,20 +1108,28 @@ mod tests {
     #[test]
     fn files_cut_or_changed_anywhere_end() {
         let files = [
-            (System::PutRead, "1.dat", b"1;1;2;a;hi\n2;1;0;a;\n".to_vec()),
-            (System::Query, "seg_1.dat", record(b"key", b"value", false)),
             (
-                System::V1Raw,
+                LegacyFormat::PutRead,
+                "1.dat",
+                b"1;1;2;a;hi\n2;1;0;a;\n".to_vec(),
+            ),
+            (
+                LegacyFormat::Query,
+                "seg_1.dat",
+                record(b"key", b"value", false),
+            ),
+            (
+                LegacyFormat::V1Raw,
                 "x.log",
                 message(&[(8, &[1]), (16, &[2]), (0x1a, b"k")]),
             ),
             (
-                System::KvVerbs,
+                LegacyFormat::KvVerbs,
                 "wal-1.wal",
                 b"{\"op\":\"put\",\"k\":\"a\",\"v\":\"1\"}\n".to_vec(),
             ),
             (
-                System::KvJson,
+                LegacyFormat::KvJson,
                 "sstable.db",
                 b"{\"key\":\"a\",\"value\":\"1\"}\n".to_vec(),
             ),

@@ -56,13 +56,13 @@ const KNOWN: [&str; 15] = [
 
 /// Parses entries and counts their unknown fields.
 #[derive(Debug)]
-pub(crate) struct Lines<'a> {
+pub(crate) struct EntryParser<'a> {
     /// The import's target namespace.
     namespace: &'a str,
     unknown_fields: BTreeMap<String, u64>,
 }
 
-impl<'a> Lines<'a> {
+impl<'a> EntryParser<'a> {
     pub(crate) fn of(namespace: &'a str) -> Self {
         Self {
             namespace,
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn what_a_line_says_is_done_or_refused() {
-        let mut lines = Lines::of("shop");
+        let mut lines = EntryParser::of("shop");
         let mut read = |text: &str| {
             let entry = lines.entry(text.as_bytes())?;
             Ok((entry.deleted, entry.expiry))
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn members_without_a_meaning_are_remembered() {
-        let mut lines = Lines::of("default");
+        let mut lines = EntryParser::of("default");
         for _ in 0..2 {
             let text = br#"{"key":"a","city":"London","value":"1","ttl":"1s","end":true}"#;
             let entry = lines.entry(text).unwrap();

@@ -10,12 +10,12 @@
 //! DATA=END
 //! ```
 
-use crate::entry::{Entry, Give};
+use crate::entry::{Entry, OnEntry};
 use crate::error::{Cause, Failure, Result};
 use crate::input::{Input, next_line};
 use crate::text::hex_decode;
 
-pub(crate) fn read(mut input: Input, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn read(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let (mut is_print, mut is_head, mut databases) = (false, true, 0);
     let mut key = None;

@@ -3,10 +3,10 @@
 use firn_api::http::{EntryBody, StreamEnd};
 
 use crate::document;
-use crate::entry::Give;
+use crate::entry::OnEntry;
 use crate::error::{Cause, Failure, Result};
 use crate::input::{Input, next_line};
-use crate::line::Lines;
+use crate::line::EntryParser;
 use crate::messages::note;
 
 /// Reads one JSON object per line. If `key` is given, it names the field to use as the key. The count in the optional
@@ -14,8 +14,8 @@ use crate::messages::note;
 pub(crate) fn ndjson(
     mut input: Input,
     key: Option<&str>,
-    lines: &mut Lines<'_>,
-    give: &mut Give<'_>,
+    lines: &mut EntryParser<'_>,
+    give: &mut OnEntry<'_>,
 ) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut entries = 0;

@@ -10,19 +10,20 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, Read};
 
 use firn_engine::options::MAX_VALUE_BYTES;
-use firn_service::data::dump::{crc64, seal, unpack};
+use firn_service::redis::dump::{append_footer, crc64, lzf_decompress};
 
-use crate::entry::{Entry, Expiry, Give};
+use crate::entry::{Entry, Expiry, OnEntry};
 use crate::error::{Cause, Failure, Result};
 use crate::input::Input;
 use crate::messages::note;
 use crate::text::count;
 
 /// Advice for a Redis append-only file (AOF).
-pub(crate) const SAVE: &str = "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
+pub(crate) const AOF_ADVICE: &str =
+    "save a snapshot with `redis-cli BGSAVE` and import dump.rdb instead";
 
 /// Reads the keys of database `wanted`: all types except module types, with their expiry times.
-pub(crate) fn read(input: Input, wanted: u64, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn read(input: Input, wanted: u64, give: &mut OnEntry<'_>) -> Result<()> {
     let mut file = File {
         from: input,
         crc: 0,
@@ -47,7 +48,7 @@ pub(crate) fn read(input: Input, wanted: u64, give: &mut Give<'_>) -> Result<()>
 
 type Skipped = BTreeMap<(u64, &'static str), u64>;
 
-fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut Give<'_>) -> Result<()> {
+fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut OnEntry<'_>) -> Result<()> {
     let magic: [u8; 9] = file.array()?;
     if !magic.starts_with(b"REDIS") {
         return Err(Failure::usage(
@@ -93,7 +94,7 @@ fn entries(file: &mut File, wanted: u64, left: &mut Skipped, give: &mut Give<'_>
                     Some(value) => give(Ok(Entry {
                         is_typed: true,
                         expiry: expiry.map(Expiry::AtMs),
-                        ..Entry::of(key, seal(value), file.offset - start)
+                        ..Entry::of(key, append_footer(value), file.offset - start)
                     }))?,
                     None => *left.entry((database, name)).or_default() += 1,
                 }
@@ -216,7 +217,7 @@ impl File {
                 let len = usize::try_from(len)
                     .ok()
                     .filter(|&len| len <= 2 * MAX_VALUE_BYTES);
-                let bytes = len.and_then(|len| unpack(&compressed, len));
+                let bytes = len.and_then(|len| lzf_decompress(&compressed, len));
                 return bytes.ok_or_else(|| self.damaged("invalid compressed string"));
             }
             Length::Number(1) => i32::from(i8::from_le_bytes(self.array()?)),
@@ -365,7 +366,7 @@ impl File {
             true => Ok(()),
             false => Err(Failure::usage(format!(
                 "this is a Redis append-only file; the newer commands after its RDB preamble were not imported: \
-                 {SAVE}"
+                 {AOF_ADVICE}"
             ))),
         }
     }

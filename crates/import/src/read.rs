@@ -7,14 +7,14 @@ use crate::deb822::deb822;
 use crate::detect;
 use crate::document;
 use crate::dump;
-use crate::entry::{Entry, Expiry, Give};
+use crate::entry::{Entry, Expiry, OnEntry};
 use crate::error::Result;
 use crate::input::{self, Input};
-use crate::line::Lines;
+use crate::line::EntryParser;
 use crate::mdb_dump;
 use crate::ndjson::ndjson;
 use crate::rdb;
-use crate::source::Source;
+use crate::source::ImportFormat;
 use crate::tsv;
 
 /// The default key field of a stanza.
@@ -32,9 +32,9 @@ pub struct Options<'a> {
 }
 
 /// Opens `path` as binary data or as text, depending on the format. `-` is stdin.
-pub fn open(kind: Source, path: &Path) -> Result<Input> {
+pub fn open(kind: ImportFormat, path: &Path) -> Result<Input> {
     match kind {
-        Source::Dump | Source::Rdb => input::open(path),
+        ImportFormat::Dump | ImportFormat::Rdb => input::open(path),
         _ => input::open_text(path),
     }
 }
@@ -42,13 +42,13 @@ pub fn open(kind: Source, path: &Path) -> Result<Input> {
 /// Calls `each` with every entry of `input`. Directories are read with [`crate::files::walk`] or
 /// [`crate::legacy::read`] instead.
 pub fn entries(
-    kind: Source,
+    kind: ImportFormat,
     input: Input,
     options: &Options<'_>,
-    each: &mut Give<'_>,
+    each: &mut OnEntry<'_>,
 ) -> Result<()> {
-    let (head, input) = input::look(input)?;
-    let mut lines = Lines::of(options.namespace);
+    let (head, input) = input::peek_head(input)?;
+    let mut lines = EntryParser::of(options.namespace);
     // Keep the file's first bytes until an entry parses: an earlier error may mean that the format is
     // wrong.
     let mut first = Some(head);
@@ -58,29 +58,29 @@ pub fn entries(
                 first = None;
                 Ok(entry)
             }
-            Err(failure) => Err(detect::instead(first.take(), kind, failure)),
+            Err(failure) => Err(detect::with_format_hint(first.take(), kind, failure)),
         };
         each(entry)
     };
     let key = options.key_field;
     let read = match kind {
-        Source::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut give),
-        Source::Ndjson => ndjson(input, key, &mut lines, &mut give),
-        Source::Dump => dumped(input, &mut give),
-        Source::Json => document::read(input, key, &mut lines, &mut give),
-        Source::Csv => csv::read(input, key, &mut give),
-        Source::MdbDump => mdb_dump::read(input, &mut give),
-        Source::Rdb => rdb::read(input, options.db, &mut give),
+        ImportFormat::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut give),
+        ImportFormat::Ndjson => ndjson(input, key, &mut lines, &mut give),
+        ImportFormat::Dump => dumped(input, &mut give),
+        ImportFormat::Json => document::read(input, key, &mut lines, &mut give),
+        ImportFormat::Csv => csv::read(input, key, &mut give),
+        ImportFormat::MdbDump => mdb_dump::read(input, &mut give),
+        ImportFormat::Rdb => rdb::read(input, options.db, &mut give),
         _ => tsv::lines(input, &mut give),
     };
     if read.is_ok() {
         lines.note();
     }
-    read.map_err(|failure| detect::instead(first.take(), kind, failure))
+    read.map_err(|failure| detect::with_format_hint(first.take(), kind, failure))
 }
 
 /// Reads a `firn` dump, verifying its checksums and end marker.
-fn dumped(input: Input, give: &mut Give<'_>) -> Result<()> {
+fn dumped(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
     let mut reader = dump::Reader::new(input)?;
     while let Some(dump::Entry {
         key,
@@ -111,7 +111,7 @@ mod tests {
         Input::new(Box::new(std::io::Cursor::new(text.to_vec())))
     }
 
-    type Parse = fn(Input, &mut Give<'_>) -> Result<()>;
+    type Parse = fn(Input, &mut OnEntry<'_>) -> Result<()>;
 
     fn entries(parse: Parse, text: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let mut all = Vec::new();
@@ -121,11 +121,11 @@ mod tests {
         Ok(all)
     }
 
-    fn ndjson(input: Input, give: &mut Give<'_>) -> Result<()> {
-        super::ndjson(input, None, &mut Lines::of("default"), give)
+    fn ndjson(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
+        super::ndjson(input, None, &mut EntryParser::of("default"), give)
     }
 
-    fn packages(input: Input, give: &mut Give<'_>) -> Result<()> {
+    fn packages(input: Input, give: &mut OnEntry<'_>) -> Result<()> {
         deb822(input, "Package", give)
     }
 

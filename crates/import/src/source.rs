@@ -2,11 +2,11 @@
 
 use clap::ValueEnum;
 
-use crate::legacy::System;
+use crate::legacy::LegacyFormat;
 
 /// Input formats of `firn import`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Source {
+pub enum ImportFormat {
     /// Stanzas of `Field: value` lines separated by blank lines, as printed by `apt-cache dumpavail`. The key is one
     /// field and the value is the stanza
     Deb822,
@@ -48,15 +48,15 @@ pub enum Source {
     KvVerbs,
 }
 
-impl Source {
+impl ImportFormat {
     /// The legacy server that wrote this format, if any.
-    pub fn system(self) -> Option<System> {
+    pub fn system(self) -> Option<LegacyFormat> {
         Some(match self {
-            Self::KvJson => System::KvJson,
-            Self::PutRead => System::PutRead,
-            Self::V1Raw => System::V1Raw,
-            Self::Query => System::Query,
-            Self::KvVerbs => System::KvVerbs,
+            Self::KvJson => LegacyFormat::KvJson,
+            Self::PutRead => LegacyFormat::PutRead,
+            Self::V1Raw => LegacyFormat::V1Raw,
+            Self::Query => LegacyFormat::Query,
+            Self::KvVerbs => LegacyFormat::KvVerbs,
             Self::Deb822
             | Self::Dir
             | Self::Ndjson

@@ -1,13 +1,13 @@
 //! Lines of key, tab and value.
 
-use crate::entry::{Entry, Give};
+use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
 use crate::input::{Input, next_line};
 use crate::messages::note;
 
 /// Reads lines of key, tab and value. The value may contain tabs. If the first line ends in CRLF, CRLF is stripped from
 /// all lines.
-pub(crate) fn lines(mut input: Input, give: &mut Give<'_>) -> Result<()> {
+pub(crate) fn lines(mut input: Input, give: &mut OnEntry<'_>) -> Result<()> {
     let (mut line, mut number) = (Vec::new(), 0);
     let mut end: &[u8] = b"\n";
     loop {

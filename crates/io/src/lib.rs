@@ -6,7 +6,7 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `settled`, `rng`, `pages`, `priority`, `exec`, `fs`, `env`, `wal`.
+//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `exec`, `fs`, `env`, `wal`.
 #![deny(missing_docs)]
 
 pub mod checksum;
@@ -19,8 +19,12 @@ pub mod fs;
 pub mod pages;
 mod priority;
 pub mod rng;
-pub mod settled;
+pub mod stable_clock;
 pub mod wal;
+
+// Former module path, kept for compatibility.
+#[doc(hidden)]
+pub use self::stable_clock as settled;
 
 pub use crate::env::Env;
 pub use crate::error::{Error, Result};

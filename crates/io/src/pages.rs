@@ -67,7 +67,7 @@ pub fn trim_allocator() {
 impl Drop for Pages {
     fn drop(&mut self) {
         // SAFETY: `start` came from `take` with this length and is released exactly once.
-        unsafe { sys::give_back(self.start, self.len) }
+        unsafe { sys::unmap(self.start, self.len) }
     }
 }
 
@@ -109,7 +109,7 @@ mod sys {
     /// # Safety
     ///
     /// `start` must come from `take` for the same `len`, and nothing may use the memory any more.
-    pub(super) unsafe fn give_back(start: NonNull<u8>, len: usize) {
+    pub(super) unsafe fn unmap(start: NonNull<u8>, len: usize) {
         // SAFETY: guaranteed by the caller. `munmap` cannot fail, because this exact range was mapped.
         let _ = unsafe { libc::munmap(start.as_ptr().cast(), len) };
     }
@@ -134,7 +134,7 @@ mod sys {
     /// # Safety
     ///
     /// `start` must come from `take` for the same `len`, and nothing may use the memory any more.
-    pub(super) unsafe fn give_back(start: NonNull<u8>, len: usize) {
+    pub(super) unsafe fn unmap(start: NonNull<u8>, len: usize) {
         if let Ok(layout) = Layout::from_size_align(len, PAGE_BYTES) {
             // SAFETY: guaranteed by the caller.
             unsafe { dealloc(start.as_ptr(), layout) }

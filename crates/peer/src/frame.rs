@@ -39,7 +39,7 @@ pub enum Kind {
     /// A request.
     Request,
     /// The response to a request.
-    Answer,
+    Response,
     /// Returns bytes to the caller's flow-control window.
     Credit,
     /// A liveness probe from the caller.
@@ -55,7 +55,7 @@ impl Kind {
             Self::Welcome => 2,
             Self::Refusal => 3,
             Self::Request => 4,
-            Self::Answer => 5,
+            Self::Response => 5,
             Self::Credit => 6,
             Self::Ping => 7,
             Self::Pong => 8,
@@ -68,7 +68,7 @@ impl Kind {
             2 => Self::Welcome,
             3 => Self::Refusal,
             4 => Self::Request,
-            5 => Self::Answer,
+            5 => Self::Response,
             6 => Self::Credit,
             7 => Self::Ping,
             8 => Self::Pong,
@@ -275,7 +275,7 @@ mod tests {
                 include_bytes!(concat!("../../../fuzz/corpus/peer/", $name)).as_slice()
             };
         }
-        use crate::hello::{Hello, Refusal, Welcome};
+        use crate::handshake::{Hello, Refusal, Welcome};
         let frames = |bytes: &[u8]| {
             let (mut buffer, mut found) = (BytesMut::from(bytes), Vec::new());
             while let Ok(Decoded::Frame(frame)) = decode(&mut buffer, 1 << 20) {
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(kinds(seed!("ask")), [Kind::Request, Kind::Ping]);
         assert_eq!(
             kinds(seed!("told")),
-            [Kind::Answer, Kind::Pong, Kind::Credit]
+            [Kind::Response, Kind::Pong, Kind::Credit]
         );
         let hello = Hello::decode(seed!("hello")).unwrap();
         assert_eq!((hello.from, hello.incarnation, hello.to), (1, 77, 2));
@@ -319,7 +319,7 @@ mod tests {
         // The shortest possible handshake record of each TLS version.
         for version in 1..=4 {
             let hello = [0x16, 3, version, 0, 41];
-            let found = decoded(&hello, crate::hello::MAX_HELLO_BYTES);
+            let found = decoded(&hello, crate::handshake::MAX_HANDSHAKE_BYTES);
             assert_eq!(found, Err(FrameError::Tls));
         }
     }
@@ -362,7 +362,7 @@ mod tests {
             cuts in vec(1..40_usize, 1..20),
         ) {
             let frames: Vec<Frame> = bodies.into_iter().enumerate().map(|(id, body)| Frame {
-                kind: Kind::Answer,
+                kind: Kind::Response,
                 stream: 1,
                 id: id as u64,
                 body: body.into(),

@@ -1,6 +1,6 @@
 //! Incoming peer connections.
 //!
-//! 1. A new connection must complete the TLS handshake and send its hello within [`PeerOptions::hello_timeout`].
+//! 1. A new connection must complete the TLS handshake and send its hello within [`PeerOptions::handshake_timeout`].
 //!    Pending handshakes have their own small limit, so silent clients cannot use up the connection limit.
 //! 2. The hello must have this cluster's ID, this node as its target, the incarnation recorded for the caller, and a
 //!    common protocol version. Otherwise the node sends a refusal and closes the connection.
@@ -19,7 +19,7 @@
 //! A connection ends when:
 //!
 //! * the caller closes it;
-//! * nothing arrives for four times [`PeerOptions::silence`] (a live caller pings far more often);
+//! * nothing arrives for four times [`PeerOptions::read_timeout`] (a live caller pings far more often);
 //! * the caller does not read its responses for that long;
 //! * the same node opens another connection for the same class, which means that it lost this one;
 //! * the caller violates the protocol.
@@ -37,7 +37,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_replica::message::{Answer, Refusal as MessageRefusal, Request};
+use firn_replica::message::{Refusal as MessageRefusal, Request, Response};
 use firn_replica::transport::{BoxFuture, Class};
 use firn_replica::{Node, NodeId};
 use futures_util::StreamExt as _;
@@ -48,12 +48,12 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::frame::{Frame, Kind};
-use crate::hello::{Hello, Reason, Refusal, Welcome, class_code};
-use crate::known::Known;
+use crate::handshake::{Hello, Reason, Refusal, Welcome, class_code};
+use crate::incarnations::Incarnations;
 use crate::options::{ALPN, ClassLimits, PeerOptions};
-use crate::spoken::Spoken;
 use crate::stats::{Counters, Direction, Registry, add, set};
-use crate::wire::{FULL_BYTES, Stream, Wire, WireError};
+use crate::versions::PeerVersions;
+use crate::wire::{FLUSH_THRESHOLD_BYTES, FramedConnection, Stream, WireError};
 
 /// Maximum number of concurrent handshakes.
 const MAX_PENDING_HANDSHAKES: usize = 64;
@@ -72,10 +72,10 @@ impl Handler for Node {
     fn handle(&self, from: NodeId, _class: Class, request: Bytes) -> BoxFuture<'static, Bytes> {
         let node = self.clone();
         Box::pin(async move {
-            if Request::speaker(&request).is_some_and(|speaker| speaker != from) {
+            if Request::claimed_sender(&request).is_some_and(|speaker| speaker != from) {
                 let detail =
                     format!("node {from} sent a request that names another node as its sender");
-                return Answer::Refused(MessageRefusal::Malformed(detail))
+                return Response::Refused(MessageRefusal::Malformed(detail))
                     .encode()
                     .into();
             }
@@ -89,8 +89,8 @@ pub struct Listener {
     pub(crate) listener: TcpListener,
     pub(crate) address: SocketAddr,
     pub(crate) options: Arc<PeerOptions>,
-    pub(crate) known: Arc<Known>,
-    pub(crate) spoken: Arc<Spoken>,
+    pub(crate) known: Arc<Incarnations>,
+    pub(crate) spoken: Arc<PeerVersions>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) closed: watch::Receiver<bool>,
 }
@@ -108,8 +108,8 @@ type ConnectionTable = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
 
 struct Acceptor {
     options: Arc<PeerOptions>,
-    known: Arc<Known>,
-    spoken: Arc<Spoken>,
+    known: Arc<Incarnations>,
+    spoken: Arc<PeerVersions>,
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
     connection_table: ConnectionTable,
@@ -183,7 +183,7 @@ impl Listener {
             };
             let acceptor = Arc::clone(&acceptor);
             tokio::spawn(async move {
-                let most = acceptor.options.hello_timeout;
+                let most = acceptor.options.handshake_timeout;
                 let met = timeout(most, acceptor.handshake(stream, from)).await;
                 drop(stranger);
                 let late = |_| Err(format!("no hello within {} ms", most.as_millis()));
@@ -198,7 +198,7 @@ impl Listener {
 
 /// A connection that has completed the handshake.
 struct Accepted {
-    wire: Wire,
+    wire: FramedConnection,
     hello: Hello,
     place: ConnectionSlot,
     counters: Arc<Counters>,
@@ -226,7 +226,7 @@ impl Acceptor {
         // Disable Nagle's algorithm, which would delay small responses.
         let _ = stream.set_nodelay(true);
         let stream: Box<dyn Stream> = match &self.options.tls {
-            None if !self.options.may_be_plain(from) => {
+            None if !self.options.allows_plaintext(from) => {
                 return Err("plain text connections from other machines are not allowed".into());
             }
             None => Box::new(stream),
@@ -235,16 +235,18 @@ impl Acceptor {
                 Box::new(encrypted.map_err(|(error, _)| format!("TLS: {error}"))?)
             }
         };
-        let mut wire = Wire::new(stream, 0, Arc::default());
+        let mut wire = FramedConnection::new(stream, 0, Arc::default());
         let frame = wire.frame().await.map_err(|error| error.to_string())?;
         let admitted = self.admit(&frame).await;
         match admitted {
             Ok((hello, place)) => {
                 let class = hello.class;
                 let limits = self.options.limits(class);
-                let least = self.spoken.least();
-                let version = hello.version(least).map_err(|refusal| refusal.text)?;
-                self.spoken.agree(hello.from, version);
+                let least = self.spoken.min_version();
+                let version = hello
+                    .negotiate_version(least)
+                    .map_err(|refusal| refusal.text)?;
+                self.spoken.record(hello.from, version);
                 let welcome = Welcome {
                     version,
                     cluster: self.options.cluster,
@@ -256,7 +258,7 @@ impl Acceptor {
                 wire.push(Kind::Welcome, 0, welcome.encode().into());
                 wire.flush().await.map_err(|error| error.to_string())?;
                 let counters = self.registry.link(hello.from, class, Direction::Incoming);
-                wire.open(u32::from(class_code(class)), Arc::clone(&counters));
+                wire.finish_handshake(u32::from(class_code(class)), Arc::clone(&counters));
                 Ok(Accepted {
                     wire,
                     hello,
@@ -285,7 +287,7 @@ impl Acceptor {
             )
         };
         let hello = hello.ok_or_else(malformed)?;
-        hello.version(self.spoken.least())?;
+        hello.negotiate_version(self.spoken.min_version())?;
         let options = &self.options;
         if hello.cluster != options.cluster {
             let text = format!(
@@ -316,7 +318,7 @@ impl Acceptor {
         let end = Arc::new(Notify::new());
         {
             let mut connection_table = self.connection_table.lock();
-            let most = options.connections;
+            let most = options.max_connections;
             if connection_table.len() >= most && !connection_table.contains_key(&key) {
                 let text = format!("too many peer connections (limit {most})");
                 return Err(Refusal::new(Reason::Busy, text));
@@ -351,8 +353,8 @@ impl Acceptor {
             in_flight: 0,
             pending_credit: 0,
             counters: Arc::clone(&counters),
-            silence: self.options.silence * 4,
-            tick: ticks(self.options.silence),
+            silence: self.options.read_timeout * 4,
+            tick: ticks(self.options.read_timeout),
         };
         let mut closed = self.closed.clone();
         let ended = tokio::select! {
@@ -410,7 +412,7 @@ struct IncomingConnection<'a> {
     class: Class,
     limits: ClassLimits,
     handler: &'a dyn Handler,
-    wire: Wire,
+    wire: FramedConnection,
     running: FuturesUnordered<InFlightRequest>,
     /// Bytes of unanswered requests.
     in_flight_bytes: u64,
@@ -442,17 +444,17 @@ impl IncomingConnection<'_> {
             while let Poll::Ready(Some((id, bytes, answer))) = self.running.poll_next_unpin(cx) {
                 self.answer(id, bytes, answer);
                 has_moved = true;
-                if self.wire.backlog() >= FULL_BYTES {
+                if self.wire.backlog() >= FLUSH_THRESHOLD_BYTES {
                     break;
                 }
             }
             while self.tick.poll_tick(cx).is_ready() {
                 let now = Instant::now();
-                let silent = now.duration_since(self.wire.alive_at);
+                let silent = now.duration_since(self.wire.last_activity);
                 if silent >= self.silence {
-                    return Err(WireError::Silent(silent));
+                    return Err(WireError::ReadTimeout(silent));
                 }
-                let untaken = now.duration_since(self.wire.taken_at);
+                let untaken = now.duration_since(self.wire.last_write_progress);
                 if self.wire.backlog() > 0 && untaken >= self.silence {
                     let ms = untaken.as_millis();
                     let detail = format!("the peer read no responses for {ms} ms");
@@ -461,7 +463,7 @@ impl IncomingConnection<'_> {
                 has_moved = true;
             }
             let is_out = self.wire.poll_flush(cx)?.is_ready();
-            if !has_moved || (!is_out && self.wire.backlog() >= FULL_BYTES) {
+            if !has_moved || (!is_out && self.wire.backlog() >= FLUSH_THRESHOLD_BYTES) {
                 return Ok(());
             }
         }
@@ -521,7 +523,7 @@ impl IncomingConnection<'_> {
         self.in_flight_bytes -= bytes;
         self.pending_credit += bytes;
         set(&self.counters.waiting_bytes, self.in_flight_bytes);
-        self.wire.push(Kind::Answer, id, answer);
+        self.wire.push(Kind::Response, id, answer);
         if self.pending_credit >= self.limits.window_bytes / 4 && self.pending_credit > 0 {
             let credit = self.pending_credit.to_le_bytes().to_vec();
             self.wire.push(Kind::Credit, 0, credit.into());
@@ -532,7 +534,7 @@ impl IncomingConnection<'_> {
 
 pub(crate) async fn bind(address: &str, options: &PeerOptions) -> Result<TcpListener, io::Error> {
     let found: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
-    let plain = |socket: &SocketAddr| !options.may_be_plain(*socket);
+    let plain = |socket: &SocketAddr| !options.allows_plaintext(*socket);
     if options.tls.is_none()
         && let Some(far) = found.iter().find(|socket| plain(socket))
     {

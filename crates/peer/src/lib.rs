@@ -17,38 +17,38 @@
 //!
 //! * Requests of one class to one node are delivered in call order and at most once. Classes do not block each other.
 //! * A request is delivered only if it is intact (each frame has a CRC-32C) and the receiver has the expected cluster
-//!   ID, node ID and incarnation ([`hello`], [`known`](Peers::new)).
+//!   ID, node ID and incarnation ([`handshake`], [`incarnations`](Peers::new)).
 //! * A call fails at its timeout, or earlier if the node is unreachable. The error tells whether the request may have
 //!   been executed ([`TransportError`](firn_replica::transport::TransportError)).
 //! * Every resource that a remote party can consume is bounded ([`PeerOptions`]).
 //!
 //! # Failure detection
 //!
-//! The caller pings each connection and closes it after [`PeerOptions::silence`] without traffic. This detects a peer
-//! that went away without closing its socket, for example after a power failure.
+//! The caller pings each connection and closes it after [`PeerOptions::read_timeout`] without traffic. This detects a
+//! peer that went away without closing its socket, for example after a power failure.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `frame`, `hello`,
-//! `stats`, `known`, `places`, `spoken`, `tls`, `options`, `wire`, `outgoing`, `incoming`, `peers`.
+//! Module order, bottom first (a module uses only modules before it in this list): `frame`, `handshake`,
+//! `stats`, `incarnations`, `address_book`, `versions`, `tls`, `options`, `wire`, `outgoing`, `incoming`, `peers`.
 
 #![deny(missing_docs)]
 
+mod address_book;
 pub mod frame;
-pub mod hello;
+pub mod handshake;
+mod incarnations;
 mod incoming;
-mod known;
 mod options;
 mod outgoing;
 mod peers;
-mod places;
-mod spoken;
 mod stats;
 mod tls;
+mod versions;
 mod wire;
 
-pub use crate::hello::ClusterId;
+pub use crate::handshake::ClusterId;
+pub use crate::incarnations::MAX_INCARNATIONS;
 pub use crate::incoming::{Handler, Listener};
-pub use crate::known::MAX_KNOWN;
 pub use crate::options::{ClassLimits, PeerError, PeerOptions};
 pub use crate::peers::Peers;
 pub use crate::stats::{Direction, LinkStats};
-pub use crate::tls::{DoorFiles, Tls, TlsError, TlsFiles, certified_name};
+pub use crate::tls::{ListenerTlsFiles, Tls, TlsError, TlsFiles, client_cert_name};

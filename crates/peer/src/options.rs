@@ -9,7 +9,7 @@ use std::time::Duration;
 use firn_replica::transport::Class;
 use firn_replica::{NodeId, Timing};
 
-use crate::hello::ClusterId;
+use crate::handshake::ClusterId;
 use crate::tls::Tls;
 
 /// ALPN protocol name. Prevents a TLS connection for another service from being taken for a peer connection.
@@ -34,7 +34,7 @@ pub struct PeerOptions {
     pub cluster: ClusterId,
     /// This node's ID.
     pub node: NodeId,
-    /// This node's incarnation (see [`firn_replica::home`]).
+    /// This node's incarnation (see [`firn_replica::data_dir`]).
     pub incarnation: u64,
     /// TLS configuration. Without it, only loopback connections are allowed unless `insecure` is set.
     pub tls: Option<Arc<Tls>>,
@@ -43,19 +43,19 @@ pub struct PeerOptions {
     /// Timeout for an outgoing connection, including handshakes. Default: 2 s.
     pub connect_timeout: Duration,
     /// Timeout for the handshakes of an incoming connection. Default: 3 s.
-    pub hello_timeout: Duration,
+    pub handshake_timeout: Duration,
     /// Interval between pings. Default: 200 ms.
     pub ping_interval: Duration,
     /// The caller closes a connection after this long without traffic from the peer. The receiver waits four times as
     /// long. Default: 1.2 s.
-    pub silence: Duration,
+    pub read_timeout: Duration,
     /// The caller closes a connection after this long without requests. Default: 60 s.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Initial and maximum reconnect backoff. Default: 25 ms and 100 ms. The maximum is short because reconnecting is
     /// the only way to notice that a node is back.
-    pub pause: (Duration, Duration),
+    pub reconnect_backoff: (Duration, Duration),
     /// Maximum number of incoming connections. Default: 256.
-    pub connections: usize,
+    pub max_connections: usize,
     /// Limits for urgent requests: votes, heartbeats and read indexes.
     pub urgent: ClassLimits,
     /// Limits for log replication and forwarded writes.
@@ -81,12 +81,12 @@ impl PeerOptions {
             tls: None,
             insecure: false,
             connect_timeout: Duration::from_secs(2),
-            hello_timeout: Duration::from_secs(3),
+            handshake_timeout: Duration::from_secs(3),
             ping_interval: Duration::from_millis(200),
-            silence: Duration::from_millis(1200),
-            idle: Duration::from_secs(60),
-            pause: (Duration::from_millis(25), Duration::from_millis(100)),
-            connections: 256,
+            read_timeout: Duration::from_millis(1200),
+            idle_timeout: Duration::from_secs(60),
+            reconnect_backoff: (Duration::from_millis(25), Duration::from_millis(100)),
+            max_connections: 256,
             urgent: limits(1 << 20, 1024, 1 << 20),
             // Raft has up to 32 requests of about 2 MiB in flight to one node.
             log: limits(16 << 20, 1024, 96 << 20),
@@ -98,9 +98,9 @@ impl PeerOptions {
     /// Derives the ping interval and silence timeout from the election timeout, so that a dead connection is detected
     /// at about the time an election would start.
     #[must_use]
-    pub fn timed(mut self, timing: &Timing) -> Self {
+    pub fn with_timing(mut self, timing: &Timing) -> Self {
         self.ping_interval = timing.election_max / 4;
-        self.silence = timing.election_max * 3 / 2;
+        self.read_timeout = timing.election_max * 3 / 2;
         self
     }
 
@@ -114,7 +114,7 @@ impl PeerOptions {
     }
 
     /// Whether plaintext traffic to or from `address` is allowed.
-    pub(crate) fn may_be_plain(&self, address: SocketAddr) -> bool {
+    pub(crate) fn allows_plaintext(&self, address: SocketAddr) -> bool {
         self.insecure || address.ip().is_loopback()
     }
 }

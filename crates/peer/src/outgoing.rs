@@ -38,14 +38,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout, timeout_at};
 
+use crate::address_book::{AddressBook, PeerAddress};
 use crate::frame::{Frame, Kind, MAX_BODY_BYTES};
-use crate::hello::{Hello, MAX_VERSION, Reason, Refusal, Welcome, class_code};
-use crate::known::Known;
+use crate::handshake::{Hello, MAX_VERSION, Reason, Refusal, Welcome, class_code};
+use crate::incarnations::Incarnations;
 use crate::options::{ALPN, PeerOptions};
-use crate::places::{Place, Places};
-use crate::spoken::Spoken;
 use crate::stats::{Counters, Direction, Registry, add, set};
-use crate::wire::{FULL_BYTES, Stream, Wire, WireError};
+use crate::versions::PeerVersions;
+use crate::wire::{FLUSH_THRESHOLD_BYTES, FramedConnection, Stream, WireError};
 
 /// Maximum number of requests in one queue.
 const MAX_QUEUED_REQUESTS: usize = 8192;
@@ -96,9 +96,9 @@ struct LaneState {
 }
 
 /// The send queue and connection for one node and class.
-struct Lane {
+struct Channel {
     peer: Peer,
-    /// Insertion number of the lane's address in [`Places`].
+    /// Insertion number of the lane's address in [`AddressBook`].
     order: u64,
     class: Class,
     state: Mutex<LaneState>,
@@ -107,21 +107,21 @@ struct Lane {
 }
 
 /// All outgoing lanes of this node.
-pub(crate) struct Lanes {
+pub(crate) struct ChannelPool {
     options: Arc<PeerOptions>,
-    known: Arc<Known>,
-    spoken: Arc<Spoken>,
+    known: Arc<Incarnations>,
+    spoken: Arc<PeerVersions>,
     entropy: Arc<dyn Entropy>,
     runtime: Handle,
     registry: Arc<Registry>,
-    lanes: Mutex<BTreeMap<(NodeId, Class), Arc<Lane>>>,
-    places: Places,
+    lanes: Mutex<BTreeMap<(NodeId, Class), Arc<Channel>>>,
+    places: AddressBook,
     closed: watch::Receiver<bool>,
 }
 
-impl fmt::Debug for Lanes {
+impl fmt::Debug for ChannelPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lanes").finish_non_exhaustive()
+        f.debug_struct("ChannelPool").finish_non_exhaustive()
     }
 }
 
@@ -129,10 +129,10 @@ fn unreachable<T>(detail: impl Into<String>) -> Result<T, TransportError> {
     Err(TransportError::Unreachable(detail.into()))
 }
 
-impl Lanes {
+impl ChannelPool {
     pub(crate) fn new(
         options: Arc<PeerOptions>,
-        (known, spoken): (Arc<Known>, Arc<Spoken>),
+        (known, spoken): (Arc<Incarnations>, Arc<PeerVersions>),
         entropy: Arc<dyn Entropy>,
         registry: Arc<Registry>,
         (runtime, closed): (Handle, watch::Receiver<bool>),
@@ -145,18 +145,18 @@ impl Lanes {
             runtime,
             registry,
             lanes: Mutex::default(),
-            places: Places::default(),
+            places: AddressBook::default(),
             closed,
         }
     }
 
-    fn lane(&self, to: &Peer, class: Class) -> Arc<Lane> {
+    fn lane(&self, to: &Peer, class: Class) -> Arc<Channel> {
         let mut lanes = self.lanes.lock();
         let known = lanes.get(&(to.id, class));
         if let Some(lane) = known.filter(|lane| lane.peer.address == to.address) {
             return Arc::clone(lane);
         }
-        let order = self.places.official(to.id, &to.address);
+        let order = self.places.add_from_membership(to.id, &to.address);
         if let Some(lane) = known {
             // This caller may still have an older address. Keep the lane with the newer one.
             if order < lane.order {
@@ -164,7 +164,7 @@ impl Lanes {
             }
             lane.retire();
         }
-        let lane = Arc::new(Lane {
+        let lane = Arc::new(Channel {
             peer: to.clone(),
             order,
             class,
@@ -231,7 +231,7 @@ impl Lanes {
     #[allow(clippy::type_complexity, reason = "a request is sent only once")]
     fn queue(
         self: &Arc<Self>,
-        lane: &Arc<Lane>,
+        lane: &Arc<Channel>,
         body: Bytes,
     ) -> Result<
         (
@@ -285,7 +285,7 @@ impl Lanes {
     }
 
     /// The lane's task: connects and sends requests until the lane becomes idle or fails.
-    async fn run(self: Arc<Self>, lane: Arc<Lane>) {
+    async fn run(self: Arc<Self>, lane: Arc<Channel>) {
         loop {
             let connecting = timeout(self.options.connect_timeout, self.connect(&lane));
             let mut closed = self.closed.clone();
@@ -362,13 +362,13 @@ impl Lanes {
 
     /// Adds a candidate address for a node.
     pub(crate) fn learn(&self, node: NodeId, address: &str) {
-        self.places.learn(node, address);
+        self.places.add_discovered(node, address);
         self.reset_backoff(node);
     }
 
     /// Checks that the node completes a handshake at the given address. Uses the bulk class, which is the least used.
-    pub(crate) async fn find(&self, at: &Peer) -> Result<(), TransportError> {
-        let lane = Lane {
+    pub(crate) async fn probe(&self, at: &Peer) -> Result<(), TransportError> {
+        let lane = Channel {
             peer: at.clone(),
             order: 0,
             class: Class::Bulk,
@@ -383,9 +383,9 @@ impl Lanes {
             wakeup: AtomicWaker::new(),
             counters: Arc::default(),
         };
-        let place = Place {
+        let place = PeerAddress {
             address: at.address.clone(),
-            is_official: false,
+            in_membership: false,
             order: 0,
         };
         let most = self.options.connect_timeout;
@@ -396,16 +396,20 @@ impl Lanes {
         }
     }
 
-    async fn connect(&self, lane: &Lane) -> Result<(Wire, Welcome), String> {
+    async fn connect(&self, lane: &Channel) -> Result<(FramedConnection, Welcome), String> {
         let refused = lane.state.lock().refused;
         let place = self.places.pick(lane.peer.id, refused);
         let place = place.ok_or("no known address")?;
         let connected = self.connect_to(lane, &place).await?;
-        self.places.found(lane.peer.id, &place.address);
+        self.places.move_to_front(lane.peer.id, &place.address);
         Ok(connected)
     }
 
-    async fn connect_to(&self, lane: &Lane, place: &Place) -> Result<(Wire, Welcome), String> {
+    async fn connect_to(
+        &self,
+        lane: &Channel,
+        place: &PeerAddress,
+    ) -> Result<(FramedConnection, Welcome), String> {
         let address = &place.address;
         let found = lookup_host(address.as_str()).await;
         let found: Vec<SocketAddr> = found
@@ -413,7 +417,7 @@ impl Lanes {
             .collect();
         let mut problem = format!("{address} resolves to no IP address");
         for socket in found {
-            if self.options.tls.is_none() && !self.options.may_be_plain(socket) {
+            if self.options.tls.is_none() && !self.options.allows_plaintext(socket) {
                 problem = format!(
                     "{socket} is on another machine and TLS is not configured: configure \
                      certificates, or explicitly allow plain text"
@@ -431,10 +435,10 @@ impl Lanes {
     /// Runs the TLS and protocol handshakes.
     async fn handshake(
         &self,
-        lane: &Lane,
-        place: &Place,
+        lane: &Channel,
+        place: &PeerAddress,
         stream: TcpStream,
-    ) -> Result<(Wire, Welcome), String> {
+    ) -> Result<(FramedConnection, Welcome), String> {
         // Disable Nagle's algorithm, which would delay small requests.
         let _ = stream.set_nodelay(true);
         let stream: Box<dyn Stream> = match &self.options.tls {
@@ -444,10 +448,10 @@ impl Lanes {
                 Box::new(encrypted.map_err(|error| format!("TLS: {error}"))?)
             }
         };
-        let mut wire = Wire::new(stream, 0, Arc::clone(&lane.counters));
+        let mut wire = FramedConnection::new(stream, 0, Arc::clone(&lane.counters));
         let options = &self.options;
         let hello = Hello {
-            min: self.spoken.least(),
+            min: self.spoken.min_version(),
             max: MAX_VERSION,
             class: lane.class,
             cluster: options.cluster,
@@ -461,12 +465,12 @@ impl Lanes {
         let frame = wire.frame().await.map_err(failed)?;
         let welcomed = self.check_welcome(lane, place, &frame).await;
         let stream = u32::from(class_code(lane.class));
-        wire.open(stream, Arc::clone(&lane.counters));
+        wire.finish_handshake(stream, Arc::clone(&lane.counters));
         match welcomed {
             Ok(welcome) => Ok((wire, welcome)),
             Err(why) => {
                 if frame.kind == Kind::Welcome {
-                    let refusal = Refusal::new(Reason::Welcome, &*why);
+                    let refusal = Refusal::new(Reason::BadWelcome, &*why);
                     wire.push(Kind::Refusal, 0, refusal.encode().into());
                     // Best effort, so that the peer logs the reason too. It is logged locally in any case.
                     let _ = wire.flush().await;
@@ -478,8 +482,8 @@ impl Lanes {
 
     async fn check_welcome(
         &self,
-        lane: &Lane,
-        place: &Place,
+        lane: &Channel,
+        place: &PeerAddress,
         frame: &Frame,
     ) -> Result<Welcome, String> {
         match frame.kind {
@@ -506,7 +510,7 @@ impl Lanes {
                         welcome.node, lane.peer.id
                     ));
                 }
-                let least = self.spoken.least();
+                let least = self.spoken.min_version();
                 if !(least..=MAX_VERSION).contains(&welcome.version) {
                     return Err(format!(
                         "the peer uses protocol version {}, but this node supports {least} to \
@@ -515,7 +519,7 @@ impl Lanes {
                     ));
                 }
                 let known = self.known.incarnation(welcome.node);
-                if known.is_none() && !place.is_official && options.tls.is_none() {
+                if known.is_none() && !place.in_membership && options.tls.is_none() {
                     return Err(format!(
                         "cannot verify node {} without a certificate: it has never connected, and \
                          the membership lists another address for it",
@@ -528,7 +532,7 @@ impl Lanes {
                     let checked = tokio::task::spawn_blocking(check).await;
                     checked.map_err(|error| error.to_string())??;
                 }
-                self.spoken.agree(welcome.node, welcome.version);
+                self.spoken.record(welcome.node, welcome.version);
                 Ok(welcome)
             }
             other => Err(format!("unexpected {other:?} frame in response to a hello")),
@@ -536,7 +540,7 @@ impl Lanes {
     }
 }
 
-impl Lane {
+impl Channel {
     /// Closes the connection once all queued requests have been sent and answered.
     fn retire(&self) {
         self.state.lock().is_retired = true;
@@ -558,7 +562,7 @@ impl Lane {
     /// Fails all queued requests and starts the backoff.
     fn fail(&self, why: &str, options: &PeerOptions, entropy: &dyn Entropy) {
         let state = &mut *self.state.lock();
-        let (first, most) = options.pause;
+        let (first, most) = options.reconnect_backoff;
         let pause = most.min(first.saturating_mul(1 << state.failures.min(16)));
         state.failures = state.failures.saturating_add(1);
         // Jitter: between 50% and 100% of the backoff.
@@ -611,8 +615,8 @@ struct Pending {
 
 /// State of an established outgoing connection.
 struct Connection<'a> {
-    lane: &'a Lane,
-    wire: Wire,
+    lane: &'a Channel,
+    wire: FramedConnection,
     pending: BTreeMap<u64, Pending>,
     next_id: u64,
     /// Request bytes sent and not yet returned as credit.
@@ -621,7 +625,7 @@ struct Connection<'a> {
     requests: usize,
     /// The negotiated protocol version, which must stay at or above the minimum in `spoken`.
     version: u16,
-    spoken: &'a Spoken,
+    spoken: &'a PeerVersions,
     tick: Interval,
     ping_interval: Duration,
     silence: Duration,
@@ -633,7 +637,12 @@ struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    fn new(lanes: &'a Lanes, lane: &'a Lane, wire: Wire, welcome: &Welcome) -> Self {
+    fn new(
+        lanes: &'a ChannelPool,
+        lane: &'a Channel,
+        wire: FramedConnection,
+        welcome: &Welcome,
+    ) -> Self {
         let options = &lanes.options;
         let period = options.ping_interval.max(Duration::from_millis(2)) / 2;
         let mut tick = interval(period);
@@ -651,8 +660,8 @@ impl<'a> Connection<'a> {
             spoken: &lanes.spoken,
             tick,
             ping_interval: options.ping_interval,
-            silence: options.silence,
-            idle: options.idle,
+            silence: options.read_timeout,
+            idle: options.idle_timeout,
             ping: None,
             pinged_at: now,
             used_at: now,
@@ -678,7 +687,7 @@ impl<'a> Connection<'a> {
             has_moved |= self.send();
             let is_out = self.wire.poll_flush(cx)?.is_ready();
             // If the flush made room in a full buffer, loop to send more.
-            if !has_moved || (!is_out && self.wire.backlog() >= FULL_BYTES) {
+            if !has_moved || (!is_out && self.wire.backlog() >= FLUSH_THRESHOLD_BYTES) {
                 return Poll::Pending;
             }
         }
@@ -687,7 +696,7 @@ impl<'a> Connection<'a> {
     /// Fails if the cluster was upgraded past this connection's version. The peer may run an older build, which would
     /// halt on the newer formats.
     fn check_version(&self) -> Result<(), WireError> {
-        let (version, least) = (self.version, self.spoken.least());
+        let (version, least) = (self.version, self.spoken.min_version());
         if version >= least {
             return Ok(());
         }
@@ -701,7 +710,7 @@ impl<'a> Connection<'a> {
     /// moved any.
     fn send(&mut self) -> bool {
         let mut has_sent = false;
-        while self.wire.backlog() < FULL_BYTES && self.pending.len() < self.requests {
+        while self.wire.backlog() < FLUSH_THRESHOLD_BYTES && self.pending.len() < self.requests {
             let (uncredited_bytes, window) = (self.uncredited_bytes, self.window);
             let is_alone = self.pending.is_empty();
             let room = |bytes| is_alone || uncredited_bytes + bytes <= window;
@@ -724,7 +733,7 @@ impl<'a> Connection<'a> {
     fn receive(&mut self, frame: Frame) -> Result<(), WireError> {
         let wrong = |detail: &str| Err(WireError::Protocol(detail.into()));
         match frame.kind {
-            Kind::Answer => {
+            Kind::Response => {
                 let Some(pending) = self.pending.remove(&frame.id) else {
                     return wrong("response to an unknown request");
                 };
@@ -760,9 +769,9 @@ impl<'a> Connection<'a> {
     /// retired and should be closed.
     fn on_tick(&mut self) -> Result<bool, WireError> {
         let now = Instant::now();
-        let silent = now.duration_since(self.wire.alive_at);
+        let silent = now.duration_since(self.wire.last_activity);
         if silent >= self.silence {
-            return Err(WireError::Silent(silent));
+            return Err(WireError::ReadTimeout(silent));
         }
         let oldest = self.pending.values().next();
         if oldest.is_some_and(|oldest| now.duration_since(oldest.since) >= RESPONSE_TIMEOUT) {

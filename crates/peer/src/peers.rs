@@ -12,20 +12,20 @@ use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError}
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::incarnations::Incarnations;
 use crate::incoming::{self, Listener};
-use crate::known::Known;
 use crate::options::{PeerError, PeerOptions};
-use crate::outgoing::Lanes;
-use crate::spoken::Spoken;
+use crate::outgoing::ChannelPool;
 use crate::stats::{Direction, LinkStats, Registry};
+use crate::versions::PeerVersions;
 
 /// A node's connections to its peers. Implements [`Transport`].
 pub struct Peers {
     options: Arc<PeerOptions>,
-    known: Arc<Known>,
-    spoken: Arc<Spoken>,
+    known: Arc<Incarnations>,
+    spoken: Arc<PeerVersions>,
     registry: Arc<Registry>,
-    lanes: Arc<Lanes>,
+    lanes: Arc<ChannelPool>,
     close: watch::Sender<bool>,
 }
 
@@ -52,11 +52,11 @@ impl Peers {
         runtime: Handle,
     ) -> Result<Arc<Self>, PeerError> {
         let options = Arc::new(options);
-        let known = Arc::new(Known::open(Arc::clone(&env.fs), root.to_path_buf())?);
-        let spoken = Arc::<Spoken>::default();
+        let known = Arc::new(Incarnations::open(Arc::clone(&env.fs), root.to_path_buf())?);
+        let spoken = Arc::<PeerVersions>::default();
         let registry = Arc::<Registry>::default();
         let (close, closed) = watch::channel(false);
-        let lanes = Lanes::new(
+        let lanes = ChannelPool::new(
             Arc::clone(&options),
             (Arc::clone(&known), Arc::clone(&spoken)),
             Arc::clone(&env.entropy),
@@ -127,24 +127,24 @@ impl Transport for Peers {
         self.lanes.call(to, class, request, timeout)
     }
 
-    fn speaks(&self, node: NodeId) -> Option<u16> {
-        self.spoken.with(node)
+    fn negotiated_version(&self, node: NodeId) -> Option<u16> {
+        self.spoken.negotiated(node)
     }
 
-    fn learn(&self, node: NodeId, address: &str) {
+    fn add_address(&self, node: NodeId, address: &str) {
         self.lanes.learn(node, address);
     }
 
-    fn find(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
+    fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
         let (lanes, at) = (Arc::clone(&self.lanes), at.clone());
-        Box::pin(async move { lanes.find(&at).await })
+        Box::pin(async move { lanes.probe(&at).await })
     }
 
-    fn require(&self, version: u16) {
-        self.spoken.require(version);
+    fn raise_min_version(&self, version: u16) {
+        self.spoken.raise_min_version(version);
     }
 
-    fn allow(&self, version: u16) {
-        self.spoken.allow(version);
+    fn set_min_version(&self, version: u16) {
+        self.spoken.set_min_version(version);
     }
 }

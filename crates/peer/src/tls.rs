@@ -1,6 +1,6 @@
 //! TLS for peer and client connections: loads and reloads certificates and trusted CAs.
 //!
-//! | | Between nodes ([`TlsFiles`]) | Client listeners ([`DoorFiles`]) |
+//! | | Between nodes ([`TlsFiles`]) | Client listeners ([`ListenerTlsFiles`]) |
 //! |---|---|---|
 //! | TLS versions | 1.3 | 1.2 and 1.3 |
 //! | Client certificate | required, issued by the cluster CA | optional, requested if `client_ca` is set |
@@ -75,7 +75,7 @@ pub struct TlsFiles {
 
 /// Certificate and key files for the client listeners.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DoorFiles {
+pub struct ListenerTlsFiles {
     /// The server's certificate, followed by any intermediates.
     pub cert: PathBuf,
     /// The certificate's private key.
@@ -90,7 +90,7 @@ pub struct DoorFiles {
 #[derive(Debug)]
 enum Files {
     Node(TlsFiles),
-    Listeners(DoorFiles),
+    Listeners(ListenerTlsFiles),
 }
 
 impl From<TlsFiles> for Files {
@@ -99,8 +99,8 @@ impl From<TlsFiles> for Files {
     }
 }
 
-impl From<DoorFiles> for Files {
-    fn from(files: DoorFiles) -> Self {
+impl From<ListenerTlsFiles> for Files {
+    fn from(files: ListenerTlsFiles) -> Self {
         Self::Listeners(files)
     }
 }
@@ -394,7 +394,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails in the same cases as [`Tls::load`].
-    pub fn load_for_doors(env: &Env, files: DoorFiles) -> Result<Arc<Self>, TlsError> {
+    pub fn load_for_listeners(env: &Env, files: ListenerTlsFiles) -> Result<Arc<Self>, TlsError> {
         Self::load_any(env, files.into())
     }
 
@@ -472,7 +472,7 @@ impl Tls {
 }
 
 /// Returns the first DNS name in the client's certificate, which the handshake has verified.
-pub fn certified_name(connection: &ServerConnection) -> Option<Arc<str>> {
+pub fn client_cert_name(connection: &ServerConnection) -> Option<Arc<str>> {
     let shown = connection.peer_certificates()?.first()?;
     let certificate = webpki::EndEntityCert::try_from(shown).ok()?;
     certificate.valid_dns_names().next().map(Arc::from)

@@ -1,7 +1,8 @@
 //! Frame I/O on a connection: splits input into frames and batches output to save system calls.
 //!
 //! Small bodies are copied into one buffer with their headers. Large bodies are sent without a copy. There is no flush
-//! timer: the caller pushes frames until it reaches [`FULL_BYTES`] or has nothing more to send, then flushes.
+//! timer: the caller pushes frames until it reaches [`FLUSH_THRESHOLD_BYTES`] or has nothing more to send, then
+//! flushes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,7 +20,7 @@ use crate::frame::{self, Decoded, Frame, FrameError, HEADER_BYTES, Kind};
 use crate::stats::{Counters, add};
 
 /// Output backlog at which the caller should flush before pushing more frames.
-pub(crate) const FULL_BYTES: usize = 64 << 10;
+pub(crate) const FLUSH_THRESHOLD_BYTES: usize = 64 << 10;
 /// Bodies up to this length are copied into the output buffer.
 const MAX_COPY_BYTES: usize = 8 << 10;
 /// Minimum free space in the input buffer before a read.
@@ -45,7 +46,7 @@ pub(crate) enum WireError {
     /// A protocol violation, such as an unexpected frame, or another reason to close the connection.
     Protocol(String),
     /// Nothing was received for this duration.
-    Silent(std::time::Duration),
+    ReadTimeout(std::time::Duration),
 }
 
 impl fmt::Display for WireError {
@@ -55,7 +56,7 @@ impl fmt::Display for WireError {
             Self::Io(error) => write!(f, "{error}"),
             Self::Frame(error) => write!(f, "{error}"),
             Self::Protocol(detail) => write!(f, "{detail}"),
-            Self::Silent(time) => write!(f, "no data received for {} ms", time.as_millis()),
+            Self::ReadTimeout(time) => write!(f, "no data received for {} ms", time.as_millis()),
         }
     }
 }
@@ -73,7 +74,7 @@ impl From<FrameError> for WireError {
 }
 
 /// A buffered, framed connection.
-pub(crate) struct Wire {
+pub(crate) struct FramedConnection {
     io: Box<dyn Stream>,
     read_buffer: BytesMut,
     /// Maximum accepted body length in bytes.
@@ -87,30 +88,30 @@ pub(crate) struct Wire {
     stream: u32,
     counters: Arc<Counters>,
     /// Last sign of life from the peer: bytes received, or progress on a partial write.
-    pub(crate) alive_at: Instant,
+    pub(crate) last_activity: Instant,
     /// Last progress on a partial write, or the time at which the backlog became non-empty.
-    pub(crate) taken_at: Instant,
+    pub(crate) last_write_progress: Instant,
 }
 
-impl Wire {
+impl FramedConnection {
     pub(crate) fn new(io: Box<dyn Stream>, stream: u32, counters: Arc<Counters>) -> Self {
         Self {
             io,
             read_buffer: BytesMut::new(),
-            max_body_bytes: crate::hello::MAX_HELLO_BYTES,
+            max_body_bytes: crate::handshake::MAX_HANDSHAKE_BYTES,
             tail: BytesMut::new(),
             parts: VecDeque::new(),
             backlog: 0,
             needs_flush: false,
             stream,
             counters,
-            alive_at: Instant::now(),
-            taken_at: Instant::now(),
+            last_activity: Instant::now(),
+            last_write_progress: Instant::now(),
         }
     }
 
     /// Ends the handshake phase: sets the stream ID and counters, and lifts the handshake's frame size limit.
-    pub(crate) fn open(&mut self, stream: u32, counters: Arc<Counters>) {
+    pub(crate) fn finish_handshake(&mut self, stream: u32, counters: Arc<Counters>) {
         self.max_body_bytes = frame::MAX_BODY_BYTES;
         self.stream = stream;
         self.counters = counters;
@@ -126,7 +127,7 @@ impl Wire {
         let header = frame::header(kind, self.stream, id, &body);
         add(&self.counters.frames_sent, 1);
         if self.backlog == 0 {
-            self.taken_at = Instant::now();
+            self.last_write_progress = Instant::now();
         }
         self.backlog += HEADER_BYTES + body.len();
         self.tail.extend_from_slice(&header);
@@ -158,8 +159,8 @@ impl Wire {
             self.backlog -= written;
             self.needs_flush = true;
             if self.backlog > 0 {
-                self.taken_at = Instant::now();
-                self.alive_at = self.taken_at;
+                self.last_write_progress = Instant::now();
+                self.last_activity = self.last_write_progress;
             }
             while let Some(first) = self.parts.front_mut() {
                 if first.len() > written {
@@ -211,7 +212,7 @@ impl Wire {
                 return Poll::Ready(Err(error));
             }
             add(&self.counters.bytes_received, read as u64);
-            self.alive_at = Instant::now();
+            self.last_activity = Instant::now();
         }
     }
 

@@ -27,16 +27,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::names::{CURRENT, WAL_DIR};
+use firn_engine::filenames::{CURRENT, WAL_DIR};
 use firn_engine::version::edit::Applied;
 use firn_engine::{Db, Options};
 use firn_io::Env;
 use firn_io::wal::segment::is_log_file;
 
+use crate::data_dir::{DataDir, RETIRED_WAL_DIR};
 use crate::error::{Error, Result};
-use crate::home::{Home, WAL_ASIDE};
 use crate::log_store::{LogStore, LogStoreOptions};
-use crate::machine::{LogLink, Machine, Owner};
+use crate::machine::{LogLink, RaftMetadata, StateMachine};
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 
 /// The entry that bootstraps a cluster.
@@ -76,14 +76,14 @@ pub fn adopt(
     if !is_adoptable(env, root)? {
         return Ok(false);
     }
-    Home::check_claim(&*env.fs, root)?;
+    DataDir::check_claim(&*env.fs, root)?;
     if !env.fs.exists(&root.join("HOME"))? {
         // This fails for a replica's database that has lost its HOME.
         let db = Db::open_with(env.clone(), root, options.clone())?;
         db.flush()?;
         db.close()?;
     }
-    let mut home = Home::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
+    let mut home = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
     if home.state_dir() != root {
         return Ok(false);
     }
@@ -116,7 +116,7 @@ pub fn adopt(
             return Err(Error::Failed(detail));
         }
         None => {
-            let owner = Owner {
+            let owner = RaftMetadata {
                 membership_id: Some(FIRST),
                 membership: single_node(node, member),
             };
@@ -126,7 +126,7 @@ pub fn adopt(
     }
     db.close()?;
     drop((db, applier));
-    let (wal, aside) = (root.join(WAL_DIR), root.join(WAL_ASIDE));
+    let (wal, aside) = (root.join(WAL_DIR), root.join(RETIRED_WAL_DIR));
     if env.fs.exists(&wal)? && !env.fs.exists(&aside)? {
         env.fs.rename(&wal, &aside)?;
         env.fs.sync_dir(root)?;
@@ -187,8 +187,8 @@ pub fn recover(
         let detail = format!("{}: not the directory of a cluster node", root.display());
         return Err(Error::InvalidArgument(detail));
     }
-    let home = Home::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
-    let machine = Machine::open(env.clone(), home, options.clone(), Arc::default(), None)?;
+    let home = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
+    let machine = StateMachine::open(env.clone(), home, options.clone(), Arc::default(), None)?;
     let log = machine.open_log(log_env.clone(), node, &LogStoreOptions::default())?;
     let (last, vote) = (log.bounds().1, log.vote());
     let before = last_membership(&log, machine.membership().1)?;
@@ -282,8 +282,9 @@ mod tests {
     /// Checks that node 1 is the only member at entry 0.0, has all data, and has a log that starts after that entry.
     fn check_node(disk: &MemFs) {
         let env = env(Arc::new(disk.clone()));
-        let home = Home::open(Arc::clone(&env.fs), Path::new(ROOT), 1, &*env.entropy).unwrap();
-        let machine = Machine::open(env.clone(), home, options(), Arc::default(), None).unwrap();
+        let home = DataDir::open(Arc::clone(&env.fs), Path::new(ROOT), 1, &*env.entropy).unwrap();
+        let machine =
+            StateMachine::open(env.clone(), home, options(), Arc::default(), None).unwrap();
         assert_eq!(machine.applied(), Some(FIRST));
         assert_eq!(
             machine.membership(),

@@ -8,8 +8,8 @@ use firn_engine::verify::{self, Problem, VerifyProgress, VerifyReport};
 use firn_io::Env;
 use firn_io::wal::reader;
 
+use crate::data_dir::DataDir;
 use crate::error::Result;
-use crate::home::Home;
 use crate::log_store::RECORD_ENTRY;
 use crate::types::Entry;
 
@@ -23,7 +23,7 @@ pub fn verify_dir(
     root: &Path,
     progress: &mut dyn FnMut(&VerifyProgress),
 ) -> Result<Option<VerifyReport>> {
-    let Some(home) = Home::look(Arc::clone(&env.fs), root)? else {
+    let Some(home) = DataDir::open_read_only(Arc::clone(&env.fs), root)? else {
         return Ok(None);
     };
     let mut report = verify::verify_dir(env, &home.state_dir(), progress)?;

@@ -21,16 +21,16 @@
 //! and after that it is only copied. The writes of an entry are evaluated and applied in order. Each sees the earlier
 //! ones and succeeds or fails on its own.
 //!
-//! A value with a TTL ([`WriteBatch::put_living`]) carries a relative [`Lifetime`] until the leader converts it to an
+//! A value with a TTL ([`WriteBatch::put_living`]) carries a relative [`Ttl`] until the leader converts it to an
 //! absolute expiry time, using the command's timestamp.
 //!
 //! **Stored on disk and sent between nodes: never change or reuse a kind.**
 
 use bytes::Bytes;
-use firn_engine::batch::{BatchReader, Condition, Lifetime, Requirement};
-use firn_engine::external::apply::Change;
+use firn_engine::batch::{BatchReader, Condition, Requirement, Ttl};
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES};
+use firn_engine::state_machine::apply::Change;
 use firn_engine::{Outcome, SeqNo, WriteBatch};
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u32, put_varint_u64};
 
@@ -53,11 +53,11 @@ const KIND_UPGRADE: u8 = 12;
 pub struct Write {
     bytes: Bytes,
     /// Relative TTLs, ordered by their offset in `bytes`.
-    lifetimes: Vec<Lifetime>,
+    ttls: Vec<Ttl>,
 }
 
 /// Sets the expiry fields of an encoded write to `time_ms` plus their TTLs.
-fn set_expiry_times(bytes: &mut [u8], lifetimes: &[Lifetime], time_ms: u64) {
+fn set_expiry_times(bytes: &mut [u8], lifetimes: &[Ttl], time_ms: u64) {
     for lifetime in lifetimes {
         let moment = time_ms.saturating_add(lifetime.ms).to_le_bytes();
         if let Some(place) = bytes.get_mut(lifetime.position..lifetime.position + 8) {
@@ -84,7 +84,7 @@ impl Write {
             }
         }
         let before = out.len();
-        let lifetimes = batch.lifetimes().map(|lifetime| Lifetime {
+        let lifetimes = batch.lifetimes().map(|lifetime| Ttl {
             position: before + lifetime.position,
             ..lifetime
         });
@@ -92,14 +92,14 @@ impl Write {
         out.extend_from_slice(batch.seal(SeqNo::ZERO));
         Self {
             bytes: out.into(),
-            lifetimes,
+            ttls: lifetimes,
         }
     }
 
     fn plain(bytes: impl Into<Bytes>) -> Self {
         Self {
             bytes: bytes.into(),
-            lifetimes: Vec::new(),
+            ttls: Vec::new(),
         }
     }
 
@@ -114,7 +114,7 @@ impl Write {
     }
 
     /// Validates a write that another node encoded, including all size limits. `lifetimes` must be ordered by position.
-    pub fn from_bytes(bytes: Bytes, lifetimes: Vec<Lifetime>) -> Result<Self, DecodeError> {
+    pub fn from_bytes(bytes: Bytes, lifetimes: Vec<Ttl>) -> Result<Self, DecodeError> {
         let error = |detail| DecodeError {
             what: "write",
             detail,
@@ -160,7 +160,10 @@ impl Write {
         if left.next().is_some() {
             return Err(error("a TTL refers to no expiring operation"));
         }
-        Ok(Self { bytes, lifetimes })
+        Ok(Self {
+            bytes,
+            ttls: lifetimes,
+        })
     }
 
     /// The encoded write.
@@ -169,18 +172,18 @@ impl Write {
     }
 
     /// The TTLs that the leader will convert to expiry times, ordered by their offset in the encoded write.
-    pub fn lifetimes(&self) -> &[Lifetime] {
-        &self.lifetimes
+    pub fn ttls(&self) -> &[Ttl] {
+        &self.ttls
     }
 
     /// Returns a copy whose TTLs are converted to expiry times, counted from `time_ms`. Used for leaders whose build
     /// does not support TTLs.
-    pub fn with_moments(&self, time_ms: u64) -> Self {
-        if self.lifetimes.is_empty() {
+    pub fn with_expiry_times(&self, time_ms: u64) -> Self {
+        if self.ttls.is_empty() {
             return self.clone();
         }
         let mut bytes = self.bytes.to_vec();
-        set_expiry_times(&mut bytes, &self.lifetimes, time_ms);
+        set_expiry_times(&mut bytes, &self.ttls, time_ms);
         Self::plain(bytes)
     }
 
@@ -287,7 +290,7 @@ impl CommandBuilder {
         self.bytes.resize(self.bytes.len().max(MAX_HEADER_BYTES), 0);
         put_bytes(&mut self.bytes, &write.bytes);
         let begin = self.bytes.len() - write.bytes.len();
-        set_expiry_times(&mut self.bytes[begin..], &write.lifetimes, self.time_ms);
+        set_expiry_times(&mut self.bytes[begin..], &write.ttls, self.time_ms);
         self.count += 1;
     }
 
@@ -316,12 +319,12 @@ impl CommandBuilder {
 }
 
 /// Returns a *cut*: the command after which all nodes rotate their memtables.
-pub fn cut() -> Bytes {
+pub fn flush_marker() -> Bytes {
     CommandBuilder::new(0).finish()
 }
 
 /// Returns the command that upgrades the cluster to format version `level`.
-pub fn raise(level: u16) -> Bytes {
+pub fn upgrade(level: u16) -> Bytes {
     let mut write = vec![KIND_UPGRADE];
     put_varint_u64(&mut write, u64::from(level));
     let mut builder = CommandBuilder::new(0);
@@ -330,11 +333,11 @@ pub fn raise(level: u16) -> Bytes {
 }
 
 /// Returns the target format version if `command` is an upgrade. Skips decoding commands that are too long to be one.
-pub(crate) fn raises_to(command: &[u8]) -> Option<u16> {
+pub(crate) fn upgrade_target(command: &[u8]) -> Option<u16> {
     // Command version, time, write count, and one write: length, kind and format version.
     const LONGEST: usize = 1 + 8 + 1 + 1 + 1 + 3;
     let short = (command.len() <= LONGEST).then_some(command)?;
-    Command::decode(short).ok()?.level()
+    Command::decode(short).ok()?.upgrade_target()
 }
 
 /// A decoded command.
@@ -378,13 +381,14 @@ impl<'a> Command<'a> {
         self.writes.is_empty()
     }
 
-    /// Whether the command is a [`cut`].
-    pub fn is_cut(&self) -> bool {
+    /// Whether the command is a [`flush_marker`].
+    pub fn is_flush_marker(&self) -> bool {
         self.time_ms == 0 && self.is_empty()
     }
 
-    /// Returns the target format version if the command is an upgrade (see [`raise`]). An upgrade has no other writes.
-    pub fn level(&self) -> Option<u16> {
+    /// Returns the target format version if the command is an upgrade (see [`upgrade`]). An upgrade has no other
+    /// writes.
+    pub fn upgrade_target(&self) -> Option<u16> {
         let [[KIND_UPGRADE, level @ ..]] = self.writes[..] else {
             return None;
         };
@@ -471,26 +475,42 @@ pub(crate) mod tests {
 
     #[test]
     fn a_cut_is_a_command_that_says_nothing_else() {
-        let bytes = cut();
+        let bytes = flush_marker();
         let command = Command::decode(&bytes).unwrap();
-        assert!(command.is_cut() && command.is_empty());
+        assert!(command.is_flush_marker() && command.is_empty());
         let later = CommandBuilder::new(1).finish();
-        assert!(!Command::decode(&later).unwrap().is_cut());
+        assert!(!Command::decode(&later).unwrap().is_flush_marker());
         let mut builder = CommandBuilder::new(0);
         builder.add(&Write::create_namespace("n"));
-        assert!(!Command::decode(&builder.finish()).unwrap().is_cut());
+        assert!(
+            !Command::decode(&builder.finish())
+                .unwrap()
+                .is_flush_marker()
+        );
     }
 
     #[test]
     fn the_level_is_raised_by_a_command_of_its_own() {
-        let bytes = raise(2);
+        let bytes = upgrade(2);
         assert_eq!(bytes[..], [1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 12, 2]);
         let command = Command::decode(&bytes).unwrap();
-        assert_eq!((command.level(), command.is_cut()), (Some(2), false));
-        assert_eq!(Command::decode(&raise(300)).unwrap().level(), Some(300));
-        assert_eq!(raises_to(&raise(u16::MAX)), Some(u16::MAX));
-        assert_eq!((raises_to(&cut()), raises_to(b"")), (None, None));
-        assert_eq!(Command::decode(&cut()).unwrap().level(), None);
+        assert_eq!(
+            (command.upgrade_target(), command.is_flush_marker()),
+            (Some(2), false)
+        );
+        assert_eq!(
+            Command::decode(&upgrade(300)).unwrap().upgrade_target(),
+            Some(300)
+        );
+        assert_eq!(upgrade_target(&upgrade(u16::MAX)), Some(u16::MAX));
+        assert_eq!(
+            (upgrade_target(&flush_marker()), upgrade_target(b"")),
+            (None, None)
+        );
+        assert_eq!(
+            Command::decode(&flush_marker()).unwrap().upgrade_target(),
+            None
+        );
         // An upgrade cannot be forwarded as a write, because only the leader knows whether it is safe.
         let write = Bytes::copy_from_slice(&bytes[11..]);
         assert!(Write::from_bytes(write.clone(), Vec::new()).is_err());
@@ -499,7 +519,7 @@ pub(crate) mod tests {
         builder.add(&Write::create_namespace("n"));
         let both = builder.finish();
         let both = Command::decode(&both).unwrap();
-        assert_eq!(both.level(), None);
+        assert_eq!(both.upgrade_target(), None);
         assert!(both.with_changes(|_| ()).is_err());
     }
 
@@ -615,13 +635,13 @@ pub(crate) mod tests {
             command.finish()
         };
         assert_eq!(moments(&command(&write)), [1050, 7_000, u64::MAX]);
-        let older = write.with_moments(400);
-        assert!(older.lifetimes().is_empty());
+        let older = write.with_expiry_times(400);
+        assert!(older.ttls().is_empty());
         assert_eq!(moments(&command(&older)), [450, 7_000, u64::MAX]);
         // A TTL must point at an expiry field, so it cannot overwrite other bytes.
-        let lifetimes = write.lifetimes().to_vec();
+        let lifetimes = write.ttls().to_vec();
         for wrong in [
-            vec![Lifetime {
+            vec![Ttl {
                 position: lifetimes[0].position + 1,
                 ms: 1,
             }],
@@ -661,7 +681,7 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn writes_pass_the_check(write in any_write()) {
-            let lifetimes = write.lifetimes.clone();
+            let lifetimes = write.ttls.clone();
             prop_assert_eq!(Write::from_bytes(write.bytes.clone(), lifetimes), Ok(write));
         }
 

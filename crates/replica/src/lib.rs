@@ -10,9 +10,9 @@
 //!                     │
 //!              raft (adapters for the openraft library)
 //!            ┌────────┴─────────┐
-//!        log_store           machine ── home (selects the current state directory)
+//!        log_store           machine ── data_dir (selects the current state directory)
 //!            │                  │
-//!     firn_io::wal        firn_engine::external
+//!     firn_io::wal        firn_engine::state_machine
 //! ```
 //!
 //! [`types`], [`command`] and [`message`] define the stored and wire formats, each with its own version. No openraft
@@ -50,30 +50,30 @@
 //! runs on one thread with seeded random numbers. This lets `firn-sim` simulate whole clusters, including power
 //! failures and partitions, reproducibly from a seed.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `pace`, `gather`, `time`,
-//! `lag`, `codec`, `types`, `budget`, `command`, `message`, `error`, `log_store`, `home`, `check`, `machine`, `adopt`,
-//! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::log`,
-//! `raft::machine`, `raft::net`, `replicator`, `node`.
+//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
+//! `batching`, `time`, `clock_offset`, `codec`, `types`, `log_retention`, `command`, `message`, `error`, `log_store`,
+//! `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`,
+//! `raft::errors`, `raft::log`, `raft::machine`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
 pub mod adopt;
-mod budget;
+mod batching;
 pub mod check;
+mod clock_offset;
 pub mod codec;
 pub mod command;
+pub mod data_dir;
 pub mod error;
-mod gather;
-pub mod home;
-mod lag;
+mod log_retention;
 pub mod log_store;
 pub mod machine;
 pub mod message;
 pub mod node;
-pub mod pace;
 pub mod planted;
 mod raft;
 pub mod replicator;
+pub mod sim_control;
 mod time;
 pub mod transfer;
 pub mod transport;
@@ -81,7 +81,7 @@ pub mod types;
 
 pub use crate::command::Write;
 pub use crate::error::{Error, Result};
-pub use crate::node::{Counts, Node, NodeOptions, NodeThread, Timing, World};
+pub use crate::node::{Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing};
 pub use crate::replicator::{
     MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written,
 };

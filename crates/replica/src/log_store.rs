@@ -21,7 +21,8 @@
 //! entry never becomes durable before the vote that allowed it. [`LogStore::append`] and [`LogStore::save_vote`] return
 //! immediately, with the entries readable but not yet durable, and run their callbacks after a sync. One sync runs at a
 //! time, in the background, and covers everything appended during the previous one. Each group thus costs one write and
-//! at most one sync. Large appends, and appends that find no space, are also written in the background (see `behind`).
+//! at most one sync. Large appends, and appends that find no space, are also written in the background (see
+//! `write_queue`).
 //!
 //! # Purge
 //!
@@ -60,13 +61,13 @@ use parking_lot::Mutex;
 
 use crate::codec::{decode_all, get_option, put_option};
 use crate::error::{Error, Result};
-use crate::log_store::behind::{Behind, Piece, Record, Then, tell_failed};
 use crate::log_store::index::{Index, Slot};
+use crate::log_store::write_queue::{AfterWrite, Record, RecordBatch, WriteQueue, fail_callbacks};
 use crate::planted::{self, Bug};
 use crate::types::{Entry, GROUP, LogId, NodeId, Vote};
 
-mod behind;
 mod index;
+mod write_queue;
 
 /// Number of released segments to keep for reuse. A purge releases several at once.
 const SPARE_SEGMENTS: usize = 4;
@@ -87,7 +88,7 @@ const RESERVE_DIVISOR: u64 = 8;
 const APPEND_BYTES: u64 = 64 << 20;
 
 /// Callback that runs when the associated records are durable or have failed.
-pub type Flushed = Box<dyn FnOnce(std::io::Result<()>) + Send>;
+pub type SyncCallback = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 
 /// Options for opening the log.
 #[derive(Clone, Debug)]
@@ -118,9 +119,9 @@ struct Inner {
     /// Whether the commit mark in memory is newer than the one in the log.
     is_mark_due: bool,
     /// Callbacks that wait for a sync, in log order.
-    waiting: VecDeque<(Lsn, Flushed)>,
+    waiting: VecDeque<(Lsn, SyncCallback)>,
     /// Records that wait to be written.
-    behind: Behind,
+    behind: WriteQueue,
 }
 
 struct Shared {
@@ -322,7 +323,7 @@ impl LogStore {
         }
         let committed = Committed::default();
         committed.advance(index.committed);
-        let behind = Behind::new(log.synced());
+        let behind = WriteQueue::new(log.synced());
         let store = Self {
             shared: Arc::new(Shared {
                 committed,
@@ -379,7 +380,7 @@ impl LogStore {
     }
 
     /// Whether appended records are waiting for disk space.
-    pub fn is_short(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         self.shared.inner.lock().behind.is_short()
     }
 
@@ -392,17 +393,17 @@ impl LogStore {
     }
 
     /// Tells the log whether the disk is full. See [`Log::set_scarce`].
-    pub fn set_scarce(&self, is_scarce: bool) -> firn_io::Result<()> {
+    pub fn set_disk_full(&self, is_scarce: bool) -> firn_io::Result<()> {
         self.shared.log.set_scarce(is_scarce)
     }
 
     /// How many times the log has found no space for a new segment.
-    pub fn shortages(&self) -> u64 {
+    pub fn out_of_space_count(&self) -> u64 {
         self.shared.log.shortages()
     }
 
     /// Fails the log and its pending callbacks if records are waiting for disk space. Called at shutdown.
-    pub fn give_up_waiting(&self) {
+    pub fn abort_blocked_writes(&self) {
         let shared = &self.shared;
         let source = std::io::Error::other("the node was closed while the disk was full");
         let error = firn_io::Error::new("append", &shared.dir, source);
@@ -410,12 +411,12 @@ impl LogStore {
         if inner.behind.is_short() {
             let waiting = inner.fail(&error);
             drop(inner);
-            tell_failed(waiting, &error);
+            fail_callbacks(waiting, &error);
         }
     }
 
     /// Appends the vote. `flushed` runs when it is durable.
-    pub fn save_vote(&self, vote: Vote, flushed: Flushed) -> Result<()> {
+    pub fn save_vote(&self, vote: Vote, flushed: SyncCallback) -> Result<()> {
         let mut inner = self.shared.inner.lock();
         inner.index.vote = Some(vote);
         if planted::is(Bug::LostVote) {
@@ -423,10 +424,10 @@ impl LogStore {
             flushed(Ok(()));
             return Ok(());
         }
-        let piece = Piece {
+        let piece = RecordBatch {
             records: vec![self.shared.state(&mut inner)],
             entries: Vec::new(),
-            then: Then::Tell(early(flushed)),
+            then: AfterWrite::Notify(early(flushed)),
         };
         self.shared.write(inner, piece)
     }
@@ -451,7 +452,7 @@ impl LogStore {
 
     /// Appends entries, which must directly follow the last one. They are readable immediately, and `flushed` runs when
     /// all are durable. After an error some may have been appended, and the log is unusable.
-    pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) -> Result<()> {
+    pub fn append(&self, entries: Vec<Entry>, flushed: SyncCallback) -> Result<()> {
         let mut entries = entries.into_iter().peekable();
         let mut flushed = Some(early(flushed));
         loop {
@@ -460,7 +461,7 @@ impl LogStore {
             if entries.peek().is_none()
                 && let Some(flushed) = flushed.take()
             {
-                piece.then = Then::Tell(flushed);
+                piece.then = AfterWrite::Notify(flushed);
             }
             self.shared.write(inner, piece)?;
             if flushed.is_none() {
@@ -477,7 +478,7 @@ impl LogStore {
         };
         let mut inner = self.shared.inner.lock();
         inner.index.truncate(keep);
-        inner.behind.forget_from(keep.map_or(0, |keep| keep + 1));
+        inner.behind.truncate_from(keep.map_or(0, |keep| keep + 1));
         if planted::is(Bug::UnloggedTruncate) {
             return Ok(());
         }
@@ -486,17 +487,17 @@ impl LogStore {
         put_option(&mut out, keep.as_ref(), |out, &index| {
             put_varint_u64(out, index);
         });
-        let piece = Piece {
+        let piece = RecordBatch {
             records: vec![Record::new(RECORD_TRUNCATE, out)],
             entries: Vec::new(),
-            then: Then::Nothing,
+            then: AfterWrite::Nothing,
         };
         self.shared.write(inner, piece)
     }
 
     /// Returns the index of the newest entry that does not fit when `bytes` of the newest entries are kept. Returns
     /// `None` if all entries after the index `after` fit. Linear in the number of entries that fit.
-    pub fn last_beyond(&self, bytes: u64, after: u64) -> Option<u64> {
+    pub fn retention_boundary(&self, bytes: u64, after: u64) -> Option<u64> {
         self.shared.inner.lock().index.last_beyond(bytes, after)
     }
 
@@ -514,10 +515,10 @@ impl LogStore {
         inner.index.purge(upto);
         // Look this up now: a later purge drops more entries and may not be durable when this one is.
         let oldest = inner.index.slots.front().map(|slot| slot.lsn);
-        let piece = Piece {
+        let piece = RecordBatch {
             records: vec![self.shared.state(&mut inner)],
             entries: Vec::new(),
-            then: Then::GiveUp {
+            then: AfterWrite::ReleaseSegments {
                 upto,
                 oldest: oldest.filter(|lsn| *lsn != Lsn::ZERO),
             },
@@ -525,10 +526,10 @@ impl LogStore {
         self.shared.write(inner, piece)
     }
 
-    /// Returns the existing entries in `start..end`, in order. Stops at about `most_bytes`, but returns at least one
+    /// Returns the existing entries in `start..end`, in order. Stops at about `max_bytes`, but returns at least one
     /// entry if there is one.
-    pub fn entries(&self, start: u64, end: u64, most_bytes: usize) -> Result<Vec<Entry>> {
-        let found = self.shared.inner.lock().find(start, end, most_bytes);
+    pub fn entries(&self, start: u64, end: u64, max_bytes: usize) -> Result<Vec<Entry>> {
+        let found = self.shared.inner.lock().find(start, end, max_bytes);
         let mut entries = Vec::with_capacity(found.len());
         for found in found {
             match found {
@@ -552,12 +553,12 @@ impl LogStore {
     }
 
     /// The number of bytes that [`Self::entries`] would read from disk for these arguments.
-    pub fn bytes_to_read(&self, start: u64, end: u64, most_bytes: usize) -> u64 {
+    pub fn bytes_to_read(&self, start: u64, end: u64, max_bytes: usize) -> u64 {
         let index = &self.shared.inner.lock().index;
         let (mut bytes, mut to_read) = (0, 0);
         for at in start.max(index.first)..end {
             let Some(slot) = index.slot(at) else { break };
-            if bytes > 0 && bytes + slot.len as usize > most_bytes {
+            if bytes > 0 && bytes + slot.len as usize > max_bytes {
                 break;
             }
             bytes += slot.len as usize;
@@ -605,33 +606,33 @@ impl LogStore {
 
     /// Blocks until everything appended is durable.
     pub fn sync(&self) -> firn_io::Result<()> {
-        self.shared.catch_up()?;
+        self.shared.drain()?;
         self.shared.log.sync_to(self.shared.log.appended())
     }
 
     /// Syncs the log, stops background work, and fails any callbacks that are still pending.
     pub fn close(&self) -> Result<()> {
         let shared = &self.shared;
-        let caught_up = shared.catch_up();
+        let caught_up = shared.drain();
         let marked = {
             let mut inner = shared.inner.lock();
             if caught_up.is_ok() && inner.is_mark_due && shared.log.poison().is_none() {
-                let piece = Piece {
+                let piece = RecordBatch {
                     records: vec![shared.state(&mut inner)],
                     entries: Vec::new(),
-                    then: Then::Nothing,
+                    then: AfterWrite::Nothing,
                 };
                 shared.write(inner, piece)
             } else {
                 Ok(())
             }
         };
-        let caught_up = caught_up.and_then(|()| shared.catch_up());
+        let caught_up = caught_up.and_then(|()| shared.drain());
         let closed = shared.log.close();
         let source = std::io::Error::other("the log was closed");
         let gone = firn_io::Error::new("append", &shared.dir, source);
         let waiting = shared.inner.lock().fail(&gone);
-        tell_failed(waiting, &gone);
+        fail_callbacks(waiting, &gone);
         marked.and(caught_up.and(closed).map_err(Error::from))
     }
 }
@@ -643,7 +644,7 @@ enum EntryLocation {
 }
 
 /// Returns `flushed` unchanged, unless [`Bug::EarlyAck`] is enabled, which runs it immediately.
-fn early(flushed: Flushed) -> Flushed {
+fn early(flushed: SyncCallback) -> SyncCallback {
     if planted::is(Bug::EarlyAck) {
         flushed(Ok(()));
         return Box::new(|_| ());
@@ -656,14 +657,14 @@ fn wal_entry<'a>(kind: u8, parts: &'a [&'a [u8]]) -> wal::Entry<'a> {
 }
 
 impl Inner {
-    fn take_until(&mut self, synced: Lsn) -> Vec<(Lsn, Flushed)> {
+    fn take_until(&mut self, synced: Lsn) -> Vec<(Lsn, SyncCallback)> {
         let ready = self.waiting.iter().take_while(|(lsn, _)| *lsn <= synced);
         let count = ready.count();
         self.waiting.drain(..count).collect()
     }
 
     /// Locates the entries for [`LogStore::entries`].
-    fn find(&self, start: u64, end: u64, most_bytes: usize) -> Vec<EntryLocation> {
+    fn find(&self, start: u64, end: u64, max_bytes: usize) -> Vec<EntryLocation> {
         let mut found = Vec::new();
         let mut bytes = 0;
         for index in start.max(self.index.first)..end {
@@ -671,7 +672,7 @@ impl Inner {
                 break;
             };
             bytes += slot.len as usize;
-            if bytes > most_bytes && !found.is_empty() {
+            if bytes > max_bytes && !found.is_empty() {
                 break;
             }
             let term = slot.term;
@@ -697,11 +698,11 @@ impl Shared {
         &self,
         inner: &mut Inner,
         entries: &mut std::iter::Peekable<std::vec::IntoIter<Entry>>,
-    ) -> Result<Piece> {
-        let mut piece = Piece {
+    ) -> Result<RecordBatch> {
+        let mut piece = RecordBatch {
             records: Vec::with_capacity(entries.size_hint().0 + 1),
             entries: Vec::with_capacity(entries.size_hint().0),
-            then: Then::Nothing,
+            then: AfterWrite::Nothing,
         };
         if inner.is_mark_due && entries.peek().is_some() {
             piece.records.push(self.state(inner));
@@ -743,7 +744,7 @@ impl Shared {
     }
 
     /// Returns a callback that releases the segments that lie entirely before `needed`.
-    fn give_up_before(self: &Arc<Self>, needed: Lsn) -> Flushed {
+    fn release_segments_before(self: &Arc<Self>, needed: Lsn) -> SyncCallback {
         let weak = Arc::downgrade(self);
         let exec = Arc::clone(&self.env.exec);
         let give_up = move || {
@@ -771,7 +772,7 @@ impl Shared {
             }
             Err(error) => {
                 let waiting = self.inner.lock().fail(&error);
-                tell_failed(waiting, &error);
+                fail_callbacks(waiting, &error);
             }
         }
     }

@@ -1,9 +1,10 @@
 //! The Raft state machine: applies log entries to the engine, deterministically on every node.
 //!
-//! The engine runs without a WAL (see [`firn_engine::external`]). The Raft log covers its memtables, and its manifest
-//! records the last flushed entry. Entries are applied one at a time, in order, and after a restart from the entry
-//! after that one. The effect of an entry depends only on the entry and the preceding state: conditions are evaluated
-//! here, sequence numbers are counted, and time comes from the timestamps that leaders wrote into the entries.
+//! The engine runs without a WAL (see [`firn_engine::state_machine`]). The Raft log covers its memtables, and its
+//! manifest records the last flushed entry. Entries are applied one at a time, in order, and after a restart from the
+//! entry after that one. The effect of an entry depends only on the entry and the preceding state: conditions are
+//! evaluated here, sequence numbers are counted, and time comes from the timestamps that leaders wrote into the
+//! entries.
 //!
 //! The manifest stores the Raft metadata as of that entry, next to its position:
 //!
@@ -25,7 +26,7 @@
 //!
 //! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last cut.
 //! It is created on demand and is immutable. It is released after a period without transfers, since it pins deleted
-//! files. Installation creates a new state directory, switches to it (see [`crate::home`]) and opens it. Existing
+//! files. Installation creates a new state directory, switches to it (see [`crate::data_dir`]) and opens it. Existing
 //! readers keep their handle to the old state, and new readers get the new one.
 
 use std::collections::BTreeMap;
@@ -50,8 +51,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec::{decode_all, get_option, put_option};
 use crate::command::Command;
+use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
-use crate::home::Home;
 use crate::log_store::{LogStore, LogStoreOptions};
 use crate::message::{SnapshotFile, SnapshotMeta};
 use crate::planted::{self, Bug};
@@ -104,7 +105,7 @@ impl ExternalLog for LogLink {
     }
 
     fn flushed(&self, _applied: Applied) {
-        // The log is purged only through `Machine::build_mark`.
+        // The log is purged only through `StateMachine::build_mark`.
     }
 }
 
@@ -124,12 +125,12 @@ fn log_id(applied: Applied) -> LogId {
 
 /// The Raft metadata as of an entry: the membership and the entry that set it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct RaftMetadata {
     pub(crate) membership_id: Option<LogId>,
     pub(crate) membership: Membership,
 }
 
-impl Owner {
+impl RaftMetadata {
     pub(crate) fn encode(&self) -> Arc<[u8]> {
         let mut out = Vec::new();
         put_u8(&mut out, OWNER_VERSION);
@@ -262,12 +263,12 @@ impl AppliedWatch {
 }
 
 struct Opened {
-    home: Home,
+    home: DataDir,
     applier: Arc<Applier>,
-    owner: Owner,
+    owner: RaftMetadata,
     applied: Option<LogId>,
     /// The purge point last reported to Raft.
-    mark: Option<SnapshotMeta>,
+    purge_point: Option<SnapshotMeta>,
     /// The last outgoing snapshot, cached for reuse.
     snapshot: Option<Snapshot>,
     /// Set if an entry or an installation failed, or a snapshot was corrupt. The state must not be used afterwards.
@@ -283,9 +284,9 @@ struct Shared {
     db: ArcSwap<Db>,
     opened: Mutex<Opened>,
     watch: AppliedWatch,
-    /// See [`Machine::cut_due`]. 0 if no cut is due.
+    /// See [`StateMachine::cut_due`]. 0 if no cut is due.
     cut_due: AtomicU64,
-    /// See [`Machine::time_ms`] and [`Machine::may_expire`].
+    /// See [`StateMachine::time_ms`] and [`StateMachine::may_expire`].
     time_ms: AtomicU64,
     may_expire: AtomicBool,
     level: AtomicU16,
@@ -306,13 +307,13 @@ impl Shared {
 
 /// The Raft state machine. Cheap to clone; all clones share one state.
 #[derive(Clone)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     shared: Arc<Shared>,
 }
 
-impl fmt::Debug for Machine {
+impl fmt::Debug for StateMachine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Machine").finish_non_exhaustive()
+        f.debug_struct("StateMachine").finish_non_exhaustive()
     }
 }
 
@@ -321,7 +322,7 @@ struct State {
     db: Db,
     applier: Applier,
     applied: Option<LogId>,
-    owner: Owner,
+    owner: RaftMetadata,
 }
 
 fn open_state(env: &Env, dir: &Path, options: &Options, link: &Arc<LogLink>) -> Result<State> {
@@ -329,14 +330,14 @@ fn open_state(env: &Env, dir: &Path, options: &Options, link: &Arc<LogLink>) -> 
     let (db, applier) = Db::open_external(env.clone(), dir, options.clone(), log)?;
     let (applied, owner) = applier.applied();
     Ok(State {
-        owner: Owner::decode(dir, &owner)?,
+        owner: RaftMetadata::decode(dir, &owner)?,
         applied: applied.map(log_id),
         db,
         applier,
     })
 }
 
-impl Owner {
+impl RaftMetadata {
     fn into_meta(self, last: Option<LogId>) -> SnapshotMeta {
         SnapshotMeta {
             last,
@@ -352,20 +353,20 @@ fn level_of(env: &Env, dir: &Path) -> Result<u16> {
     Ok(versions.format_level())
 }
 
-impl Machine {
+impl StateMachine {
     /// Opens the current state of `home`.
     pub(crate) fn open(
         env: Env,
-        mut home: Home,
+        mut home: DataDir,
         options: Options,
         link: Arc<LogLink>,
         listener: Option<ApplyListener>,
     ) -> Result<Self> {
         let state = open_state(&env, &home.state_dir(), &options, &link)?;
         // HOME and the manifest can differ after a crash, or if the database was upgraded while standalone.
-        home.raise(state.db.format_level())?;
-        state.applier.raise_format_level(home.level())?;
-        let level = AtomicU16::new(home.level());
+        home.upgrade(state.db.format_level())?;
+        state.applier.raise_format_level(home.format_version())?;
+        let level = AtomicU16::new(home.format_version());
         let watch = AppliedWatch::default();
         if let Some(applied) = state.applied {
             watch.set(applied.index);
@@ -380,7 +381,7 @@ impl Machine {
             applier: Arc::new(state.applier),
             owner: state.owner,
             applied: state.applied,
-            mark,
+            purge_point: mark,
             snapshot: None,
             failed: None,
             has_begun: false,
@@ -488,7 +489,7 @@ impl Machine {
             let is_change = matches!(entry.payload, Payload::Membership(_));
             let owner = match is_change {
                 true => opened.owner.clone(),
-                false => Owner::default(),
+                false => RaftMetadata::default(),
             };
             (Arc::clone(&opened.applier), owner, is_twice)
         };
@@ -511,7 +512,9 @@ impl Machine {
         }
         opened.applied = Some(entry.id);
         shared.publish_time(&opened.applier);
-        shared.level.store(opened.home.level(), Ordering::Release);
+        shared
+            .level
+            .store(opened.home.format_version(), Ordering::Release);
         let last_cut = opened.applier.nearly_full();
         let due = last_cut.map_or(0, |last| {
             last.map_or(1, |last| last.index.saturating_add(2))
@@ -530,7 +533,7 @@ impl Machine {
             return Err(Error::Failed(format!("the cluster was upgraded: {detail}")));
         }
         let opened = &mut *self.shared.opened.lock();
-        let raised = opened.home.raise(level);
+        let raised = opened.home.upgrade(level);
         let raised = raised.and_then(|()| Ok(opened.applier.raise_format_level(level)?));
         let waits = self.shared.retry_on_full_disk.load(Ordering::Relaxed);
         raised.map_err(|error| match waits && error.is_out_of_space() {
@@ -539,8 +542,9 @@ impl Machine {
         })
     }
 
-    /// Like [`Machine::apply`], but applies large entries on a background thread and retries an upgrade on a full disk.
-    pub(crate) async fn apply_in_turn(&self, entry: Entry) -> Result<Vec<Outcome>> {
+    /// Like [`StateMachine::apply`], but applies large entries on a background thread and retries an upgrade on a full
+    /// disk.
+    pub(crate) async fn apply_async(&self, entry: Entry) -> Result<Vec<Outcome>> {
         let bytes = match &entry.payload {
             Payload::Command(bytes) => bytes.len(),
             Payload::Blank | Payload::Membership(_) => 0,
@@ -582,7 +586,7 @@ impl Machine {
     }
 
     /// Whether file writes are failing for lack of space, see [`Applier::is_short_of_room`].
-    pub(crate) fn is_short_of_room(&self) -> bool {
+    pub(crate) fn is_out_of_space(&self) -> bool {
         self.shared.opened.lock().applier.is_short_of_room()
     }
 
@@ -604,7 +608,7 @@ impl Machine {
 
     /// Checks the free space. Marks the disk as full if the next log segment and the next flush may not fit, or if the
     /// log ran out of space. Returns whether the disk is full, and the free bytes beyond that reserve. Blocks.
-    pub(crate) fn look_at_disk(&self, log_segment: u64, log_is_short: bool) -> Result<(bool, u64)> {
+    pub(crate) fn poll_disk(&self, log_segment: u64, log_is_short: bool) -> Result<(bool, u64)> {
         let (applier, dir) = {
             let opened = self.shared.opened.lock();
             (Arc::clone(&opened.applier), opened.home.state_dir())
@@ -635,22 +639,22 @@ impl Machine {
     }
 
     /// Called once the node has started. From then on a full disk causes a retry instead of an error.
-    pub(crate) fn wait_for_room(&self) {
+    pub(crate) fn enable_disk_full_retry(&self) {
         self.shared
             .retry_on_full_disk
             .store(true, Ordering::Relaxed);
     }
 
     /// The purge point: the log is not needed up to this entry.
-    pub(crate) fn mark(&self) -> Option<SnapshotMeta> {
-        self.shared.opened.lock().mark.clone()
+    pub(crate) fn purge_point(&self) -> Option<SnapshotMeta> {
+        self.shared.opened.lock().purge_point.clone()
     }
 
     /// Flushes and advances the purge point. On a full disk it advances to the last successful flush. Blocks.
     fn make_mark(&self) -> Result<SnapshotMeta> {
         let (applier, dir, before) = {
             let opened = self.shared.opened.lock();
-            let before = opened.mark.as_ref().and_then(|mark| mark.last);
+            let before = opened.purge_point.as_ref().and_then(|mark| mark.last);
             (Arc::clone(&opened.applier), opened.home.state_dir(), before)
         };
         match applier.flush_after(before.map(position)) {
@@ -658,16 +662,16 @@ impl Machine {
             Ok(()) | Err(_) => {}
         }
         let (applied, owner) = applier.flushed();
-        let mark = Owner::decode(&dir, &owner)?.into_meta(applied.map(log_id));
+        let mark = RaftMetadata::decode(&dir, &owner)?.into_meta(applied.map(log_id));
         let opened = &mut *self.shared.opened.lock();
         // Another state may have been installed meanwhile.
-        if opened.mark.as_ref().and_then(|mark| mark.last) < mark.last {
-            opened.mark = Some(mark);
+        if opened.purge_point.as_ref().and_then(|mark| mark.last) < mark.last {
+            opened.purge_point = Some(mark);
         }
-        Ok(opened.mark.clone().unwrap_or_default())
+        Ok(opened.purge_point.clone().unwrap_or_default())
     }
 
-    /// Runs [`Machine::make_mark`] on a background thread.
+    /// Runs [`StateMachine::make_mark`] on a background thread.
     pub(crate) async fn build_mark(&self) -> Result<SnapshotMeta> {
         self.in_background(Priority::Low, Self::make_mark).await
     }
@@ -702,7 +706,7 @@ impl Machine {
             number += 1;
         };
         let (applied, owner) = applier.checkpoint(&dir, wanted.map(position))?;
-        let owner = Owner::decode(&dir, &owner)?;
+        let owner = RaftMetadata::decode(&dir, &owner)?;
         let snapshot = Snapshot {
             meta: owner.into_meta(applied.map(log_id)),
             files: Arc::new(SnapshotFiles {
@@ -716,7 +720,7 @@ impl Machine {
         Ok(snapshot)
     }
 
-    /// Runs [`Machine::make_snapshot`] on a background thread. Concurrent callers share the snapshot.
+    /// Runs [`StateMachine::make_snapshot`] on a background thread. Concurrent callers share the snapshot.
     pub(crate) async fn snapshot_with(&self, wanted: Option<LogId>) -> Result<Snapshot> {
         let _one_at_a_time = self.shared.snapshots.lock().await;
         let make = move |machine: &Self| machine.make_snapshot(wanted);
@@ -724,7 +728,7 @@ impl Machine {
     }
 
     /// Releases the cached snapshot. Its files are removed when its last transfer ends.
-    pub(crate) fn forget_snapshot(&self) {
+    pub(crate) fn release_snapshot(&self) {
         let snapshot = self.shared.opened.lock().snapshot.take();
         drop(snapshot);
     }
@@ -740,7 +744,7 @@ impl Machine {
             shared.db.load().close()?;
         } else {
             move_files(snapshot.location(), (&shared.env.fs, &partial))?;
-            home.raise(level_of(&shared.env, &partial)?)?;
+            home.upgrade(level_of(&shared.env, &partial)?)?;
             // Closing stops the old state's flushes and unlocks its files.
             shared.db.load().close()?;
             home.switch(snapshot.meta.last)?;
@@ -763,13 +767,13 @@ impl Machine {
         }
         {
             let mut opened = shared.opened.lock();
-            shared.level.store(home.level(), Ordering::Release);
+            shared.level.store(home.format_version(), Ordering::Release);
             opened.home = home;
             shared.publish_time(&state.applier);
             opened.applier = Arc::new(state.applier);
             opened.owner = state.owner;
             opened.applied = state.applied;
-            opened.mark = Some(snapshot.meta.clone());
+            opened.purge_point = Some(snapshot.meta.clone());
             opened.snapshot = None;
         }
         shared.db.store(Arc::new(state.db));
@@ -854,23 +858,23 @@ impl Machine {
 /// of the writes, and the new metadata if it changed. Calls `raise` if the entry upgrades the format version.
 fn apply(
     applier: &Applier,
-    before: &Owner,
+    before: &RaftMetadata,
     entry: &Entry,
     raise: impl FnOnce(u16) -> Result<()>,
-) -> Result<(Vec<Outcome>, Option<Owner>)> {
+) -> Result<(Vec<Outcome>, Option<RaftMetadata>)> {
     let position = position(entry.id);
     match &entry.payload {
         Payload::Blank => Ok((applier.apply(position, 0, None, &[])?, None)),
         Payload::Command(bytes) => {
             let command = Command::decode(bytes)?;
             let time_ms = command.time_ms;
-            if let Some(level) = command.level() {
+            if let Some(level) = command.upgrade_target() {
                 raise(level)?;
                 return Ok((applier.apply(position, time_ms, None, &[])?, None));
             }
             let outcomes = command
                 .with_changes(|changes| applier.apply(position, time_ms, None, changes))??;
-            if command.is_cut() {
+            if command.is_flush_marker() {
                 applier.flush_soon()?;
             }
             Ok((outcomes, None))
@@ -880,7 +884,7 @@ fn apply(
                 let before = Some(before.encode());
                 return Ok((applier.apply(position, 0, before, &[])?, None));
             }
-            let owner = Owner {
+            let owner = RaftMetadata {
                 membership_id: Some(entry.id),
                 membership: membership.clone(),
             };

@@ -23,7 +23,7 @@
 //! sent absolute expiry times instead of TTLs.
 
 use bytes::Bytes;
-use firn_engine::batch::Lifetime;
+use firn_engine::batch::Ttl;
 use firn_engine::key::NamespaceId;
 use firn_engine::version::KeyRange;
 use firn_engine::{Outcome, RangeView, SeqNo, ViewEntry};
@@ -41,9 +41,9 @@ pub const MAX_SNAPSHOT_FILES: usize = 1 << 20;
 pub const MAX_FILE_NAME_BYTES: usize = 64;
 /// Maximum size of a snapshot chunk, in bytes.
 pub const MAX_CHUNK_BYTES: usize = 4 << 20;
-/// The kind of [`Request::Here`] and of its answer.
+/// The kind of [`Request::AddressUpdate`] and of its answer.
 const HERE: u8 = 11;
-/// The kind of [`Request::Call`] and of its answer.
+/// The kind of [`Request::Forward`] and of its answer.
 const CALL: u8 = 15;
 
 /// Raft's `AppendEntries` request. Without entries it is a heartbeat.
@@ -120,7 +120,7 @@ pub struct SnapshotChunk {
 
 /// Requests the live entries in a key range, to repair a corrupt SSTable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ViewRequest {
+pub struct ReadRangeRequest {
     /// The namespace to read.
     pub namespace: NamespaceId,
     /// The key range to read.
@@ -163,27 +163,27 @@ pub enum Request {
         last: Option<LogId>,
     },
     /// Reads a key range for a repair.
-    View(ViewRequest),
+    ReadRange(ReadRangeRequest),
     /// Announces the sender's addresses. The transport checks that the node ID is the sender's own (see
-    /// [`Request::speaker`]).
-    Here(NodeId, Member),
+    /// [`Request::claimed_sender`]).
+    AddressUpdate(NodeId, Member),
     /// Sent by the leader to sample the receiver's clocks. Carries cluster time in Unix milliseconds, if the leader
     /// knows it.
     Time(Option<u64>),
     /// Announces the largest write, in bytes, that the cluster has disk space for, and asks for the receiver's own
     /// limit.
-    Room(u64),
+    DiskSpace(u64),
     /// A request of the service layer, usually forwarded to the leader. The bytes are opaque to this crate.
-    Call(Bytes),
+    Forward(Bytes),
 }
 
 /// The response to an [`AppendRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendAnswer {
+pub enum AppendResponse {
     /// All entries are durable.
-    Taken,
+    Success,
     /// The entries up to and including this one are durable.
-    TakenUpTo(Option<LogId>),
+    PartialSuccess(Option<LogId>),
     /// The follower's log does not contain the `previous` entry.
     Conflict,
     /// The follower has a higher vote, so the sender is no longer the leader.
@@ -192,7 +192,7 @@ pub enum AppendAnswer {
 
 /// The response to a [`VoteRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VoteAnswer {
+pub struct VoteResponse {
     /// The responder's current vote.
     pub vote: Vote,
     /// Whether the vote was granted.
@@ -203,9 +203,9 @@ pub struct VoteAnswer {
 
 /// The response to a [`TransferRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TransferAnswer {
+pub enum TransferResponse {
     /// The transfer was accepted, and the target starts an election.
-    Begun,
+    Started,
     /// The responder's vote no longer matches the sender's.
     VoteChanged(Vote),
     /// The target's durable log ends at this entry, before the required one.
@@ -214,15 +214,15 @@ pub enum TransferAnswer {
 
 /// The response to an address announcement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HereAnswer {
+pub enum AddressUpdateResponse {
     /// The membership has these addresses.
-    Known,
+    UpToDate,
     /// The responder will try the new address, but it is not the leader and cannot update the membership.
-    Noted,
+    NotLeader,
     /// The responder is the leader and did not update the membership, for the given reason.
     Refused(String),
     /// The sender is not in the responder's membership.
-    Stranger,
+    NotMember,
 }
 
 /// An error response.
@@ -244,30 +244,30 @@ pub enum Refusal {
 
 /// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     /// Response to [`Request::Append`].
-    Append(AppendAnswer),
+    Append(AppendResponse),
     /// Response to [`Request::Vote`] and [`Request::PreVote`].
-    Vote(VoteAnswer),
+    Vote(VoteResponse),
     /// Response to [`Request::Transfer`].
-    Transfer(TransferAnswer),
+    Transfer(TransferResponse),
     /// Response to [`Request::ReadIndex`]: the index to wait for.
     ReadIndex(u64),
     /// Response to [`Request::Propose`]: the entry that holds the writes, and the outcome of each.
     Propose(LogId, Vec<Outcome>),
     /// Response to [`Request::SnapshotOffer`]: how many bytes of each file the receiver already has.
-    SnapshotHave(Vec<u64>),
+    SnapshotProgress(Vec<u64>),
     /// Response to [`Request::SnapshotChunk`]: the chunk was written. A file is synced after its last chunk.
-    ChunkTaken,
+    ChunkWritten,
     /// Response to [`Request::SnapshotInstall`]: the receiver's vote. The snapshot was installed if this is still the
     /// leader's vote.
     Installed(Vote),
     /// An error response to any request.
     Refused(Refusal),
-    /// Response to [`Request::View`]: the range or its first part. `None` if the responder cannot serve it.
+    /// Response to [`Request::ReadRange`]: the range or its first part. `None` if the responder cannot serve it.
     View(Option<RangeView>),
-    /// Response to [`Request::Here`].
-    Here(HereAnswer),
+    /// Response to [`Request::AddressUpdate`].
+    Here(AddressUpdateResponse),
     /// Response to [`Request::Time`], in Unix milliseconds.
     Time {
         /// The responder's wall clock. If it does not know cluster time, the wall clock minus its saved offset.
@@ -275,9 +275,9 @@ pub enum Answer {
         /// Cluster time, if the responder knows it.
         time_ms: Option<u64>,
     },
-    /// Response to [`Request::Room`]: the largest write, in bytes, that the responder has disk space for.
+    /// Response to [`Request::DiskSpace`]: the largest write, in bytes, that the responder has disk space for.
     Room(u64),
-    /// Response to [`Request::Call`]. The bytes are opaque to this crate.
+    /// Response to [`Request::Forward`]. The bytes are opaque to this crate.
     Call(Bytes),
 }
 
@@ -314,21 +314,21 @@ fn put_writes_with_ttls(out: &mut Vec<u8>, writes: &[Write]) {
     put_varint_u64(out, writes.len() as u64);
     for write in writes {
         put_bytes(out, write.as_bytes());
-        put_varint_u64(out, write.lifetimes().len() as u64);
-        for lifetime in write.lifetimes() {
+        put_varint_u64(out, write.ttls().len() as u64);
+        for lifetime in write.ttls() {
             put_varint_u64(out, lifetime.position as u64);
             put_varint_u64(out, lifetime.ms);
         }
     }
 }
 
-fn get_writes_with_ttls(whole: &Bytes, r: &mut Reader<'_>) -> Option<Vec<(Bytes, Vec<Lifetime>)>> {
+fn get_writes_with_ttls(whole: &Bytes, r: &mut Reader<'_>) -> Option<Vec<(Bytes, Vec<Ttl>)>> {
     let mut writes = Vec::new();
     for _ in 0..r.varint_u64()? {
         let bytes = slice_of(whole, r.bytes()?);
         let mut lifetimes = Vec::new();
         for _ in 0..r.varint_u64()? {
-            lifetimes.push(Lifetime {
+            lifetimes.push(Ttl {
                 position: usize::try_from(r.varint_u64()?).ok()?,
                 ms: r.varint_u64()?,
             });
@@ -501,7 +501,7 @@ impl Request {
                 out
             }
             Self::ReadIndex => begin(5),
-            Self::Propose(writes) if writes.iter().any(|w| !w.lifetimes().is_empty()) => {
+            Self::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => {
                 let mut out = begin(13);
                 put_writes_with_ttls(&mut out, writes);
                 out
@@ -541,14 +541,14 @@ impl Request {
                 put_id(&mut out, last);
                 out
             }
-            Self::View(asked) => {
+            Self::ReadRange(asked) => {
                 let mut out = begin(10);
                 put_varint_u32(&mut out, asked.namespace.0);
                 put_range(&mut out, &asked.range);
                 put_varint_u64(&mut out, asked.at_least.0);
                 out
             }
-            Self::Here(node, member) => {
+            Self::AddressUpdate(node, member) => {
                 let mut out = begin(HERE);
                 put_varint_u64(&mut out, *node);
                 member.put(&mut out);
@@ -559,12 +559,12 @@ impl Request {
                 put_time(&mut out, time_ms);
                 out
             }
-            Self::Room(bytes) => {
+            Self::DiskSpace(bytes) => {
                 let mut out = begin(12);
                 put_varint_u64(&mut out, *bytes);
                 out
             }
-            Self::Call(bytes) => {
+            Self::Forward(bytes) => {
                 let mut out = begin(CALL);
                 out.extend_from_slice(bytes);
                 out
@@ -574,7 +574,7 @@ impl Request {
 
     /// Returns the node ID in a request that a node may send only about itself. The transport must compare it with the
     /// sender's ID.
-    pub fn speaker(bytes: &Bytes) -> Option<NodeId> {
+    pub fn claimed_sender(bytes: &Bytes) -> Option<NodeId> {
         let (HERE, body) = split("request", bytes).ok()? else {
             return None;
         };
@@ -641,14 +641,14 @@ impl Request {
                 })
             }),
             10 => decode_all(WHAT, body, |r| {
-                Some(Self::View(ViewRequest {
+                Some(Self::ReadRange(ReadRangeRequest {
                     namespace: NamespaceId(r.varint_u32()?),
                     range: get_range(r)?,
                     at_least: SeqNo(r.varint_u64()?),
                 }))
             }),
             HERE => decode_all(WHAT, body, |r| {
-                Some(Self::Here(r.varint_u64()?, Member::get(r)?))
+                Some(Self::AddressUpdate(r.varint_u64()?, Member::get(r)?))
             }),
             13 => {
                 let parts = decode_all(WHAT, body, |r| get_writes_with_ttls(bytes, r))?;
@@ -657,8 +657,8 @@ impl Request {
                 Ok(Self::Propose(writes?))
             }
             14 => decode_all(WHAT, body, |r| Some(Self::Time(get_time(r)?))),
-            12 => decode_all(WHAT, body, |r| r.varint_u64().map(Self::Room)),
-            CALL => Ok(Self::Call(bytes.slice_ref(body))),
+            12 => decode_all(WHAT, body, |r| r.varint_u64().map(Self::DiskSpace)),
+            CALL => Ok(Self::Forward(bytes.slice_ref(body))),
             _ => Err(DecodeError {
                 what: WHAT,
                 detail: "its kind is not supported by this build",
@@ -696,20 +696,20 @@ fn decode_append(bytes: &Bytes, body: &[u8]) -> Result<AppendRequest, DecodeErro
     Ok(append)
 }
 
-impl Answer {
+impl Response {
     /// Encodes the response.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Append(answer) => {
                 let mut out = begin(1);
                 match answer {
-                    AppendAnswer::Taken => put_u8(&mut out, 0),
-                    AppendAnswer::TakenUpTo(id) => {
+                    AppendResponse::Success => put_u8(&mut out, 0),
+                    AppendResponse::PartialSuccess(id) => {
                         put_u8(&mut out, 1);
                         put_id(&mut out, id);
                     }
-                    AppendAnswer::Conflict => put_u8(&mut out, 2),
-                    AppendAnswer::HigherVote(vote) => {
+                    AppendResponse::Conflict => put_u8(&mut out, 2),
+                    AppendResponse::HigherVote(vote) => {
                         put_u8(&mut out, 3);
                         vote.put(&mut out);
                     }
@@ -726,12 +726,12 @@ impl Answer {
             Self::Transfer(answer) => {
                 let mut out = begin(3);
                 match answer {
-                    TransferAnswer::Begun => put_u8(&mut out, 0),
-                    TransferAnswer::VoteChanged(vote) => {
+                    TransferResponse::Started => put_u8(&mut out, 0),
+                    TransferResponse::VoteChanged(vote) => {
                         put_u8(&mut out, 1);
                         vote.put(&mut out);
                     }
-                    TransferAnswer::LogTooShort(id) => {
+                    TransferResponse::LogTooShort(id) => {
                         put_u8(&mut out, 2);
                         put_id(&mut out, id);
                     }
@@ -752,7 +752,7 @@ impl Answer {
                 }
                 out
             }
-            Self::SnapshotHave(bytes) => {
+            Self::SnapshotProgress(bytes) => {
                 let mut out = begin(6);
                 put_varint_u64(&mut out, bytes.len() as u64);
                 for &bytes in bytes {
@@ -760,7 +760,7 @@ impl Answer {
                 }
                 out
             }
-            Self::ChunkTaken => begin(7),
+            Self::ChunkWritten => begin(7),
             Self::Installed(vote) => {
                 let mut out = begin(8);
                 vote.put(&mut out);
@@ -800,13 +800,13 @@ impl Answer {
             Self::Here(answer) => {
                 let mut out = begin(HERE);
                 match answer {
-                    HereAnswer::Known => put_u8(&mut out, 0),
-                    HereAnswer::Noted => put_u8(&mut out, 1),
-                    HereAnswer::Refused(text) => {
+                    AddressUpdateResponse::UpToDate => put_u8(&mut out, 0),
+                    AddressUpdateResponse::NotLeader => put_u8(&mut out, 1),
+                    AddressUpdateResponse::Refused(text) => {
                         put_u8(&mut out, 2);
                         put_text(&mut out, text);
                     }
-                    HereAnswer::Stranger => put_u8(&mut out, 3),
+                    AddressUpdateResponse::NotMember => put_u8(&mut out, 3),
                 }
                 out
             }
@@ -837,21 +837,21 @@ impl Answer {
         decode_all(WHAT, body, |r| {
             Some(match kind {
                 1 => Self::Append(match r.u8()? {
-                    0 => AppendAnswer::Taken,
-                    1 => AppendAnswer::TakenUpTo(get_id(r)?),
-                    2 => AppendAnswer::Conflict,
-                    3 => AppendAnswer::HigherVote(Vote::get(r)?),
+                    0 => AppendResponse::Success,
+                    1 => AppendResponse::PartialSuccess(get_id(r)?),
+                    2 => AppendResponse::Conflict,
+                    3 => AppendResponse::HigherVote(Vote::get(r)?),
                     _ => return None,
                 }),
-                2 => Self::Vote(VoteAnswer {
+                2 => Self::Vote(VoteResponse {
                     vote: Vote::get(r)?,
                     granted: get_bool(r)?,
                     last: get_id(r)?,
                 }),
                 3 => Self::Transfer(match r.u8()? {
-                    0 => TransferAnswer::Begun,
-                    1 => TransferAnswer::VoteChanged(Vote::get(r)?),
-                    2 => TransferAnswer::LogTooShort(get_id(r)?),
+                    0 => TransferResponse::Started,
+                    1 => TransferResponse::VoteChanged(Vote::get(r)?),
+                    2 => TransferResponse::LogTooShort(get_id(r)?),
                     _ => return None,
                 }),
                 4 => Self::ReadIndex(r.varint_u64()?),
@@ -868,9 +868,9 @@ impl Answer {
                     for _ in 0..r.varint_u64()? {
                         have.push(r.varint_u64()?);
                     }
-                    Self::SnapshotHave(have)
+                    Self::SnapshotProgress(have)
                 }
-                7 => Self::ChunkTaken,
+                7 => Self::ChunkWritten,
                 8 => Self::Installed(Vote::get(r)?),
                 9 => Self::Refused(match r.u8()? {
                     1 => Refusal::NotLeader(get_option(r, |r| r.varint_u64())?),
@@ -883,10 +883,10 @@ impl Answer {
                 }),
                 10 => Self::View(get_option(r, get_view)?),
                 HERE => Self::Here(match r.u8()? {
-                    0 => HereAnswer::Known,
-                    1 => HereAnswer::Noted,
-                    2 => HereAnswer::Refused(get_text(r, MAX_TEXT_BYTES)?),
-                    3 => HereAnswer::Stranger,
+                    0 => AddressUpdateResponse::UpToDate,
+                    1 => AddressUpdateResponse::NotLeader,
+                    2 => AddressUpdateResponse::Refused(get_text(r, MAX_TEXT_BYTES)?),
+                    3 => AddressUpdateResponse::NotMember,
                     _ => return None,
                 }),
                 13 => Self::Time {
@@ -986,16 +986,17 @@ mod tests {
             (any_vote(), of(any_log_id()))
                 .prop_map(|(vote, last)| Request::SnapshotInstall { vote, last }),
             (any::<u32>(), any_range(), any::<u64>()).prop_map(|(namespace, range, at_least)| {
-                Request::View(ViewRequest {
+                Request::ReadRange(ReadRangeRequest {
                     namespace: NamespaceId(namespace),
                     range,
                     at_least: SeqNo(at_least),
                 })
             }),
-            (any::<u64>(), any_member()).prop_map(|(node, member)| Request::Here(node, member)),
+            (any::<u64>(), any_member())
+                .prop_map(|(node, member)| Request::AddressUpdate(node, member)),
             of(any::<u64>()).prop_map(Request::Time),
-            any::<u64>().prop_map(Request::Room),
-            vec(any::<u8>(), 0..20).prop_map(|bytes| Request::Call(bytes.into())),
+            any::<u64>().prop_map(Request::DiskSpace),
+            vec(any::<u8>(), 0..20).prop_map(|bytes| Request::Forward(bytes.into())),
         ]
     }
 
@@ -1034,43 +1035,43 @@ mod tests {
         })
     }
 
-    fn any_answer() -> impl Strategy<Value = Answer> {
+    fn any_answer() -> impl Strategy<Value = Response> {
         prop_oneof![
-            of(any_log_id()).prop_map(|id| Answer::Append(AppendAnswer::TakenUpTo(id))),
-            any_vote().prop_map(|vote| Answer::Append(AppendAnswer::HigherVote(vote))),
-            Just(Answer::Append(AppendAnswer::Taken)),
-            Just(Answer::Append(AppendAnswer::Conflict)),
+            of(any_log_id()).prop_map(|id| Response::Append(AppendResponse::PartialSuccess(id))),
+            any_vote().prop_map(|vote| Response::Append(AppendResponse::HigherVote(vote))),
+            Just(Response::Append(AppendResponse::Success)),
+            Just(Response::Append(AppendResponse::Conflict)),
             (any_vote(), any::<bool>(), of(any_log_id())).prop_map(|(vote, granted, last)| {
-                Answer::Vote(VoteAnswer {
+                Response::Vote(VoteResponse {
                     vote,
                     granted,
                     last,
                 })
             }),
-            Just(Answer::Transfer(TransferAnswer::Begun)),
-            any_vote().prop_map(|vote| Answer::Transfer(TransferAnswer::VoteChanged(vote))),
-            of(any_log_id()).prop_map(|id| Answer::Transfer(TransferAnswer::LogTooShort(id))),
-            any::<u64>().prop_map(Answer::ReadIndex),
+            Just(Response::Transfer(TransferResponse::Started)),
+            any_vote().prop_map(|vote| Response::Transfer(TransferResponse::VoteChanged(vote))),
+            of(any_log_id()).prop_map(|id| Response::Transfer(TransferResponse::LogTooShort(id))),
+            any::<u64>().prop_map(Response::ReadIndex),
             (any_log_id(), vec(any_outcome(), 0..5))
-                .prop_map(|(id, outcomes)| Answer::Propose(id, outcomes)),
-            vec(any::<u64>(), 0..5).prop_map(Answer::SnapshotHave),
-            Just(Answer::ChunkTaken),
-            any_vote().prop_map(Answer::Installed),
-            of(any::<u64>()).prop_map(|id| Answer::Refused(Refusal::NotLeader(id))),
-            Just(Answer::Refused(Refusal::NoQuorum)),
-            Just(Answer::Refused(Refusal::Overloaded)),
-            ".{0,9}".prop_map(|text| Answer::Refused(Refusal::Unknown(text))),
-            ".{0,9}".prop_map(|text| Answer::Refused(Refusal::Malformed(text))),
-            ".{0,9}".prop_map(|text| Answer::Refused(Refusal::Failed(text))),
-            of(any_view()).prop_map(Answer::View),
-            Just(Answer::Here(HereAnswer::Known)),
-            Just(Answer::Here(HereAnswer::Noted)),
-            Just(Answer::Here(HereAnswer::Stranger)),
-            ".{0,9}".prop_map(|text| Answer::Here(HereAnswer::Refused(text))),
+                .prop_map(|(id, outcomes)| Response::Propose(id, outcomes)),
+            vec(any::<u64>(), 0..5).prop_map(Response::SnapshotProgress),
+            Just(Response::ChunkWritten),
+            any_vote().prop_map(Response::Installed),
+            of(any::<u64>()).prop_map(|id| Response::Refused(Refusal::NotLeader(id))),
+            Just(Response::Refused(Refusal::NoQuorum)),
+            Just(Response::Refused(Refusal::Overloaded)),
+            ".{0,9}".prop_map(|text| Response::Refused(Refusal::Unknown(text))),
+            ".{0,9}".prop_map(|text| Response::Refused(Refusal::Malformed(text))),
+            ".{0,9}".prop_map(|text| Response::Refused(Refusal::Failed(text))),
+            of(any_view()).prop_map(Response::View),
+            Just(Response::Here(AddressUpdateResponse::UpToDate)),
+            Just(Response::Here(AddressUpdateResponse::NotLeader)),
+            Just(Response::Here(AddressUpdateResponse::NotMember)),
+            ".{0,9}".prop_map(|text| Response::Here(AddressUpdateResponse::Refused(text))),
             (any::<u64>(), of(any::<u64>()))
-                .prop_map(|(wall_ms, time_ms)| Answer::Time { wall_ms, time_ms }),
-            any::<u64>().prop_map(Answer::Room),
-            vec(any::<u8>(), 0..20).prop_map(|bytes| Answer::Call(bytes.into())),
+                .prop_map(|(wall_ms, time_ms)| Response::Time { wall_ms, time_ms }),
+            any::<u64>().prop_map(Response::Room),
+            vec(any::<u8>(), 0..20).prop_map(|bytes| Response::Call(bytes.into())),
         ]
     }
 
@@ -1091,14 +1092,14 @@ mod tests {
         });
         let want = [1, 2, 0, 0, 0, 0, 3, 2, 1, 1, 1, 0xc8, 1, 0];
         assert_eq!(request.encode(), want);
-        let answer = Answer::Append(AppendAnswer::HigherVote(vote));
+        let answer = Response::Append(AppendResponse::HigherVote(vote));
         assert_eq!(answer.encode(), [1, 1, 0, 0, 0, 0, 3, 3, 2, 1]);
         let range = KeyRange {
             start: b"a".to_vec(),
             end: Some(b"b".to_vec()),
             end_exclusive: true,
         };
-        let request = Request::View(ViewRequest {
+        let request = Request::ReadRange(ReadRangeRequest {
             namespace: NamespaceId(1),
             range: range.clone(),
             at_least: SeqNo(200),
@@ -1120,19 +1121,22 @@ mod tests {
         };
         let want =
             b"\x01\x0a\0\0\0\0\x01\x01a\x01\x01b\x01\xc9\x01\x09\0\x01\x02ab\x07\x01\x05\x01v";
-        assert_eq!(Answer::View(Some(view)).encode(), want);
+        assert_eq!(Response::View(Some(view)).encode(), want);
         let member = Member {
             address: "a:1".into(),
             http: "a:2".into(),
             resp: String::new(),
         };
-        let request = Bytes::from(Request::Here(200, member).encode());
+        let request = Bytes::from(Request::AddressUpdate(200, member).encode());
         assert_eq!(request, &b"\x01\x0b\0\0\0\0\xc8\x01\x03a:1\x03a:2\0"[..]);
-        assert_eq!(Request::speaker(&request), Some(200));
-        assert_eq!(Request::speaker(&Request::ReadIndex.encode().into()), None);
-        let answer = Answer::Here(HereAnswer::Refused("no".into()));
+        assert_eq!(Request::claimed_sender(&request), Some(200));
+        assert_eq!(
+            Request::claimed_sender(&Request::ReadIndex.encode().into()),
+            None
+        );
+        let answer = Response::Here(AddressUpdateResponse::Refused("no".into()));
         assert_eq!(answer.encode(), b"\x01\x0b\0\0\0\0\x02\x02no");
-        let time = Answer::Time {
+        let time = Response::Time {
             wall_ms: 200,
             time_ms: Some(9),
         };
@@ -1148,14 +1152,14 @@ mod tests {
         let write = Write::batch(&mut batch);
         let bytes = b"\x01\0\0\0\0\0\0\0\0\x01\x02\0\x01k\x09\x02\0\0\0\0\0\0\0v";
         let as_old = [b"\x01\x06\0\0\0\0\x01\x18".as_slice(), bytes].concat();
-        let moments = Request::Propose(vec![write.with_moments(0)]).encode();
+        let moments = Request::Propose(vec![write.with_expiry_times(0)]).encode();
         assert_eq!(moments.len(), as_old.len());
         assert_eq!(moments[..8], as_old[..8]);
         let want = [b"\x01\x0d\0\0\0\0\x01\x18", &bytes[..], b"\x01\x0f\xac\x02"];
         assert_eq!(Request::Propose(vec![write]).encode(), want.concat());
         let want = [1, 12, 0, 0, 0, 0, 0xac, 2];
-        assert_eq!(Request::Room(300).encode(), want);
-        assert_eq!(Answer::Room(300).encode(), want);
+        assert_eq!(Request::DiskSpace(300).encode(), want);
+        assert_eq!(Response::Room(300).encode(), want);
     }
 
     /// Decodes the fuzz seeds, which were written from `docs/file-format.md` without using the encoders.
@@ -1178,7 +1182,7 @@ mod tests {
             seed!("replica_message/higher"),
             seed!("replica_message/done"),
         ] {
-            assert_eq!(Answer::decode(bytes).unwrap().encode(), bytes);
+            assert_eq!(Response::decode(bytes).unwrap().encode(), bytes);
         }
         let command = crate::command::Command::decode(seed!("replica_command/two")).unwrap();
         assert_eq!(command.with_changes(|changes| changes.len()), Ok(2));
@@ -1219,14 +1223,14 @@ mod tests {
 
         #[test]
         fn answers_are_decoded_as_encoded(answer in any_answer()) {
-            prop_assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+            prop_assert_eq!(Response::decode(&answer.encode()), Ok(answer));
         }
 
         #[test]
         fn no_bytes_panic(mut bytes in vec(any::<u8>(), 0..80), kind in 0..16_u8) {
             for _ in 0..2 {
                 let _ = Request::decode(&bytes.clone().into());
-                let _ = Answer::decode(&bytes);
+                let _ = Response::decode(&bytes);
                 if bytes.len() > 6 {
                     bytes[..6].copy_from_slice(&[1, kind, 0, 0, 0, 0]);
                 }

@@ -23,7 +23,7 @@
 //!
 //! An error in the log or the state machine stops Raft on this node permanently. The node then only reports that it has
 //! failed, and [`Status::failure`] gives the reason. Nothing is repaired in place. A full disk is not such an error:
-//! see `room`.
+//! see `disk_space`.
 //!
 //! # Startup
 //!
@@ -56,43 +56,43 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::clock_offset::ClockOffset;
 use crate::command::Write;
 use crate::error::{Error, Result};
-use crate::lag::Lag;
 use crate::log_store::LogStore;
-use crate::machine::{Machine, Snapshot};
-use crate::message::{Answer, Refusal};
-use crate::node::attention::Attention;
+use crate::machine::{Snapshot, StateMachine};
+use crate::message::{Refusal, Response};
+use crate::node::disk_space::DiskSpace;
 use crate::node::reads::PendingRead;
-use crate::node::room::Room;
+use crate::node::stall_detector::StallDetector;
 use crate::node::writes::{Proposed, Writes};
-use crate::pace::{self, Pace};
 use crate::raft::config::{Types, log_id, membership};
 use crate::raft::machine::RaftMachine;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written};
+use crate::sim_control::{self, SimProcess};
 use crate::time::ClusterTime;
-use crate::transfer::Inbox;
+use crate::transfer::SnapshotReceiver;
 use crate::transport::{BoxFuture, Peer};
 use crate::types::{Member, NodeId, Vote};
 
-mod attention;
-mod calls;
-mod here;
-mod level;
+mod address_update;
+mod disk_space;
+mod format_version;
+mod forward;
 mod maintenance;
 mod members;
 mod options;
+mod peer_repair;
 mod reads;
-mod refill;
 mod requests;
-mod room;
+mod stall_detector;
 mod start;
 mod time;
 mod writes;
 
-pub use crate::node::calls::ServeCall;
-pub use crate::node::options::{NodeOptions, World};
+pub use crate::node::forward::CallHandler;
+pub use crate::node::options::{NodeEnv, NodeOptions};
 pub use crate::node::start::NodeThread;
 pub use crate::raft::config::Timing;
 
@@ -101,10 +101,10 @@ pub use crate::raft::config::Timing;
 pub const ENTRIES_IN_FLIGHT: usize = 2;
 
 /// No further writes are added to an entry once it has this many bytes.
-pub const ENTRY_BYTES: usize = 1 << 20;
+pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// No further writes are added to an entry once it has this many.
-pub const ENTRY_WRITES: usize = 4096;
+pub const MAX_BATCH_WRITES: usize = 4096;
 
 /// While values can expire, a read makes the leader propose an empty entry if the state machine's time lags by this
 /// much.
@@ -114,7 +114,7 @@ pub const TIME_STEP: Duration = Duration::from_secs(1);
 pub const PROMOTION_LAG: u64 = 1000;
 
 /// Interval of log maintenance, and of checks for shutdown and loss of leadership.
-const UPKEEP: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Initial and maximum backoff before retrying a write or read that found no leader. A new leader ends the backoff
 /// early.
@@ -143,7 +143,7 @@ impl<T> Queue<T> {
     }
 
     /// Waits until the queue is not empty. Returns `None` if the node is closed.
-    async fn some(&self, is_closed: &AtomicBool) -> Option<()> {
+    async fn wait_non_empty(&self, is_closed: &AtomicBool) -> Option<()> {
         loop {
             if is_closed.load(Ordering::Acquire) {
                 return None;
@@ -158,7 +158,7 @@ impl<T> Queue<T> {
 
 /// A node's queue sizes, and its counters since startup.
 #[derive(Clone, Debug, Default)]
-pub struct Counts {
+pub struct NodeStats {
     /// Queued proposals.
     pub queued_writes: u64,
     /// Bytes of queued proposals.
@@ -183,22 +183,22 @@ struct Counters {
 struct Inner {
     id: NodeId,
     raft: Raft<Types, RaftMachine>,
-    machine: Machine,
+    machine: StateMachine,
     log: LogStore,
-    inbox: Inbox,
-    world: World,
+    inbox: SnapshotReceiver,
+    world: NodeEnv,
     runtime: Handle,
-    pace: Option<Arc<Pace>>,
+    pace: Option<Arc<SimProcess>>,
     options: NodeOptions,
     writes: Writes,
     reads: Queue<PendingRead>,
     /// The last term in which this node started a leadership transfer. It has no lease in that term.
-    handed_over: Arc<AtomicU64>,
+    transfer_term: Arc<AtomicU64>,
     time: ClusterTime,
-    lag: Arc<Lag>,
-    serve_call: Mutex<Option<ServeCall>>,
-    /// Per-peer queues of [`Node::tell_all`] broadcasts.
-    told: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
+    lag: Arc<ClockOffset>,
+    serve_call: Mutex<Option<CallHandler>>,
+    /// Per-peer queues of [`Node::broadcast`] broadcasts.
+    broadcast_queues: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
     /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.
     no_calls: Mutex<Option<(NodeId, Duration)>>,
     /// The last term in which this node, as leader, established cluster time.
@@ -208,12 +208,12 @@ struct Inner {
     /// Monotonic time until which reads do not wait for a time entry, because the last one could not be written.
     time_stuck: Mutex<Duration>,
     /// Until this instant, a leader may hold a lease that this node granted before it restarted.
-    promised_until: Option<LocalInstant>,
+    restart_lease_until: Option<LocalInstant>,
     is_closed: AtomicBool,
     /// Whether this node is the leader but has lost contact with its quorum.
     is_isolated: AtomicBool,
-    attention: Attention,
-    room: Room,
+    attention: StallDetector,
+    room: DiskSpace,
     tallies: Counters,
 }
 
@@ -235,9 +235,9 @@ impl fmt::Debug for Node {
 enum Leader {
     Me,
     /// This node is the leader but has lost contact with its quorum.
-    Alone,
+    Isolated,
     Other(Peer),
-    Nobody,
+    Unknown,
 }
 
 impl Node {
@@ -257,7 +257,7 @@ impl Node {
                 RaftError::Fatal(error) => Error::Failed(error.to_string()),
             })?;
             // openraft may return before the membership entry is synced.
-            let synced = inner.machine_job(|inner| Ok(inner.log.sync()?));
+            let synced = inner.run_blocking(|inner| Ok(inner.log.sync()?));
             synced.await
         })
         .await
@@ -266,9 +266,9 @@ impl Node {
     /// Handles an encoded request from another node and returns the encoded response. Callable from any thread.
     pub async fn handle(&self, request: Bytes) -> Bytes {
         let inner = Arc::clone(&self.inner);
-        let answer = self.on_runtime(async move { Ok(inner.answer(&request).await) });
+        let answer = self.on_runtime(async move { Ok(inner.handle_request(&request).await) });
         // The node's thread ended during the request, which may still have taken effect.
-        let ended = |_| Answer::Refused(Refusal::Unknown("the node was closed".into()));
+        let ended = |_| Response::Refused(Refusal::Unknown("the node was closed".into()));
         let answer = answer.await.unwrap_or_else(ended);
         answer.encode().into()
     }
@@ -315,11 +315,11 @@ impl Node {
     }
 
     /// Returns counters for metrics.
-    pub fn counts(&self) -> Counts {
+    pub fn stats(&self) -> NodeStats {
         let inner = &self.inner;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (groups, bytes) = inner.writes.queued();
-        Counts {
+        NodeStats {
             queued_writes: groups as u64,
             queued_bytes: bytes as u64,
             entries: read(&inner.tallies.entries),
@@ -352,7 +352,7 @@ impl Node {
         self.stop().await;
         let inner = Arc::clone(&self.inner);
         inner
-            .machine_job(move |inner| {
+            .run_blocking(move |inner| {
                 let machine = inner.machine.close(most);
                 machine.and(inner.log.close())
             })
@@ -363,7 +363,7 @@ impl Node {
     async fn stop(&self) {
         let inner = Arc::clone(&self.inner);
         inner.is_closed.store(true, Ordering::Release);
-        inner.log.give_up_waiting();
+        inner.log.abort_blocked_writes();
         inner.writes.wake();
         inner.reads.came.notify_one();
         // An error means that the runtime, and with it the node, is already gone.
@@ -435,30 +435,32 @@ impl Inner {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        pace::spawn(&self.runtime, self.pace.as_ref(), task)
+        sim_control::spawn(&self.runtime, self.pace.as_ref(), task)
     }
 
     fn leader(&self) -> Leader {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            Some(id) if id == self.id && self.is_isolated.load(Ordering::Relaxed) => Leader::Alone,
+            Some(id) if id == self.id && self.is_isolated.load(Ordering::Relaxed) => {
+                Leader::Isolated
+            }
             Some(id) if id == self.id => Leader::Me,
             Some(id) => match metrics.membership_config.get_node(&id) {
                 Some(member) => Leader::Other(Peer {
                     id,
                     address: member.address.clone(),
                 }),
-                None => Leader::Nobody,
+                None => Leader::Unknown,
             },
-            None => Leader::Nobody,
+            None => Leader::Unknown,
         }
     }
 
     /// The error for a request that needs a leader when none is available.
-    fn nobody(&self) -> Error {
+    fn no_leader_error(&self) -> Error {
         match self.leader() {
-            Leader::Alone => Error::NoQuorum,
+            Leader::Isolated => Error::NoQuorum,
             _ => Error::NotLeader { leader: None },
         }
     }
@@ -488,7 +490,7 @@ impl Inner {
     }
 
     /// Runs blocking file I/O on the engine's executor and waits for the result.
-    async fn machine_job<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -515,7 +517,7 @@ impl Inner {
             }
         }
         for pending in self.reads.items.lock().drain(..) {
-            let _ = pending.answer.send(Err(error()));
+            let _ = pending.handle_request.send(Err(error()));
         }
     }
 
@@ -554,7 +556,7 @@ impl Inner {
             progress: progress
                 .map(|(id, matched)| (*id, matched.as_ref().map(|id| id.index)))
                 .collect(),
-            heard: heard
+            last_contact: heard
                 .map(|(id, at)| (*id, at.as_ref().map(|at| at.elapsed())))
                 .collect(),
         }
@@ -614,7 +616,7 @@ impl Replicator for Node {
         Box::pin(self.on_runtime(async move { inner.change(change).await }))
     }
 
-    fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<()>> {
+    fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<()>> {
         let inner = Arc::clone(&self.inner);
         let work = async move {
             let status = inner.status();

@@ -57,7 +57,7 @@ pub enum MemberChange {
     /// Removes voters or learners.
     Remove(BTreeSet<NodeId>),
     /// Updates a node's addresses without changing its role.
-    Move(NodeId, Member),
+    UpdateAddresses(NodeId, Member),
     /// Removes nodes even if no quorum of the remaining voters is reachable. The cluster may then be unavailable until
     /// enough of them return.
     ForceRemove(BTreeSet<NodeId>),
@@ -104,7 +104,7 @@ pub struct Status {
     /// Leader only: the last log index known to be replicated on each node.
     pub progress: BTreeMap<NodeId, Option<u64>>,
     /// Leader only: the time since each node last responded.
-    pub heard: BTreeMap<NodeId, Option<Duration>>,
+    pub last_contact: BTreeMap<NodeId, Option<Duration>>,
 }
 
 impl Status {
@@ -132,7 +132,7 @@ pub trait Replicator: Send + Sync {
     fn change_members(&self, change: MemberChange) -> BoxFuture<'_, Result<()>>;
 
     /// Transfers leadership to the voter `to` and waits until it is the leader. Leader only.
-    fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<()>>;
+    fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<()>>;
 
     /// Returns the node's current status.
     fn status(&self) -> Status;

@@ -6,12 +6,12 @@
 //!
 //! * The leader advances it with a monotonic clock that includes suspend time, and sends it to the other nodes
 //!   periodically. A new leader continues from the last value that it received.
-//! * It *slews* toward the median wall clock of a quorum, running faster or slower by at most one part in [`NEARING`].
-//!   No change to the wall clocks can stretch or shorten a TTL by more than that fraction. While no value has an
-//!   expiry, it steps forward at once if the wall clocks are at least a day ahead.
+//! * It *slews* toward the median wall clock of a quorum, running faster or slower by at most one part in
+//!   [`SLEW_DIVISOR`]. No change to the wall clocks can stretch or shorten a TTL by more than that fraction. While no
+//!   value has an expiry, it steps forward at once if the wall clocks are at least a day ahead.
 //! * If no node knows the time, because all were stopped, it restarts from the median wall clock of a quorum minus the
-//!   saved offset (see [`crate::lag`]), but never before the last entry's time. If a clock that was ahead left entries
-//!   with future times, cluster time continues from those.
+//!   saved offset (see [`crate::clock_offset`]), but never before the last entry's time. If a clock that was ahead left
+//!   entries with future times, cluster time continues from those.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use std::time::Duration;
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
 
-/// Cluster time slews by at most 1/`NEARING` of the elapsed time.
-pub(crate) const NEARING: i64 = 32;
+/// Cluster time slews by at most 1/`SLEW_DIVISOR` of the elapsed time.
+pub(crate) const SLEW_DIVISOR: i64 = 32;
 
 /// A Unix timestamp or a duration, in microseconds.
 type Micros = i64;
@@ -38,11 +38,11 @@ fn from_ms(ms: u64) -> Micros {
 
 /// One node's response to a time request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Opinion {
+pub(crate) struct ClockSample {
     /// The node's wall clock minus the local [`Clock::since_boot`].
     wall: Micros,
     /// The cluster time that the node reported, and the local [`Clock::since_boot`] when the response arrived.
-    told: Option<(Micros, Micros)>,
+    sync_from_leader: Option<(Micros, Micros)>,
 }
 
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ struct State {
 impl State {
     fn now(&self, at: Micros) -> Option<Micros> {
         let passed = at.saturating_sub(self.at).max(0);
-        let most = passed / NEARING;
+        let most = passed / SLEW_DIVISOR;
         let nearer = self.gap.clamp(-most, most);
         Some(self.time?.saturating_add(passed).saturating_add(nearer))
     }
@@ -102,7 +102,7 @@ impl ClusterTime {
     }
 
     /// Adopts the time that a leader sent. Ignores older values, since the network may redeliver a message much later.
-    pub(crate) fn told(&self, time_ms: u64) {
+    pub(crate) fn sync_from_leader(&self, time_ms: u64) {
         let at = self.at();
         let mut state = self.state.lock();
         if time_ms > state.last_told_ms {
@@ -112,19 +112,21 @@ impl ClusterTime {
     }
 
     /// Builds a sample from a response that has just arrived.
-    pub(crate) fn opinion(&self, wall_ms: u64, time_ms: Option<u64>) -> Opinion {
+    pub(crate) fn sample(&self, wall_ms: u64, time_ms: Option<u64>) -> ClockSample {
         let at = self.at();
-        Opinion {
+        ClockSample {
             wall: from_ms(wall_ms).saturating_sub(at),
-            told: time_ms.map(|time| (from_ms(time), at)),
+            sync_from_leader: time_ms.map(|time| (from_ms(time), at)),
         }
     }
 
     /// Initializes cluster time from the samples of a quorum: the latest cluster time that any node reports, or else
     /// the median wall clock.
-    pub(crate) fn begin(&self, opinions: &[Opinion]) {
+    pub(crate) fn initialize(&self, opinions: &[ClockSample]) {
         let at = self.at();
-        let told = opinions.iter().filter_map(|opinion| opinion.told);
+        let told = opinions
+            .iter()
+            .filter_map(|opinion| opinion.sync_from_leader);
         let told = told.map(|(time, then)| time.saturating_add(at.saturating_sub(then)));
         let begin = told.max().or_else(|| {
             // Of two middle values take the earlier, which expires nothing early.
@@ -136,7 +138,7 @@ impl ClusterTime {
     }
 
     /// Advances cluster time to `time_ms` (Unix milliseconds) if it is known and behind.
-    pub(crate) fn not_before(&self, time_ms: u64) {
+    pub(crate) fn advance_to(&self, time_ms: u64) {
         let at = self.at();
         let mut state = self.state.lock();
         let least = from_ms(time_ms);
@@ -148,7 +150,7 @@ impl ClusterTime {
     /// Starts slewing toward the median wall clock of `opinions`, which must come from a quorum. If nothing can expire
     /// and the wall clocks are at least a day ahead, steps there at once: machines without a real-time clock learn the
     /// time only some while after boot.
-    pub(crate) fn near(&self, opinions: &[Opinion], may_expire: bool) {
+    pub(crate) fn slew_toward(&self, opinions: &[ClockSample], may_expire: bool) {
         let at = self.at();
         let mut state = self.state.lock();
         let Some(now) = state.now(at) else { return };
@@ -166,7 +168,7 @@ impl ClusterTime {
 }
 
 /// The median wall clock. With an even number of samples, `wanted` clamped between the two middle values.
-fn median(opinions: &[Opinion], wanted: Micros) -> Option<Micros> {
+fn median(opinions: &[ClockSample], wanted: Micros) -> Option<Micros> {
     let mut walls: Vec<Micros> = opinions.iter().map(|opinion| opinion.wall).collect();
     walls.sort_unstable();
     let low = *walls.get(walls.len().checked_sub(1)? / 2)?;
@@ -195,11 +197,11 @@ mod tests {
     }
 
     /// Samples from nodes whose wall clocks are ahead by `ahead_ms`.
-    fn walls(time: &ClusterTime, clock: &ManualClock, ahead_ms: &[i64]) -> Vec<Opinion> {
+    fn walls(time: &ClusterTime, clock: &ManualClock, ahead_ms: &[i64]) -> Vec<ClockSample> {
         let right = BEGIN_MS + clock.monotonic().as_millis() as u64;
         let ahead = ahead_ms.iter();
         ahead
-            .map(|&ahead| time.opinion(right.saturating_add_signed(ahead), None))
+            .map(|&ahead| time.sample(right.saturating_add_signed(ahead), None))
             .collect()
     }
 
@@ -215,11 +217,11 @@ mod tests {
         ] {
             let (clock, time) = new();
             assert_eq!(time.now_ms(), None);
-            time.begin(&walls(&time, &clock, &ahead));
+            time.initialize(&walls(&time, &clock, &ahead));
             assert_eq!(time.now_ms(), Some(BEGIN_MS + want), "{ahead:?}");
-            time.not_before(BEGIN_MS - 1);
+            time.advance_to(BEGIN_MS - 1);
             assert_eq!(time.now_ms(), Some(BEGIN_MS + want));
-            time.not_before(BEGIN_MS + HOUR_MS);
+            time.advance_to(BEGIN_MS + HOUR_MS);
             assert_eq!(time.now_ms(), Some(BEGIN_MS + HOUR_MS));
         }
     }
@@ -228,23 +230,23 @@ mod tests {
     fn what_somebody_was_told_counts_for_more_than_clocks() {
         let (clock, time) = new();
         let mut opinions = walls(&time, &clock, &[0, 0]);
-        opinions.push(time.opinion(BEGIN_MS, Some(BEGIN_MS - HOUR_MS)));
-        opinions.push(time.opinion(BEGIN_MS, Some(BEGIN_MS - HOUR_MS + 3)));
+        opinions.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS)));
+        opinions.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS + 3)));
         pass(&clock, 50);
-        time.begin(&opinions);
+        time.initialize(&opinions);
         assert_eq!(time.now_ms(), Some(BEGIN_MS - HOUR_MS + 53));
     }
 
     #[test]
     fn no_clock_moves_it_by_more_than_its_part() {
         let (clock, time) = new();
-        time.begin(&walls(&time, &clock, &[0]));
+        time.initialize(&walls(&time, &clock, &[0]));
         // The local wall clock has no effect.
         clock.set_unix_ms(7);
-        time.near(&walls(&time, &clock, &[HOUR_MS as i64; 3]), true);
+        time.slew_toward(&walls(&time, &clock, &[HOUR_MS as i64; 3]), true);
         pass(&clock, 32_000);
         assert_eq!(time.now_ms(), Some(BEGIN_MS + 33_000));
-        time.near(&walls(&time, &clock, &[-(HOUR_MS as i64), 0, 0]), true);
+        time.slew_toward(&walls(&time, &clock, &[-(HOUR_MS as i64), 0, 0]), true);
         pass(&clock, 16_000);
         assert_eq!(time.now_ms(), Some(BEGIN_MS + 48_500));
         pass(&clock, HOUR_MS);
@@ -254,7 +256,7 @@ mod tests {
             "it is right again"
         );
         // Cluster time lies between the two samples, so it needs no correction.
-        time.near(&walls(&time, &clock, &[-50, 50]), true);
+        time.slew_toward(&walls(&time, &clock, &[-50, 50]), true);
         pass(&clock, HOUR_MS);
         assert_eq!(time.now_ms(), Some(BEGIN_MS + 48_000 + 2 * HOUR_MS));
     }
@@ -263,28 +265,28 @@ mod tests {
     fn it_is_right_at_once_while_nothing_expires() {
         let (clock, time) = new();
         let late = -(BEGIN_MS as i64) + 5_000;
-        time.begin(&walls(&time, &clock, &[late]));
+        time.initialize(&walls(&time, &clock, &[late]));
         assert_eq!(time.now_ms(), Some(5_000));
-        time.near(&walls(&time, &clock, &[0]), false);
+        time.slew_toward(&walls(&time, &clock, &[0]), false);
         assert_eq!(time.now_ms(), Some(BEGIN_MS));
         // Cluster time never steps backward.
-        time.near(&walls(&time, &clock, &[late]), false);
+        time.slew_toward(&walls(&time, &clock, &[late]), false);
         assert!(time.now_ms() >= Some(BEGIN_MS));
     }
 
     #[test]
     fn a_follower_goes_on_from_what_it_was_told_last() {
         let (clock, time) = new();
-        time.told(5_000);
+        time.sync_from_leader(5_000);
         pass(&clock, 300);
         assert_eq!(time.now_ms(), Some(5_300));
         // The leader's time ran slower.
-        time.told(5_200);
+        time.sync_from_leader(5_200);
         assert_eq!(time.now_ms(), Some(5_200));
         pass(&clock, 5_000);
         // The network redelivers old messages.
-        time.told(5_200);
-        time.told(5_000);
+        time.sync_from_leader(5_200);
+        time.sync_from_leader(5_000);
         assert_eq!(time.now_ms(), Some(10_200));
     }
 }

@@ -23,13 +23,13 @@
 //!
 //! Files are content-addressed, so any later snapshot from any sender can reuse them, and the bytes of different files
 //! cannot mix. Existing files are not trusted: data that this process did not receive is hashed before it counts. The
-//! directory can therefore be removed at any time, and is removed after [`KEEP_INCOMING`] without activity.
+//! directory can therefore be removed at any time, and is removed after [`INCOMING_TTL`] without activity.
 //!
 //! # Crash safety
 //!
-//! The old state stays current until Raft switches to the new one by a single rename (see [`crate::home`]). Each file
-//! is synced before it counts as complete, and the `ready` directory is synced before the installation moves the files.
-//! The sender stores nothing but the snapshot itself.
+//! The old state stays current until Raft switches to the new one by a single rename (see [`crate::data_dir`]). Each
+//! file is synced before it counts as complete, and the `ready` directory is synced before the installation moves the
+//! files. The sender stores nothing but the snapshot itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_engine::names::{self, FileKind};
+use firn_engine::filenames::{self, FileKind};
 use firn_io::Env;
 use firn_io::checksum::crc32c;
 use firn_io::exec::Priority;
@@ -51,14 +51,14 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::error::{Error, Result};
 use crate::machine::Snapshot;
 use crate::message::{
-    Answer, MAX_CHUNK_BYTES, MAX_FILE_NAME_BYTES, MAX_SNAPSHOT_FILES, Refusal, Request,
+    MAX_CHUNK_BYTES, MAX_FILE_NAME_BYTES, MAX_SNAPSHOT_FILES, Refusal, Request, Response,
     SnapshotChunk, SnapshotFile, SnapshotMeta,
 };
 use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use crate::types::{LogId, Vote};
 
 /// How long received files are kept after the last message of a transfer.
-pub const KEEP_INCOMING: Duration = Duration::from_secs(600);
+pub const INCOMING_TTL: Duration = Duration::from_secs(600);
 /// Bytes that a transfer must leave free on the receiver's disk.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Bytes hashed per background job, so that other jobs can run in between.
@@ -218,8 +218,8 @@ impl Sender {
                 sleep(RETRY_DELAY).await;
             }
             let have = match self.ask(&to, offer.clone()).await {
-                Ok(Answer::SnapshotHave(have)) => have,
-                Ok(Answer::Installed(follows)) => return Ok(follows),
+                Ok(Response::SnapshotProgress(have)) => have,
+                Ok(Response::Installed(follows)) => return Ok(follows),
                 Ok(other) => return Err(refused(&to, other)),
                 Err(TransportError::Unreachable(detail)) => {
                     return Err(TransportError::Unreachable(detail));
@@ -236,7 +236,7 @@ impl Sender {
                     .all(|(have, file)| *have <= file.bytes);
             if !is_possible {
                 let detail = "the reported progress does not match the offered files".to_owned();
-                return Err(refused(&to, Answer::Refused(Refusal::Malformed(detail))));
+                return Err(refused(&to, Response::Refused(Refusal::Malformed(detail))));
             }
             match self.send_chunks(&to, &snapshot, &files, &have).await? {
                 Sent::All => {}
@@ -244,9 +244,9 @@ impl Sender {
             }
             let install = Request::SnapshotInstall { vote, last }.encode().into();
             match self.ask(&to, install).await {
-                Ok(Answer::Installed(follows)) => return Ok(follows),
+                Ok(Response::Installed(follows)) => return Ok(follows),
                 // The receiver still lacks data, so offer again.
-                Ok(Answer::Refused(Refusal::Malformed(detail))) => {
+                Ok(Response::Refused(Refusal::Malformed(detail))) => {
                     problem = TransportError::Unreachable(detail);
                 }
                 Ok(other) => return Err(refused(&to, other)),
@@ -259,7 +259,11 @@ impl Sender {
         Err(problem)
     }
 
-    async fn ask(&self, to: &Peer, request: Bytes) -> std::result::Result<Answer, TransportError> {
+    async fn ask(
+        &self,
+        to: &Peer,
+        request: Bytes,
+    ) -> std::result::Result<Response, TransportError> {
         let call = self
             .transport
             .call(to, Class::Bulk, request, self.options.timeout);
@@ -335,14 +339,14 @@ impl Sender {
 fn decode(
     to: &Peer,
     answer: std::result::Result<Bytes, TransportError>,
-) -> std::result::Result<Answer, TransportError> {
-    let decoded = Answer::decode(&answer?);
+) -> std::result::Result<Response, TransportError> {
+    let decoded = Response::decode(&answer?);
     decoded.map_err(|error| TransportError::Unreachable(format!("node {}: {error}", to.id)))
 }
 
-fn refused(to: &Peer, answer: Answer) -> TransportError {
+fn refused(to: &Peer, answer: Response) -> TransportError {
     let why = match answer {
-        Answer::Refused(Refusal::Failed(detail) | Refusal::Malformed(detail)) => detail,
+        Response::Refused(Refusal::Failed(detail) | Refusal::Malformed(detail)) => detail,
         other => format!("{other:?}"),
     };
     TransportError::Unreachable(format!("node {} refuses the snapshot: {why}", to.id))
@@ -354,8 +358,8 @@ fn is_accepted(
     answer: std::result::Result<Bytes, TransportError>,
 ) -> std::result::Result<bool, TransportError> {
     match decode(to, answer) {
-        Ok(Answer::ChunkTaken) => Ok(true),
-        Ok(Answer::Refused(Refusal::Malformed(_))) => Ok(false),
+        Ok(Response::ChunkWritten) => Ok(true),
+        Ok(Response::Refused(Refusal::Malformed(_))) => Ok(false),
         Ok(other) => Err(refused(to, other)),
         Err(TransportError::Unreachable(detail)) => Err(TransportError::Unreachable(detail)),
         Err(TransportError::Timeout | TransportError::Lost(_)) => Ok(false),
@@ -420,15 +424,15 @@ struct InboxState {
 }
 
 /// The receiving side. It handles one snapshot at a time, and a new offer replaces the previous one.
-pub(crate) struct Inbox {
+pub(crate) struct SnapshotReceiver {
     env: Env,
     dir: PathBuf,
     state: Mutex<InboxState>,
 }
 
-impl fmt::Debug for Inbox {
+impl fmt::Debug for SnapshotReceiver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox")
+        f.debug_struct("SnapshotReceiver")
             .field("dir", &self.dir)
             .finish_non_exhaustive()
     }
@@ -487,7 +491,7 @@ fn check_offer(files: &[SnapshotFile]) -> std::result::Result<(), Refusal> {
     Ok(())
 }
 
-impl Inbox {
+impl SnapshotReceiver {
     pub(crate) fn new(env: Env, dir: PathBuf) -> Self {
         Self {
             env,
@@ -502,13 +506,13 @@ impl Inbox {
         &self,
         (vote, meta, files): (Vote, SnapshotMeta, Vec<SnapshotFile>),
         own: &Path,
-    ) -> std::result::Result<Answer, Refusal> {
+    ) -> std::result::Result<Response, Refusal> {
         let state = &mut *self.state.lock().await;
         state.touched = Some(Instant::now());
         if let Some((by, last, follows)) = state.done
             && (by, last) == (vote, meta.last)
         {
-            return Ok(Answer::Installed(follows));
+            return Ok(Response::Installed(follows));
         }
         let is_same = state.arriving.as_ref().is_some_and(|arriving| {
             let offered = arriving.files.iter().map(|incoming| &incoming.file);
@@ -531,7 +535,9 @@ impl Inbox {
             });
         }
         let arriving = state.arriving.iter().flat_map(|arriving| &arriving.files);
-        Ok(Answer::SnapshotHave(arriving.map(|i| i.have).collect()))
+        Ok(Response::SnapshotProgress(
+            arriving.map(|i| i.have).collect(),
+        ))
     }
 
     fn check_space(&self, files: &[Incoming]) -> std::result::Result<(), Refusal> {
@@ -628,8 +634,8 @@ impl Inbox {
         own: &mut [OwnFile],
         path: &Path,
     ) -> Result<u64> {
-        let is_table = |name: &str| matches!(names::parse(name), Some(FileKind::Sstable(_)));
-        let is_blob = |name: &str| matches!(names::parse(name), Some(FileKind::Blob(_)));
+        let is_table = |name: &str| matches!(filenames::parse(name), Some(FileKind::Sstable(_)));
+        let is_blob = |name: &str| matches!(filenames::parse(name), Some(FileKind::Blob(_)));
         for candidate in own.iter_mut().filter(|own| own.bytes == file.bytes) {
             let may_be = match is_blob(&file.name) {
                 true => candidate.name == file.name,
@@ -663,7 +669,10 @@ impl Inbox {
     }
 
     /// Handles one chunk of a file.
-    pub(crate) async fn chunk(&self, chunk: SnapshotChunk) -> std::result::Result<Answer, Refusal> {
+    pub(crate) async fn chunk(
+        &self,
+        chunk: SnapshotChunk,
+    ) -> std::result::Result<Response, Refusal> {
         let state = &mut *self.state.lock().await;
         state.touched = Some(Instant::now());
         let arriving = state.arriving.as_mut();
@@ -687,7 +696,7 @@ impl Inbox {
             ));
         }
         if end <= incoming.have {
-            return Ok(Answer::ChunkTaken);
+            return Ok(Response::ChunkWritten);
         }
         if chunk.offset != incoming.have {
             return malformed(format!(
@@ -709,13 +718,13 @@ impl Inbox {
             Ok(open) if end < incoming.file.bytes => {
                 incoming.have = end;
                 arriving.open = Some(open);
-                Ok(Answer::ChunkTaken)
+                Ok(Response::ChunkWritten)
             }
             Ok(open) if open.hash.digest() == incoming.file.checksum => {
                 incoming.have = end;
                 let whole = incoming.file.clone();
                 arriving.complete(&whole);
-                Ok(Answer::ChunkTaken)
+                Ok(Response::ChunkWritten)
             }
             Ok(_) => {
                 incoming.have = 0;
@@ -777,7 +786,7 @@ impl Inbox {
         vote: Vote,
         last: Option<LogId>,
         install: impl FnOnce(Snapshot) -> F,
-    ) -> std::result::Result<Answer, Refusal>
+    ) -> std::result::Result<Response, Refusal>
     where
         F: Future<Output = Result<Vote>>,
     {
@@ -786,7 +795,7 @@ impl Inbox {
         if let Some((by, done, follows)) = state.done
             && (by, done) == (vote, last)
         {
-            return Ok(Answer::Installed(follows));
+            return Ok(Response::Installed(follows));
         }
         let arriving = state.arriving.as_ref();
         let Some(arriving) = arriving.filter(|a| (a.vote, a.meta.last) == (vote, last)) else {
@@ -834,18 +843,18 @@ impl Inbox {
         self.clear(state).await;
         let follows = installed.map_err(|error| cannot("installing a snapshot", &error))?;
         state.done = Some((vote, last, follows));
-        Ok(Answer::Installed(follows))
+        Ok(Response::Installed(follows))
     }
 
     /// Removes the files of an abandoned transfer. Called periodically.
-    pub(crate) async fn tidy(&self) {
+    pub(crate) async fn remove_abandoned(&self) {
         // A held lock means that a transfer is active.
         let Ok(mut state) = self.state.try_lock() else {
             return;
         };
         let now = Instant::now();
         let touched = *state.touched.get_or_insert(now);
-        if !state.is_cleared && now.duration_since(touched) >= KEEP_INCOMING {
+        if !state.is_cleared && now.duration_since(touched) >= INCOMING_TTL {
             state.arriving = None;
             self.clear(&mut state).await;
         }

@@ -16,13 +16,14 @@
 //!
 //! # Mixed versions
 //!
-//! Nodes of different builds interoperate. [`Transport::speaks`] returns the protocol version last negotiated with a
-//! peer, and [`crate::message`] lists what each version added. Before using a newer request, the sender checks that
-//! version and falls back to the older form if there is one. If the peer has restarted with an older build in the
-//! meantime, it refuses the request as unknown without executing it, and `speaks` reports the older version.
+//! Nodes of different builds interoperate. [`Transport::negotiated_version`] returns the protocol version last
+//! negotiated with a peer, and [`crate::message`] lists what each version added. Before using a newer request, the
+//! sender checks that version and falls back to the older form if there is one. If the peer has restarted with an older
+//! build in the meantime, it refuses the request as unknown without executing it, and `speaks` reports the older
+//! version.
 //!
 //! Protocol versions equal format versions (see [`firn_engine::formats`]). An upgraded cluster refuses older versions
-//! through [`Transport::require`].
+//! through [`Transport::raise_min_version`].
 
 use std::fmt;
 use std::future::Future;
@@ -95,23 +96,23 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 
     /// The protocol version negotiated in the latest handshake with the node. `None` if there has been none since this
     /// node started, or if the transport does not negotiate versions.
-    fn speaks(&self, _node: NodeId) -> Option<u16> {
+    fn negotiated_version(&self, _node: NodeId) -> Option<u16> {
         None
     }
 
     /// Adds a candidate address for a node. The transport must verify the identity of the node that it reaches there.
-    fn learn(&self, _node: NodeId, _address: &str) {}
+    fn add_address(&self, _node: NodeId, _address: &str) {}
 
     /// Checks that the node is reachable at the given address.
-    fn find(&self, _at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
+    fn probe(&self, _at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Raises the minimum protocol version; never lowers it. Peers that support only older versions are refused with an
     /// explanation.
-    fn require(&self, _version: u16) {}
+    fn raise_min_version(&self, _version: u16) {}
 
     /// Sets the minimum protocol version, even to a lower value. Used when the upgrade entry that required a newer
     /// version did not take effect.
-    fn allow(&self, _version: u16) {}
+    fn set_min_version(&self, _version: u16) {}
 }

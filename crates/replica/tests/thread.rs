@@ -10,7 +10,7 @@ use firn_engine::WriteBatch;
 use firn_engine::key::NamespaceId;
 use firn_io::Env;
 use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
-use firn_replica::{Error, Member, Node, NodeOptions, ReadLevel, Replicator, World, Write};
+use firn_replica::{Error, Member, Node, NodeEnv, NodeOptions, ReadLevel, Replicator, Write};
 
 #[derive(Debug)]
 struct Nobody;
@@ -42,7 +42,7 @@ fn a_node_on_a_thread_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("node");
     let open = |root: &Path| {
-        let world = World {
+        let world = NodeEnv {
             env: Env::os(2),
             log_env: Env::os(1),
             transport: Arc::new(Nobody),

@@ -1,4 +1,4 @@
-//! Runs continuous backups in the server. [`firn_backup::sender`] decides what to upload.
+//! Runs continuous backups in the server. [`firn_backup::shipper`] decides what to upload.
 //!
 //! A blocking pool thread checks the log at least once per second. A low-priority thread uploads bases. Failures are
 //! retried with backoff. The first failure and the recovery are logged.
@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::history::BackupBody;
-use firn_backup::duty::{Duty, HANDOVER};
-use firn_backup::pace::Pace;
-use firn_backup::place;
-use firn_backup::prune::Keep;
-use firn_backup::sender::{Sender, Settings, Store};
-use firn_backup::{Error, Vault};
+use firn_backup::failover::{Duty, HANDOVER_PERIOD};
+use firn_backup::prune::Retention;
+use firn_backup::rate_limit::RateLimiter;
+use firn_backup::shipper::{Settings, Shipper, Store};
+use firn_backup::storage;
+use firn_backup::{Error, Repository};
 use firn_engine::Db;
 use firn_io::Env;
 use firn_io::clock::Clock;
@@ -28,7 +28,7 @@ use crate::cluster::Cluster;
 use crate::config::{Config, ConfigError};
 use crate::credentials;
 use crate::drain::{Phase, reached};
-use crate::rehearsal::rehearse;
+use crate::restore_test::test_restore;
 
 /// Longest interval between checks for log records or a base to upload.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Initial and maximum backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// Maximum backoff for the log. It is short because a new leader waits only [`HANDOVER`] for the other nodes.
+/// Maximum backoff for the log. It is short because a new leader waits only [`HANDOVER_PERIOD`] for the other nodes.
 const MAX_LOG_BACKOFF: Duration = Duration::from_secs(4);
 
 struct ServerStore {
@@ -48,7 +48,7 @@ struct ServerStore {
 }
 
 fn failed(error: firn_service::error::Error) -> Error {
-    Error::Place(format!("the store: {}", error.detail))
+    Error::Storage(format!("the store: {}", error.detail))
 }
 
 impl Store for ServerStore {
@@ -56,9 +56,9 @@ impl Store for ServerStore {
         self.core.engine().clone()
     }
 
-    fn duty(&self) -> Duty {
+    fn role(&self) -> Duty {
         let Some(cluster) = &self.cluster else {
-            return Duty::Sends { is_new: false };
+            return Duty::Uploader { is_new: false };
         };
         let (status, now) = (cluster.node().status(), self.clock.monotonic());
         let mut term_since = self.term_since.lock();
@@ -66,11 +66,11 @@ impl Store for ServerStore {
             *term_since = (status.term, now);
         }
         let is_new =
-            now.saturating_sub(term_since.1) < HANDOVER && status.membership.nodes.len() > 1;
-        match (cluster.leads(), is_new) {
-            (true, is_new) => Duty::Sends { is_new },
-            (false, true) => Duty::Helps,
-            (false, false) => Duty::Rests,
+            now.saturating_sub(term_since.1) < HANDOVER_PERIOD && status.membership.nodes.len() > 1;
+        match (cluster.is_leader(), is_new) {
+            (true, is_new) => Duty::Uploader { is_new },
+            (false, true) => Duty::Helper,
+            (false, false) => Duty::Idle,
         }
     }
 
@@ -78,11 +78,11 @@ impl Store for ServerStore {
         self.core.time_ms()
     }
 
-    fn note(&self) -> Result<Option<Vec<u8>>, Error> {
+    fn chain_marker(&self) -> Result<Option<Vec<u8>>, Error> {
         self.core.backup_note().map_err(failed)
     }
 
-    fn set_note(&self, note: &[u8]) -> Result<(), Error> {
+    fn set_chain_marker(&self, note: &[u8]) -> Result<(), Error> {
         self.core.set_backup_note(note).map_err(failed)
     }
 }
@@ -103,7 +103,7 @@ pub struct Status {
     /// Whether the lag or the base's age far exceeds its setting.
     pub is_late: bool,
     /// Whether the last test restore failed.
-    pub rehearsal_failed: bool,
+    pub restore_test_failed: bool,
 }
 
 impl Status {
@@ -124,14 +124,14 @@ impl Status {
 pub struct Backups {
     env: Env,
     config: Config,
-    sender: Sender,
+    sender: Shipper,
     stopped: Arc<AtomicBool>,
     /// Runs base uploads and test restores at low priority.
     threads: ThreadPool,
     /// Monotonic time of the server's start.
     begun: Duration,
     core: Core,
-    rehearsal_failed: AtomicBool,
+    restore_test_failed: AtomicBool,
     last_test_restore: Mutex<Option<Duration>>,
 }
 
@@ -149,7 +149,7 @@ impl Backups {
         let times = config.data_dir.join("TIMES");
         let Some(to) = config.backup.to.clone() else {
             // New writes will not be sampled, so the recorded times become stale.
-            firn_backup::times::remove(&*env.fs, &times);
+            firn_backup::time_index::remove(&*env.fs, &times);
             return Ok(None);
         };
         let refuse = |setting: &str, error: Error| ConfigError {
@@ -163,7 +163,7 @@ impl Backups {
             Some((text(name)?, text(value)?))
         });
         let variables: Vec<_> = variables.collect();
-        let place = place::open(env, &to, &variables);
+        let place = storage::open(env, &to, &variables);
         let place = place.map_err(|error| refuse("backup.to", error))?;
         let store = Arc::new(ServerStore {
             core: core.clone(),
@@ -174,40 +174,40 @@ impl Backups {
         let settings = &config.backup;
         let dir = config.checkpoint_dir();
         let settings = Settings {
-            place: to.clone(),
+            destination: to.clone(),
             lag: settings.lag,
             log_bytes: (settings.log_bytes, config.changefeed_bytes),
             every: settings.every,
             copy_dir: dir.join(".backup"),
             times_file: cluster.is_none().then_some(times),
-            keep: Keep {
+            keep: Retention {
                 age: (!settings.keep.is_zero()).then_some(settings.keep),
                 count: usize::try_from(settings.keep_count).unwrap_or(usize::MAX),
             },
         };
         let stopped: Arc<AtomicBool> = Arc::default();
-        let pace = Pace::new(
+        let pace = RateLimiter::new(
             Arc::clone(&env.clock),
             config.backup.rate,
             Arc::clone(&stopped),
         );
         let open = move |is_new| {
             let secret = secret.as_ref().map(|secret| secret.as_bytes());
-            let vault = Vault::open(Arc::clone(&place), secret, is_new)?;
+            let repository = Repository::open(Arc::clone(&place), secret, is_new)?;
             if is_new {
                 tracing::info!("starting backups of this store in {to}");
             }
-            Ok(vault)
+            Ok(repository)
         };
         Ok(Some(Arc::new(Self {
-            sender: Sender::new(env.clone(), store, settings, pace, Box::new(open)),
+            sender: Shipper::new(env.clone(), store, settings, pace, Box::new(open)),
             env: env.clone(),
             config: config.clone(),
             stopped,
             threads: ThreadPool::new(2),
             begun: env.clock.monotonic(),
             core: core.clone(),
-            rehearsal_failed: AtomicBool::new(false),
+            restore_test_failed: AtomicBool::new(false),
             last_test_restore: Mutex::default(),
         })))
     }
@@ -233,23 +233,23 @@ impl Backups {
             is_late: sent.sends && is_late,
             sent_bytes: sent.sent_bytes,
             failures: sent.failures,
-            rehearsal_failed: self.rehearsal_failed.load(Ordering::Relaxed),
+            restore_test_failed: self.restore_test_failed.load(Ordering::Relaxed),
         }
     }
 
     /// Starts the background tasks, which run until the server shuts down.
-    pub(crate) fn begin(self: &Arc<Self>, phase: &watch::Receiver<Phase>) {
+    pub(crate) fn start(self: &Arc<Self>, phase: &watch::Receiver<Phase>) {
         tokio::spawn(Arc::clone(self).note_times(phase.clone()));
         tokio::spawn(Arc::clone(self).send_log(phase.clone()));
         tokio::spawn(Arc::clone(self).send_files(phase.clone()));
     }
 
     async fn note_times(self: Arc<Self>, mut phase: watch::Receiver<Phase>) {
-        let mut turn = tokio::time::interval(firn_backup::times::EVERY);
+        let mut turn = tokio::time::interval(firn_backup::time_index::SAMPLE_INTERVAL);
         loop {
             tokio::select! {
-                () = reached(&mut phase, Phase::Cut) => return,
-                _ = turn.tick() => self.sender.note_time(),
+                () = reached(&mut phase, Phase::Aborting) => return,
+                _ = turn.tick() => self.sender.sample_time(),
             }
         }
     }
@@ -266,7 +266,7 @@ impl Backups {
             }
             let own = Arc::clone(&self);
             let sent = tokio::task::spawn_blocking(move || own.sender.send_log(false)).await;
-            backoff.record(sent.unwrap_or(Err(Error::Stopped)));
+            backoff.record(sent.unwrap_or(Err(Error::Cancelled)));
             let before = std::mem::replace(&mut broken_chains, self.sender.status().broken_chains);
             if broken_chains > before {
                 tracing::warn!(
@@ -307,7 +307,7 @@ impl Backups {
                 }
                 sent = &mut ended => sent,
             };
-            backoff.record(sent.unwrap_or(Err(Error::Stopped)));
+            backoff.record(sent.unwrap_or(Err(Error::Cancelled)));
         }
     }
 
@@ -326,11 +326,11 @@ impl Backups {
             return Ok(());
         }
         let result = self.try_restore();
-        if matches!(result, Err(Error::Stopped)) {
+        if matches!(result, Err(Error::Cancelled)) {
             return Ok(());
         }
         *self.last_test_restore.lock() = Some(now);
-        self.rehearsal_failed
+        self.restore_test_failed
             .store(result.is_err(), Ordering::Relaxed);
         match &result {
             Ok(what) => tracing::info!("test restore of the newest backup succeeded: {what}"),
@@ -340,20 +340,20 @@ impl Backups {
     }
 
     fn try_restore(&self) -> Result<String, Error> {
-        let pace = Pace::new(
+        let pace = RateLimiter::new(
             Arc::clone(&self.env.clock),
             self.config.backup.rate,
             Arc::clone(&self.stopped),
         );
         let dir = self.config.checkpoint_dir().join(".rehearsal");
-        let (vault, chain) = (self.sender.vault()?, self.sender.chain());
-        rehearse(&self.env, &dir, (&vault, chain.as_deref()), &pace)
+        let (repository, chain) = (self.sender.repository()?, self.sender.chain());
+        test_restore(&self.env, &dir, (&repository, chain.as_deref()), &pace)
     }
 
     /// Uploads the rest of the log at shutdown, waiting at most `timeout`.
     pub(crate) async fn finish(self: Arc<Self>, timeout: Duration) {
         let last = tokio::task::spawn_blocking(move || {
-            self.sender.note_time();
+            self.sender.sample_time();
             self.sender.send_log(true)
         });
         match tokio::time::timeout(timeout, last).await {
@@ -385,7 +385,7 @@ impl Backoff {
     fn record<T>(&mut self, result: Result<T, Error>) {
         let what = self.what;
         match result {
-            Err(Error::Stopped) => {}
+            Err(Error::Cancelled) => {}
             Err(error) => {
                 match self.pause {
                     None => tracing::warn!(%error, "{what}; retrying"),

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use firn_api::limits::Limits;
 use firn_engine::Durability;
-use firn_peer::{DoorFiles, TlsFiles};
+use firn_peer::{ListenerTlsFiles, TlsFiles};
 use firn_replica::{Member, Timing};
 
 use crate::config::backup::Backup;
-use crate::config::listen::{Listen, Numbers, Speech};
-use crate::config::typed::lasting;
+use crate::config::listen::{DialectLimits, Listener, ListenerApi};
+use crate::config::typed::or_forever;
 
 pub mod backup;
 mod error;
@@ -29,7 +29,7 @@ mod validate;
 pub use crate::config::error::ConfigError;
 pub use crate::config::load::load;
 pub use crate::config::settings::{SETTINGS, Setting};
-pub use typed::{ClusterId, at_home, variable};
+pub use typed::{ClusterId, expand_home, unquote_variable};
 
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum LogFormat {
 
 /// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct Timeouts {
     /// Maximum idle time between requests.
     pub idle: Duration,
     /// Maximum time to receive a request's headers.
@@ -63,11 +63,11 @@ pub struct Config {
     /// `http`: host and port.
     pub http: String,
     /// `http_dialect`
-    pub http_dialect: Speech,
+    pub http_dialect: ListenerApi,
     /// `dialect`: additional HTTP listeners.
-    pub dialect: Vec<Listen>,
+    pub dialect: Vec<Listener>,
     /// `dialects.*`
-    pub dialects: Numbers,
+    pub dialects: DialectLimits,
     /// `resp`: host and port; `None` disables RESP.
     pub resp: Option<String>,
     /// `insecure`
@@ -177,9 +177,9 @@ impl Default for Config {
             data_dir: "firn-data".into(),
             checkpoint_dir: None,
             http: "127.0.0.1:8080".into(),
-            http_dialect: Speech::default(),
+            http_dialect: ListenerApi::default(),
             dialect: Vec::new(),
-            dialects: Numbers::default(),
+            dialects: DialectLimits::default(),
             resp: Some("127.0.0.1:6379".into()),
             insecure: false,
             access_control: false,
@@ -236,17 +236,17 @@ impl Default for Config {
 
 impl Config {
     /// Returns the timeouts of an HTTP connection.
-    pub(crate) fn pace(&self) -> Pace {
-        Pace {
-            idle: lasting(self.idle_timeout),
-            header: lasting(self.header_timeout),
-            write: lasting(self.write_timeout),
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        Timeouts {
+            idle: or_forever(self.idle_timeout),
+            header: or_forever(self.header_timeout),
+            write: or_forever(self.write_timeout),
         }
     }
 
     /// Returns the maximum time that a request body may make no progress.
-    pub(crate) fn body_pace(&self) -> Duration {
-        lasting(self.body_timeout)
+    pub(crate) fn effective_body_timeout(&self) -> Duration {
+        or_forever(self.body_timeout)
     }
 
     /// Returns the directory for checkpoints.
@@ -279,10 +279,10 @@ impl Config {
     }
 
     /// Returns the certificate files for client connections, if configured.
-    pub fn door_tls(&self) -> Option<DoorFiles> {
+    pub fn client_tls(&self) -> Option<ListenerTlsFiles> {
         let authorities = [&self.tls_ca, &self.peer_ca].into_iter().flatten();
         let is_node = self.peer_addr.is_some();
-        Some(DoorFiles {
+        Some(ListenerTlsFiles {
             cert: self.tls_cert.clone()?,
             key: self.tls_key.clone()?,
             client_ca: self.tls_client_ca.clone(),

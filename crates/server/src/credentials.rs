@@ -12,7 +12,7 @@ use std::path::Path;
 use firn_io::fs::Fs as _;
 use firn_io::fs::os::OsFs;
 use firn_service::access::secret::{Digest, new_token, without_value};
-use firn_service::access::{ADMIN, Book, Settings};
+use firn_service::access::{ADMIN, Settings, UserSet};
 
 use crate::config::{Config, ConfigError};
 
@@ -84,12 +84,12 @@ pub fn hash(password: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// The file cannot be read or is invalid.
-pub fn book(path: &Path) -> Result<Book, ConfigError> {
+pub fn load_users(path: &Path) -> Result<UserSet, ConfigError> {
     let origin = path.display().to_string();
     let bytes =
         fs::read(path).map_err(|error| refuse("users_file", format!("{origin}: {error}")))?;
     let text = firn_api::text::decode_saved(&bytes).map_err(|error| refuse(&origin, error))?;
-    let book: Book = toml::from_str(&text).map_err(|error| {
+    let book: UserSet = toml::from_str(&text).map_err(|error| {
         // The full error quotes the line, which may hold a password.
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.unwrap_or_default().matches('\n').count() + 1;
@@ -132,7 +132,7 @@ pub(crate) fn backup_key(config: &Config) -> Result<Option<String>, ConfigError>
 /// # Errors
 /// A file is missing or invalid.
 pub(crate) fn settings(config: &Config, is_required: bool) -> Result<Settings, ConfigError> {
-    let file = config.users_file.as_deref().map(book).transpose()?;
+    let file = config.users_file.as_deref().map(load_users).transpose()?;
     let join = join_token(config)?.map(|token| Digest::of(token.as_bytes()));
     let has_secret = config.data_dir.join(ADMIN_SECRET).exists();
     let admin = if is_required || file.is_some() || has_secret {
@@ -191,7 +191,7 @@ mod tests {
         let path = dir.path().join("users.toml");
         let text = "\u{feff}[role.app]\r\ngrants = [\"read:default/app:\"]\r\n[user.ada]\r\nroles = [\"app\"]\r\n";
         fs::write(&path, text).unwrap();
-        let book = super::book(&path).unwrap();
+        let book = super::load_users(&path).unwrap();
         assert_eq!(book.user["ada"].roles, ["app"]);
         for (text, named) in [
             ("[user.ada]\nroles = [\"ap\"]", "no role \"ap\""),
@@ -210,7 +210,7 @@ mod tests {
             ("[user.ada]\npasswords = [hunter2]", "line 2: "),
         ] {
             fs::write(&path, text).unwrap();
-            let error = super::book(&path).unwrap_err().to_string();
+            let error = super::load_users(&path).unwrap_err().to_string();
             assert!(
                 error.contains(named) && error.contains("users.toml") && !error.contains("hunter2"),
                 "{error}"

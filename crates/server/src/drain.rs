@@ -7,7 +7,7 @@ use tokio::sync::watch;
 pub(crate) enum Phase {
     Serving,
     Draining,
-    Cut,
+    Aborting,
 }
 
 pub(crate) async fn reached(now: &mut watch::Receiver<Phase>, phase: Phase) {

@@ -22,7 +22,7 @@ pub const CHECKS: [&str; 6] = ["shutdown", "log", "disk", "background", "resp", 
 
 /// Runs all readiness checks.
 pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
-    let stats = core.figures();
+    let stats = core.engine_stats();
     let failures = [
         core.is_leaving()
             .then(|| "the server is about to stop".to_owned()),
@@ -35,7 +35,7 @@ pub fn ready(core: &Core, cluster: Option<&Cluster>) -> Vec<Check> {
             "a thread that serves RESP connections is stuck; restart the server if this lasts"
                 .to_owned()
         }),
-        cluster.and_then(Cluster::trouble),
+        cluster.and_then(Cluster::unready_reason),
     ];
     CHECKS
         .into_iter()

@@ -27,7 +27,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{Config, LogFormat};
 use crate::logging::text::{AUDIT, Text};
-use crate::pulse::Pulse;
+use crate::telemetry::history::History;
 
 /// Maximum bytes of queued lines.
 const MAX_WAITING_BYTES: usize = 1 << 20;
@@ -46,7 +46,7 @@ const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 static LOG: OnceLock<Arc<Lines>> = OnceLock::new();
 
 /// Returns the counter of dropped log lines.
-pub(crate) fn lost() -> Counter {
+pub(crate) fn dropped_lines() -> Counter {
     static LOST: OnceLock<Counter> = OnceLock::new();
     LOST.get_or_init(Counter::default).clone()
 }
@@ -57,7 +57,7 @@ struct Lines {
     state: Mutex<State>,
     /// Notified when lines are queued, dropped or written.
     changed: Condvar,
-    lost: Counter,
+    dropped_lines: Counter,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ impl Lines {
         Arc::new(Self {
             state: Mutex::default(),
             changed: Condvar::new(),
-            lost,
+            dropped_lines: lost,
         })
     }
 
@@ -100,7 +100,7 @@ impl Lines {
             state.waiting.push(line.to_vec());
         } else {
             state.dropped += 1;
-            self.lost.inc();
+            self.dropped_lines.inc();
         }
         drop(state);
         // Also after a drop: only the writing thread resets `dropped`.
@@ -148,7 +148,7 @@ impl Lines {
             }
             if unreported > 0 || !out.write(line) {
                 unreported += 1;
-                self.lost.inc();
+                self.dropped_lines.inc();
             }
         }
         unreported += dropped;
@@ -320,7 +320,7 @@ pub(crate) fn start(config: &Config) -> io::Result<()> {
         level: config.log_level,
         colours: io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none(),
     };
-    let lines = Lines::new(lost());
+    let lines = Lines::new(dropped_lines());
     if style.subscriber(&lines).try_init().is_err() {
         return Ok(());
     }
@@ -360,7 +360,7 @@ fn log_panic(info: &PanicHookInfo<'_>) {
 }
 
 /// Queues a line for standard error and waits briefly for it to be written. Returns `false` if logging has not started.
-pub fn say(line: &str) -> bool {
+pub fn print_stderr(line: &str) -> bool {
     let Some(log) = LOG.get() else {
         return false;
     };
@@ -384,7 +384,7 @@ fn flush_within(most: Duration) {
 ///
 /// # Errors
 /// The thread cannot be started.
-pub(crate) fn announce(line: String) -> io::Result<()> {
+pub(crate) fn print_stdout(line: String) -> io::Result<()> {
     let print = move || {
         let mut stdout = io::stdout().lock();
         let printed = stdout
@@ -401,11 +401,11 @@ pub(crate) fn announce(line: String) -> io::Result<()> {
 }
 
 /// Turns the engine's events into log lines, and keeps them for the console.
-pub(crate) struct LogEvents(pub(crate) Arc<Pulse>);
+pub(crate) struct LogEvents(pub(crate) Arc<History>);
 
 impl EventListener for LogEvents {
     fn on_event(&self, event: &Event) {
-        self.0.note_engine(event);
+        self.0.record_engine_event(event);
         match event.severity() {
             Severity::Error => tracing::error!(target: "firn_engine", "{event}"),
             Severity::Warning => tracing::warn!(target: "firn_engine", "{event}"),
@@ -458,13 +458,13 @@ mod tests {
             lines.push(line.as_bytes());
         }
         let unreported = lines.write_to(&mut out, 0, &notice);
-        assert_eq!((unreported, lines.lost.get()), (2, 2));
+        assert_eq!((unreported, lines.dropped_lines.get()), (2, 2));
         assert_eq!(out.to.written, b"one\ntw");
         out.to.room = usize::MAX;
         lines.push(b"four\n");
         assert_eq!(lines.write_to(&mut out, unreported, &notice), 0);
         assert_eq!(out.to.written, b"one\ntw\n2 missing\nfour\n");
-        assert_eq!(lines.lost.get(), 2);
+        assert_eq!(lines.dropped_lines.get(), 2);
         lines.flush(Duration::MAX);
     }
 
@@ -477,7 +477,7 @@ mod tests {
         }
         // This line would fit, but accepting it would hide the position of the gap.
         lines.push(b"short\n");
-        assert_eq!(lines.lost.get(), 4);
+        assert_eq!(lines.dropped_lines.get(), 4);
         let mut out = Output {
             to: Disk::default(),
             torn: false,

@@ -21,7 +21,7 @@ use prometheus_client::registry::{Registry, Unit};
 use crate::backup::Backups;
 use crate::cluster::Cluster;
 use crate::process;
-use crate::pulse::Pulse;
+use crate::telemetry::history::History;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -57,7 +57,7 @@ pub struct Metrics {
     pub failed_accepts: Counter,
     failed_handshakes: Counter,
     /// Recent history for the console.
-    pub pulse: Arc<Pulse>,
+    pub history: Arc<History>,
     /// The backup task, if backups are configured.
     pub backups: Option<Arc<Backups>>,
 }
@@ -102,8 +102,8 @@ impl Metrics {
         let help = "Connections that failed the TLS handshake, or sent plaintext to a TLS port";
         registry.register("handshakes_failed", help, failed_handshakes.clone());
         let help = "Log lines dropped because the log output failed or was too slow";
-        registry.register("log_lines_lost", help, crate::logging::lost());
-        let pulse = Arc::new(Pulse::new(core.shared_clock()));
+        registry.register("log_lines_lost", help, crate::logging::dropped_lines());
+        let history = Arc::new(History::new(core.shared_clock()));
         registry.register_collector(Box::new(EngineCollector { core, cluster }));
         if let Some(backups) = &backups {
             registry.register_collector(Box::new(BackupCollector(Arc::clone(backups))));
@@ -121,7 +121,7 @@ impl Metrics {
             refused_connections,
             failed_accepts,
             failed_handshakes,
-            pulse,
+            history,
             backups,
         })
     }
@@ -141,7 +141,7 @@ impl Metrics {
         took: Duration,
     ) {
         let is_ok = code == "ok";
-        self.pulse.note(is_ok.into(), (!is_ok).into(), took);
+        self.history.record(is_ok.into(), (!is_ok).into(), took);
         let labels = RequestLabels { proto, op, code };
         let seconds = took.as_secs_f64();
         {
@@ -243,7 +243,7 @@ struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(figures) = process::figures() else {
+        let Some(figures) = process::stats() else {
             return Ok(());
         };
         let used = (figures.user + figures.system).as_secs_f64();
@@ -490,7 +490,7 @@ impl Collector for BackupCollector {
         gauge(
             "backup_rehearsal_failed",
             help,
-            f64::from(u8::from(status.rehearsal_failed)),
+            f64::from(u8::from(status.restore_test_failed)),
         )?;
         let mut counter = |name: &str, help: &str, value: u64| {
             to.encode_descriptor(name, help, None, MetricType::Counter)?
@@ -507,7 +507,7 @@ impl Collector for BackupCollector {
 
 /// Encodes the Raft metrics of a cluster node.
 fn encode_raft(to: &mut DescriptorEncoder<'_>, cluster: &Cluster) -> fmt::Result {
-    let (known, counts) = (cluster.describe(), cluster.node().counts());
+    let (known, counts) = (cluster.describe(), cluster.node().stats());
     let mut gauge = |name: &str, help: &str, value: u64| {
         to.encode_descriptor(name, help, None, MetricType::Gauge)?
             .encode_gauge(&value)
@@ -623,7 +623,7 @@ type NoLabels = [(&'static str, &'static str); 0];
 
 impl Collector for EngineCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let stats = self.core.figures();
+        let stats = self.core.engine_stats();
         for (name, help, read) in COUNTERS {
             let mut metric = to.encode_descriptor(name, help, None, MetricType::Counter)?;
             metric.encode_counter::<NoLabels, _, u64>(&read(&stats), None)?;

@@ -11,7 +11,7 @@ const TICKS: u64 = 100;
 
 /// Statistics of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Figures {
+pub(crate) struct ProcessStats {
     /// User CPU time.
     pub(crate) user: Duration,
     /// System CPU time.
@@ -44,7 +44,7 @@ fn ticks(ticks: u64) -> Duration {
 }
 
 /// Reads the current statistics.
-pub(crate) fn figures() -> Option<Figures> {
+pub(crate) fn stats() -> Option<ProcessStats> {
     let (stat, status) = (read("/proc/self/stat")?, read("/proc/self/status")?);
     // The process name may contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(')')?;
@@ -52,7 +52,7 @@ pub(crate) fn figures() -> Option<Figures> {
     let field = |at: usize| fields.get(at)?.parse::<u64>().ok();
     let booted = number(&read("/proc/stat")?, "btime ")?;
     let open_files = OsFs.list(Path::new("/proc/self/fd")).ok()?;
-    Some(Figures {
+    Some(ProcessStats {
         user: ticks(field(11)?),
         system: ticks(field(12)?),
         started: booted as f64 + ticks(field(19)?).as_secs_f64(),
@@ -69,7 +69,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn this_process_has_numbers() {
-        let figures = figures().unwrap();
+        let figures = stats().unwrap();
         assert!(figures.resident_bytes > 1 << 20, "{figures:?}");
         assert!(figures.virtual_bytes >= figures.resident_bytes);
         assert!(figures.open_files >= 3);

@@ -20,21 +20,21 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
 use crate::backup::Backups;
-use crate::chores;
 use crate::cluster::Cluster;
 use crate::cluster::identity::Identity;
 use crate::config::Config;
 use crate::drain::Phase;
-use crate::grpc::GrpcDoor;
-use crate::http::Door;
+use crate::grpc::GrpcFrontend;
+use crate::http::HttpFrontend;
 use crate::logging;
-use crate::net::listen::Gate;
+use crate::net::listen::ConnectionLimiter;
 use crate::resp;
 use crate::serve::accept::{
     Builders, Site, accept, connection_runtime, move_to, serve_connection, too_many,
 };
 use crate::serve::node::node_failed;
 use crate::serve::signals::reload_on_sighup;
+use crate::tasks;
 
 mod accept;
 mod error;
@@ -42,7 +42,7 @@ mod node;
 mod signals;
 mod start;
 
-pub use crate::serve::accept::Home;
+pub use crate::serve::accept::ConnectionThreads;
 pub use crate::serve::error::ServeError;
 pub use crate::serve::node::prepare_node;
 pub use crate::serve::signals::termination;
@@ -60,19 +60,19 @@ pub struct Server {
     config: Config,
     core: Core,
     cluster: Option<Arc<Cluster>>,
-    door: Arc<Door>,
+    frontend: Arc<HttpFrontend>,
     /// The `http` listener, followed by the `dialect` listeners.
     sites: Vec<Site>,
-    resp: Option<resp::Door>,
+    resp: Option<resp::RespFrontend>,
     tls: Option<Arc<Tls>>,
     backups: Option<Arc<Backups>>,
-    home: Home,
+    home: ConnectionThreads,
 }
 
 impl Server {
     /// Overrides which threads serve connections. Not exposed as a setting, because the default suits the machine.
     #[must_use]
-    pub fn at_home(mut self, home: Home) -> Self {
+    pub fn with_connection_threads(mut self, home: ConnectionThreads) -> Self {
         self.home = home;
         self
     }
@@ -118,11 +118,11 @@ impl Server {
         if let Some(resp) = self.resp {
             tokio::spawn(resp.serve(stopping.clone(), alive.clone()));
         }
-        chores::begin(&self.door, &stopping);
+        tasks::spawn_all(&self.frontend, &stopping);
         if let Some(backups) = &self.backups {
-            backups.begin(&stopping);
+            backups.start(&stopping);
         }
-        let pace = self.config.pace();
+        let pace = self.config.timeouts();
         let mut builder = http1::Builder::new();
         builder
             .half_close(true)
@@ -132,11 +132,11 @@ impl Server {
         let builders = Builders {
             http1: builder,
             config: Arc::new(self.config.clone()),
-            grpc: Arc::new(GrpcDoor::new()),
+            grpc: Arc::new(GrpcFrontend::new()),
         };
         let home = connection_runtime(self.cluster.as_deref(), self.home);
-        let mut gate = Gate::new(
-            &self.door.metrics,
+        let mut gate = ConnectionLimiter::new(
+            &self.frontend.metrics,
             self.config.connections,
             &too_many(&self.config),
         );
@@ -178,11 +178,11 @@ impl Server {
                     continue;
                 }
             };
-            let door = Arc::clone(&self.door);
+            let frontend = Arc::clone(&self.frontend);
             home.spawn(serve_connection(
                 builders.clone(),
                 (stream, peer, place),
-                (door, site.speaker.clone(), Arc::clone(&site.handshake)),
+                (frontend, site.speaker.clone(), Arc::clone(&site.handshake)),
                 pace,
                 stopping.clone(),
                 alive.clone(),
@@ -199,7 +199,7 @@ impl Server {
         tracing::info!("draining");
         core.begin_drain();
         if let Some(cluster) = &cluster
-            && cluster.leads()
+            && cluster.is_leader()
         {
             if let Some(backups) = &backups {
                 Arc::clone(backups).finish(Duration::from_secs(3)).await;
@@ -225,7 +225,7 @@ impl Server {
         {
             tracing::warn!("aborting requests that are still running after drain_timeout");
             core.scripts().disable();
-            let _ = stop.send(Phase::Cut);
+            let _ = stop.send(Phase::Aborting);
             if tokio::time::timeout(CUT_TIMEOUT, all_gone.recv())
                 .await
                 .is_err()
@@ -267,7 +267,7 @@ pub async fn run(
 ) -> Result<(), ServeError> {
     // Register for SIGHUP before opening the database, so that a signal during startup is handled afterwards. With
     // nothing to reload, SIGHUP keeps its default action and ends the process.
-    let hangups = match (config.peer_tls(), config.door_tls(), &config.users_file) {
+    let hangups = match (config.peer_tls(), config.client_tls(), &config.users_file) {
         (None, None, None) => None,
         _ => Some(signal(SignalKind::hangup())?),
     };
@@ -279,7 +279,7 @@ pub async fn run(
         server = Box::pin(Server::start(config)) => server?,
     };
     let config = &server.config;
-    let auth = if !server.core.access().is_known() {
+    let auth = if !server.core.access().is_loaded() {
         "pending (waiting for the cluster's users)"
     } else if server.core.access().is_on() {
         "on"
@@ -310,18 +310,18 @@ pub async fn run(
         tracing::info!(node, %cluster, "running as a cluster node");
     }
     if let Some(hangups) = hangups {
-        let doors = server.tls.as_ref().map(Arc::downgrade);
+        let protocols = server.tls.as_ref().map(Arc::downgrade);
         let nodes = server.cluster.as_ref().map(Arc::downgrade);
         let nodes = nodes.filter(|_| config.peer_tls().is_some());
         let users = config
             .users_file
             .clone()
             .map(|path| (path, server.core.clone()));
-        tokio::spawn(reload_on_sighup(hangups, doors, nodes, users));
+        tokio::spawn(reload_on_sighup(hangups, protocols, nodes, users));
     }
     let mut line = format!("ready http={}", server.http_addr());
     for (site, listen) in server.sites[1..].iter().zip(&config.dialect) {
-        let (name, address) = (&listen.speech, site.address);
+        let (name, address) = (&listen.api, site.address);
         tracing::info!("listening on {scheme}://{address} with dialect {name}");
         line.push_str(&format!(" {name}={address}"));
     }
@@ -329,7 +329,7 @@ pub async fn run(
         line.push_str(&format!(" resp={address}"));
     }
     line.push_str(&format!(" data_dir={}\n", config.data_dir.display()));
-    logging::announce(line)?;
+    logging::print_stdout(line)?;
     server.run(shutdown).await
 }
 

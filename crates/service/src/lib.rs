@@ -9,42 +9,42 @@
 //! | [`error`] | the error type and its codes |
 //! | [`message`] | pub/sub messages |
 //! | [`limits`] | size checks of requests |
-//! | [`locks`] | key latches for read-modify-write commands |
-//! | [`ceiling`] | the `maxmemory` limit |
-//! | [`once`] | deduplication of forwarded requests across failover |
+//! | [`latch`] | key latches for read-modify-write commands |
+//! | [`maxmemory`] | the `maxmemory` limit |
+//! | [`dedup`] | deduplication of forwarded requests across failover |
 //! | [`access`] | authentication, permissions and rate limits |
 //! | [`store`] | a local database or a cluster node behind one interface |
 //! | [`service`] | [`Core`], the shared state, and [`Service`], the core bound to one caller |
 //! | [`expiry`] | expiry times and TTLs |
 //! | [`txn`] | batches, optimistic transactions, acknowledgements |
 //! | [`range`] | key ranges and their iterator |
-//! | [`data`] | Redis commands, and their forwarding to the leader |
+//! | [`redis`] | Redis commands, and their forwarding to the leader |
 //! | [`request`] | get, write, batch, scan, watch, namespaces, administration |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
-//! `locks`, `ceiling`, `copies`, `cursors`, `encodings`, `scripts`, `waiters`, `once`, `access`, `store`, `service`,
-//! `expiry`, `txn`, `range`, `data`, `request`.
+//! `latch`, `maxmemory`, `temp_checkpoints`, `cursors`, `encodings`, `scripts`, `blocking`, `dedup`, `access`, `store`,
+//! `service`, `expiry`, `txn`, `range`, `redis`, `request`.
 #![deny(missing_docs)]
 
 pub mod access;
-pub mod ceiling;
-pub(crate) mod copies;
+pub(crate) mod blocking;
 pub(crate) mod cursors;
-pub mod data;
+pub mod dedup;
 pub(crate) mod encodings;
 pub mod error;
 pub mod expiry;
+pub mod latch;
 pub mod limits;
-pub mod locks;
+pub mod maxmemory;
 pub mod message;
-pub mod once;
 pub mod range;
+pub mod redis;
 pub mod request;
 pub(crate) mod scripts;
 pub mod service;
 pub mod store;
+pub(crate) mod temp_checkpoints;
 pub mod txn;
-pub(crate) mod waiters;
 
 pub use access::Caller;
 pub use service::{

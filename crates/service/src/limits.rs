@@ -58,10 +58,10 @@ pub fn within(code: Code, name: &str, limit: u64, actual: u64) -> Result<()> {
 /// Limits on open watches and on their polling.
 #[derive(Debug)]
 pub(crate) struct Watches {
-    pub(crate) places: Arc<Semaphore>,
+    pub(crate) permits: Arc<Semaphore>,
     max: usize,
     /// Permits to read the log.
-    pub(crate) looking: Semaphore,
+    pub(crate) polling: Semaphore,
 }
 
 impl Watches {
@@ -69,15 +69,15 @@ impl Watches {
         let max = usize::try_from(max).unwrap_or(usize::MAX);
         let max = max.min(Semaphore::MAX_PERMITS);
         Self {
-            places: Arc::new(Semaphore::new(max)),
+            permits: Arc::new(Semaphore::new(max)),
             max,
-            looking: Semaphore::new(MAX_CONCURRENT_POLLS),
+            polling: Semaphore::new(MAX_CONCURRENT_POLLS),
         }
     }
 
     /// How long a watch that found nothing waits before it polls again.
-    pub(crate) fn rest(&self) -> Duration {
-        let open = self.max - self.places.available_permits().min(self.max);
+    pub(crate) fn backoff(&self) -> Duration {
+        let open = self.max - self.permits.available_permits().min(self.max);
         let open = u32::try_from(open).unwrap_or(u32::MAX);
         BACKOFF_PER_WATCH.saturating_mul(open).min(MAX_BACKOFF)
     }

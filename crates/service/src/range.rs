@@ -1,7 +1,7 @@
 //! Key ranges and their iterator.
 //!
-//! Pages, streams and Redis commands all read entries through `Steps`: in key order, forward or in reverse, from one
-//! snapshot of the namespace. Inside a transaction, its uncommitted writes override the stored entries.
+//! Pages, streams and Redis commands all read entries through `RangeIter`: in key order, forward or in reverse, from
+//! one snapshot of the namespace. Inside a transaction, its uncommitted writes override the stored entries.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -12,8 +12,8 @@ use firn_engine::{Scan, ScanOptions};
 use crate::access::Right;
 use crate::error::Result;
 use crate::service::Service;
-use crate::store::Place;
-use crate::txn::Frozen;
+use crate::store::ScopedNamespace;
+use crate::txn::CollectionSnapshot;
 
 /// The lower and upper bound of a key range.
 pub(crate) type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
@@ -96,7 +96,7 @@ pub struct EntryRef<'a> {
 }
 
 /// A transaction's uncommitted write: the key and its entry, or `None` for a delete.
-pub(crate) type Own<'w> = (&'w [u8], Option<EntryRef<'w>>);
+pub(crate) type PendingEntry<'w> = (&'w [u8], Option<EntryRef<'w>>);
 
 /// The position of the engine's scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,18 +109,18 @@ enum Position {
 }
 
 /// An iterator that merges a scan of the store with a transaction's uncommitted writes.
-pub(crate) struct Steps<'w> {
+pub(crate) struct RangeIter<'w> {
     scan: Option<Scan>,
     position: Position,
     reverse: bool,
     keys_only: bool,
     /// The remaining uncommitted writes, with the next one at the end.
-    own: Vec<Own<'w>>,
+    own: Vec<PendingEntry<'w>>,
 }
 
-impl<'w> Steps<'w> {
+impl<'w> RangeIter<'w> {
     /// An iterator over uncommitted writes alone. `own` must be sorted by key.
-    pub(crate) fn of_own(mut own: Vec<Own<'w>>, reverse: bool, keys_only: bool) -> Self {
+    pub(crate) fn of_own(mut own: Vec<PendingEntry<'w>>, reverse: bool, keys_only: bool) -> Self {
         if !reverse {
             own.reverse();
         }
@@ -193,13 +193,13 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, namespace not found, corruption, I/O.
-    pub(crate) fn steps<'w>(
+    pub(crate) fn iter_range<'w>(
         &self,
-        place: &Place,
+        place: &ScopedNamespace,
         options: ScanOptions,
-        own: Vec<Own<'w>>,
-    ) -> Result<Steps<'w>> {
-        let steps = Steps::of_own(own, options.reverse, options.keys_only);
+        own: Vec<PendingEntry<'w>>,
+    ) -> Result<RangeIter<'w>> {
+        let steps = RangeIter::of_own(own, options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
             // An empty range is not an error.
             return Ok(steps);
@@ -212,24 +212,24 @@ impl Service {
     /// Scans a range in the snapshot `then`.
     ///
     /// # Errors
-    /// As [`Service::steps`].
-    pub(crate) fn steps_then(
+    /// As [`Service::iter_range`].
+    pub(crate) fn iter_snapshot(
         &self,
-        place: &Place,
+        place: &ScopedNamespace,
         options: ScanOptions,
-        then: &Frozen,
-    ) -> Result<Steps<'static>> {
-        let steps = Steps::of_own(Vec::new(), options.reverse, options.keys_only);
+        then: &CollectionSnapshot,
+    ) -> Result<RangeIter<'static>> {
+        let steps = RangeIter::of_own(Vec::new(), options.reverse, options.keys_only);
         if is_empty(&(options.start.clone(), options.end.clone())) {
             return Ok(steps);
         }
         need_bounds(place, &options)?;
-        Ok(steps.with(then.heads(options)?))
+        Ok(steps.with(then.scan_keys(options)?))
     }
 }
 
 /// Checks that the caller may read the whole range of a scan.
-fn need_bounds(place: &Place, options: &ScanOptions) -> Result<()> {
+fn need_bounds(place: &ScopedNamespace, options: &ScanOptions) -> Result<()> {
     let start = match &options.start {
         Bound::Unbounded => &[][..],
         Bound::Included(key) | Bound::Excluded(key) => key,

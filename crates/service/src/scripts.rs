@@ -1,5 +1,5 @@
 //! Server-wide state of Lua scripts: the cache of sources, and the scripts that are running.
-//! [`crate::data::script`] runs them.
+//! [`crate::redis::script`] runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -33,19 +33,19 @@ use tokio::runtime::Handle;
 use tokio::sync::watch::Sender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::access::rate::{Allowance, Client, Rate};
+use crate::access::rate_limit::{BucketState, Client, RateLimit};
 use crate::access::{Access, Caller, Scope, Settings};
-use crate::ceiling::Ceiling;
-use crate::copies::Copies;
+use crate::blocking::Waiters;
 use crate::cursors::Cursors;
+use crate::dedup::Slots;
 use crate::encodings::Encodings;
 use crate::error::{Error, Result};
 use crate::limits::Watches;
+use crate::maxmemory::MaxMemory;
 use crate::message::Message;
-use crate::once::Slots;
 use crate::scripts::Scripts;
-use crate::store::{DbRef, Node, Place, Store, is_hidden};
-use crate::waiters::Waiters;
+use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
+use crate::temp_checkpoints::TempCheckpoints;
 
 pub use crate::store::Consistency;
 pub use firn_engine::DEFAULT_NAMESPACE;
@@ -110,7 +110,7 @@ pub(crate) struct Inner {
     read_cost: ReadCost,
     inflight: Arc<Semaphore>,
     /// `None` if there is no rate limit.
-    rate: Option<Rate>,
+    rate: Option<RateLimit>,
     /// The number of write stalls, and their total duration in microseconds.
     stalls: AtomicU64,
     stall_micros: AtomicU64,
@@ -118,18 +118,18 @@ pub(crate) struct Inner {
     is_leaving: AtomicBool,
     is_stuck: AtomicBool,
     draining: Sender<bool>,
-    pub(crate) locks: crate::locks::Locks,
+    pub(crate) locks: crate::latch::Latches,
     cursors: Cursors,
     waiters: Waiters,
     encodings: Encodings,
-    ceiling: Ceiling,
+    ceiling: MaxMemory,
     scripts: Scripts,
     pub(crate) slots: Slots,
     /// Receives the messages that clients of other nodes publish.
     pub(crate) listener: OnceLock<Listener>,
     pub(crate) watches: Watches,
     access: Access,
-    pub(crate) copies: Copies,
+    pub(crate) copies: TempCheckpoints,
 }
 
 impl fmt::Debug for Core {
@@ -153,7 +153,7 @@ impl Core {
     /// Creates the core of a standalone server.
     pub fn new(db: Db, parts: Parts) -> Self {
         let default = db.default_namespace();
-        Self::of(Store::Own { db, default }, parts)
+        Self::of(Store::Local { db, default }, parts)
     }
 
     /// Creates the core of a cluster node.
@@ -163,8 +163,10 @@ impl Core {
 
     /// Registers `answer` as the handler of requests that are forwarded to this node. It runs on the runtime from which
     /// this function is called, not on the Raft thread.
-    pub(crate) fn take_calls<F>(&self, answer: impl Fn(Self, Bytes) -> F + Send + Sync + 'static)
-    where
+    pub(crate) fn set_forward_handler<F>(
+        &self,
+        answer: impl Fn(Self, Bytes) -> F + Send + Sync + 'static,
+    ) where
         F: Future<Output = Vec<u8>> + Send + 'static,
     {
         let (inner, runtime) = (Arc::downgrade(&self.inner), Handle::current());
@@ -186,23 +188,23 @@ impl Core {
             store,
             read_cost: ReadCost::default(),
             inflight: Arc::new(Semaphore::new(inflight.min(Semaphore::MAX_PERMITS))),
-            rate: Rate::new(&parts.limits, Arc::clone(&parts.clock)),
+            rate: RateLimit::new(&parts.limits, Arc::clone(&parts.clock)),
             stalls: AtomicU64::new(0),
             stall_micros: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
             draining: Sender::new(false),
-            locks: crate::locks::Locks::default(),
+            locks: crate::latch::Latches::default(),
             cursors: Cursors::default(),
             waiters: Waiters::default(),
             encodings: Encodings::default(),
-            ceiling: Ceiling::default(),
+            ceiling: MaxMemory::default(),
             scripts: Scripts::default(),
             slots: Slots::default(),
             listener: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
             access: Access::new(parts.access.clone()),
-            copies: Copies::default(),
+            copies: TempCheckpoints::default(),
             parts,
         };
         Self {
@@ -224,7 +226,7 @@ impl Core {
     }
 
     /// The engine's stats.
-    pub fn figures(&self) -> Stats {
+    pub fn engine_stats(&self) -> Stats {
         self.engine().stats()
     }
 
@@ -253,20 +255,20 @@ impl Core {
 
     /// The durability of a write that requests none.
     pub fn default_durability(&self) -> Durability {
-        self.promised(self.inner.parts.durability)
+        self.effective_durability(self.inner.parts.durability)
     }
 
     /// The effective durability of a write that requests `asked`. A cluster always syncs a write on a quorum before it
     /// acknowledges it.
-    pub fn promised(&self, asked: Durability) -> Durability {
+    pub fn effective_durability(&self, asked: Durability) -> Durability {
         match &self.inner.store {
-            Store::Own { .. } => asked,
+            Store::Local { .. } => asked,
             Store::Node(_) => Durability::Sync,
         }
     }
 
     /// A random number.
-    pub(crate) fn chance(&self) -> u64 {
+    pub(crate) fn random(&self) -> u64 {
         self.inner.parts.entropy.next_u64()
     }
 
@@ -286,7 +288,7 @@ impl Core {
     }
 
     /// The `maxmemory` limit.
-    pub fn ceiling(&self) -> &Ceiling {
+    pub fn maxmemory(&self) -> &MaxMemory {
         &self.inner.ceiling
     }
 
@@ -299,7 +301,7 @@ impl Core {
     #[cold]
     fn is_at_ceiling(&self) -> bool {
         let (ceiling, now) = (&self.inner.ceiling, self.clock().monotonic());
-        let is_reached = ceiling.is_reached(now, || self.figures());
+        let is_reached = ceiling.is_reached(now, || self.engine_stats());
         if is_reached && ceiling.wants_flush(now) {
             let core = self.clone();
             let flush = move || {
@@ -334,7 +336,7 @@ impl Core {
     #[inline]
     pub fn time_ms(&self) -> u64 {
         match &self.inner.store {
-            Store::Own { .. } => self.clock().unix_ms(),
+            Store::Local { .. } => self.clock().unix_ms(),
             Store::Node(node) => node.time_ms(),
         }
     }
@@ -414,7 +416,7 @@ impl Core {
     ///
     /// # Errors
     /// Rate limited, with the time after which it may try again.
-    pub fn admit(&self, client: &Client) -> Result<Option<Allowance>> {
+    pub fn admit(&self, client: &Client) -> Result<Option<BucketState>> {
         match &self.inner.rate {
             Some(rate) => rate.admit(client).map(Some),
             None => Ok(None),
@@ -423,7 +425,7 @@ impl Core {
 
     /// The number of clients in the rate limiter's table.
     pub fn rate_clients(&self) -> u64 {
-        self.inner.rate.as_ref().map_or(0, Rate::len)
+        self.inner.rate.as_ref().map_or(0, RateLimit::len)
     }
 
     /// Bytes of request bodies and large replies in memory now.
@@ -489,7 +491,7 @@ impl Core {
         T: Send + 'static,
         F: FnOnce() -> Result<T> + Send + 'static,
     {
-        match self.elsewhere(work).await {
+        match self.run_blocking(work).await {
             Some(outcome) => outcome,
             None if self.is_draining() => Err(Error::shutting_down()),
             None => Err(Error::new(
@@ -500,7 +502,7 @@ impl Core {
     }
 
     /// Runs infallible `work` on the blocking pool. Returns `None` if it panicked or the server is shutting down.
-    pub(crate) async fn elsewhere<T, F>(&self, work: F) -> Option<T>
+    pub(crate) async fn run_blocking<T, F>(&self, work: F) -> Option<T>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
@@ -525,32 +527,33 @@ impl Service {
     ///
     /// # Errors
     /// Namespace not found.
-    pub fn place(&self, name: &str) -> Result<Place> {
+    pub fn scoped_namespace(&self, name: &str) -> Result<ScopedNamespace> {
         self.check_name(name)?;
         let namespace = self.inner.store.namespace(name)?;
         Ok(self.place_of(namespace))
     }
 
     /// The default namespace, with the caller's permissions.
-    pub fn default_place(&self) -> Place {
+    pub fn default_place(&self) -> ScopedNamespace {
         self.place_of(self.engine().default_namespace())
     }
 
     /// The namespace of `place`, with this caller's permissions instead.
-    pub fn enter(&self, place: &Place) -> Place {
+    pub fn enter(&self, place: &ScopedNamespace) -> ScopedNamespace {
         self.place_of(place.namespace.clone())
     }
 
-    pub(crate) fn place_of(&self, namespace: firn_engine::Namespace) -> Place {
+    pub(crate) fn place_of(&self, namespace: firn_engine::Namespace) -> ScopedNamespace {
         let scope = self.caller.scope(namespace.name());
-        Place { namespace, scope }
+        ScopedNamespace { namespace, scope }
     }
 
-    /// Like [`Service::place`], for a write. A cluster node catches up before it reports a namespace as missing.
-    pub(crate) async fn place_to_write(&self, name: &str) -> Result<Place> {
+    /// Like [`Service::scoped_namespace`], for a write. A cluster node catches up before it reports a namespace as
+    /// missing.
+    pub(crate) async fn place_to_write(&self, name: &str) -> Result<ScopedNamespace> {
         let scope = self.scope_of(name)?;
         let namespace = self.inner.store.namespace_to_write(name).await?;
-        Ok(Place { namespace, scope })
+        Ok(ScopedNamespace { namespace, scope })
     }
 
     /// The caller's permissions in a namespace, which need not exist. A caller without any is denied, and so cannot
@@ -568,7 +571,7 @@ impl Service {
 
     /// Rejects the names of system namespaces.
     pub(crate) fn check_name(&self, name: &str) -> Result<()> {
-        if is_hidden(name) {
+        if is_system(name) {
             let detail = format!("namespace {name:?} does not exist");
             return Err(Error::new(Code::NamespaceNotFound, detail));
         }
@@ -576,7 +579,7 @@ impl Service {
     }
 
     /// The current namespace of the same name, if that of `place` was dropped and created again.
-    pub fn replaced(&self, place: &Place) -> Option<Place> {
+    pub fn replaced(&self, place: &ScopedNamespace) -> Option<ScopedNamespace> {
         let (_, now) = self.inner.store.pinned(&place.namespace).ok()?;
         (now.id() != place.namespace.id()).then(|| self.place_of(now))
     }

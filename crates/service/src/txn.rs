@@ -13,10 +13,11 @@
 //! Those of other front ends do not: they fail the condition and cause a retry.
 //!
 //! **On a cluster node** the outcome of a write is known only when a quorum has it, so it is awaited before the next
-//! command that reads ([`Ticket::Node`]). Commands that arrive together share one read barrier ([`Core::read_point`]).
-//! Transactions rely on their conditions alone, which are evaluated at apply time, because two nodes may run commands
-//! on one key concurrently. A stale read fails its condition, and the retry waits until this node has applied the
-//! conflicting write. After a conflict, commits on the same keys are serialized for a while ([`Core::is_hot`]).
+//! command that reads ([`Ticket::Node`]). Commands that arrive together share one read barrier
+//! ([`Core::read_barrier`]). Transactions rely on their conditions alone, which are evaluated at apply time, because
+//! two nodes may run commands on one key concurrently. A stale read fails its condition, and the retry waits until this
+//! node has applied the conflicting write. After a conflict, commits on the same keys are serialized for a while
+//! ([`Core::is_hot`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +36,10 @@ use tokio::sync::oneshot;
 use crate::access::{Right, Scope};
 use crate::error::{Error, Result, unacknowledged};
 use crate::expiry::Expiry;
+use crate::latch::{HotLatchGuard, LatchGuard};
 use crate::limits;
-use crate::locks::{Held, Locked};
 use crate::service::{Core, INLINE_WRITE_BYTES, Service};
-use crate::store::{Node, Place, commit_of, read_error};
+use crate::store::{Node, ScopedNamespace, commit_of, read_error};
 
 /// Maximum overhead of an operation in a batch, in bytes, besides its key and value.
 pub(crate) const OPERATION_BYTES: usize = 24;
@@ -60,7 +61,7 @@ impl Batch {
     #[inline]
     pub fn put(
         &mut self,
-        place: &Place,
+        place: &ScopedNamespace,
         key: &[u8],
         value: &[u8],
         expiry: Option<Expiry>,
@@ -81,7 +82,7 @@ impl Batch {
     /// Permission denied; the engine's limits.
     pub(crate) fn put_typed(
         &mut self,
-        place: &Place,
+        place: &ScopedNamespace,
         key: &[u8],
         value: &[u8],
         expiry: Option<Expiry>,
@@ -95,7 +96,7 @@ impl Batch {
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
-    pub fn delete(&mut self, place: &Place, key: &[u8]) -> Result<()> {
+    pub fn delete(&mut self, place: &ScopedNamespace, key: &[u8]) -> Result<()> {
         place.scope.need(Right::Write, key)?;
         self.0.delete(&place.namespace, key)?;
         Ok(())
@@ -105,7 +106,12 @@ impl Batch {
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
-    pub fn delete_range(&mut self, place: &Place, start: &[u8], end: Option<&[u8]>) -> Result<()> {
+    pub fn delete_range(
+        &mut self,
+        place: &ScopedNamespace,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<()> {
         place.scope.need_range(Right::Write, start, end)?;
         if let Some(end) = end {
             self.0.delete_range(&place.namespace, start, end)?;
@@ -124,7 +130,12 @@ impl Batch {
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
-    pub fn require(&mut self, place: &Place, key: &[u8], condition: Condition) -> Result<()> {
+    pub fn require(
+        &mut self,
+        place: &ScopedNamespace,
+        key: &[u8],
+        condition: Condition,
+    ) -> Result<()> {
         if place.scope.need(Right::Write, key).is_err() {
             place.scope.need(Right::Read, key)?;
         }
@@ -166,7 +177,7 @@ impl Batch {
 
 /// The outcome of a submitted write.
 #[derive(Debug)]
-pub struct Placed {
+pub struct WriteOutcome {
     /// Raft log index of the write, even if its conditions failed. 0 on a standalone server.
     pub index: u64,
     /// The versions written, or the reason why nothing was written.
@@ -179,7 +190,7 @@ pub enum Ticket {
     /// A write to the local WAL.
     Own(firn_engine::Ticket),
     /// A write proposed to the cluster.
-    Node(oneshot::Receiver<Result<Placed>>),
+    Node(oneshot::Receiver<Result<WriteOutcome>>),
 }
 
 impl Ticket {
@@ -203,7 +214,7 @@ impl Ticket {
     ///
     /// # Errors
     /// The write was not acknowledged. The error code says whether it may have been applied.
-    pub async fn acked(self) -> Result<Placed> {
+    pub async fn acked(self) -> Result<WriteOutcome> {
         match self {
             Self::Own(ticket) => {
                 let (acknowledge, acknowledged) = oneshot::channel();
@@ -213,7 +224,7 @@ impl Ticket {
                 }));
                 let commit = acknowledged.await.map_err(|_| unacknowledged(None))?;
                 let commit = Ok(commit.map_err(|error| unacknowledged(Some(error)))?);
-                Ok(Placed { index: 0, commit })
+                Ok(WriteOutcome { index: 0, commit })
             }
             Self::Node(told) => told.await.unwrap_or_else(|_| Err(unacknowledged(None))),
         }
@@ -223,12 +234,12 @@ impl Ticket {
     ///
     /// # Errors
     /// As [`Ticket::acked`].
-    pub fn wait(self) -> Result<Placed> {
+    pub fn wait(self) -> Result<WriteOutcome> {
         match self {
             Self::Own(ticket) => {
                 let commit = ticket.wait();
                 let commit = Ok(commit.map_err(|error| unacknowledged(Some(error)))?);
-                Ok(Placed { index: 0, commit })
+                Ok(WriteOutcome { index: 0, commit })
             }
             Self::Node(told) => {
                 let told = told.blocking_recv();
@@ -240,12 +251,12 @@ impl Ticket {
 
 /// A snapshot of a namespace.
 #[derive(Debug)]
-pub struct Instant {
+pub struct NamespaceSnapshot {
     snapshot: Snapshot,
-    place: Place,
+    place: ScopedNamespace,
 }
 
-impl Instant {
+impl NamespaceSnapshot {
     /// Reads a key from the snapshot.
     ///
     /// # Errors
@@ -258,25 +269,25 @@ impl Instant {
 
 /// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
 #[derive(Debug)]
-pub(crate) struct Frozen {
+pub(crate) struct CollectionSnapshot {
     snapshot: Snapshot,
     namespace: Namespace,
     rows: Option<Namespace>,
 }
 
-impl Frozen {
+impl CollectionSnapshot {
     /// Reads a top-level key. The caller must have checked permissions.
-    pub(crate) fn head(&self, key: &[u8]) -> Result<Option<Entry>> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
         Ok(self.snapshot.get_entry(&self.namespace, key)?)
     }
 
     /// Scans top-level keys.
-    pub(crate) fn heads(&self, options: ScanOptions) -> Result<Scan> {
+    pub(crate) fn scan_keys(&self, options: ScanOptions) -> Result<Scan> {
         Ok(self.snapshot.scan(&self.namespace, options)?)
     }
 
     /// Reads a subkey.
-    pub(crate) fn row(&self, key: &[u8]) -> Result<Option<Entry>> {
+    pub(crate) fn subkey(&self, key: &[u8]) -> Result<Option<Entry>> {
         match &self.rows {
             Some(rows) => Ok(self.snapshot.get_entry(rows, key)?),
             None => Ok(None),
@@ -316,24 +327,24 @@ impl Core {
     }
 
     /// The subkey namespace of `place`, if it exists.
-    pub(crate) fn rows_of(&self, place: &Place) -> Option<Place> {
+    pub(crate) fn subkeys_of(&self, place: &ScopedNamespace) -> Option<ScopedNamespace> {
         self.system_place(&rows_name(place.id()))
     }
 
     /// The subkey namespace of `place`, created if it is missing. Blocks.
-    pub(crate) fn make_rows_of(&self, place: &Place) -> Result<Place> {
+    pub(crate) fn make_rows_of(&self, place: &ScopedNamespace) -> Result<ScopedNamespace> {
         self.make_system_place(&rows_name(place.id()))
     }
 
     /// Looks up a system namespace.
-    pub(crate) fn system_place(&self, name: &str) -> Option<Place> {
+    pub(crate) fn system_place(&self, name: &str) -> Option<ScopedNamespace> {
         let namespace = self.inner.store.namespace(name).ok()?;
         let scope = Scope::EVERYTHING;
-        Some(Place { namespace, scope })
+        Some(ScopedNamespace { namespace, scope })
     }
 
     /// Looks up a system namespace, and creates it if it is missing. Blocks.
-    pub(crate) fn make_system_place(&self, name: &str) -> Result<Place> {
+    pub(crate) fn make_system_place(&self, name: &str) -> Result<ScopedNamespace> {
         match self.system_place(name) {
             Some(place) => Ok(place),
             None if self.is_node() => Handle::current().block_on(self.agree_on_system_place(name)),
@@ -345,7 +356,7 @@ impl Core {
     }
 
     /// The async variant of `make_system_place`, for cluster nodes.
-    pub(crate) async fn agree_on_system_place(&self, name: &str) -> Result<Place> {
+    pub(crate) async fn agree_on_system_place(&self, name: &str) -> Result<ScopedNamespace> {
         if let (None, Some(node)) = (self.system_place(name), self.inner.store.node()) {
             let made = node.propose(Write::create_namespace(name)).await?;
             node.wait_applied(made.id.index).await?;
@@ -353,14 +364,14 @@ impl Core {
         self.new_system_place(name)
     }
 
-    fn new_system_place(&self, name: &str) -> Result<Place> {
+    fn new_system_place(&self, name: &str) -> Result<ScopedNamespace> {
         let gone = || Error::new(Code::NamespaceNotFound, "the namespace was dropped");
         self.system_place(name).ok_or_else(gone)
     }
 
     /// Upgrades the store to format version `level` before data that requires it is written. A cluster is upgraded only
     /// if all members support the version. Blocks.
-    pub(crate) fn need_level(&self, level: u16) -> Result<()> {
+    pub(crate) fn require_format_version(&self, level: u16) -> Result<()> {
         let raised = self.engine().need_format_level(level);
         if let (Err(EngineError::FormatLevel { .. }), Some(node)) =
             (&raised, self.inner.store.node())
@@ -375,7 +386,7 @@ impl Core {
     }
 
     /// Reads the newest version of a subkey, published or not.
-    pub(crate) fn row(&self, rows: &Place, key: &[u8]) -> Result<Option<Entry>> {
+    pub(crate) fn row(&self, rows: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
         if self.is_node() {
             let (db, namespace) = self.inner.store.pinned(&rows.namespace)?;
             return db.get_entry(&namespace, key).map_err(read_error);
@@ -385,7 +396,7 @@ impl Core {
     }
 
     /// Scans the newest versions of subkeys, published or not.
-    pub(crate) fn scan_rows(&self, rows: &Place, options: ScanOptions) -> Result<Scan> {
+    pub(crate) fn scan_rows(&self, rows: &ScopedNamespace, options: ScanOptions) -> Result<Scan> {
         let (db, namespace) = self.inner.store.pinned(&rows.namespace)?;
         match self.is_node() {
             true => db.scan(&namespace, options).map_err(read_error),
@@ -394,7 +405,7 @@ impl Core {
     }
 
     /// Locks the latches of `stripes`. While they are held, do not await, and avoid reading from disk.
-    pub fn lock(&self, stripes: u64) -> Locked<'_> {
+    pub fn lock(&self, stripes: u64) -> LatchGuard<'_> {
         self.inner.locks.lock(stripes)
     }
 
@@ -405,11 +416,11 @@ impl Core {
 
     /// Records whether a commit on these stripes had a conflict.
     pub fn note_round(&self, stripes: u64, has_conflict: bool) {
-        self.inner.locks.note_round(stripes, has_conflict);
+        self.inner.locks.record_commit(stripes, has_conflict);
     }
 
     /// Acquires the async latches that serialize commits on hot stripes.
-    pub async fn hold(&self, stripes: u64) -> Held {
+    pub async fn hold(&self, stripes: u64) -> HotLatchGuard {
         self.inner.locks.hold(stripes).await
     }
 
@@ -434,7 +445,7 @@ impl Core {
             let (tell, told) = oneshot::channel();
             tokio::spawn(async move {
                 let written = node.propose(write).await;
-                let placed = written.map_err(Error::from).map(|written| Placed {
+                let placed = written.map_err(Error::from).map(|written| WriteOutcome {
                     index: written.id.index,
                     commit: commit_of(written),
                 });
@@ -457,7 +468,7 @@ impl Core {
     ///
     /// # Errors
     /// There is no leader.
-    pub async fn read_point(&self, stale: bool, at_least: Option<u64>) -> Result<()> {
+    pub async fn read_barrier(&self, stale: bool, at_least: Option<u64>) -> Result<()> {
         let Some(node) = self.inner.store.node() else {
             return Ok(());
         };
@@ -483,7 +494,12 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, key too large, namespace not found, corruption, I/O.
-    pub fn read(&self, place: &Place, key: &[u8], at_least: SeqNo) -> Result<Option<Entry>> {
+    pub fn read(
+        &self,
+        place: &ScopedNamespace,
+        key: &[u8],
+        at_least: SeqNo,
+    ) -> Result<Option<Entry>> {
         place.scope.need(Right::Read, key)?;
         self.read_to_decide(place, key, at_least)
     }
@@ -492,14 +508,19 @@ impl Service {
     ///
     /// # Errors
     /// As [`Service::read`].
-    pub fn read_to_write(&self, place: &Place, key: &[u8]) -> Result<Option<Entry>> {
+    pub fn read_to_write(&self, place: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
         if place.scope.need(Right::Write, key).is_err() {
             place.scope.need(Right::Read, key)?;
         }
         self.read_to_decide(place, key, SeqNo::MAX)
     }
 
-    fn read_to_decide(&self, place: &Place, key: &[u8], at_least: SeqNo) -> Result<Option<Entry>> {
+    fn read_to_decide(
+        &self,
+        place: &ScopedNamespace,
+        key: &[u8],
+        at_least: SeqNo,
+    ) -> Result<Option<Entry>> {
         limits::key(self.limits(), key)?;
         if self.is_node() {
             let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
@@ -515,7 +536,7 @@ impl Service {
     ///
     /// # Errors
     /// As [`Service::read`].
-    pub fn read_many(&self, place: &Place, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+    pub fn read_many(&self, place: &ScopedNamespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         for key in keys {
             place.scope.need(Right::Read, key)?;
         }
@@ -527,12 +548,12 @@ impl Service {
     ///
     /// # Errors
     /// The namespace was dropped.
-    pub fn instant(&self, place: &Place) -> Result<Instant> {
+    pub fn instant(&self, place: &ScopedNamespace) -> Result<NamespaceSnapshot> {
         let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
         let scope = place.scope.clone();
-        Ok(Instant {
+        Ok(NamespaceSnapshot {
             snapshot: db.snapshot(),
-            place: Place { namespace, scope },
+            place: ScopedNamespace { namespace, scope },
         })
     }
 
@@ -540,10 +561,10 @@ impl Service {
     ///
     /// # Errors
     /// The namespace was dropped.
-    pub(crate) fn freeze(&self, place: &Place) -> Result<Frozen> {
+    pub(crate) fn freeze(&self, place: &ScopedNamespace) -> Result<CollectionSnapshot> {
         let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
         let rows = db.namespace(&rows_name(place.id())).ok();
-        Ok(Frozen {
+        Ok(CollectionSnapshot {
             snapshot: db.snapshot(),
             namespace,
             rows,
@@ -554,7 +575,7 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, namespace not found.
-    pub fn approximate_count(&self, place: &Place) -> Result<u64> {
+    pub fn approximate_count(&self, place: &ScopedNamespace) -> Result<u64> {
         place.scope.need_range(Right::Read, &[], None)?;
         let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
         Ok(db.approximate_count(&namespace))

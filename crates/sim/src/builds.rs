@@ -55,7 +55,9 @@ impl Builds {
     /// Whether a machine's build is too old to be admitted, because the format version was raised after it started.
     pub fn is_left_behind(cluster: &Cluster, id: NodeId) -> bool {
         let leader = cluster.leader().map(|leader| cluster.node(leader));
-        leader.is_some_and(|leader| leader.level() > cluster.net.version(id).max(formats::OLDEST))
+        leader.is_some_and(|leader| {
+            leader.format_version() > cluster.net.version(id).max(formats::OLDEST)
+        })
     }
 
     /// Asks the leader to raise the format version, if its build supports that. Returns whether a request was sent.

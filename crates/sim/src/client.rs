@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::callers::Callers;
-use crate::cluster::{Cluster, Paces, Served};
-use crate::collectors::Collectors;
+use crate::cluster::{Cluster, Endpoint, Endpoints};
+use crate::collections::Collectors;
+use crate::counters::Callers;
 use crate::history::{Counts, History, MAP_KEYS, Object};
 use crate::lincheck::{Map, Register, Value};
 use crate::locks::Lockers;
@@ -42,7 +42,7 @@ pub struct LoadSettings {
     /// Number of lease reads per ten reads.
     pub leases_in_ten: u64,
     /// Client timeout for each request.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Clients that take locks.
     pub lockers: u64,
     /// Number of counter clients on the service layer.
@@ -61,7 +61,7 @@ impl Default for LoadSettings {
             maps: 1,
             reads_in_ten: 4,
             leases_in_ten: 0,
-            patience: Duration::from_secs(3),
+            timeout: Duration::from_secs(3),
             lockers: 0,
             callers: 0,
             collectors: 0,
@@ -91,7 +91,7 @@ impl Load {
             let client = Client {
                 rng: Rng::new(cluster.rng.next_u64()),
                 settings,
-                door: cluster.door(),
+                frontend: cluster.endpoints(),
                 net: Arc::clone(&cluster.net),
                 history: Arc::clone(&history),
                 epoch: Arc::clone(&epoch),
@@ -100,9 +100,9 @@ impl Load {
         }
         let seed = cluster.rng.next_u64();
         Self {
-            lockers: Lockers::start(cluster.door(), seed, settings.lockers),
-            callers: Callers::start(&cluster.door(), seed ^ 0xca11, settings.callers),
-            collectors: Collectors::start(&cluster.door(), seed ^ 0xc011, settings.collectors),
+            lockers: Lockers::start(cluster.endpoints(), seed, settings.lockers),
+            callers: Callers::start(&cluster.endpoints(), seed ^ 0xca11, settings.callers),
+            collectors: Collectors::start(&cluster.endpoints(), seed ^ 0xc011, settings.collectors),
             history,
             is_over,
             tasks,
@@ -139,7 +139,7 @@ impl Load {
 struct Client {
     rng: Rng,
     settings: LoadSettings,
-    door: Arc<Mutex<Paces>>,
+    frontend: Arc<Mutex<Endpoints>>,
     net: Arc<Net>,
     history: Arc<Mutex<History>>,
     epoch: Arc<AtomicU64>,
@@ -185,16 +185,16 @@ impl Client {
         work: impl FnOnce(Node) -> F,
     ) -> WriteOutcome<T> {
         let chosen = {
-            let door = self.door.lock();
-            let at = self.rng.index(door.len());
-            door.values().nth(at).cloned()
+            let frontend = self.frontend.lock();
+            let at = self.rng.index(frontend.len());
+            frontend.values().nth(at).cloned()
         };
-        let Some(Served { pace, node, .. }) = chosen else {
+        let Some(Endpoint { pace, node, .. }) = chosen else {
             sleep(Duration::from_millis(20)).await;
             return WriteOutcome::Refused;
         };
         let task = pace.spawn(work(node));
-        let result = timeout(self.settings.patience, task).await;
+        let result = timeout(self.settings.timeout, task).await;
         let history = &mut *self.history.lock();
         let (told, code) = match result {
             Ok(Ok(Ok(done))) => (WriteOutcome::Done(done), 0),
@@ -234,10 +234,10 @@ impl Client {
         let end = history.tick();
         history.counts.reads += 1;
         if let Some(index) = index {
-            history.barrier_was(begin, end, index);
+            history.record_barrier(begin, end, index);
         }
         for (part, _, version) in &found {
-            history.key_was_at(object.key(*part), begin, end, *version);
+            history.record_version(object.key(*part), begin, end, *version);
         }
         Some((begin, end, found))
     }
@@ -301,16 +301,16 @@ impl Client {
         };
         let end = history.tick();
         let Written { id, outcome } = written;
-        history.entry_was(begin, end, id.index);
+        history.record_write(begin, end, id.index);
         match outcome {
             Outcome::Written { first, .. } => {
                 history.counts.writes += 1;
                 for (&(part, value), version) in writes.iter().zip(first.0..) {
                     let version = SeqNo(version);
                     if value != 0 {
-                        history.saw(value, version);
+                        history.record_value(value, version);
                     }
-                    history.key_was_at(object.key(part), begin, end, version);
+                    history.record_version(object.key(part), begin, end, version);
                 }
                 Some((begin, Some(end), Some(true)))
             }

@@ -2,7 +2,7 @@
 //!
 //! A machine has an in-memory disk, clocks, and at most one running node. The disk survives power cuts and kills, but
 //! not a wipe. All nodes share one runtime, whose time jumps to the next timer when it is idle. Each node is paused or
-//! terminated through its [`Pace`].
+//! terminated through its [`SimProcess`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,12 +20,12 @@ use firn_io::fs::Fs;
 use firn_io::fs::fault::FaultFs;
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::{Rng, SeededEntropy};
-use firn_replica::home::Home;
+use firn_replica::data_dir::DataDir;
 use firn_replica::log_store::LogStoreOptions;
-use firn_replica::pace::Pace;
+use firn_replica::sim_control::SimProcess;
 use firn_replica::transfer::TransferOptions;
 use firn_replica::{
-    Error, Member, Node, NodeId, NodeOptions, Replicator, Result, Role, Status, Timing, World,
+    Error, Member, Node, NodeEnv, NodeId, NodeOptions, Replicator, Result, Role, Status, Timing,
     Write, formats,
 };
 use firn_service::{Core, Parts, access};
@@ -34,22 +34,22 @@ use tokio::time::{Instant, sleep};
 
 use crate::clock::{SimClock, WallOffset};
 use crate::exec::Workers;
-use crate::net::{CALM, Link, Net};
-use crate::watcher::{NodeCell, Watcher};
+use crate::invariants::{NodeCell, Watcher};
+use crate::net::{HEALTHY, Link, Net};
 
 /// The data directory of a node on its disk.
 pub const ROOT: &str = "/node";
 
 /// Time limit for the cluster to accept a write after all faults are healed.
-pub const WRITE_WITHIN: Duration = Duration::from_secs(20);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for the slowest node to catch up.
-pub const CONVERGE_WITHIN: Duration = Duration::from_secs(40);
+pub const CONVERGE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A running node.
 struct Running {
     node: Node,
     fault: FaultFs,
-    pace: Arc<Pace>,
+    pace: Arc<SimProcess>,
     cell: NodeCell,
 }
 
@@ -130,14 +130,14 @@ pub struct Cluster {
     pub rng: Rng,
     /// Configuration of the nodes.
     pub settings: Settings,
-    paces: Arc<Mutex<Paces>>,
+    paces: Arc<Mutex<Endpoints>>,
 }
 
 /// A node that clients can call.
 #[derive(Clone, Debug)]
-pub struct Served {
+pub struct Endpoint {
     /// The handle that spawns, pauses and terminates the node's tasks.
-    pub pace: Arc<Pace>,
+    pub pace: Arc<SimProcess>,
     /// The node.
     pub node: Node,
     /// The service layer on top of the node.
@@ -145,7 +145,7 @@ pub struct Served {
 }
 
 /// The nodes that clients can call.
-pub type Paces = BTreeMap<NodeId, Served>;
+pub type Endpoints = BTreeMap<NodeId, Endpoint>;
 
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -221,7 +221,7 @@ impl Cluster {
     }
 
     /// Starts all nodes and bootstraps the cluster.
-    pub async fn boot(&mut self) {
+    pub async fn bootstrap(&mut self) {
         let ids: Vec<NodeId> = self.machines.keys().copied().collect();
         for &id in &ids {
             self.start(id).await.expect("the disk is empty");
@@ -249,13 +249,13 @@ impl Cluster {
     }
 
     /// Returns the handle that pauses and resumes a running node.
-    pub fn pace(&self, id: NodeId) -> Option<Arc<Pace>> {
+    pub fn pace(&self, id: NodeId) -> Option<Arc<SimProcess>> {
         let running = self.machines.get(&id)?.running.as_ref();
         running.map(|running| Arc::clone(&running.pace))
     }
 
     /// The nodes that clients can call.
-    pub fn door(&self) -> Arc<Mutex<Paces>> {
+    pub fn endpoints(&self) -> Arc<Mutex<Endpoints>> {
         Arc::clone(&self.paces)
     }
 
@@ -312,9 +312,9 @@ impl Cluster {
         if version >= formats::NEWEST || !disk.exists(&home)? {
             return Ok(());
         }
-        let home = Home::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
+        let home = DataDir::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
         // Builds that predate format versions support the oldest one.
-        match home.level() > version.max(formats::OLDEST) {
+        match home.format_version() > version.max(formats::OLDEST) {
             true => Err(Error::InvalidArgument(
                 "HOME: its format is not known to this build".into(),
             )),
@@ -340,7 +340,7 @@ impl Cluster {
         }));
         let clock = SimClock::new(origin, machine.rate_ppm, Arc::clone(&machine.wall));
         let clock = Arc::new(clock);
-        let pace = Pace::new(machine.rate_ppm);
+        let pace = SimProcess::new(machine.rate_ppm);
         let env = |salt: u64, most: &Arc<AtomicU64>| {
             let exec = Workers::new(seed ^ salt, clock.clone(), Arc::clone(most));
             pace.spawn(Arc::clone(&exec).work(seed ^ salt));
@@ -351,7 +351,7 @@ impl Cluster {
                 exec,
             }
         };
-        let world = World {
+        let world = NodeEnv {
             env: env(1, &machine.work_ms),
             log_env: env(2, &machine.log_ms),
             transport: Arc::new(Link {
@@ -377,7 +377,7 @@ impl Cluster {
         let node = match Node::start_paced(options, world, Arc::clone(&pace)).await {
             Ok(node) => node,
             Err(error) => {
-                pace.end();
+                pace.kill();
                 let machine = self.machines.get_mut(&id).expect("a machine");
                 machine.disk = machine.disk.fork();
                 return Err(error);
@@ -386,8 +386,8 @@ impl Cluster {
         *cell.lock() = Some(node.clone());
         self.net.join(id, start, node.clone());
         let core = Core::on_node(Arc::new(node.clone()), parts);
-        core.serve_calls();
-        let served = Served {
+        core.serve_forwarded();
+        let served = Endpoint {
             pace: Arc::clone(&pace),
             node: node.clone(),
             core,
@@ -420,7 +420,7 @@ impl Cluster {
     /// Cuts a killed node's remaining tasks off from disk and network.
     fn end(&self, id: NodeId, running: &Running) {
         running.fault.fail_from(0);
-        running.pace.end();
+        running.pace.kill();
         *running.cell.lock() = None;
         self.net.leave(id);
         self.paces.lock().remove(&id);
@@ -433,7 +433,7 @@ impl Cluster {
     }
 
     /// Partitions the network between `side` and all other nodes.
-    pub fn part(&self, side: &BTreeSet<NodeId>) {
+    pub fn partition(&self, side: &BTreeSet<NodeId>) {
         for &a in self.machines.keys() {
             for &b in self.machines.keys() {
                 if side.contains(&a) != side.contains(&b) {
@@ -445,8 +445,8 @@ impl Cluster {
 
     /// Heals the network, restores disk speed and capacity, clears the fault rules and resumes paused nodes.
     pub fn heal(&self) {
-        self.net.mend_all();
-        self.net.set_weather(CALM);
+        self.net.unblock_all();
+        self.net.set_weather(HEALTHY);
         for machine in self.machines.values() {
             machine.log_ms.store(1, Ordering::Relaxed);
             machine.work_ms.store(3, Ordering::Relaxed);
@@ -486,7 +486,7 @@ impl Cluster {
     }
 
     /// Checks the invariants on the status of all nodes.
-    pub fn look(&self) {
+    pub fn check_invariants(&self) {
         for status in self.statuses() {
             self.watcher.look(&status);
         }
@@ -503,7 +503,7 @@ impl Cluster {
         }
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let entropy = SeededEntropy::new(id);
-        let home = Home::open(Arc::clone(&fs), Path::new(ROOT), id, &entropy);
+        let home = DataDir::open(Arc::clone(&fs), Path::new(ROOT), id, &entropy);
         let home = home.map_err(|error| told("HOME", error.to_string()))?;
         let wall = WallOffset::default();
         let clock = Arc::new(SimClock::new(self.net.origin(), 1_000_000, wall));
@@ -571,10 +571,10 @@ impl Cluster {
             if let Ok(written) = result {
                 break written.id.index;
             }
-            if begin.elapsed() > WRITE_WITHIN {
+            if begin.elapsed() > WRITE_TIMEOUT {
                 let statuses = self.statuses();
                 return Err(format!(
-                    "no write within {WRITE_WITHIN:?}: {result:?}, {statuses:?}"
+                    "no write within {WRITE_TIMEOUT:?}: {result:?}, {statuses:?}"
                 ));
             }
             sleep(Duration::from_millis(10)).await;
@@ -589,7 +589,7 @@ impl Cluster {
                     if status.applied.is_some_and(|applied| applied.index >= last) {
                         break node;
                     }
-                    if begin.elapsed() > CONVERGE_WITHIN {
+                    if begin.elapsed() > CONVERGE_TIMEOUT {
                         return Err(format!("node {id} did not catch up: {status:?}"));
                     }
                     sleep(Duration::from_millis(10)).await;
@@ -607,7 +607,7 @@ impl Cluster {
                 [hash] => return Ok(hash),
                 // A key may have expired between two hashes, so retry. The watcher checks that contents are equal at
                 // the same log index.
-                _ if begin.elapsed() <= CONVERGE_WITHIN => sleep(Duration::from_millis(10)).await,
+                _ if begin.elapsed() <= CONVERGE_TIMEOUT => sleep(Duration::from_millis(10)).await,
                 _ => return Err(format!("the nodes' contents differ at the end: {hashes:?}")),
             }
         }

@@ -135,7 +135,7 @@ impl History {
     }
 
     /// Records that a value was written or read with this version.
-    pub fn saw(&mut self, value: Value, version: SeqNo) {
+    pub fn record_value(&mut self, value: Value, version: SeqNo) {
         let first = *self.versions.entry(value).or_insert(version);
         if first != version {
             self.violation(format!(
@@ -160,7 +160,7 @@ impl History {
     }
 
     /// Records that a key had this version at some time between `begin` and `end`.
-    pub fn key_was_at(&mut self, key: Vec<u8>, begin: u64, end: u64, version: SeqNo) {
+    pub fn record_version(&mut self, key: Vec<u8>, begin: u64, end: u64, version: SeqNo) {
         let position = version.0;
         let witness = Witness {
             begin,
@@ -171,7 +171,7 @@ impl History {
     }
 
     /// Records that a write was acknowledged at log index `position`.
-    pub fn entry_was(&mut self, begin: u64, end: u64, position: u64) {
+    pub fn record_write(&mut self, begin: u64, end: u64, position: u64) {
         self.written.push(Witness {
             begin,
             end,
@@ -180,7 +180,7 @@ impl History {
     }
 
     /// Records that a read's barrier was at log index `position`.
-    pub fn barrier_was(&mut self, begin: u64, end: u64, position: u64) {
+    pub fn record_barrier(&mut self, begin: u64, end: u64, position: u64) {
         self.barriers.push(Witness {
             begin,
             end,
@@ -261,7 +261,7 @@ impl History {
     pub fn take(&mut self, bytes: &[u8], version: SeqNo, object: Object) -> Value {
         match decode(bytes) {
             Some(value) if value <= self.next_value => {
-                self.saw(value, version);
+                self.record_value(value, version);
                 value
             }
             _ => {

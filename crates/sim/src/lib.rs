@@ -19,8 +19,8 @@
 //! seconds take milliseconds. This crate is not part of the product, and no other crate uses it.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `lincheck`, `clock`,
-//! `exec`, `watcher`, `net`, `cluster`, `builds`, `callers`, `collectors`, `locks`, `history`, `client`, `damage`,
-//! `trials`, `swarm`, `stage`, `main`.
+//! `exec`, `invariants`, `net`, `cluster`, `builds`, `counters`, `collections`, `locks`, `history`, `client`,
+//! `corruption`, `recovery_checks`, `swarm`, `runtime`, `main`.
 
 #![deny(missing_docs)]
 #![allow(
@@ -30,18 +30,18 @@
 )]
 
 pub mod builds;
-pub mod callers;
 pub mod client;
 pub mod clock;
 pub mod cluster;
-pub mod collectors;
-pub mod damage;
+pub mod collections;
+pub mod corruption;
+pub mod counters;
 pub mod exec;
 pub mod history;
+pub mod invariants;
 pub mod lincheck;
 pub mod locks;
 pub mod net;
-pub mod stage;
+pub mod recovery_checks;
+pub mod runtime;
 pub mod swarm;
-pub mod trials;
-pub mod watcher;

@@ -219,8 +219,8 @@ impl Events {
     }
 }
 
-/// Searches for an order of the calls that the model allows, for at most `most_steps` steps.
-pub fn check<M: Model>(calls: &[Call<M::Op>], most_steps: u64) -> Verdict {
+/// Searches for an order of the calls that the model allows, for at most `max_steps` steps.
+pub fn check<M: Model>(calls: &[Call<M::Op>], max_steps: u64) -> Verdict {
     let mut events = Events::new(calls);
     let mut taken = vec![0_u64; calls.len().div_ceil(64)];
     let mut tried: HashSet<(Box<[u64]>, M::State)> = HashSet::new();
@@ -232,7 +232,7 @@ pub fn check<M: Model>(calls: &[Call<M::Op>], most_steps: u64) -> Verdict {
     let mut steps = 0;
     while left > 0 {
         steps += 1;
-        if steps > most_steps {
+        if steps > max_steps {
             return Verdict::Undecided;
         }
         // Past the last event, only calls without a response remain, and none of them can be linearized next.

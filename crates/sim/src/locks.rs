@@ -3,8 +3,8 @@
 //! A lock is a key that is set only if absent, has a TTL and is never deleted. Whatever the nodes' clocks show, no
 //! client may acquire it before the TTL ends or see it long afterwards. Expiry is not exact: simulated clocks drift,
 //! cluster time slews towards the wall clocks, and after a full outage it restarts from a quorum's wall clocks. The
-//! checker therefore allows a relative tolerance ([`Bounds::part`]) plus an absolute one ([`Bounds::early`],
-//! [`Bounds::late`]).
+//! checker therefore allows a relative tolerance ([`Tolerance::fraction`]) plus an absolute one ([`Tolerance::early`],
+//! [`Tolerance::late`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{Paces, Served};
+use crate::cluster::{Endpoint, Endpoints};
 
 /// Tolerances for TTL expiry.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct Tolerance {
     /// The allowed error as a fraction of the TTL, in both directions.
-    pub part: f64,
+    pub fraction: f64,
     /// Additional time by which a lock may expire early.
     pub early: Duration,
     /// Additional time by which a lock may expire late.
@@ -35,8 +35,8 @@ pub struct Bounds {
 
 /// Tolerances for a simulation with all faults. `early` covers a leader's clock that ran 5% slow for 30 s, plus 0.5 s
 /// of wall-clock skew when cluster time restarts.
-pub const BOUNDS: Bounds = Bounds {
-    part: 0.1,
+pub const BOUNDS: Tolerance = Tolerance {
+    fraction: 0.1,
     early: Duration::from_millis(2500),
     late: Duration::from_secs(10),
 };
@@ -62,17 +62,17 @@ struct Lock {
 
 /// Client observations of all locks.
 #[derive(Debug, Default)]
-pub struct Story {
+pub struct LockHistory {
     locks: BTreeMap<u8, Lock>,
 }
 
-impl Story {
+impl LockHistory {
     /// Checks the observations and returns up to five violations.
-    pub fn judge(&self, bounds: Bounds) -> Vec<String> {
+    pub fn check(&self, bounds: Tolerance) -> Vec<String> {
         let mut wrong = Vec::new();
         for (name, lock) in &self.locks {
             let holders = lock.taken.values().zip(lock.taken.values().skip(1));
-            let least = |taken: &Taken| taken.ttl.mul_f64(1.0 - bounds.part);
+            let least = |taken: &Taken| taken.ttl.mul_f64(1.0 - bounds.fraction);
             for (first, second) in holders {
                 // An upper bound for the time between the two acquisitions.
                 let between = second.end - first.begin;
@@ -100,7 +100,7 @@ impl Story {
                     continue;
                 };
                 let passed = begin.saturating_duration_since(taken.end);
-                if passed > taken.ttl.mul_f64(1.0 + bounds.part) + bounds.late {
+                if passed > taken.ttl.mul_f64(1.0 + bounds.fraction) + bounds.late {
                     wrong.push(format!(
                         "lock {name} with TTL {:?} still existed after {passed:?}",
                         taken.ttl
@@ -116,27 +116,27 @@ impl Story {
 /// The running lock clients.
 #[derive(Debug)]
 pub struct Lockers {
-    door: Arc<Mutex<Paces>>,
-    story: Arc<Mutex<Story>>,
+    frontend: Arc<Mutex<Endpoints>>,
+    story: Arc<Mutex<LockHistory>>,
     is_over: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Lockers {
     /// Starts `clients` clients that send requests to random running nodes.
-    pub fn start(door: Arc<Mutex<Paces>>, seed: u64, clients: u64) -> Self {
+    pub fn start(frontend: Arc<Mutex<Endpoints>>, seed: u64, clients: u64) -> Self {
         let (story, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let client = |number| {
             let locker = Locker {
                 rng: Rng::new(seed ^ number),
-                door: Arc::clone(&door),
+                frontend: Arc::clone(&frontend),
                 story: Arc::clone(&story),
             };
             tokio::spawn(locker.run(Arc::clone(&is_over)))
         };
         let tasks = (0..clients).map(client).collect();
         Self {
-            door,
+            frontend,
             story,
             is_over,
             tasks,
@@ -153,8 +153,8 @@ impl Lockers {
             let _ = task.await;
         }
         for at in 0..if has_worked { 40 } else { 0 } {
-            let nodes: Vec<_> = self.door.lock().values().cloned().collect();
-            let Some(Served { pace, node, .. }) = nodes.get(at % nodes.len().max(1)).cloned()
+            let nodes: Vec<_> = self.frontend.lock().values().cloned().collect();
+            let Some(Endpoint { pace, node, .. }) = nodes.get(at % nodes.len().max(1)).cloned()
             else {
                 break;
             };
@@ -167,14 +167,14 @@ impl Lockers {
                 break;
             }
         }
-        std::mem::take(&mut *self.story.lock()).judge(BOUNDS)
+        std::mem::take(&mut *self.story.lock()).check(BOUNDS)
     }
 }
 
 struct Locker {
     rng: Rng,
-    door: Arc<Mutex<Paces>>,
-    story: Arc<Mutex<Story>>,
+    frontend: Arc<Mutex<Endpoints>>,
+    story: Arc<Mutex<LockHistory>>,
 }
 
 /// The key of a lock.
@@ -183,7 +183,7 @@ fn key(name: u8) -> Vec<u8> {
 }
 
 /// Builds the write with which `node` acquires a free lock for `ttl`.
-pub fn take(node: &Node, name: u8, ttl: Duration) -> Write {
+pub fn acquire(node: &Node, name: u8, ttl: Duration) -> Write {
     let (ns, key, ms) = (NamespaceId(0), key(name), ttl.as_millis() as u64);
     let mut batch = WriteBatch::new();
     let moment = node.time_ms().saturating_add(ms);
@@ -208,11 +208,11 @@ impl Locker {
         while !is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(20, 300))).await;
             let chosen = {
-                let door = self.door.lock();
-                let at = self.rng.index(door.len().max(1));
-                door.values().nth(at).cloned()
+                let frontend = self.frontend.lock();
+                let at = self.rng.index(frontend.len().max(1));
+                frontend.values().nth(at).cloned()
             };
-            let Some(Served { pace, node, .. }) = chosen else {
+            let Some(Endpoint { pace, node, .. }) = chosen else {
                 continue;
             };
             let name = self.rng.below(3) as u8;
@@ -224,7 +224,7 @@ impl Locker {
                 if is_look {
                     return Ok(Some((read_lock(node, name).await?, false)));
                 }
-                let written = node.propose(take(&node, name, ttl)).await?;
+                let written = node.propose(acquire(&node, name, ttl)).await?;
                 Ok::<_, Error>(match written.outcome {
                     Outcome::Written { first, .. } => Some((Some(first.0), true)),
                     Outcome::ConditionFailed { actual, .. } => Some((actual.map(|v| v.0), false)),
@@ -265,7 +265,7 @@ mod tests {
         };
         let judge = |lock: Lock| {
             let locks = [(1, lock)].into();
-            Story { locks }.judge(BOUNDS).len()
+            LockHistory { locks }.check(BOUNDS).len()
         };
         let first = || [(1, taken(100))].into();
         for (second, wrong) in [(102, 1), (105, 1), (111, 0)] {

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use firn_sim::history::Counts;
-use firn_sim::stage::perform;
+use firn_sim::runtime::run_plan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
 const HELP: &str = "\
@@ -256,7 +256,7 @@ fn run(args: &Arc<Args>, work: Vec<(u64, u64)>) -> ExitCode {
                     let faults: Vec<String> = plan.faults.iter().map(|f| f.name()).collect();
                     let begun = (args.repro_command(seed, nodes), Instant::now());
                     running.lock().unwrap().insert(job, begun);
-                    let report = perform(plan);
+                    let report = run_plan(plan);
                     running.lock().unwrap().remove(&job);
                     let mut summary = summary.lock().unwrap();
                     summary.add(&report);

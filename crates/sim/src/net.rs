@@ -18,7 +18,7 @@ use bytes::Bytes;
 use firn_io::checksum::xxh3_64_seeded;
 use firn_io::rng::Rng;
 use firn_replica::command::Command;
-use firn_replica::message::{Answer, Refusal, Request};
+use firn_replica::message::{Refusal, Request, Response};
 use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use firn_replica::types::{Entry, Payload};
 use firn_replica::{LogId, Node, NodeId, formats};
@@ -26,37 +26,37 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::watcher::Watcher;
+use crate::invariants::Watcher;
 
 /// Message loss, duplication and delay.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Weather {
+pub struct NetworkFaults {
     /// Probability that a message is lost.
     pub loss: f64,
     /// Probability that a message is delivered twice.
     pub repeat: f64,
     /// The longest delay, in milliseconds.
-    pub most_ms: u64,
+    pub max_delay_ms: u64,
     /// Maximum delay of a duplicate after the original, in milliseconds.
     pub repeat_ms: u64,
 }
 
 /// A healthy network.
-pub const CALM: Weather = Weather {
+pub const HEALTHY: NetworkFaults = NetworkFaults {
     loss: 0.0,
     repeat: 0.0,
-    most_ms: 2,
+    max_delay_ms: 2,
     repeat_ms: 0,
 };
 
 /// The protocol version that introduced a request. Version 0 predates the first release.
 fn since(request: &Request) -> u16 {
     match request {
-        Request::View(_) => 1,
-        Request::Here(..) => 2,
+        Request::ReadRange(_) => 1,
+        Request::AddressUpdate(..) => 2,
         Request::Time(_) => 2,
-        Request::Propose(writes) if writes.iter().any(|w| !w.lifetimes().is_empty()) => 2,
-        Request::Room(_) => 2,
+        Request::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => 2,
+        Request::DiskSpace(_) => 2,
         _ => 0,
     }
 }
@@ -77,7 +77,7 @@ struct State {
     moved: BTreeMap<NodeId, String>,
     /// Addresses learned outside the membership, as `(observer, node, address)`.
     learnt: BTreeSet<(NodeId, NodeId, String)>,
-    weather: Weather,
+    weather: NetworkFaults,
     /// The arrival time of the last message per link and class, used to keep messages in order.
     last: BTreeMap<(NodeId, NodeId, Class), Instant>,
     /// A running hash of every message and its arrival time.
@@ -122,7 +122,7 @@ impl Net {
             negotiated: BTreeMap::new(),
             moved: BTreeMap::new(),
             learnt: BTreeSet::new(),
-            weather: CALM,
+            weather: HEALTHY,
             last: BTreeMap::new(),
             trace: 0,
             delivered: 0,
@@ -163,12 +163,12 @@ impl Net {
     }
 
     /// Unblocks messages from `from` to `to`.
-    pub fn mend(&self, from: NodeId, to: NodeId) {
+    pub fn unblock(&self, from: NodeId, to: NodeId) {
         self.0.lock().cut.remove(&(from, to));
     }
 
     /// Unblocks all links.
-    pub fn mend_all(&self) {
+    pub fn unblock_all(&self) {
         self.0.lock().cut.clear();
     }
 
@@ -236,7 +236,7 @@ impl Net {
     }
 
     /// Sets message loss, duplication and delay.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_weather(&self, weather: NetworkFaults) {
         self.0.lock().weather = weather;
     }
 
@@ -253,7 +253,7 @@ impl Net {
         let weather = state.weather;
         let mut arrivals = Vec::new();
         if !state.rng.chance(weather.loss) {
-            let delay = state.rng.between(0, weather.most_ms * 1000);
+            let delay = state.rng.between(0, weather.max_delay_ms * 1000);
             let last = state.last.entry((from, to, class));
             let last = last.or_insert_with(Instant::now);
             *last = (*last).max(Instant::now() + Duration::from_micros(delay));
@@ -265,7 +265,7 @@ impl Net {
             // their outcome resends them.
             && !matches!(
                 Request::decode(bytes),
-                Ok(Request::Propose(_) | Request::Call(_))
+                Ok(Request::Propose(_) | Request::Forward(_))
             )
         {
             let first = arrivals.first().copied().unwrap_or_else(Instant::now);
@@ -306,7 +306,9 @@ fn unsupported_entry(request: &Bytes, version: u16) -> Option<LogId> {
         return None;
     };
     let raises = |entry: &&Entry| match &entry.payload {
-        Payload::Command(bytes) => Command::decode(bytes).is_ok_and(|c| c.level() > Some(version)),
+        Payload::Command(bytes) => {
+            Command::decode(bytes).is_ok_and(|c| c.upgrade_target() > Some(version))
+        }
         _ => false,
     };
     request.entries.iter().find(raises).map(|entry| entry.id)
@@ -358,7 +360,7 @@ async fn deliver(
         node.handle(request).await
     } else {
         let refusal = Refusal::Malformed("the request is not supported by this build".into());
-        Answer::Refused(refusal).encode().into()
+        Response::Refused(refusal).encode().into()
     };
     drop(node);
     let Some(&arrives) = net.send(to, from, (class, &answer)).first() else {
@@ -422,7 +424,7 @@ impl Transport for Link {
         })
     }
 
-    fn speaks(&self, node: NodeId) -> Option<u16> {
+    fn negotiated_version(&self, node: NodeId) -> Option<u16> {
         self.net
             .0
             .lock()
@@ -431,11 +433,11 @@ impl Transport for Link {
             .copied()
     }
 
-    fn learn(&self, node: NodeId, address: &str) {
+    fn add_address(&self, node: NodeId, address: &str) {
         self.net.tell(self.from, node, address);
     }
 
-    fn find(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
+    fn probe(&self, at: &Peer) -> BoxFuture<'static, Result<(), TransportError>> {
         let found = match self.net.is_at(at) {
             true => Ok(()),
             false => Err(TransportError::Unreachable(format!(
@@ -446,13 +448,13 @@ impl Transport for Link {
         Box::pin(std::future::ready(found))
     }
 
-    fn require(&self, version: u16) {
+    fn raise_min_version(&self, version: u16) {
         let min_version = &mut self.net.0.lock().min_version;
         let before = min_version.entry(self.from).or_default();
         *before = version.max(*before);
     }
 
-    fn allow(&self, version: u16) {
+    fn set_min_version(&self, version: u16) {
         self.net.0.lock().min_version.insert(self.from, version);
     }
 }

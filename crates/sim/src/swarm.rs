@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::builds::Builds;
 use crate::client::{Load, LoadSettings};
 use crate::cluster::{Cluster, Settings, is_corruption, member, put};
-use crate::damage::{self, Target};
+use crate::corruption::{self, Target};
 use crate::history::Counts;
-use crate::net::{CALM, Weather};
-use crate::trials;
+use crate::net::{HEALTHY, NetworkFaults};
+use crate::recovery_checks;
 
 /// The kinds of fault that a run can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -292,7 +292,7 @@ pub async fn run(plan: Plan) -> Report {
     if plan.faults.contains(&Fault::Builds) {
         Builds::begin(&cluster, &mut rng);
     }
-    cluster.boot().await;
+    cluster.bootstrap().await;
     let next_id = plan.nodes + 1;
     let mut run = Run {
         rng,
@@ -364,7 +364,7 @@ impl Run {
             sleep(Duration::from_millis(pause)).await;
             self.recover().await?;
             self.advance().await?;
-            self.cluster.look();
+            self.cluster.check_invariants();
         }
         Ok(())
     }
@@ -470,7 +470,7 @@ impl Run {
                 let mut side = self.ids();
                 self.rng.shuffle(&mut side);
                 side.truncate(self.rng.between(1, self.plan.nodes) as usize);
-                self.cluster.part(&side.into_iter().collect());
+                self.cluster.partition(&side.into_iter().collect());
             }
             Fault::OneWay => {
                 let other = self.any();
@@ -494,7 +494,7 @@ impl Run {
                     for _ in 0..times {
                         net.cut(any, other);
                         sleep(Duration::from_millis(rng.between(20, 300))).await;
-                        net.mend(any, other);
+                        net.unblock(any, other);
                         sleep(Duration::from_millis(rng.between(20, 300))).await;
                     }
                 });
@@ -565,7 +565,7 @@ impl Run {
                     return Ok(false);
                 };
                 let node = self.cluster.node(leader);
-                tokio::spawn(async move { node.transfer(any).await });
+                tokio::spawn(async move { node.transfer_leadership(any).await });
             }
             Fault::Snapshot => {
                 let Some(node) = self.cluster.try_node(any) else {
@@ -586,14 +586,14 @@ impl Run {
         self.full.insert(id, Instant::now() + until);
     }
 
-    fn weather(&mut self) -> Weather {
+    fn weather(&mut self) -> NetworkFaults {
         let has = |fault| self.plan.faults.contains(&fault);
         let (loss, repeat) = (has(Fault::Loss), has(Fault::Repeat));
         let long = has(Fault::Delay);
-        Weather {
+        NetworkFaults {
             loss: if loss { self.rng.unit() * 0.2 } else { 0.0 },
             repeat: if repeat { self.rng.unit() * 0.2 } else { 0.0 },
-            most_ms: if long { self.rng.between(2, 200) } else { 2 },
+            max_delay_ms: if long { self.rng.between(2, 200) } else { 2 },
             repeat_ms: [0, 100, 5000][self.rng.index(3)],
         }
     }
@@ -620,7 +620,7 @@ impl Run {
         let targets = [Target::Log, Target::Tables, Target::Names];
         let target = targets[self.rng.index(3)];
         let disk = self.cluster.machines[&id].disk.clone();
-        let is_done = damage::rot(&disk, target, &mut self.rng).is_some();
+        let is_done = corruption::rot(&disk, target, &mut self.rng).is_some();
         if is_done {
             self.lose(id);
         }
@@ -709,10 +709,10 @@ impl Run {
             }
         }
         if self.rng.one_in(4) {
-            self.cluster.net.mend_all();
+            self.cluster.net.unblock_all();
         }
         if self.rng.one_in(6) {
-            self.cluster.net.set_weather(CALM);
+            self.cluster.net.set_weather(HEALTHY);
         }
         for id in self.ids() {
             if self.rng.one_in(8) {
@@ -851,7 +851,7 @@ impl Run {
                 self.start(id).await?;
             }
             self.advance().await?;
-            self.cluster.look();
+            self.cluster.check_invariants();
             if self.goals.is_empty() && self.step.is_none() {
                 break;
             }
@@ -877,12 +877,12 @@ impl Run {
         let (cluster, rng) = (&mut self.cluster, &mut self.rng);
         let mut tried = Vec::new();
         if self.plan.faults.contains(&Fault::ShortLog)
-            && trials::shorten_a_log(cluster, rng).await?
+            && recovery_checks::shorten_a_log(cluster, rng).await?
         {
             tried.push(Fault::ShortLog);
         }
         if self.plan.faults.contains(&Fault::FullDisks) {
-            trials::fill_all_disks(cluster, rng).await?;
+            recovery_checks::fill_all_disks(cluster, rng).await?;
             tried.push(Fault::FullDisks);
         }
         if !tried.is_empty() {
@@ -911,7 +911,7 @@ async fn next_step(
         if old == node.status().node {
             let other = status.voters().into_iter().find(|&id| id != old);
             if let Some(other) = other {
-                node.transfer(other).await?;
+                node.transfer_leadership(other).await?;
             }
             return Ok(false);
         }

@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 mod handover;
-mod moments;
+mod harness;
+mod maintenance;
 mod ownership;
-mod sending;
-mod upkeep;
-mod world;
+mod point_in_time;
+mod upload;

@@ -4,39 +4,39 @@ use std::path::Path;
 use std::time::Duration;
 
 use firn_backup::names::{self, BaseName};
-use firn_backup::place::Place as _;
-use firn_backup::prune::{Keep, prune};
-use firn_backup::vault::HEADER;
+use firn_backup::prune::{Retention, prune};
+use firn_backup::repository::HEADER;
+use firn_backup::storage::Storage as _;
 use firn_backup::verify::verify;
-use firn_backup::{Error, Vault, catalog};
+use firn_backup::{Error, Repository, catalog};
 use firn_engine::SeqNo;
 use firn_io::fs::Fs as _;
 use firn_io::fs::mem::CrashMode;
 
-use crate::upkeep::{put, send};
-use crate::world::{SECRET, World, pace, state};
+use crate::harness::{Harness, SECRET, pace, state};
+use crate::maintenance::{put, send};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const FOREIGN: &[u8] = &[b'x'; 100];
 
 #[track_caller]
-fn assert_restores(world: &World, vault: &Vault) {
-    let bases = catalog::choose(vault, None, None).unwrap();
-    let (found, _) = world.restored(vault, &bases, None).unwrap();
+fn assert_restores(world: &Harness, repository: &Repository) {
+    let bases = catalog::choose(repository, None, None).unwrap();
+    let (found, _) = world.restored(repository, &bases, None).unwrap();
     assert_eq!(found, state(&world.db(), world.now_ms()));
 }
 
 #[test]
 fn a_lost_header_stops_neither_restores_nor_the_server() {
     for secret in [None, Some(SECRET)] {
-        let mut world = World::new(1, secret);
+        let mut world = Harness::new(1, secret);
         put(&world, "a");
         send(&world);
         let header = world.place.get(HEADER).unwrap();
         for restart in [false, true] {
             world.place.remove(&[HEADER.into()]).unwrap();
-            assert_restores(&world, &world.vault(secret));
-            let wrong = Vault::open(
+            assert_restores(&world, &world.repository(secret));
+            let wrong = Repository::open(
                 world.place.clone(),
                 Some(b"another secret that is long"),
                 true,
@@ -50,24 +50,24 @@ fn a_lost_header_stops_neither_restores_nor_the_server() {
             send(&world);
             assert_eq!(world.place.get(HEADER).unwrap(), header);
         }
-        let vault = world.vault(secret);
-        assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
-        assert_restores(&world, &vault);
+        let repository = world.repository(secret);
+        assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
+        assert_restores(&world, &repository);
     }
 }
 
 #[test]
 fn a_damaged_header_is_reported_and_not_replaced() {
-    let world = World::new(2, Some(SECRET));
+    let world = Harness::new(2, Some(SECRET));
     put(&world, "a");
     send(&world);
     world.place.put(HEADER, FOREIGN.into()).unwrap();
     let world = world.crash(CrashMode::KeepAll, Some(SECRET));
     put(&world, "b");
     send(&world);
-    let vault = world.vault(Some(SECRET));
-    assert_restores(&world, &vault);
-    let report = verify(&vault, &pace(&world.clock), &|_| {}).unwrap();
+    let repository = world.repository(Some(SECRET));
+    assert_restores(&world, &repository);
+    let report = verify(&repository, &pace(&world.clock), &|_| {}).unwrap();
     assert!(
         matches!(&report.problems[..], [one] if one.starts_with(HEADER)),
         "{report:?}"
@@ -77,11 +77,11 @@ fn a_damaged_header_is_reported_and_not_replaced() {
 
 #[test]
 fn golden_head_of_an_encrypted_object() {
-    let world = World::new(3, Some(SECRET));
-    let vault = world.sender.vault().unwrap();
+    let world = Harness::new(3, Some(SECRET));
+    let repository = world.sender.repository().unwrap();
     let header = world.place.get(HEADER).unwrap().unwrap();
     let head = || {
-        vault.put("object", b"body").unwrap();
+        repository.put("object", b"body").unwrap();
         world.place.get("object").unwrap().unwrap()[..40].to_vec()
     };
     let (first, second) = (head(), head());
@@ -94,28 +94,28 @@ fn golden_head_of_an_encrypted_object() {
 
 #[test]
 fn an_interrupted_first_attempt_does_not_block_the_destination() {
-    let world = World::new(4, None);
-    let disk = &world.vault_disk;
+    let world = Harness::new(4, None);
+    let disk = &world.repository_disk;
     disk.create_dir_all(Path::new("/backups/tmp")).unwrap();
     disk.write_file("/backups/tmp/00000000000000aa", b"FIRN")
         .unwrap();
     put(&world, "a");
     send(&world);
-    assert_restores(&world, &world.vault(None));
+    assert_restores(&world, &world.repository(None));
 }
 
 #[test]
 fn prune_removes_leftovers_and_no_lookalikes() {
     for secret in [None, Some(SECRET)] {
-        let world = World::new(5, secret);
+        let world = Harness::new(5, secret);
         put(&world, "a");
         send(&world);
-        let vault = world.vault(secret);
+        let repository = world.repository(secret);
         // Leftovers of crashes: an unreferenced chunk, and the log of a chain whose file lists are gone.
-        let orphan = names::piece(vault.piece(b"orphan"));
+        let orphan = names::chunk(repository.chunk_id(b"orphan"));
         let old_log = names::log(&names::chain(1, 1), SeqNo(1));
         for name in [&orphan, &old_log] {
-            vault.put(name, b"orphan").unwrap();
+            repository.put(name, b"orphan").unwrap();
         }
         let foreign_base = BaseName {
             chain: names::chain(2, 2),
@@ -140,12 +140,12 @@ fn prune_removes_leftovers_and_no_lookalikes() {
             world.place.put(name, bytes.clone()).unwrap();
         }
         world.clock.advance(2 * DAY);
-        let keep = Keep {
+        let keep = Retention {
             age: Some(DAY),
             count: 1,
         };
-        let pruned = prune(&vault, &keep, world.now_ms(), false).unwrap();
-        assert_eq!((pruned.bases, pruned.logs, pruned.pieces), (0, 1, 1));
+        let pruned = prune(&repository, &keep, world.now_ms(), false).unwrap();
+        assert_eq!((pruned.bases, pruned.logs, pruned.chunks), (0, 1, 1));
         for name in [&orphan, &old_log] {
             assert_eq!(world.place.get(name).unwrap(), None);
         }

@@ -109,7 +109,7 @@ pub struct Requirement {
 
 /// The time to live of a batch entry. See [`WriteBatch::put_living`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lifetime {
+pub struct Ttl {
     /// Offset of the entry's expiry time (u64, little-endian) in the log record.
     pub position: usize,
     /// The time to live in milliseconds.
@@ -124,7 +124,7 @@ pub struct Savepoint {
     count: u32,
     namespaces: usize,
     only_deletes: bool,
-    lifetimes: usize,
+    ttls: usize,
 }
 
 /// Operations that are applied atomically, also across namespaces. If several operations affect one key, the last one
@@ -156,7 +156,7 @@ pub struct WriteBatch {
     namespaces: Vec<NamespaceId>,
     only_deletes: bool,
     /// Positions are offsets into `encoded`.
-    lifetimes: Vec<Lifetime>,
+    ttls: Vec<Ttl>,
 }
 
 impl Default for WriteBatch {
@@ -181,7 +181,7 @@ impl WriteBatch {
             requirements: Vec::new(),
             namespaces: Vec::new(),
             only_deletes: true,
-            lifetimes: Vec::new(),
+            ttls: Vec::new(),
         }
     }
 
@@ -222,7 +222,7 @@ impl WriteBatch {
     }
 
     /// Sets a key with a time to live of `ms` milliseconds, which ends at `expires_at_ms` by the caller's clock. A
-    /// writer with another clock recomputes the expiry from [`WriteBatch::lifetimes`]. A standalone database uses it
+    /// writer with another clock recomputes the expiry from [`WriteBatch::ttls`]. A standalone database uses it
     /// unchanged. Errors: a limit is exceeded.
     #[doc(hidden)]
     pub fn put_living(
@@ -234,7 +234,7 @@ impl WriteBatch {
     ) -> Result<&mut Self> {
         self.put_expiring(namespace, key, value, expires_at_ms)?;
         let position = self.encoded.len() - value.len() - 8;
-        self.lifetimes.push(Lifetime { position, ms });
+        self.ttls.push(Ttl { position, ms });
         Ok(self)
     }
 
@@ -256,7 +256,7 @@ impl WriteBatch {
         self.add(namespace.into(), Kind::PutTypedExpiring, key, [&at, value])?;
         if let Some(ms) = ms {
             let position = self.encoded.len() - value.len() - 8;
-            self.lifetimes.push(Lifetime { position, ms });
+            self.ttls.push(Ttl { position, ms });
         }
         Ok(self)
     }
@@ -264,9 +264,9 @@ impl WriteBatch {
     /// The times to live in the batch. Once all operations are added, the positions are offsets into the record that
     /// [`WriteBatch::seal`] returns.
     #[doc(hidden)]
-    pub fn lifetimes(&self) -> impl Iterator<Item = Lifetime> {
+    pub fn lifetimes(&self) -> impl Iterator<Item = Ttl> {
         let header_offset = self.header_offset();
-        self.lifetimes.iter().map(move |lifetime| Lifetime {
+        self.ttls.iter().map(move |lifetime| Ttl {
             position: lifetime.position - header_offset,
             ms: lifetime.ms,
         })
@@ -377,7 +377,7 @@ impl WriteBatch {
         self.requirements.clear();
         self.namespaces.clear();
         self.only_deletes = true;
-        self.lifetimes.clear();
+        self.ttls.clear();
     }
 
     /// Marks the end of the operations added so far. [`WriteBatch::clear`] invalidates the savepoint.
@@ -389,7 +389,7 @@ impl WriteBatch {
             count: self.count,
             namespaces: self.namespaces.len(),
             only_deletes: self.only_deletes,
-            lifetimes: self.lifetimes.len(),
+            ttls: self.ttls.len(),
         }
     }
 
@@ -404,7 +404,7 @@ impl WriteBatch {
         self.count = savepoint.count;
         self.namespaces.truncate(savepoint.namespaces);
         self.only_deletes = savepoint.only_deletes;
-        self.lifetimes.truncate(savepoint.lifetimes);
+        self.ttls.truncate(savepoint.ttls);
     }
 
     /// Whether the batch contains only deletes, and so needs no space beyond its log record.
@@ -594,6 +594,10 @@ impl<'a> Iterator for Operations<'a> {
     }
 }
 
+// Former name, kept for compatibility.
+#[doc(hidden)]
+pub use self::Ttl as Lifetime;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -678,7 +682,7 @@ mod tests {
                 batch.put_expiring(NS, b"b", b"", 9).unwrap();
             }
             batch.put_living(NS, b"c", b"", (6, 78)).unwrap();
-            let lifetimes: Vec<Lifetime> = batch.lifetimes().collect();
+            let lifetimes: Vec<Ttl> = batch.lifetimes().collect();
             let record = batch.seal(SeqNo(1)).to_vec();
             let found = lifetimes.iter().map(|lifetime| {
                 let (moment, _) = record[lifetime.position..].split_first_chunk().unwrap();

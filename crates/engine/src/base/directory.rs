@@ -2,8 +2,9 @@
 //!
 //! # Files of other programs
 //!
-//! The engine overwrites and removes files by their names (see [`names`]), because a file that a crash cut short has
-//! no content to recognize it by. That is safe by two rules, which [`check_owner`] applies before anything is written:
+//! The engine overwrites and removes files by their names (see [`filenames`]), because a file that a crash cut short
+//! has no content to recognize it by. That is safe by two rules, which [`check_owner`] applies before anything is
+//! written:
 //!
 //! * A database is created only where no foreign file has one of these names. Leftovers of a crash during an earlier
 //!   creation (a manifest, `CURRENT.tmp`) are recognized by their first bytes. From then on the names are reserved.
@@ -25,7 +26,7 @@ use firn_io::fs::{DirEntry, Fs, OpenMode};
 use firn_io::wal::segment;
 
 use crate::base::error::{Error, Result};
-use crate::base::names::{self, FileKind};
+use crate::base::filenames::{self, FileKind};
 
 /// The name and magic number of the file that marks a node's directory.
 const HOME: &str = "HOME";
@@ -71,7 +72,7 @@ fn is_part_of_node(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 }
 
 /// The error for an attempt to open a node's directory as a standalone database.
-pub(crate) fn refusal(dir: &Path) -> Error {
+pub(crate) fn node_dir_error(dir: &Path) -> Error {
     Error::InvalidArgument(format!(
         "{} belongs to a node of a cluster, a replica whose newest writes are in its replicated log: only the node \
          can open it. Start the node (firn serve with --peer-addr, as before) and connect to it, or open one of its \
@@ -86,14 +87,14 @@ pub(crate) fn refusal(dir: &Path) -> Error {
 /// # Errors
 /// `dir` is such a directory; I/O.
 pub fn check(fs: &dyn Fs, dir: &Path) -> Result<()> {
-    let has_database = fs.exists(&dir.join(names::CURRENT))?;
+    let has_database = fs.exists(&dir.join(filenames::CURRENT))?;
     if is_part_of_node(fs, dir)? || (!has_database && is_home(fs, dir)?) {
-        return Err(refusal(dir));
+        return Err(node_dir_error(dir));
     }
     let own = dir.file_name().and_then(|name| name.to_str());
-    let is_part = own.is_some_and(|own| [names::WAL_DIR, names::LOST_DIR].contains(&own));
+    let is_part = own.is_some_and(|own| [filenames::WAL_DIR, filenames::LOST_DIR].contains(&own));
     if let Some(parent) = dir.parent().filter(|_| is_part && !has_database)
-        && fs.exists(&parent.join(names::CURRENT))?
+        && fs.exists(&parent.join(filenames::CURRENT))?
     {
         let (dir, parent) = (dir.display(), parent.display());
         let detail =
@@ -113,14 +114,14 @@ pub fn has_own_file(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     for entry in entries.iter().rev().filter(|entry| !entry.is_dir) {
         let path = dir.join(&entry.name);
         let starts_with = |magic: [u8; 8]| Ok(read_prefix(fs, &path, magic.len())? == magic);
-        let found = match names::parse(&entry.name) {
-            Some(FileKind::Manifest(_)) => starts_with(names::MANIFEST_MAGIC),
-            Some(FileKind::Blob(_)) => starts_with(names::BLOB_MAGIC),
+        let found = match filenames::parse(&entry.name) {
+            Some(FileKind::Manifest(_)) => starts_with(filenames::MANIFEST_MAGIC),
+            Some(FileKind::Blob(_)) => starts_with(filenames::BLOB_MAGIC),
             Some(FileKind::Sstable(_)) => fs.open(&path, OpenMode::Read).and_then(|file| {
-                let mut end = [0; names::SSTABLE_MAGIC.len()];
+                let mut end = [0; filenames::SSTABLE_MAGIC.len()];
                 let offset = file.len()?.saturating_sub(end.len() as u64);
                 file.read_at(&mut end, offset)?;
-                Ok(end == names::SSTABLE_MAGIC)
+                Ok(end == filenames::SSTABLE_MAGIC)
             }),
             None => continue,
         };
@@ -131,7 +132,7 @@ pub fn has_own_file(fs: &dyn Fs, dir: &Path) -> Result<bool> {
             _ => {}
         }
     }
-    let wal = dir.join(names::WAL_DIR);
+    let wal = dir.join(filenames::WAL_DIR);
     for entry in log_entries(fs, &wal)? {
         if segment::is_log_file(&entry.name) && segment::has_magic(fs, &wal.join(entry.name))? {
             return Ok(true);
@@ -156,13 +157,13 @@ fn first_foreign(fs: &dyn Fs, dir: &Path) -> Result<Option<String>> {
         let lacks = |magic: &[u8]| -> Result<bool> {
             Ok(entry.is_dir || !has_magic_or_is_torn(fs, &path, magic)?)
         };
-        let is_foreign = match (names::parse(&entry.name), entry.name.as_str()) {
-            (Some(FileKind::Manifest(_)), _) => lacks(&names::MANIFEST_MAGIC)?,
+        let is_foreign = match (filenames::parse(&entry.name), entry.name.as_str()) {
+            (Some(FileKind::Manifest(_)), _) => lacks(&filenames::MANIFEST_MAGIC)?,
             (Some(FileKind::Sstable(_) | FileKind::Blob(_)), _) => true,
-            (None, names::CURRENT | names::CURRENT_TMP) => lacks(b"MANIFEST-")?,
+            (None, filenames::CURRENT | filenames::CURRENT_TMP) => lacks(b"MANIFEST-")?,
             // The ballast holds only zeros.
-            (None, names::BALLAST) => lacks(&[0; 512])?,
-            (None, names::WAL_DIR) => !log_entries(fs, &path)?.is_empty(),
+            (None, filenames::BALLAST) => lacks(&[0; 512])?,
+            (None, filenames::WAL_DIR) => !log_entries(fs, &path)?.is_empty(),
             (None, _) => false,
         };
         if is_foreign {
@@ -181,16 +182,16 @@ pub fn check_owner(fs: &dyn Fs, dir: &Path) -> Result<()> {
         return Ok(());
     }
     let is_database = || -> Result<bool> {
-        if fs.exists(&dir.join(names::CURRENT))? {
+        if fs.exists(&dir.join(filenames::CURRENT))? {
             return has_own_file(fs, dir);
         }
         // Without CURRENT, only data files show that there is a database for repair to recover.
         let is_data = |entry: &DirEntry| {
-            let kind = names::parse(&entry.name);
+            let kind = filenames::parse(&entry.name);
             matches!(kind, Some(FileKind::Sstable(_) | FileKind::Blob(_)))
         };
         let has_data = fs.list(dir)?.iter().any(is_data)
-            || !log_entries(fs, &dir.join(names::WAL_DIR))?.is_empty();
+            || !log_entries(fs, &dir.join(filenames::WAL_DIR))?.is_empty();
         Ok(has_data && has_own_file(fs, dir)?)
     };
     if is_database()? {
@@ -213,13 +214,13 @@ pub fn check_owner(fs: &dyn Fs, dir: &Path) -> Result<()> {
 /// # Errors
 /// I/O.
 pub fn below(fs: &dyn Fs, dir: &Path) -> Result<Option<PathBuf>> {
-    if !fs.exists(dir)? || fs.exists(&dir.join(names::CURRENT))? || is_home(fs, dir)? {
+    if !fs.exists(dir)? || fs.exists(&dir.join(filenames::CURRENT))? || is_home(fs, dir)? {
         return Ok(None);
     }
     for entry in fs.list(dir)?.into_iter().filter(|entry| entry.is_dir) {
         let inner = dir.join(&entry.name);
         // Ignore unreadable directories: the result is only a hint.
-        if matches!(fs.exists(&inner.join(names::CURRENT)), Ok(true))
+        if matches!(fs.exists(&inner.join(filenames::CURRENT)), Ok(true))
             || matches!(is_home(fs, &inner), Ok(true))
         {
             return Ok(Some(inner));

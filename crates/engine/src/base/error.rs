@@ -106,7 +106,7 @@ impl Error {
 
     /// Marks a WAL failure as having an unknown outcome, for writes that had already reached the WAL.
     #[must_use]
-    pub(crate) fn in_doubt(self) -> Self {
+    pub(crate) fn with_unknown_outcome(self) -> Self {
         match self {
             Self::Poisoned(detail) if !detail.starts_with(OUTCOME_UNKNOWN) => {
                 Self::Poisoned(format!("{OUTCOME_UNKNOWN}{detail}"))

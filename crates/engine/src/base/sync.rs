@@ -20,15 +20,15 @@ mod real {
     /// A value that is set once and that any number of threads can wait for. One system call wakes them all, where the
     /// OS supports it.
     #[derive(Debug)]
-    pub(crate) struct Told<T>(OnceLock<T>);
+    pub(crate) struct OnceSignal<T>(OnceLock<T>);
 
-    impl<T> Told<T> {
+    impl<T> OnceSignal<T> {
         pub(crate) const fn new() -> Self {
             Self(OnceLock::new())
         }
 
         /// Sets the value and wakes all waiters. Must be called at most once.
-        pub(crate) fn tell(&self, value: T) {
+        pub(crate) fn set(&self, value: T) {
             let is_first = self.0.set(value).is_ok();
             debug_assert!(is_first, "the signal was set twice");
         }
@@ -40,9 +40,9 @@ mod real {
 
     /// A no-op. Under loom, this marker checks that reads of write-once memory happen after the write.
     #[derive(Debug)]
-    pub(crate) struct Written;
+    pub(crate) struct WriteMarker;
 
-    impl Written {
+    impl WriteMarker {
         #[inline]
         pub(crate) const fn now() -> Self {
             Self
@@ -128,13 +128,13 @@ mod model {
 
     /// A value that is set once and that any number of threads can wait for.
     #[derive(Debug)]
-    pub(crate) struct Told<T> {
+    pub(crate) struct OnceSignal<T> {
         value: std::sync::OnceLock<T>,
         is_here: loom::sync::Mutex<bool>,
         arrival: loom::sync::Condvar,
     }
 
-    impl<T> Told<T> {
+    impl<T> OnceSignal<T> {
         pub(crate) fn new() -> Self {
             Self {
                 value: std::sync::OnceLock::new(),
@@ -143,7 +143,7 @@ mod model {
             }
         }
 
-        pub(crate) fn tell(&self, value: T) {
+        pub(crate) fn set(&self, value: T) {
             assert!(self.value.set(value).is_ok(), "the signal was set twice");
             *self.is_here.lock().unwrap() = true;
             self.arrival.notify_all();
@@ -162,9 +162,9 @@ mod model {
     /// A marker next to memory that is written once and then read without atomics. The model fails if a read does not
     /// happen after the write.
     #[derive(Debug)]
-    pub(crate) struct Written(loom::cell::UnsafeCell<()>);
+    pub(crate) struct WriteMarker(loom::cell::UnsafeCell<()>);
 
-    impl Written {
+    impl WriteMarker {
         pub(crate) fn now() -> Self {
             Self(loom::cell::UnsafeCell::new(()))
         }

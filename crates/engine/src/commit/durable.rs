@@ -9,7 +9,7 @@ use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::Result;
 use crate::base::options::Durability;
 use crate::commit::{WriteOptions, numbers_after};
-use crate::compaction::work;
+use crate::compaction::scheduler;
 use crate::core::group::Write;
 use crate::core::{CommitState, Core, RECORD_BATCH};
 
@@ -51,11 +51,13 @@ impl Core {
             .run(write, clock, |writes| self.write_group(writes));
         *batch = write.batch;
         match write.result {
-            Some(result) => result.map_err(|error| self.after_refusal(batch, error)),
+            Some(result) => result.map_err(|error| self.on_rejected(batch, error)),
             // The group's leader panicked.
             None => {
                 let refusal = self.check_usable().err();
-                Err(refusal.unwrap_or_else(crate::core::closing).in_doubt())
+                Err(refusal
+                    .unwrap_or_else(crate::core::closing)
+                    .with_unknown_outcome())
             }
         }
     }
@@ -82,14 +84,16 @@ impl Core {
             }
         }
         if done.rotated {
-            work::schedule(self);
+            scheduler::schedule(self);
         }
         let durable = match done.end {
             Some(end) => self.log().and_then(|log| self.make_durable(log, end)),
             None => Ok(()),
         };
         for (write, result) in writes.iter_mut().zip(done.results) {
-            let durable = durable.as_ref().map_err(|e| e.duplicate().in_doubt());
+            let durable = durable
+                .as_ref()
+                .map_err(|e| e.duplicate().with_unknown_outcome());
             write.result = Some(result.and_then(|commit| durable.map(|()| commit)));
         }
     }
@@ -145,7 +149,7 @@ impl Core {
             Ok(end) => end,
             Err(_) if log.poison().is_none() => return false,
             Err(error) => {
-                let error = self.poison(&error).in_doubt();
+                let error = self.poison(&error).with_unknown_outcome();
                 done.results
                     .extend(entries.iter().map(|_| Err(error.duplicate())));
                 return true;
@@ -175,7 +179,7 @@ impl Core {
         done: &mut GroupResult,
     ) {
         let Write { batch, looks, .. } = write;
-        let placed = self.place_locked(commit, batch, looks, Durability::Sync);
+        let placed = self.append_locked(commit, batch, looks, Durability::Sync);
         done.results.push(placed.map(|(placed, rotated)| {
             done.rotated |= rotated;
             done.end = Some(placed.lsn);

@@ -22,7 +22,7 @@
 //! recovery may find them, so their writers get an unknown-outcome error. Later writes are rejected.
 
 mod durable;
-mod room;
+mod write_stall;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,9 +36,9 @@ use crate::base::batch::{Commit, Requirement, WriteBatch};
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, NamespaceId, SeqNo};
 use crate::base::options::Durability;
-use crate::compaction::work;
-use crate::core::feed::DropRecord;
-use crate::core::group::Look;
+use crate::compaction::scheduler;
+use crate::core::changefeed::DropRecord;
+use crate::core::group::ConditionRead;
 use crate::core::publish::AckFn;
 use crate::core::{CommitState, Core, RECORD_BATCH, RECORD_DROP, Trees};
 use crate::tree::{Immutable, Tree};
@@ -161,7 +161,7 @@ impl Core {
     fn wait_for_ack(&self, placed: &Appended) -> Result<Commit> {
         if !placed.acked && self.snapshots.published() < placed.commit.last {
             let durable = self.make_durable(self.log()?, placed.lsn);
-            durable.map_err(Error::in_doubt)?;
+            durable.map_err(Error::with_unknown_outcome)?;
             debug_assert!(self.snapshots.published() >= placed.commit.last);
         }
         Ok(placed.commit)
@@ -187,11 +187,11 @@ impl Core {
     ) -> Result<Appended> {
         let looks = self.prepare(batch, options)?;
         let mut commit = self.commit.lock();
-        let result = self.place_locked(&mut commit, batch, &looks, options.durability);
+        let result = self.append_locked(&mut commit, batch, &looks, options.durability);
         drop(commit);
-        let (placed, rotated) = result.map_err(|error| self.after_refusal(batch, error))?;
+        let (placed, rotated) = result.map_err(|error| self.on_rejected(batch, error))?;
         if rotated {
-            work::schedule(self);
+            scheduler::schedule(self);
         }
         if options.durability == Durability::Buffered {
             self.arm_background_sync();
@@ -200,21 +200,25 @@ impl Core {
     }
 
     /// The steps before the commit lock: checks the database state, reads condition keys and applies backpressure.
-    fn prepare(self: &Arc<Self>, batch: &WriteBatch, options: &WriteOptions) -> Result<Vec<Look>> {
+    fn prepare(
+        self: &Arc<Self>,
+        batch: &WriteBatch,
+        options: &WriteOptions,
+    ) -> Result<Vec<ConditionRead>> {
         self.check_open()?;
         self.log()?;
-        let looks = self.look(batch.requirements())?;
-        self.wait_for_room(batch, options)?;
+        let looks = self.read_conditions(batch.requirements())?;
+        self.throttle(batch, options)?;
         Ok(looks)
     }
 
     /// Checks a batch's conditions and writes it, under the commit lock. Also returns whether background work may be
     /// due.
-    fn place_locked(
+    fn append_locked(
         self: &Arc<Self>,
         commit: &mut CommitState,
         batch: &mut WriteBatch,
-        looks: &[Look],
+        looks: &[ConditionRead],
         durability: Durability,
     ) -> Result<(Appended, bool)> {
         self.check_usable()?;
@@ -240,10 +244,10 @@ impl Core {
         }
     }
 
-    /// Handles an error from [`Core::place_locked`]. The caller must not hold the commit lock.
-    fn after_refusal(self: &Arc<Self>, batch: &WriteBatch, error: Error) -> Error {
+    /// Handles an error from [`Core::append_locked`]. The caller must not hold the commit lock.
+    fn on_rejected(self: &Arc<Self>, batch: &WriteBatch, error: Error) -> Error {
         if error.is_out_of_space() {
-            work::disk_full(self, &error.to_string());
+            scheduler::disk_full(self, &error.to_string());
         }
         if error.is_out_of_files() {
             self.close_files();
@@ -440,7 +444,7 @@ impl Core {
             return Ok(false);
         }
         // Pending flushes will free memory and WAL space without further rotations.
-        if self.has_retired() {
+        if self.has_immutables() {
             return Ok(false);
         }
         let trees = self.trees.load();
@@ -469,7 +473,7 @@ impl Core {
     }
 
     /// Reads the keys of the conditions before the commit lock is taken, to avoid disk reads under the lock.
-    fn look(&self, requirements: &[Requirement]) -> Result<Vec<Look>> {
+    fn read_conditions(&self, requirements: &[Requirement]) -> Result<Vec<ConditionRead>> {
         let trees = self.trees.load();
         requirements
             .iter()
@@ -477,14 +481,18 @@ impl Core {
                 let tree = find(&trees, requirement.namespace)?;
                 let state = tree.pin_state();
                 let version = self.version_at(&state, &requirement.key, SeqNo::MAX)?;
-                Ok(Look { state, version })
+                Ok(ConditionRead { state, version })
             })
             .collect()
     }
 
     /// Checks conditions under the commit lock. Reuses the result of `look` unless the levels changed or a memtable has
     /// the key.
-    fn check_conditions(&self, requirements: &[Requirement], looks: &[Look]) -> Result<()> {
+    fn check_conditions(
+        &self,
+        requirements: &[Requirement],
+        looks: &[ConditionRead],
+    ) -> Result<()> {
         let trees = self.trees.load();
         for (index, (requirement, look)) in requirements.iter().zip(looks).enumerate() {
             let state = find(&trees, requirement.namespace)?.pin_state();
@@ -515,7 +523,7 @@ impl Core {
     }
 
     /// Whether any memtable waits for its flush.
-    fn has_retired(&self) -> bool {
+    fn has_immutables(&self) -> bool {
         self.overview.any_retired(|_| true)
     }
 
@@ -530,7 +538,7 @@ impl Core {
                 return Error::Io(error.duplicate());
             }
         }
-        self.poison(error).in_doubt()
+        self.poison(error).with_unknown_outcome()
     }
 
     /// Syncs the WAL up to `lsn` and publishes the batches that were waiting for it.
@@ -578,7 +586,7 @@ impl Core {
 
     /// Fails all pending acknowledgements after a WAL failure.
     pub fn fail_acks(&self, error: &Error) {
-        let error = error.duplicate().in_doubt();
+        let error = error.duplicate().with_unknown_outcome();
         self.acks.fail(self.snapshots.number(), &error);
     }
 

@@ -1,7 +1,7 @@
 //! Background work: flushes write memtables to SSTables, and compactions merge SSTables and drop obsolete entries.
 //!
 //! Policy is separate from execution. [`pick`] chooses files, [`pacing`] throttles writers and [`mod@drop`] decides
-//! which entries are obsolete, all without I/O. [`work`] schedules the jobs that [`flush`] and [`run`] execute.
+//! which entries are obsolete, all without I/O. [`scheduler`] schedules the jobs that [`flush`] and [`run`] execute.
 
 pub mod drop;
 pub mod flush;
@@ -10,5 +10,9 @@ pub mod pacing;
 pub mod pick;
 pub mod reclaim;
 pub mod run;
+pub mod scheduler;
 pub mod warm;
-pub mod work;
+
+// Former module path, kept for compatibility.
+#[doc(hidden)]
+pub use self::scheduler as work;

@@ -15,8 +15,8 @@ use firn_io::Env;
 use firn_io::fs::OpenMode;
 
 use crate::base::error::{Error, Result};
+use crate::base::filenames;
 use crate::base::key::{FileId, Kind, NamespaceId, Trailer};
-use crate::base::names;
 use crate::core::{Core, remove_quietly};
 use crate::table::blob::{BlobPointer, BlobWriter};
 use crate::table::range_del::RangeTombstones;
@@ -39,7 +39,7 @@ pub struct OutputOptions {
 }
 
 /// Where output files are created and how they are numbered.
-pub struct Place<'a> {
+pub struct OutputContext<'a> {
     /// Access to the file system.
     pub env: &'a Env,
     /// The database directory.
@@ -48,15 +48,15 @@ pub struct Place<'a> {
     pub next_file: Box<dyn Fn() -> FileId + 'a>,
 }
 
-impl std::fmt::Debug for Place<'_> {
+impl std::fmt::Debug for OutputContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Place")
+        f.debug_struct("OutputContext")
             .field("dir", &self.dir)
             .finish_non_exhaustive()
     }
 }
 
-impl<'a> Place<'a> {
+impl<'a> OutputContext<'a> {
     /// The output context of an open database.
     pub fn of(core: &'a Core) -> Self {
         Self {
@@ -96,7 +96,7 @@ pub struct Written {
 
 /// Writes the files of one flush or compaction.
 pub struct Outputs<'a> {
-    place: Place<'a>,
+    place: OutputContext<'a>,
     options: OutputOptions,
     /// All surviving range tombstones.
     tombstones: RangeTombstones,
@@ -124,7 +124,11 @@ impl std::fmt::Debug for Outputs<'_> {
 
 impl<'a> Outputs<'a> {
     /// Creates an empty set of outputs that will carry the range tombstones in `tombstones`.
-    pub fn new(place: Place<'a>, options: OutputOptions, tombstones: RangeTombstones) -> Self {
+    pub fn new(
+        place: OutputContext<'a>,
+        options: OutputOptions,
+        tombstones: RangeTombstones,
+    ) -> Self {
         Self {
             place,
             options,
@@ -157,7 +161,7 @@ impl<'a> Outputs<'a> {
             if self.blob.is_none() && self.blob_is_shared {
                 let id = FileId::from_contents(trailer.seqno());
                 // A failed job may have left this file behind. In that case `write_blob` uses a fresh number.
-                let path = names::blob_path(self.place.dir, id);
+                let path = filenames::blob_path(self.place.dir, id);
                 if !self.place.env.fs.exists(&path)? {
                     self.begin_blob(id)?;
                 }
@@ -210,7 +214,7 @@ impl<'a> Outputs<'a> {
     }
 
     fn begin_blob(&mut self, id: FileId) -> Result<()> {
-        let path = names::blob_path(self.place.dir, id);
+        let path = filenames::blob_path(self.place.dir, id);
         let file = self.place.env.fs.open(&path, OpenMode::CreateNew)?;
         // Record the path only after creating the file, so that cleanup never deletes an existing one.
         self.paths.push(path);
@@ -257,7 +261,7 @@ impl<'a> Outputs<'a> {
 
     fn begin_table(&mut self) -> Result<()> {
         let id = (self.place.next_file)();
-        let path = names::sstable_path(self.place.dir, id);
+        let path = filenames::sstable_path(self.place.dir, id);
         let file = self.place.env.fs.open(&path, OpenMode::CreateNew)?;
         self.paths.push(path);
         let mut writer = TableWriter::new(file, self.options.table)?;
@@ -350,3 +354,7 @@ fn file_meta(id: FileId, summary: TableSummary) -> FileMeta {
 pub fn bad_value(core: &Core, what: &str) -> Error {
     Error::corruption(&core.dir, 0, format!("{what} in a compaction's input"))
 }
+
+// Former name, kept for compatibility.
+#[doc(hidden)]
+pub use self::OutputContext as Place;

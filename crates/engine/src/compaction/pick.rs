@@ -11,7 +11,7 @@
 //!
 //! # Triggers, in order of priority
 //!
-//! 0. *Obsolete files.* Files that have no live entry and shadow no older data are dropped unread (see `gone`).
+//! 0. *Obsolete files.* Files that have no live entry and shadow no older data are dropped unread (see `obsolete`).
 //! 1. *Size.* The level with the highest score is compacted. L0 is scored by bytes and by file count, with small files
 //!    weighted less. Other levels are scored by bytes relative to their target. Files under compaction do not count.
 //!    From L0 the picker takes the oldest files and those that overlap them. From another level it takes the file with
@@ -82,11 +82,11 @@
 //!
 //! Marks and plans exist only in memory, so a crash does not affect them.
 
-mod gone;
+mod obsolete;
 
 use std::sync::Arc;
 
-pub use self::gone::later;
+pub use self::obsolete::later;
 use crate::base::key::{FileId, SeqNo};
 use crate::base::options::LEVELS;
 use crate::tree::version::{FileMeta, KeyRange, LevelFile, Version};
@@ -115,7 +115,7 @@ const READ_SCORE: f64 = 0.375;
 /// Fixed cost of a compaction (creating files, syncing the manifest), expressed in bytes.
 const JOB_BYTES: u64 = 1 << 20;
 /// Score of dropping obsolete files: very high, because the job is almost free.
-const GONE_SCORE: f64 = 1000.0;
+const DROP_SCORE: f64 = 1000.0;
 /// Score of rewriting a file with expired entries.
 const EXPIRED_SCORE: f64 = 0.3;
 /// Score of blob garbage collection.
@@ -123,7 +123,7 @@ const BLOB_SCORE: f64 = 0.25;
 
 /// When to re-examine a tree that currently needs no compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Later {
+pub struct NextCheck {
     /// At this time, in Unix milliseconds.
     pub at_ms: Option<u64>,
     /// When the oldest snapshot reaches this sequence number.
@@ -212,7 +212,7 @@ impl<T> Plan<T> {
     }
 
     /// Estimated cost in bytes: the input size plus the fixed cost of a job.
-    fn price(&self) -> u64 {
+    fn cost_bytes(&self) -> u64 {
         let bytes = self.files().map(|file| file.meta.file_bytes);
         bytes.fold(JOB_BYTES, u64::saturating_add)
     }
@@ -221,7 +221,7 @@ impl<T> Plan<T> {
     pub fn debt_after(&self, debt: u64) -> u64 {
         match self.output_level == self.level {
             // The output stays in its level, so reads still search one extra run.
-            true => debt.saturating_sub(self.price()),
+            true => debt.saturating_sub(self.cost_bytes()),
             false => 0,
         }
     }
@@ -260,7 +260,7 @@ pub fn pick<T, B>(
     oldest_snapshot: SeqNo,
 ) -> Option<Plan<T>> {
     let picker = Picker::new(version, options, oldest_snapshot);
-    if let Some(plan) = picker.plan_gone() {
+    if let Some(plan) = picker.plan_drop() {
         return Some(plan);
     }
     let mut held = None;
@@ -712,7 +712,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         }
         for level in (1..LEVELS).filter(|&level| held != Some(level)) {
             for file in self.version.files(level) {
-                if file.is_being_compacted() || !self.is_dense_and_settled(&file.meta) {
+                if file.is_being_compacted() || !self.has_droppable_tombstones(&file.meta) {
                     continue;
                 }
                 let (reason, score) = (Reason::Tombstones, TOMBSTONE_SCORE);
@@ -755,7 +755,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             .filter(settled)
             .map(|file| file.covered_bytes());
         let covered = covered.fold(0, u64::saturating_add);
-        let frees = covered.saturating_mul(2) >= plan.price();
+        let frees = covered.saturating_mul(2) >= plan.cost_bytes();
         (enough || frees).then_some(plan)
     }
 
@@ -811,7 +811,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             true => debt / plan.files().count().max(1) as u64,
             false => 0,
         };
-        debt - stays >= plan.price()
+        debt - stays >= plan.cost_bytes()
     }
 
     /// Plans a rewrite of an SSTable that references a blob file to collect. L0 files wait for the next L0 compaction.
@@ -847,7 +847,7 @@ impl<'a, T, B> Picker<'a, T, B> {
         )
     }
 
-    fn is_dense_and_settled(&self, meta: &FileMeta) -> bool {
+    fn has_droppable_tombstones(&self, meta: &FileMeta) -> bool {
         let min = if self.options.reclaim {
             1
         } else {
@@ -876,7 +876,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             .overlapping(&range)
             .is_empty()
             || self.refers_to_garbage(meta)
-            || (self.is_dense_and_settled(meta) && self.nothing_below(output_level, &range))
+            || (self.has_droppable_tombstones(meta) && self.nothing_below(output_level, &range))
         {
             return false;
         }
@@ -937,3 +937,7 @@ impl<'a, T, B> Picker<'a, T, B> {
 
 #[cfg(test)]
 mod tests;
+
+// Former name, kept for compatibility.
+#[doc(hidden)]
+pub use self::NextCheck as Later;

@@ -17,12 +17,12 @@ use firn_io::exec::{Priority, give_way};
 use crate::base::error::Result;
 use crate::base::key::SeqNo;
 use crate::core::Core;
-use crate::external::state::External;
+use crate::state_machine::state::External;
 use crate::table::blob::BlobPointer;
 use crate::table::iterator::InternalIterator;
 use crate::table::memtable::Memtable;
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::{Expiry, ReadOptions, Table};
+use crate::table::sstable::{ExpiryHistogram, ReadOptions, Table};
 use crate::tree::version::KeyRange;
 use crate::tree::{Levels, TableFile, TableSlot, Tree};
 
@@ -212,7 +212,7 @@ fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<Table
         let Some(core) = weak.upgrade() else { return };
         let Some((tree, file)) = unknown.pop_front() else {
             // Persist the statistics so that the scan is not repeated. On failure the next manifest includes them.
-            let _ = core.counted(|| core.versions.renew_manifest());
+            let _ = core.run_as_job(|| core.versions.renew_manifest());
             if let Some(schedule) = core.schedule {
                 schedule(&core);
             }
@@ -233,15 +233,15 @@ fn backfill_next(core: &Arc<Core>, mut unknown: VecDeque<(Weak<Tree>, Weak<Table
 }
 
 /// Returns a table's expiry statistics, from its properties or by scanning it. Fails if the database closes meanwhile.
-fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<Expiry>> {
+fn expiry_of(core: &Core, file: &TableFile) -> Result<Option<ExpiryHistogram>> {
     const YIELD_ENTRIES: u32 = 4096;
-    let path = crate::base::names::sstable_path(&core.dir, file.meta.id);
+    let path = crate::base::filenames::sstable_path(&core.dir, file.meta.id);
     let handle = core.env.fs.open(&path, firn_io::fs::OpenMode::Read)?;
     let table = Arc::new(Table::open(handle, file.meta.id, Arc::clone(&core.cache))?);
     if let Some(expiry) = table.properties().known_expiry() {
         return Ok(Some(expiry));
     }
-    let mut expiry = Expiry::default();
+    let mut expiry = ExpiryHistogram::default();
     let mut entries = table.iter(ReadOptions::sequential(READAHEAD_BYTES));
     entries.seek_to_first()?;
     let mut turn = 0;

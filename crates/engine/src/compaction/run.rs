@@ -17,7 +17,7 @@ use crate::base::event::Event;
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
 use crate::base::options::LEVELS;
 use crate::compaction::drop::{Decision, DropFilter, DropReason, surviving_range_tombstones};
-use crate::compaction::output::{OutputOptions, Outputs, Place, bad_value};
+use crate::compaction::output::{OutputContext, OutputOptions, Outputs, bad_value};
 use crate::compaction::pick::{self, PickOptions, Plan, PlanKind, Reason};
 use crate::compaction::reclaim;
 use crate::compaction::warm::warm;
@@ -286,7 +286,7 @@ fn merge(core: &Arc<Core>, job: &Job) -> Result<Merged> {
     let surviving = surviving_range_tombstones(&tombstones, &visible_at, |start, end| {
         below.is_empty_over(start, end)
     });
-    let mut outputs = Outputs::new(Place::of(core), options, surviving);
+    let mut outputs = Outputs::new(OutputContext::of(core), options, surviving);
     let mut grandparents = Grandparents::new(plan, core.settings.sstable_bytes);
     let collected = blobs_to_collect(core, &job.levels);
     let mut merged = Merged::default();
@@ -522,7 +522,7 @@ pub fn compact_range(
 
 /// Runs a job on the caller's thread but counts it as a background job, so that close waits for it.
 fn run_counted(core: &Arc<Core>, job: &Job) -> Result<()> {
-    core.counted(|| run(core, job))
+    core.run_as_job(|| run(core, job))
 }
 
 /// The current backlog of background work, for the pacer.

@@ -63,7 +63,7 @@ fn evict_inputs(core: &Core, plan: &Plan<TableSlot>) -> Vec<Vec<u8>> {
     let mut blocks = Vec::new();
     for (level, table) in &tables {
         let index = table.index();
-        for block in (0..index.len()).filter(|&block| index.hint(block).was_here()) {
+        for block in (0..index.len()).filter(|&block| index.hint(block).was_cached()) {
             places.push((level, index, block));
             blocks.push((table.id(), index.block(block).0));
         }

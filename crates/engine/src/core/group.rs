@@ -20,12 +20,12 @@ use firn_io::clock::Clock;
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::Result;
 use crate::base::key::SeqNo;
-use crate::base::sync::{AtomicUsize, Mutex, Ordering, Told, thread};
+use crate::base::sync::{AtomicUsize, Mutex, OnceSignal, Ordering, thread};
 use crate::tree::TreeState;
 
 /// The version of a condition's key, read before the commit lock was taken, and the tree state it was read from.
 #[derive(Debug)]
-pub(crate) struct Look {
+pub(crate) struct ConditionRead {
     pub(crate) state: Arc<TreeState>,
     pub(crate) version: Option<SeqNo>,
 }
@@ -34,7 +34,7 @@ pub(crate) struct Look {
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) batch: WriteBatch,
-    pub(crate) looks: Vec<Look>,
+    pub(crate) looks: Vec<ConditionRead>,
     pub(crate) result: Option<Result<Commit>>,
 }
 
@@ -65,9 +65,9 @@ struct Queue<T> {
 #[derive(Debug)]
 struct GroupSignals<T> {
     /// Tells the owner of the first item to lead.
-    turn: Told<()>,
+    turn: OnceSignal<()>,
     /// The processed items, in queue order.
-    done: Told<Vec<Mutex<Option<T>>>>,
+    done: OnceSignal<Vec<Mutex<Option<T>>>>,
 }
 
 impl<T> GroupSignals<T> {
@@ -92,8 +92,8 @@ struct LeaderGuard<'a, T> {
 impl<T> Default for GroupSignals<T> {
     fn default() -> Self {
         Self {
-            turn: Told::new(),
-            done: Told::new(),
+            turn: OnceSignal::new(),
+            done: OnceSignal::new(),
         }
     }
 }
@@ -176,10 +176,10 @@ impl<T> Drop for LeaderGuard<'_, T> {
             queue.has_leader.then(|| Arc::clone(&queue.round))
         };
         if let Some(next) = next {
-            next.turn.tell(());
+            next.turn.set(());
         }
         let items = self.items.drain(..).map(|item| Mutex::new(Some(item)));
-        self.round.done.tell(items.collect());
+        self.round.done.set(items.collect());
     }
 }
 

@@ -3,12 +3,16 @@
 //! Lock order: `checkpoint`, `namespace_change`, `commit` (sequence numbers, WAL order, active memtables), a tree's
 //! change lock, the version set's lock, `work` (background jobs). Only the first two may be held across a WAL fsync.
 
-pub mod feed;
+pub mod changefeed;
 pub(crate) mod group;
 mod open_files;
 pub mod publish;
 mod removals;
 pub mod snapshot;
+
+// Former module path, kept for compatibility.
+#[doc(hidden)]
+pub use self::changefeed as feed;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -24,22 +28,22 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::base::error::{Error, Result};
 use crate::base::event::{Event, Observer};
+use crate::base::filenames::{self, FileKind};
 use crate::base::key::{FileId, NamespaceId, SeqNo};
-use crate::base::names::{self, FileKind};
 use crate::base::options::{Compression, Options};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::pick::{self, PickOptions};
-use crate::core::feed::Feed;
+use crate::core::changefeed::Feed;
 use crate::core::group::{Group, Write};
-use crate::core::open_files::{OpenBlobs, Share};
+use crate::core::open_files::{FileLimits, OpenBlobs};
 use crate::core::publish::{Acks, Queue};
 pub use crate::core::removals::{Removal, Removals};
 use crate::core::snapshot::SnapshotList;
-use crate::external::state::External;
+use crate::state_machine::state::External;
 use crate::table::cache::BlockCache;
 use crate::table::memtable::ChunkPool;
 use crate::table::sstable::{Table, TableOptions};
-use crate::tree::overview::{Overview, Shape};
+use crate::tree::schedule_state::{CompactionBacklog, ScheduleState};
 pub use crate::tree::trees::Trees;
 use crate::tree::version::FileMeta;
 use crate::tree::version::set::VersionSet;
@@ -51,7 +55,7 @@ pub const RECORD_BATCH: u8 = 1;
 pub const RECORD_DROP: u8 = 2;
 
 /// Tables are preloaded only while fewer than this are open, since each takes a file descriptor.
-pub const MOST_OPEN_AHEAD: usize = 256;
+pub const MAX_PRELOADED_TABLES: usize = 256;
 /// Immutable memtables of [`Settings::memtable_bytes`] that may wait for a flush before writers stall. Memtables are
 /// rotated at a smaller size, so the actual count can be one higher.
 pub const MAX_IMMUTABLES: usize = 2;
@@ -170,7 +174,7 @@ pub struct CommitState {
 
 /// Retry state of one kind of background job.
 #[derive(Debug, Default)]
-pub struct Attempts {
+pub struct RetryState {
     /// A retry timer is set.
     pub retry_armed: bool,
     /// Failures in a row, for the backoff.
@@ -179,7 +183,7 @@ pub struct Attempts {
     pub last_error: Option<Error>,
 }
 
-impl Attempts {
+impl RetryState {
     /// Whether jobs are backing off until the retry timer fires.
     pub fn must_rest(&self) -> bool {
         self.retry_armed && self.last_error.is_some()
@@ -196,9 +200,9 @@ pub struct WorkState {
     /// Compactions among these that run at raised priority and do not yield the CPU.
     pub prompt_compactions: usize,
     /// Retry state of flushes.
-    pub flush: Attempts,
+    pub flush: RetryState,
     /// Retry state of compactions.
-    pub compaction: Attempts,
+    pub compaction: RetryState,
     /// The timer that checks a full disk for free space is armed.
     pub room_armed: bool,
     /// While set, only memtables up to this sequence number are flushed, so that a checkpoint gets a consistent cut
@@ -233,7 +237,7 @@ pub struct Core {
     /// The tree of each namespace.
     pub trees: ArcSwap<Trees>,
     /// Aggregate state of all trees, for scheduling.
-    pub overview: Overview,
+    pub overview: ScheduleState,
     /// Serializes creating and dropping namespaces.
     pub namespace_change: Mutex<()>,
     /// Trees of dropped namespaces that the manifest still lists. The WAL that they need is retained for recovery.
@@ -279,7 +283,7 @@ pub struct Core {
     /// Obsolete files that wait to be deleted.
     pub removals: Arc<Removals>,
     /// The table cache: open SSTables, evicted by the CLOCK algorithm (see [`Core::table`]).
-    pub tables: OpenTables,
+    pub tables: TableCache,
     /// Held while the directory is open for writing.
     pub lock: Mutex<Option<Box<dyn firn_io::fs::FileLock>>>,
     /// The reason why the WAL is unusable, once it has failed.
@@ -299,22 +303,22 @@ impl std::fmt::Debug for Core {
 
 /// Tracks open SSTables, to keep their indexes and filters within the memory budget.
 #[derive(Debug, Default)]
-pub struct OpenTables {
+pub struct TableCache {
     /// Bytes of indexes and filters in memory.
     pub bytes: AtomicUsize,
     /// The open tables, in CLOCK order.
     ring: Mutex<VecDeque<std::sync::Weak<TableFile>>>,
     /// Whether newly opened tables are memory-mapped.
     are_mapped: AtomicBool,
-    share: Share,
+    share: FileLimits,
     blobs: OpenBlobs,
 }
 
-impl OpenTables {
+impl TableCache {
     /// Creates an empty table cache for a process with this limit on open files; `None` for no limit.
     pub fn within(most_open_files: Option<u64>) -> Self {
         Self {
-            share: Share::of(most_open_files),
+            share: FileLimits::of(most_open_files),
             ..Self::default()
         }
     }
@@ -371,7 +375,7 @@ impl Core {
 
     #[cold]
     fn open_table(&self, file: &Arc<TableFile>) -> Result<Arc<Table>> {
-        let path = names::sstable_path(&self.dir, file.meta.id);
+        let path = filenames::sstable_path(&self.dir, file.meta.id);
         let handle = self.open_to_read(&path)?;
         let table = Arc::new(Table::open(handle, file.meta.id, Arc::clone(&self.cache))?);
         let meta = &file.meta;
@@ -408,7 +412,7 @@ impl Core {
         &self,
         files: impl IntoIterator<Item = &'f Arc<TableFile>>,
     ) -> Result<bool> {
-        let most = MOST_OPEN_AHEAD.min(self.tables.share.tables / 2);
+        let most = MAX_PRELOADED_TABLES.min(self.tables.share.tables / 2);
         for file in files {
             if self.tables.bytes.load(Ordering::Relaxed) >= self.settings.cache_bytes / 4
                 || self.tables.ring.lock().len() >= most
@@ -532,14 +536,15 @@ impl Core {
     /// Updates the scheduling statistics after the levels of a tree have changed.
     pub fn reshaped(&self, tree: &Tree) {
         let state = tree.state();
-        let shape = Shape {
+        let shape = CompactionBacklog {
             l0_files: state.levels.files(0).len(),
             debt_bytes: pick::debt_bytes(&state.levels, &self.pick_options()),
         };
         self.overview.reshaped(tree.id, shape);
         if tree.is_dropped() {
             // A concurrent drop may already have cleared the statistics, so undo the update.
-            self.overview.reshaped(tree.id, Shape::default());
+            self.overview
+                .reshaped(tree.id, CompactionBacklog::default());
         }
     }
 
@@ -666,7 +671,7 @@ impl Core {
     ///
     /// The caller must run the scheduler afterwards, since a compaction may have waited for the slot. Fails if the
     /// database is closed.
-    pub(crate) fn counted<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn run_as_job<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         {
             let mut work = self.work.lock();
             self.check_open()?;
@@ -707,7 +712,7 @@ impl Core {
     /// Records that an SSTable is damaged. Returns false if `path` is not an SSTable.
     pub fn note_damaged(&self, path: &Path) -> bool {
         let name = path.file_name().and_then(|name| name.to_str());
-        let Some(FileKind::Sstable(id)) = name.and_then(names::parse) else {
+        let Some(FileKind::Sstable(id)) = name.and_then(filenames::parse) else {
             return false;
         };
         self.damaged.lock().entry(id).or_default();
@@ -747,7 +752,7 @@ impl Core {
             _ => return,
         }
         self.observer.emit(Event::TableNotRefilled {
-            path: names::sstable_path(&self.dir, id),
+            path: filenames::sstable_path(&self.dir, id),
             reason: reason.into(),
         });
     }
@@ -817,3 +822,11 @@ pub fn remove_quietly(env: &Env, path: &Path) {
 pub fn closing() -> Error {
     Error::Closed("the database is being closed")
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::MAX_PRELOADED_TABLES as MOST_OPEN_AHEAD;
+#[doc(hidden)]
+pub use self::RetryState as Attempts;
+#[doc(hidden)]
+pub use self::TableCache as OpenTables;

@@ -1,6 +1,6 @@
 //! Limits the number of open SSTables and blob files, since each takes a file descriptor.
 //!
-//! Each kind gets a fraction of the process's descriptor limit ([`Share`]). Beyond it, idle files are closed and
+//! Each kind gets a fraction of the process's descriptor limit ([`FileLimits`]). Beyond it, idle files are closed and
 //! reopened on demand. A reader keeps its file open until it finishes, even if that exceeds the limit.
 
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use firn_io::fs::{File, OpenMode};
 use parking_lot::Mutex;
 
 use crate::base::error::{Error, Result};
-use crate::base::names;
+use crate::base::filenames;
 use crate::core::Core;
 use crate::table::blob::{BlobFile, BlobPointer};
 use crate::tree::version;
@@ -26,12 +26,12 @@ const MIN_OPEN_FILES: usize = 8;
 
 /// How many files of each kind may be open.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Share {
+pub(crate) struct FileLimits {
     pub(crate) tables: usize,
     pub(crate) blobs: usize,
 }
 
-impl Share {
+impl FileLimits {
     /// The limits for a process that may open `most_open_files` files; `None` for no limit.
     pub(crate) fn of(most_open_files: Option<u64>) -> Self {
         let part = |part| match most_open_files {
@@ -47,7 +47,7 @@ impl Share {
     }
 }
 
-impl Default for Share {
+impl Default for FileLimits {
     fn default() -> Self {
         Self::of(None)
     }
@@ -108,7 +108,7 @@ impl Core {
     ) -> Result<T> {
         let Some(file) = levels.blob(pointer.file) else {
             return Err(Error::corruption(
-                names::blob_path(&self.dir, pointer.file),
+                filenames::blob_path(&self.dir, pointer.file),
                 pointer.offset,
                 "a blob file is missing",
             ));
@@ -117,7 +117,7 @@ impl Core {
         if let Some(blob) = &*slot.borrow() {
             return read(blob);
         }
-        let handle = self.open_to_read(&names::blob_path(&self.dir, pointer.file))?;
+        let handle = self.open_to_read(&filenames::blob_path(&self.dir, pointer.file))?;
         let (blob, fresh) = slot.install(Arc::new(BlobFile::open(handle, pointer.file)?));
         if fresh {
             self.tables.blobs.add(file, self.tables.share.blobs);

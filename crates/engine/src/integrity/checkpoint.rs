@@ -19,11 +19,11 @@ use firn_io::fs::scratch::{ScratchDir, sibling};
 use firn_io::fs::{link_or_copy, parent_of};
 
 use crate::base::error::{Error, Result};
+use crate::base::filenames;
 use crate::base::key::{NamespaceId, SeqNo};
-use crate::base::names;
-use crate::compaction::work;
+use crate::compaction::scheduler;
 use crate::core::Core;
-use crate::external::state::{AppliedState, External};
+use crate::state_machine::state::{AppliedState, External};
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{Levels, Tree};
 
@@ -99,7 +99,7 @@ impl Drop for FlushGate<'_> {
         if let Some(external) = &self.0.external {
             external.lift_gate();
         }
-        work::schedule(self.0);
+        scheduler::schedule(self.0);
     }
 }
 
@@ -119,7 +119,7 @@ fn pin(core: &Arc<Core>, all: bool) -> Result<Pinned> {
         commit.last_seqno
     };
     let _gate = FlushGate(core);
-    work::wait_for_flushes(core)?;
+    scheduler::wait_for_flushes(core)?;
     let trees = core.trees.load();
     let levels = |t: &Arc<Tree>| (t.id, t.name.to_string(), Arc::clone(&t.state().levels));
     Ok(Pinned {
@@ -143,7 +143,7 @@ fn pin_external(core: &Arc<Core>, external: &External, all: bool) -> Result<Pinn
         external.close_gate();
     }
     let _gate = FlushGate(core);
-    work::wait_for_flushes(core)?;
+    scheduler::wait_for_flushes(core)?;
     let versions = &core.versions;
     let namespaces = versions.namespaces().into_iter();
     Ok(Pinned {
@@ -176,8 +176,8 @@ fn fill(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
             let id = meta.id;
             link_or_copy(
                 &**fs,
-                &names::blob_path(&core.dir, id),
-                &names::blob_path(dir, id),
+                &filenames::blob_path(&core.dir, id),
+                &filenames::blob_path(dir, id),
             )?;
             ops.push(Op::AddBlob { namespace, meta });
         }
@@ -186,8 +186,8 @@ fn fill(core: &Arc<Core>, dir: &Path, pinned: &Pinned) -> Result<()> {
             let id = meta.id;
             link_or_copy(
                 &**fs,
-                &names::sstable_path(&core.dir, id),
-                &names::sstable_path(dir, id),
+                &filenames::sstable_path(&core.dir, id),
+                &filenames::sstable_path(dir, id),
             )?;
             ops.push(Op::AddFile {
                 namespace,

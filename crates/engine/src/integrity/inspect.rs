@@ -18,14 +18,14 @@ use firn_io::wal::{self, Lsn};
 
 use crate::base::batch::{BatchReader, Operation};
 use crate::base::error::{Error, Result};
+use crate::base::filenames::{self, FileKind};
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo};
-use crate::base::names::{self, FileKind};
 use crate::core::RECORD_BATCH;
-use crate::integrity::verify::{Problem, State, live_files, no_purger};
+use crate::integrity::verify::{ManifestState, Problem, live_files, no_purger};
 use crate::table::blob::BlobFile;
 use crate::table::range_del::RangeTombstone;
 use crate::table::sstable::Properties;
-use crate::table::sstable::salvage::{Parts, Walk};
+use crate::table::sstable::salvage::{SalvageIter, SalvagedTable};
 use crate::tree::version::edit::{Applied, VersionEdit};
 use crate::tree::version::manifest;
 use crate::tree::version::set::VersionSet;
@@ -62,7 +62,7 @@ pub struct Directory {
     /// The last Raft entry reflected in the SSTables.
     pub applied: Option<Applied>,
     /// All files in the directory and in the WAL directory, sorted by path.
-    pub files: Vec<FoundFile>,
+    pub files: Vec<FileInfo>,
     /// Problems that left this description incomplete.
     pub problems: Vec<Problem>,
 }
@@ -84,7 +84,7 @@ pub struct NamespaceFiles {
 
 /// A file in a database directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundFile {
+pub struct FileInfo {
     /// The file's path.
     pub path: PathBuf,
     /// The file's role, derived from its name.
@@ -162,20 +162,20 @@ pub struct Sstable {
     /// The table properties, if readable.
     pub properties: Option<Properties>,
     /// Data blocks.
-    pub data: Part,
+    pub data: ByteRange,
     /// The filter, if there is one.
-    pub filter: Option<Part>,
+    pub filter: Option<ByteRange>,
     /// The range tombstones, if there are any.
-    pub range_tombstones: Option<Part>,
+    pub range_tombstones: Option<ByteRange>,
     /// The index.
-    pub index: Option<Part>,
+    pub index: Option<ByteRange>,
     /// Damage found outside the data blocks.
     pub problems: Vec<Problem>,
 }
 
 /// A byte range in a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct ByteRange {
     /// The start offset.
     pub offset: u64,
     /// The stored length in bytes.
@@ -279,13 +279,13 @@ fn target(path: &Path) -> Result<Target> {
         .file_name()
         .and_then(|name| name.to_str())
         .unwrap_or_default();
-    if name == names::CURRENT {
+    if name == filenames::CURRENT {
         return Ok(Target::Current);
     }
     if let Some(number) = segment_number(name) {
         return Ok(Target::LogSegment(number));
     }
-    match names::parse(name) {
+    match filenames::parse(name) {
         Some(FileKind::Manifest(id)) => Ok(Target::Manifest(id)),
         Some(FileKind::Sstable(id)) => Ok(Target::Sstable(id)),
         Some(FileKind::Blob(id)) => Ok(Target::Blob(id)),
@@ -367,7 +367,7 @@ fn directory(env: &Env, dir: &Path) -> Result<Directory> {
             let versions = VersionSet::recover_manifest(env.clone(), dir, id, no_purger());
             match versions {
                 Ok(versions) => {
-                    let state = State::of(&versions);
+                    let state = ManifestState::of(&versions);
                     live = Some(live_files(&state));
                     out.last_seqno = state.last_seqno;
                     out.log_start = state.log_start;
@@ -391,35 +391,35 @@ fn directory(env: &Env, dir: &Path) -> Result<Directory> {
                         .collect();
                 }
                 Err(error) => {
-                    let path = dir.join(names::manifest_name(id));
+                    let path = dir.join(filenames::manifest_name(id));
                     out.problems.push(Problem::of(error, &path));
                 }
             }
         }
         Err(error) => out
             .problems
-            .push(Problem::of(error, &dir.join(names::CURRENT))),
+            .push(Problem::of(error, &dir.join(filenames::CURRENT))),
     }
     for entry in env.fs.list(dir)?.into_iter().filter(|entry| !entry.is_dir) {
         let named = |id: &FileId| live.as_ref().is_none_or(|live| live.contains(id));
-        let (role, in_use) = match (names::parse(&entry.name), entry.name.as_str()) {
+        let (role, in_use) = match (filenames::parse(&entry.name), entry.name.as_str()) {
             (Some(FileKind::Sstable(id)), _) => (FileRole::Sstable, named(&id)),
             (Some(FileKind::Blob(id)), _) => (FileRole::Blob, named(&id)),
             (Some(FileKind::Manifest(id)), _) => (FileRole::Manifest, out.manifest == Some(id)),
-            (None, names::CURRENT) => (FileRole::Current, true),
-            (None, names::CURRENT_TMP) => (FileRole::Current, false),
-            (None, names::LOCK) => (FileRole::Lock, true),
-            (None, names::BALLAST) => (FileRole::Ballast, true),
+            (None, filenames::CURRENT) => (FileRole::Current, true),
+            (None, filenames::CURRENT_TMP) => (FileRole::Current, false),
+            (None, filenames::LOCK) => (FileRole::Lock, true),
+            (None, filenames::BALLAST) => (FileRole::Ballast, true),
             (None, _) => (FileRole::Other, false),
         };
-        out.files.push(FoundFile {
+        out.files.push(FileInfo {
             path: dir.join(&entry.name),
             role,
             bytes: entry.len,
             in_use,
         });
     }
-    let wal = dir.join(names::WAL_DIR);
+    let wal = dir.join(filenames::WAL_DIR);
     if env.fs.exists(&wal)? {
         for entry in env.fs.list(&wal)? {
             let (role, in_use) = match segment_number(&entry.name) {
@@ -431,7 +431,7 @@ fn directory(env: &Env, dir: &Path) -> Result<Directory> {
                 None => (FileRole::Other, false),
             };
             let path = wal.join(&entry.name);
-            out.files.push(FoundFile {
+            out.files.push(FileInfo {
                 path,
                 role,
                 bytes: entry.len,
@@ -497,8 +497,8 @@ fn walk_stopped() -> Error {
 
 // ---- SSTables -----------------------------------------------------------------------------------
 
-fn open_parts(env: &Env, path: &Path, id: FileId) -> Result<Parts> {
-    Parts::read(env.fs.open(path, OpenMode::Read)?, id)
+fn open_parts(env: &Env, path: &Path, id: FileId) -> Result<SalvagedTable> {
+    SalvagedTable::read(env.fs.open(path, OpenMode::Read)?, id)
 }
 
 fn describe_table(env: &Env, path: &Path, id: FileId) -> Result<Sstable> {
@@ -509,11 +509,11 @@ fn describe_table(env: &Env, path: &Path, id: FileId) -> Result<Sstable> {
         ..Sstable::default()
     };
     if let Some(footer) = &parts.footer {
-        let part = |handle: crate::table::sstable::footer::Handle| Part {
+        let part = |handle: crate::table::sstable::footer::Handle| ByteRange {
             offset: handle.offset,
             bytes: handle.len,
         };
-        out.data = Part {
+        out.data = ByteRange {
             offset: 0,
             bytes: footer.data_bytes(),
         };
@@ -521,12 +521,12 @@ fn describe_table(env: &Env, path: &Path, id: FileId) -> Result<Sstable> {
         out.range_tombstones = footer.range_tombstones.map(part);
         out.index = Some(part(footer.index));
     } else if let Some(&(offset, len)) = parts.blocks.last() {
-        out.data = Part {
+        out.data = ByteRange {
             offset: 0,
             bytes: offset + len as u64,
         };
     }
-    let damage = std::mem::take(&mut parts.damage);
+    let damage = std::mem::take(&mut parts.errors);
     out.problems = damage
         .into_iter()
         .map(|error| Problem::of(error, path))
@@ -543,7 +543,7 @@ fn walk_table(
 ) -> Result<Flow> {
     let mut parts = open_parts(env, path, id)?;
     let mut flow = Flow::Continue(());
-    for error in std::mem::take(&mut parts.damage) {
+    for error in std::mem::take(&mut parts.errors) {
         if flow.is_continue() {
             flow = each(Item::Problem(Problem::of(error, path)));
         }
@@ -554,7 +554,7 @@ fn walk_table(
             flow = each(Item::RangeTombstone(tombstone.to_owned()));
         }
     }
-    let mut walk = Walk::new(parts);
+    let mut walk = SalvageIter::new(parts);
     let mut block = None;
     while flow.is_continue() {
         let mut damage = Vec::new();
@@ -728,3 +728,9 @@ fn walk_record(
     }
     Flow::Continue(())
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ByteRange as Part;
+#[doc(hidden)]
+pub use self::FileInfo as FoundFile;

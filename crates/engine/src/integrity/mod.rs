@@ -2,7 +2,7 @@
 
 pub mod checkpoint;
 pub mod inspect;
+pub mod peer_repair;
 pub mod recovery;
-pub mod refill;
 pub mod repair;
 pub mod verify;

@@ -33,25 +33,25 @@ use crate::base::batch::BatchReader;
 use crate::base::directory;
 use crate::base::error::{Error, Result};
 use crate::base::event::{Event, Observer};
+use crate::base::filenames::{self, FileKind};
 use crate::base::key::{Kind, NamespaceId, SeqNo};
-use crate::base::names::{self, FileKind};
 use crate::base::options::{LEVELS, Options};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::reclaim;
-use crate::compaction::work;
-use crate::core::feed::{DropRecord, Feed};
+use crate::compaction::scheduler;
+use crate::core::changefeed::{DropRecord, Feed};
 use crate::core::group::Group;
 use crate::core::publish::{Acks, Queue};
 use crate::core::snapshot::SnapshotList;
 use crate::core::{
-    CommitState, Core, MOST_OPEN_AHEAD, OpenTables, RECORD_BATCH, RECORD_DROP, Removals, Settings,
-    Trees, WorkState,
+    CommitState, Core, MAX_PRELOADED_TABLES, RECORD_BATCH, RECORD_DROP, Removals, Settings,
+    TableCache, Trees, WorkState,
 };
-use crate::external::own_log;
-use crate::external::state::{External, ExternalLog};
+use crate::state_machine::state::{External, ExternalLog};
+use crate::state_machine::wal_check;
 use crate::table::cache::BlockCache;
 use crate::table::memtable::{ChunkPool, Loader, Run};
-use crate::tree::overview::Overview;
+use crate::tree::schedule_state::ScheduleState;
 use crate::tree::version::set::VersionSet;
 use crate::tree::version::{FileClass, Purger};
 use crate::tree::{BlobSlot, TableFile, TableSlot, Tree};
@@ -87,7 +87,7 @@ fn open_as(
     if external.is_none() {
         directory::check(&*env.fs, dir)?;
     }
-    let exists = env.fs.exists(&dir.join(names::CURRENT))?;
+    let exists = env.fs.exists(&dir.join(filenames::CURRENT))?;
     if !exists && (read_only || !settings.given.create_if_missing) {
         let detail = format!("there is no database in {}", dir.display());
         return Err(Error::InvalidArgument(detail));
@@ -109,7 +109,7 @@ fn open_as(
         Err(error) if error.is_out_of_space() && !read_only => {
             release_ballast(&env, dir);
             let core = open(&mut lock, true)?;
-            work::disk_full(&core, &error.to_string());
+            scheduler::disk_full(&core, &error.to_string());
             Ok(core)
         }
         opened => opened,
@@ -118,7 +118,7 @@ fn open_as(
 
 /// Removes the ballast, if there is one, to free disk space.
 fn release_ballast(env: &Env, dir: &Path) {
-    let removed = env.fs.remove_file(&dir.join(names::BALLAST));
+    let removed = env.fs.remove_file(&dir.join(filenames::BALLAST));
     if removed.is_ok() {
         // Some file systems free the space only after a directory sync.
         let _ = env.fs.sync_dir(dir);
@@ -150,7 +150,7 @@ fn open_locked(
     versions.check_files_exist()?;
     let is_replica_state = versions.applied().is_some();
     if external.is_none() && is_replica_state && directory::is_node(&*env.fs, dir)? {
-        return Err(directory::refusal(dir));
+        return Err(directory::node_dir_error(dir));
     }
     if external.is_none() && !read_only && is_replica_state {
         let detail = "this is a copy of a replica's state, which can only be opened read-only: \
@@ -170,7 +170,7 @@ fn open_locked(
     }
     let feed = Feed::default();
     let mut replay = Replay::new(&trees, &feed, &versions, &env.exec);
-    let wal_dir = dir.join(names::WAL_DIR);
+    let wal_dir = dir.join(filenames::WAL_DIR);
     let log_options = LogOptions {
         segment_bytes: settings.log_segment_bytes,
         mapped: settings.given.log_mapped,
@@ -186,7 +186,7 @@ fn open_locked(
         None => None,
     };
     let (log, report) = if external.is_some() {
-        let own = own_log::check(&env, &wal_dir, &versions)?;
+        let own = wal_check::check(&env, &wal_dir, &versions)?;
         remove_orphans(&env, dir, &versions)?;
         (None, own)
     } else if read_only
@@ -233,7 +233,7 @@ fn open_locked(
     for tree in &leaving {
         tree.set_dropped();
     }
-    let tables = OpenTables::within(env.fs.most_open_files());
+    let tables = TableCache::within(env.fs.most_open_files());
     let core = Arc::new(Core {
         pacer: Pacer::new(Arc::clone(&env.clock), settings.memtable_bytes as u64)
             .with_l0_trigger(settings.given.l0_compaction_trigger),
@@ -246,7 +246,7 @@ fn open_locked(
         versions,
         snapshots: SnapshotList::default(),
         trees: ArcSwap::from_pointee(trees),
-        overview: Overview::default(),
+        overview: ScheduleState::default(),
         namespace_change: Mutex::new(()),
         leaving: Mutex::new(leaving),
         checkpoint: Mutex::new(()),
@@ -262,7 +262,7 @@ fn open_locked(
         turn_ended_micros: AtomicU64::new(0),
         work_done: Condvar::new(),
         removals,
-        schedule: (!read_only).then_some(work::schedule),
+        schedule: (!read_only).then_some(scheduler::schedule),
         acks: Acks::default(),
         feed,
         log_segment: AtomicU32::new(0),
@@ -305,9 +305,9 @@ fn open_locked(
         }
         if !is_full {
             // The database works without the ballast, but a full disk then leaves less space for deletes.
-            let _ = work::place_ballast(&core);
+            let _ = scheduler::place_ballast(&core);
         }
-        work::schedule(&core);
+        scheduler::schedule(&core);
         open_tables(&core);
         reclaim::learn_expiry(&core);
     }
@@ -329,10 +329,10 @@ fn open_locked(
 /// Locks the directory, creating it if necessary.
 fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
     // If CURRENT exists, the directory's entry in its parent is already durable.
-    if !env.fs.exists(&dir.join(names::CURRENT))? {
+    if !env.fs.exists(&dir.join(filenames::CURRENT))? {
         env.fs.create_private_dir_durable(dir)?;
     }
-    match env.fs.lock(&dir.join(names::LOCK)) {
+    match env.fs.lock(&dir.join(filenames::LOCK)) {
         Ok(lock) => Ok(lock),
         Err(error) if error.source.kind() == std::io::ErrorKind::WouldBlock => {
             Err(Error::Locked(dir.to_path_buf()))
@@ -346,8 +346,8 @@ fn purger(dir: &Path, removals: &Arc<Removals>) -> Purger {
     let (dir, removals) = (dir.to_path_buf(), Arc::clone(removals));
     Arc::new(move |id, class| {
         removals.add(match class {
-            FileClass::Sstable => names::sstable_path(&dir, id),
-            FileClass::Blob => names::blob_path(&dir, id),
+            FileClass::Sstable => filenames::sstable_path(&dir, id),
+            FileClass::Blob => filenames::blob_path(&dir, id),
         });
     })
 }
@@ -356,10 +356,10 @@ fn purger(dir: &Path, removals: &Arc<Removals>) -> Purger {
 fn remove_orphans(env: &Env, dir: &Path, versions: &VersionSet<TableSlot, BlobSlot>) -> Result<()> {
     let live: BTreeSet<_> = versions.live_files().into_iter().collect();
     for entry in env.fs.list(dir)? {
-        let orphan = match names::parse(&entry.name) {
+        let orphan = match filenames::parse(&entry.name) {
             Some(FileKind::Sstable(id) | FileKind::Blob(id)) => !live.contains(&id),
             Some(FileKind::Manifest(id)) => !versions.needs_manifest(id),
-            None => entry.name == names::CURRENT_TMP,
+            None => entry.name == filenames::CURRENT_TMP,
         };
         if orphan && !entry.is_dir {
             match env.fs.remove_file(&dir.join(&entry.name)) {
@@ -396,7 +396,7 @@ fn open_tables(core: &Arc<Core>) {
             .iter()
             .flat_map(move |state| state.levels.files(level))
     };
-    let files = (0..LEVELS).flat_map(level).take(MOST_OPEN_AHEAD);
+    let files = (0..LEVELS).flat_map(level).take(MAX_PRELOADED_TABLES);
     open_table_batch(core, files.map(Arc::downgrade).collect());
 }
 
@@ -449,7 +449,7 @@ fn know_ranges(core: &Arc<Core>) {
 /// Submits a job that loads the range tombstones of the next few files and resubmits itself.
 fn load_range_batch(core: &Arc<Core>, mut files: VecDeque<(NamespaceId, Weak<TableFile>)>) {
     if files.is_empty() {
-        return work::schedule(core);
+        return scheduler::schedule(core);
     }
     let weak = Arc::downgrade(core);
     let know = move || {

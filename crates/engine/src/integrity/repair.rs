@@ -35,22 +35,22 @@ use firn_io::wal::{self, Lsn};
 use crate::base::batch::BatchReader;
 use crate::base::directory;
 use crate::base::error::{Error, Result};
+use crate::base::filenames::{self, FileKind};
 use crate::base::formats;
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
-use crate::base::names::{self, FileKind};
 use crate::base::options::{LEVELS, Options};
 use crate::compaction::drop::{Decision, DropFilter, Snapshots, surviving_range_tombstones};
-use crate::compaction::output::{OutputOptions, Outputs, Place, Written};
+use crate::compaction::output::{OutputContext, OutputOptions, Outputs, Written};
 use crate::core::{RECORD_DROP, Settings};
 use crate::integrity::verify::{
-    self, Findings, LogCheck, Problem, State, TreeFiles, VerifyProgress, decode_record, no_purger,
-    pointer_of, segment_path,
+    self, Findings, LogCheck, ManifestState, Problem, TreeFiles, VerifyProgress, decode_record,
+    no_purger, pointer_of, segment_path,
 };
 use crate::table::blob::{BlobFile, BlobPointer};
 use crate::table::iterator::InternalIterator;
 use crate::table::memtable::Memtable;
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::salvage::{Parts, Walk, show_key};
+use crate::table::sstable::salvage::{SalvageIter, SalvagedTable, show_key};
 use crate::tree::version::edit::{Applied, Op, VersionEdit};
 use crate::tree::version::manifest::{self, ManifestWriter};
 use crate::tree::version::set::{DEFAULT_NAMESPACE, VersionSet};
@@ -116,7 +116,7 @@ pub fn repair_dir(
     let settings = Settings::new(options.clone())?;
     directory::check(&*env.fs, dir)?;
     if directory::is_node(&*env.fs, dir)? {
-        return Err(directory::refusal(dir));
+        return Err(directory::node_dir_error(dir));
     }
     verify::check_is_database(&env.fs.list(dir)?, dir)?;
     directory::check_owner(&*env.fs, dir)?;
@@ -140,7 +140,7 @@ pub fn repair_dir(
             if is_good {
                 std::mem::swap(&mut tried, &mut findings);
                 // Writing a new CURRENT fixes its problems without loss.
-                let current = dir.join(names::CURRENT);
+                let current = dir.join(filenames::CURRENT);
                 let problems = tried.report.problems.into_iter();
                 repair
                     .report
@@ -267,7 +267,7 @@ impl<'a> Repair<'a> {
     fn new(env: &'a Env, dir: &'a Path, settings: Settings) -> Result<Self> {
         let listing = env.fs.list(dir)?;
         let mut next = FileId(1);
-        let lost = dir.join(names::LOST_DIR);
+        let lost = dir.join(filenames::LOST_DIR);
         let before = if env.fs.exists(&lost)? {
             env.fs.list(&lost)?
         } else {
@@ -275,7 +275,7 @@ impl<'a> Repair<'a> {
         };
         for entry in listing.iter().chain(&before) {
             if let Some(FileKind::Sstable(id) | FileKind::Blob(id) | FileKind::Manifest(id)) =
-                names::parse(&entry.name)
+                filenames::parse(&entry.name)
             {
                 next = next.max(id.next_counted());
             }
@@ -293,13 +293,13 @@ impl<'a> Repair<'a> {
 
     /// The manifests in the directory, oldest first.
     fn manifests(&self) -> Vec<FileId> {
-        let manifests = self
-            .listing
-            .iter()
-            .filter_map(|entry| match names::parse(&entry.name) {
-                Some(FileKind::Manifest(id)) => Some(id),
-                _ => None,
-            });
+        let manifests =
+            self.listing
+                .iter()
+                .filter_map(|entry| match filenames::parse(&entry.name) {
+                    Some(FileKind::Manifest(id)) => Some(id),
+                    _ => None,
+                });
         let mut manifests: Vec<FileId> = manifests.collect();
         manifests.sort_unstable();
         manifests
@@ -329,7 +329,7 @@ impl<'a> Repair<'a> {
     ) -> Outputs<'a> {
         let numbers = Arc::clone(&self.next_file);
         let next_file = Box::new(move || FileId(numbers.fetch_add(1, Ordering::Relaxed)));
-        let place = Place {
+        let place = OutputContext {
             env: self.env,
             dir: self.dir,
             next_file,
@@ -346,7 +346,7 @@ impl<'a> Repair<'a> {
 
     // ---- with a manifest ------------------------------------------------------------------------
 
-    fn with_state(&mut self, state: State, findings: &Findings) -> Result<Plan> {
+    fn with_state(&mut self, state: ManifestState, findings: &Findings) -> Result<Plan> {
         let mut plan = Plan {
             names: state.names.clone(),
             flushed: state.flushed.clone(),
@@ -358,14 +358,14 @@ impl<'a> Repair<'a> {
             format_level: (state.format_level > formats::OLDEST).then_some(state.format_level),
             ..Plan::default()
         };
-        let mut merge = findings.disordered.clone();
+        let mut merge = findings.misordered_trees.clone();
         for tree in &state.trees {
             plan.blobs
                 .extend(tree.blobs.iter().map(|meta| (meta.id, meta.clone())));
             if !merge.contains(&tree.id) {
                 self.repair_tree(tree, findings, &mut plan)?;
                 if let Err(detail) = plan.version(tree.id) {
-                    let path = self.dir.join(names::manifest_name(state.manifest_id));
+                    let path = self.dir.join(filenames::manifest_name(state.manifest_id));
                     let detail = format!("the tree is merged into one level: {detail}");
                     self.report.notes.push(Problem::new(path, detail));
                     merge.insert(tree.id);
@@ -378,7 +378,7 @@ impl<'a> Repair<'a> {
             self.merge_tree(tree.id, inputs, findings, &mut plan)?;
         }
         for blob in &findings.bad_blobs {
-            plan.damaged.insert(names::blob_path(self.dir, *blob));
+            plan.damaged.insert(filenames::blob_path(self.dir, *blob));
         }
         if findings.bad_log {
             let floors = plan.flushed.clone();
@@ -410,7 +410,8 @@ impl<'a> Repair<'a> {
                 }
                 let name = plan.names.get(&tree.id).cloned().unwrap_or_default();
                 let written = self.rewrite(tree.id, &name, level, meta, &blobs, findings)?;
-                plan.damaged.insert(names::sstable_path(self.dir, meta.id));
+                plan.damaged
+                    .insert(filenames::sstable_path(self.dir, meta.id));
                 plan.add(tree.id, level, written);
             }
         }
@@ -428,7 +429,7 @@ impl<'a> Repair<'a> {
         blobs: &Blobs<'_>,
         findings: &Findings,
     ) -> Result<Written> {
-        let path = names::sstable_path(self.dir, meta.id);
+        let path = filenames::sstable_path(self.dir, meta.id);
         let what = format!(
             "{} entries with keys from {} to {}",
             meta.entry_count,
@@ -448,7 +449,7 @@ impl<'a> Repair<'a> {
             u64::MAX,
             (*tombstones).clone(),
         );
-        let mut walk = Walk::new(parts);
+        let mut walk = SalvageIter::new(parts);
         while self.advance_walk(&mut walk)? {
             let (key, trailer, value) = (walk.key(), walk.trailer(), walk.value());
             if let Some(lost) = copy(&mut outputs, key, trailer, value, blobs)? {
@@ -478,8 +479,13 @@ impl<'a> Repair<'a> {
 
     /// Opens the readable parts of a table. Damaged metadata alone is not a loss. Reports `what` as lost if the file
     /// cannot be opened or holds a different table.
-    fn open_parts(&mut self, id: FileId, what: &str, findings: &Findings) -> Result<Option<Parts>> {
-        let path = names::sstable_path(self.dir, id);
+    fn open_parts(
+        &mut self,
+        id: FileId,
+        what: &str,
+        findings: &Findings,
+    ) -> Result<Option<SalvagedTable>> {
+        let path = filenames::sstable_path(self.dir, id);
         if findings.foreign_tables.contains(&id) {
             let detail = format!(
                 "the file holds a different table than the manifest describes: {what} are lost"
@@ -488,7 +494,7 @@ impl<'a> Repair<'a> {
             return Ok(None);
         }
         let handle = self.env.fs.open(&path, OpenMode::Read).map_err(Error::from);
-        let mut parts = match handle.and_then(|handle| Parts::read(handle, id)) {
+        let mut parts = match handle.and_then(|handle| SalvagedTable::read(handle, id)) {
             Ok(parts) => parts,
             Err(error) => {
                 let mut problem = Problem::of(error, &path);
@@ -497,7 +503,7 @@ impl<'a> Repair<'a> {
                 return Ok(None);
             }
         };
-        for error in std::mem::take(&mut parts.damage) {
+        for error in std::mem::take(&mut parts.errors) {
             if matches!(error, Error::UnsupportedFormat(_)) {
                 return Err(error);
             }
@@ -526,7 +532,7 @@ impl<'a> Repair<'a> {
     /// Takes a table's range tombstones, and reports a loss if they are unreadable.
     fn take_tombstones(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut SalvagedTable,
         count: u64,
         what: &str,
     ) -> Arc<RangeTombstones> {
@@ -534,7 +540,7 @@ impl<'a> Repair<'a> {
             return tombstones;
         }
         if count > 0 {
-            let path = names::sstable_path(self.dir, parts.id);
+            let path = filenames::sstable_path(self.dir, parts.id);
             let detail = format!(
                 "its {count} range tombstones are lost: deleted keys may reappear ({what})"
             );
@@ -544,7 +550,7 @@ impl<'a> Repair<'a> {
     }
 
     /// Advances to the next readable entry, and reports skipped blocks as losses.
-    fn advance_walk(&mut self, walk: &mut Walk) -> Result<bool> {
+    fn advance_walk(&mut self, walk: &mut SalvageIter) -> Result<bool> {
         let path = walk.parts().file.path().to_path_buf();
         let mut unsupported = None;
         let losses = &mut self.report.losses;
@@ -573,7 +579,7 @@ impl<'a> Repair<'a> {
         let mut tables = Vec::new();
         let mut tombstones = Vec::new();
         for id in inputs {
-            let path = names::sstable_path(self.dir, id);
+            let path = filenames::sstable_path(self.dir, id);
             let Some(mut parts) = self.open_parts(id, "all its entries", findings)? else {
                 self.report.tables_lost += 1;
                 plan.damaged.insert(path);
@@ -671,7 +677,9 @@ impl<'a> Repair<'a> {
             .fetch_max(hints.next_file.0, Ordering::Relaxed);
         let manifest = self.manifests().last().copied();
         for problem in &findings.report.problems {
-            if manifest.is_some_and(|id| problem.path == self.dir.join(names::manifest_name(id))) {
+            if manifest
+                .is_some_and(|id| problem.path == self.dir.join(filenames::manifest_name(id)))
+            {
                 let mut problem = problem.clone();
                 problem.detail = format!(
                     "{}; without it, obsolete files cannot be distinguished from live ones",
@@ -733,10 +741,11 @@ impl<'a> Repair<'a> {
             self.report.tables_rewritten -= from_log.len() as u64;
         }
         for blob in &findings.bad_blobs {
-            plan.damaged.insert(names::blob_path(self.dir, *blob));
+            plan.damaged.insert(filenames::blob_path(self.dir, *blob));
         }
         if let Some(id) = manifest {
-            plan.damaged.insert(self.dir.join(names::manifest_name(id)));
+            plan.damaged
+                .insert(self.dir.join(filenames::manifest_name(id)));
         }
         Ok(plan)
     }
@@ -766,7 +775,7 @@ impl<'a> Repair<'a> {
     ) -> Result<DiscoveredTables> {
         let mut found = DiscoveredTables::default();
         for entry in self.listing.clone() {
-            let id = match names::parse(&entry.name) {
+            let id = match filenames::parse(&entry.name) {
                 Some(FileKind::Sstable(id)) => id,
                 Some(FileKind::Blob(id)) => {
                     self.find_blob(id, findings, plan);
@@ -774,9 +783,9 @@ impl<'a> Repair<'a> {
                 }
                 _ => continue,
             };
-            let path = names::sstable_path(self.dir, id);
+            let path = filenames::sstable_path(self.dir, id);
             let handle = self.env.fs.open(&path, OpenMode::Read).map_err(Error::from);
-            let parts = match handle.and_then(|handle| Parts::read(handle, id)) {
+            let parts = match handle.and_then(|handle| SalvagedTable::read(handle, id)) {
                 Ok(parts) => parts,
                 Err(error) => {
                     self.loss(Problem::of(error, &path));
@@ -825,7 +834,7 @@ impl<'a> Repair<'a> {
         if findings.bad_blobs.contains(&id) {
             return;
         }
-        let path = names::blob_path(self.dir, id);
+        let path = filenames::blob_path(self.dir, id);
         let blob = self.env.fs.open(&path, OpenMode::Read).map_err(Error::from);
         if let Ok(blob) = blob.and_then(|file| BlobFile::open(file, id)) {
             let summary = blob.summary();
@@ -848,7 +857,7 @@ impl<'a> Repair<'a> {
         plan: &mut Plan,
     ) -> Result<()> {
         let mut seen: BTreeSet<NamespaceId> = found.tables.keys().copied().collect();
-        let dir = self.dir.join(names::WAL_DIR);
+        let dir = self.dir.join(filenames::WAL_DIR);
         if self.env.fs.exists(&dir)? {
             let result = wal::reader::scan::<Error>(&*self.env.fs, &dir, None, |record| {
                 if let Ok(batch) = BatchReader::new(record.payload) {
@@ -904,7 +913,7 @@ impl<'a> Repair<'a> {
         floors: &BTreeMap<NamespaceId, SeqNo>,
         all: bool,
     ) -> Result<()> {
-        let dir = self.dir.join(names::WAL_DIR);
+        let dir = self.dir.join(filenames::WAL_DIR);
         let from = if all { None } else { plan.log_start };
         plan.log_start = None;
         plan.log_whole_from = None;
@@ -1025,7 +1034,7 @@ impl<'a> Repair<'a> {
         let bug = |detail: String| Error::InvalidArgument(format!("repair: {detail}"));
         let id = self.number();
         let edit = plan.edit(FileId(id.0.saturating_add(1))).map_err(bug)?;
-        let lost = self.dir.join(names::LOST_DIR);
+        let lost = self.dir.join(filenames::LOST_DIR);
         plan.damaged
             .retain(|path| matches!(fs.exists(path), Ok(true)));
         let mut linked = BTreeSet::new();
@@ -1055,7 +1064,7 @@ impl<'a> Repair<'a> {
             }
         }
         if plan.drop_log {
-            let log = self.dir.join(names::WAL_DIR);
+            let log = self.dir.join(filenames::WAL_DIR);
             fs.rename(&log, &free_name(fs, &lost, &log)?)?;
         }
         for path in &plan.replaced {
@@ -1230,7 +1239,7 @@ impl<'a> Blobs<'a> {
         let handle = self
             .env
             .fs
-            .open(&names::blob_path(self.dir, id), OpenMode::Read)?;
+            .open(&filenames::blob_path(self.dir, id), OpenMode::Read)?;
         let blob = Arc::new(BlobFile::salvage(handle, id)?);
         if open.len() >= MAX_OPEN {
             open.pop_first();
@@ -1280,7 +1289,7 @@ fn runs(mut tables: Vec<(FileId, Option<KeySpan>)>) -> Vec<Vec<FileId>> {
 /// The tables of one sorted run, read in order.
 struct SortedRun {
     rest: std::vec::IntoIter<FileId>,
-    walk: Option<Walk>,
+    walk: Option<SalvageIter>,
 }
 
 /// Merges sorted runs in internal key order. An entry stored in two tables appears twice.
@@ -1313,7 +1322,7 @@ impl Stream {
     }
 
     /// The cursor positioned at the next entry.
-    fn top(&self) -> Option<&Walk> {
+    fn top(&self) -> Option<&SalvageIter> {
         self.runs.get(*self.order.first()?)?.walk.as_ref()
     }
 
@@ -1360,10 +1369,10 @@ impl SortedRun {
             let Some(id) = self.rest.next() else {
                 return Ok(false);
             };
-            let path = names::sstable_path(repair.dir, id);
+            let path = filenames::sstable_path(repair.dir, id);
             let handle = repair.env.fs.open(&path, OpenMode::Read)?;
             // Metadata damage was already reported by `open_parts`.
-            self.walk = Some(Walk::new(Parts::read(handle, id)?));
+            self.walk = Some(SalvageIter::new(SalvagedTable::read(handle, id)?));
         }
     }
 }

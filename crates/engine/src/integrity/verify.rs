@@ -29,13 +29,13 @@ use firn_io::wal::{self, Lsn};
 
 use crate::base::batch::BatchReader;
 use crate::base::error::{Error, Result};
+use crate::base::filenames::{self, FileKind};
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo, Trailer};
-use crate::base::names::{self, FileKind};
-use crate::core::feed::DropRecord;
+use crate::core::changefeed::DropRecord;
 use crate::core::{Core, RECORD_BATCH, RECORD_DROP};
 use crate::table::blob::{BlobFile, BlobPointer};
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::salvage::{Parts, Walk, show_key};
+use crate::table::sstable::salvage::{SalvageIter, SalvagedTable, show_key};
 use crate::tree::version::edit::Applied;
 use crate::tree::version::set::VersionSet;
 use crate::tree::version::{BlobMeta, FileMeta, Purger, Version, manifest};
@@ -172,7 +172,7 @@ pub fn verify_dir(
 
 /// Locks the database if it has a lock file. Never creates one.
 fn lock_if_there(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::FileLock>>> {
-    let path = dir.join(names::LOCK);
+    let path = dir.join(filenames::LOCK);
     if !env.fs.exists(&path)? {
         return Ok(None);
     }
@@ -186,7 +186,7 @@ fn lock_if_there(env: &Env, dir: &Path) -> Result<Option<Box<dyn firn_io::fs::Fi
 
 /// Takes the lock of a database.
 pub(crate) fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLock>> {
-    env.fs.lock(&dir.join(names::LOCK)).map_err(|error| {
+    env.fs.lock(&dir.join(filenames::LOCK)).map_err(|error| {
         if error.source.kind() == std::io::ErrorKind::WouldBlock {
             Error::Locked(dir.to_path_buf())
         } else {
@@ -200,7 +200,7 @@ pub(crate) fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLoc
 pub(crate) struct Findings {
     pub(crate) report: VerifyReport,
     /// The state recovered from the manifest, if the manifest is usable.
-    pub(crate) state: Option<State>,
+    pub(crate) state: Option<ManifestState>,
     /// SSTables with any damage.
     pub(crate) bad_tables: BTreeSet<FileId>,
     /// The subset of `bad_tables` whose file holds a different table than the manifest describes.
@@ -208,7 +208,7 @@ pub(crate) struct Findings {
     /// Damaged blob files.
     pub(crate) bad_blobs: BTreeSet<FileId>,
     /// Trees in which older data is above newer data.
-    pub(crate) disordered: BTreeSet<NamespaceId>,
+    pub(crate) misordered_trees: BTreeSet<NamespaceId>,
     /// The log cannot be replayed.
     pub(crate) bad_log: bool,
     /// Set if a file has an unsupported format, in which case repair must not run.
@@ -217,7 +217,7 @@ pub(crate) struct Findings {
 
 /// The database state recovered from a manifest.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct ManifestState {
     pub(crate) manifest_id: FileId,
     pub(crate) names: BTreeMap<NamespaceId, String>,
     pub(crate) trees: Vec<TreeFiles>,
@@ -259,7 +259,7 @@ impl TreeFiles {
     }
 }
 
-impl State {
+impl ManifestState {
     pub(crate) fn of(versions: &VersionSet<(), ()>) -> Self {
         let names: BTreeMap<_, _> = versions.namespaces().into_iter().collect();
         let ids = names.keys().copied();
@@ -289,7 +289,7 @@ pub(crate) fn no_purger() -> Purger {
 /// Fails if no entry of the directory has a database file name.
 pub(crate) fn check_is_database(listing: &[firn_io::fs::DirEntry], dir: &Path) -> Result<()> {
     let is_ours = |name: &str| {
-        name == names::CURRENT || name == names::WAL_DIR || names::parse(name).is_some()
+        name == filenames::CURRENT || name == filenames::WAL_DIR || filenames::parse(name).is_some()
     };
     if listing.iter().any(|entry| is_ours(&entry.name)) {
         return Ok(());
@@ -393,13 +393,13 @@ impl<'a> Checker<'a> {
 
     fn table_error(&mut self, id: FileId, error: Error) {
         self.findings.bad_tables.insert(id);
-        self.error(error, &names::sstable_path(self.dir, id));
+        self.error(error, &filenames::sstable_path(self.dir, id));
     }
 
     fn table_problem(&mut self, id: FileId, offset: Option<u64>, detail: String) {
         self.findings.bad_tables.insert(id);
         self.problem(Problem {
-            path: names::sstable_path(self.dir, id),
+            path: filenames::sstable_path(self.dir, id),
             offset,
             detail,
         });
@@ -433,7 +433,7 @@ impl<'a> Checker<'a> {
     fn count_work(&mut self, listing: &[firn_io::fs::DirEntry]) {
         let live = self.findings.state.as_ref().map(live_files);
         for entry in listing {
-            let counts = match names::parse(&entry.name) {
+            let counts = match filenames::parse(&entry.name) {
                 Some(FileKind::Sstable(id) | FileKind::Blob(id)) => {
                     live.as_ref().is_none_or(|live| live.contains(&id))
                 }
@@ -447,7 +447,7 @@ impl<'a> Checker<'a> {
         let log = self
             .env
             .fs
-            .list(&self.dir.join(names::WAL_DIR))
+            .list(&self.dir.join(filenames::WAL_DIR))
             .unwrap_or_default();
         for entry in log.iter().filter(|entry| entry.name.ends_with(".wal")) {
             self.done.files_total += 1;
@@ -459,7 +459,7 @@ impl<'a> Checker<'a> {
 
     /// Loads the state of a closed database through CURRENT.
     fn read_state(&mut self, listing: &[firn_io::fs::DirEntry]) {
-        let current = self.dir.join(names::CURRENT);
+        let current = self.dir.join(filenames::CURRENT);
         match self.env.fs.exists(&current) {
             Ok(true) => {}
             Ok(false) => {
@@ -478,7 +478,7 @@ impl<'a> Checker<'a> {
                 return;
             }
         };
-        let name = names::manifest_name(id);
+        let name = filenames::manifest_name(id);
         if !listing.iter().any(|entry| entry.name == name) {
             self.problem(Problem::new(
                 current,
@@ -493,9 +493,9 @@ impl<'a> Checker<'a> {
 
     /// Loads the state from manifest `id`.
     fn read_manifest(&mut self, id: FileId, listing: &[firn_io::fs::DirEntry]) {
-        let name = names::manifest_name(id);
+        let name = filenames::manifest_name(id);
         match VersionSet::recover_manifest(self.env.clone(), self.dir, id, no_purger()) {
-            Ok(versions) => self.findings.state = Some(State::of(&versions)),
+            Ok(versions) => self.findings.state = Some(ManifestState::of(&versions)),
             Err(error) => self.error(error, &self.dir.join(&name)),
         }
         self.file_done();
@@ -521,12 +521,12 @@ impl<'a> Checker<'a> {
             }
         };
         if let Err(error) = result {
-            self.error(error, &self.dir.join(names::CURRENT));
+            self.error(error, &self.dir.join(filenames::CURRENT));
         }
         self.file_done();
         self.file_done();
         if let Ok(id) = id {
-            let path = self.dir.join(names::manifest_name(id));
+            let path = self.dir.join(filenames::manifest_name(id));
             let len = self
                 .env
                 .fs
@@ -538,8 +538,8 @@ impl<'a> Checker<'a> {
 
     // ---- all files ------------------------------------------------------------------------------
 
-    fn check_state(&mut self, state: &State, listing: &[firn_io::fs::DirEntry]) {
-        let manifest = self.dir.join(names::manifest_name(state.manifest_id));
+    fn check_state(&mut self, state: &ManifestState, listing: &[firn_io::fs::DirEntry]) {
+        let manifest = self.dir.join(filenames::manifest_name(state.manifest_id));
         for tree in &state.trees {
             for meta in tree.tables() {
                 if meta.max_seqno > state.last_seqno {
@@ -557,10 +557,10 @@ impl<'a> Checker<'a> {
         }
         let live = live_files(state);
         for entry in listing {
-            let orphan = match names::parse(&entry.name) {
+            let orphan = match filenames::parse(&entry.name) {
                 Some(FileKind::Sstable(id) | FileKind::Blob(id)) => !live.contains(&id),
                 Some(FileKind::Manifest(id)) => id != state.manifest_id,
-                None => entry.name == names::CURRENT_TMP,
+                None => entry.name == filenames::CURRENT_TMP,
             };
             if orphan {
                 let path = self.dir.join(&entry.name);
@@ -574,7 +574,7 @@ impl<'a> Checker<'a> {
         let ids = |class: fn(FileKind) -> Option<FileId>| -> Vec<(FileId, u64)> {
             let numbered = listing
                 .iter()
-                .filter_map(|e| Some((class(names::parse(&e.name)?)?, e)));
+                .filter_map(|e| Some((class(filenames::parse(&e.name)?)?, e)));
             numbered.map(|(id, entry)| (id, entry.len)).collect()
         };
         let tables = ids(|kind| match kind {
@@ -655,7 +655,7 @@ impl<'a> Checker<'a> {
 
     /// Reports that a deeper level holds newer data for `key` than an upper level.
     fn disorder(&mut self, tree: NamespaceId, newer: &Source, older: &Source, key: &[u8]) {
-        self.findings.disordered.insert(tree);
+        self.findings.misordered_trees.insert(tree);
         let detail = format!(
             "L{} has an entry for key {} that is newer than the one in L{} ({})",
             older.level,
@@ -686,7 +686,7 @@ impl<'a> Checker<'a> {
             if self.blobs.len() >= MAX_OPEN_BLOBS {
                 self.blobs.pop_first();
             }
-            let path = names::blob_path(self.dir, id);
+            let path = filenames::blob_path(self.dir, id);
             let file = self.env.fs.open(&path, OpenMode::Read).map_err(Error::from);
             let blob = file.and_then(|file| BlobFile::open(file, id));
             self.blobs.insert(id, blob.ok());
@@ -706,7 +706,7 @@ impl<'a> Checker<'a> {
     }
 
     fn check_blob_file(&mut self, id: FileId, file_bytes: u64, meta: Option<&BlobMeta>) {
-        let path = names::blob_path(self.dir, id);
+        let path = filenames::blob_path(self.dir, id);
         let before = self.findings.report.bytes;
         let result = self.env.fs.open(&path, OpenMode::Read).map_err(Error::from).and_then(|file| {
             let blob = BlobFile::open(file, id)?;
@@ -741,7 +741,7 @@ impl<'a> Checker<'a> {
 
     /// Checks the WAL of a closed database.
     fn check_log(&mut self, from: Option<Lsn>) {
-        let dir = self.dir.join(names::WAL_DIR);
+        let dir = self.dir.join(filenames::WAL_DIR);
         if from.is_none() && matches!(self.env.fs.exists(&dir), Ok(false)) {
             return;
         }
@@ -778,7 +778,7 @@ impl<'a> Checker<'a> {
             self.check_log(core.versions.log_start());
             return Ok(());
         };
-        let dir = self.dir.join(names::WAL_DIR);
+        let dir = self.dir.join(filenames::WAL_DIR);
         let mut tries = 0;
         loop {
             tries += 1;
@@ -815,7 +815,7 @@ impl<'a> Checker<'a> {
 }
 
 /// SSTables and blob files of a state.
-pub(crate) fn live_files(state: &State) -> BTreeSet<FileId> {
+pub(crate) fn live_files(state: &ManifestState) -> BTreeSet<FileId> {
     let tables = state
         .trees
         .iter()
@@ -841,7 +841,7 @@ struct TableFile {
 struct OpenTable {
     id: FileId,
     meta: Option<FileMeta>,
-    walk: Walk,
+    walk: SalvageIter,
     /// Pointer count and record bytes per blob file.
     blob_refs: BTreeMap<FileId, (u64, u64)>,
     counted_bytes: u64,
@@ -911,11 +911,11 @@ impl Source {
                 .is_some_and(|meta| meta.range_tombstone_count > 0)
             {
                 // Failures are reported when the file is read.
-                let path = names::sstable_path(&self.dir, file.id);
+                let path = filenames::sstable_path(&self.dir, file.id);
                 let Ok(handle) = checker.env.fs.open(&path, OpenMode::Read) else {
                     continue;
                 };
-                let Ok(parts) = Parts::read(handle, file.id) else {
+                let Ok(parts) = SalvagedTable::read(handle, file.id) else {
                     continue;
                 };
                 if file
@@ -937,7 +937,7 @@ impl Source {
             let Some(table) = &mut self.table else {
                 match self.files.next() {
                     Some(file) => {
-                        self.path = names::sstable_path(&self.dir, file.id);
+                        self.path = filenames::sstable_path(&self.dir, file.id);
                         self.table = OpenTable::open(file, &self.path, checker);
                         continue;
                     }
@@ -962,7 +962,7 @@ impl OpenTable {
             .fs
             .open(path, OpenMode::Read)
             .map_err(Error::from);
-        let mut parts = match handle.and_then(|handle| Parts::read(handle, id)) {
+        let mut parts = match handle.and_then(|handle| SalvagedTable::read(handle, id)) {
             Ok(parts) => parts,
             Err(error) => {
                 checker.table_error(id, error);
@@ -971,7 +971,7 @@ impl OpenTable {
             }
         };
         let problems_before = checker.findings.report.problems.len();
-        for error in std::mem::take(&mut parts.damage) {
+        for error in std::mem::take(&mut parts.errors) {
             checker.table_error(id, error);
         }
         if let Some(meta) = &meta {
@@ -985,7 +985,7 @@ impl OpenTable {
         Some(Self {
             id,
             meta,
-            walk: Walk::new(parts),
+            walk: SalvageIter::new(parts),
             blob_refs: BTreeMap::new(),
             counted_bytes: 0,
             problems_before,
@@ -1086,7 +1086,7 @@ pub(crate) fn pointer_of(
 }
 
 /// Compares a table's manifest metadata with its own properties.
-fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &Parts) {
+fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &SalvagedTable) {
     let mut differ = |what: &str, manifest: String, table: String| {
         let detail = format!("{what}: the manifest says {manifest}, the file {table}");
         checker.table_problem(meta.id, None, detail);
@@ -1147,7 +1147,7 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &Parts) {
 }
 
 /// Whether a file holds a different table than the manifest describes, even an intact one: a misdirected write.
-pub(crate) fn is_foreign(meta: &FileMeta, parts: &Parts) -> bool {
+pub(crate) fn is_foreign(meta: &FileMeta, parts: &SalvagedTable) -> bool {
     // Without the footer, the other parts are only guessed and cannot be compared.
     let (Some(_), Some(properties), Some(tombstones)) =
         (&parts.footer, &parts.properties, &parts.range_tombstones)

@@ -12,8 +12,8 @@
 //! A read loads the tree state first and the published sequence number second. The state then holds everything that the
 //! read needs at that sequence number, and none of it can be freed during the read (see `snapshot`).
 
-mod leap;
 pub mod multi_get;
+mod skip_deleted;
 pub mod value;
 pub mod watch;
 
@@ -27,22 +27,22 @@ use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, SeqNo, Trailer, prefix_end};
 use crate::base::options::LEVELS;
 use crate::core::{Core, Now};
-use crate::read::leap::{PATIENCE, Pauses};
+use crate::read::skip_deleted::{PAUSE_INTERVAL, SkipState};
 use crate::read::value::{Entry, Value};
 use crate::table::blob::BlobPointer;
 use crate::table::iterator::InternalIterator;
 use crate::table::memtable::MemtableIter;
 use crate::table::merge::concat::{ConcatIter, RunSource};
 use crate::table::merge::merging::MergingIter;
-use crate::table::merge::visible::{Moved, View, VisibleIter};
+use crate::table::merge::visible::{StepResult, View, VisibleIter};
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::{ReadOptions, Table, TableIter, Way, key_hash};
+use crate::table::sstable::{IndexSearch, ReadOptions, Table, TableIter, key_hash};
 use crate::tree::version::{KeyRange, Level};
 use crate::tree::{Levels, TableFile, TableSlot, Tree, TreeState};
 
 /// The newest visible version of a key, before its value is materialized.
 #[derive(Debug)]
-pub enum Found<'a> {
+pub enum StoredVersion<'a> {
     /// Found in a memtable; borrows from the tree state.
     Memtable(Trailer, &'a [u8]),
     /// Found in an SSTable.
@@ -77,8 +77,8 @@ impl<'s> Candidate<'s> {
     }
 
     #[inline]
-    fn start_index_search(&self, key: &[u8]) -> Option<Way> {
-        self.table().map(|table| table.way(key))
+    fn start_index_search(&self, key: &[u8]) -> Option<IndexSearch> {
+        self.table().map(|table| table.start_search(key))
     }
 }
 
@@ -92,7 +92,7 @@ thread_local! {
     static FILTER_HIT_SCORE: Cell<i8> = const { Cell::new(0) };
 }
 
-impl Found<'_> {
+impl StoredVersion<'_> {
     fn trailer(&self) -> Trailer {
         match self {
             Self::Memtable(trailer, _) | Self::Table(trailer, _) => *trailer,
@@ -116,7 +116,7 @@ impl Core {
         key: &[u8],
         snapshot: SeqNo,
         probed: &mut u64,
-    ) -> Result<Option<Found<'a>>> {
+    ) -> Result<Option<StoredVersion<'a>>> {
         let mut covered = SeqNo::ZERO;
         let uncovered = |trailer: Trailer, covered: SeqNo| trailer.seqno() > covered;
 
@@ -126,7 +126,7 @@ impl Core {
                 covered = covered.max(memtable.covering(key, snapshot).unwrap_or_default());
             }
             if let Some((trailer, value)) = memtable.get(key, snapshot) {
-                let found = Found::Memtable(trailer, value);
+                let found = StoredVersion::Memtable(trailer, value);
                 return Ok(uncovered(trailer, covered).then_some(found));
             }
         }
@@ -184,10 +184,10 @@ impl Core {
         candidate: &Candidate<'_>,
         key: &[u8],
         hash: u64,
-        way: Option<Way>,
+        way: Option<IndexSearch>,
         snapshot: SeqNo,
         covered: &mut SeqNo,
-    ) -> Result<(bool, Option<Found<'static>>)> {
+    ) -> Result<(bool, Option<StoredVersion<'static>>)> {
         let opened;
         let table: &Table = match candidate.table() {
             Some(table) => {
@@ -208,9 +208,9 @@ impl Core {
         if !table.may_contain(hash) {
             return Ok((false, None));
         }
-        let way = way.unwrap_or_else(|| table.way(key));
-        let entry = table.get_on(way, key, snapshot)?;
-        let found = entry.map(|entry| Found::Table(entry.trailer, entry.value.into()));
+        let way = way.unwrap_or_else(|| table.start_search(key));
+        let entry = table.finish_get(way, key, snapshot)?;
+        let found = entry.map(|entry| StoredVersion::Table(entry.trailer, entry.value.into()));
         Ok((true, found))
     }
 
@@ -228,7 +228,7 @@ impl Core {
             .newest(state, key, snapshot, &mut probed)
             .inspect_err(|e| self.note_error(e))?;
         if probed > 1 && count.is_multiple_of(SAMPLE_INTERVAL) {
-            self.note_read_loss(tree, SAMPLE_INTERVAL * GET_LOSS_BYTES * (probed - 1));
+            self.add_read_debt(tree, SAMPLE_INTERVAL * GET_DEBT_BYTES * (probed - 1));
         }
         let Some(found) = found else { return Ok(None) };
         let now = Now::new(&self.env);
@@ -251,7 +251,7 @@ impl Core {
     /// Adds `bytes` to the tree's read debt, the cost of probing several tables. Schedules a compaction check once the
     /// debt has grown enough.
     #[cold]
-    pub(crate) fn note_read_loss(self: &Arc<Self>, tree: &Tree, bytes: u64) {
+    pub(crate) fn add_read_debt(self: &Arc<Self>, tree: &Tree, bytes: u64) {
         if bytes == 0 {
             return;
         }
@@ -314,7 +314,7 @@ impl Core {
         &self,
         levels: &Levels,
         key: &[u8],
-        found: Found<'_>,
+        found: StoredVersion<'_>,
         now: &Now<'_>,
     ) -> Result<Option<Entry>> {
         let trailer = found.trailer();
@@ -336,8 +336,8 @@ impl Core {
             self.read_blob(levels, key, &found.raw()[skip..])?
         } else {
             match found {
-                Found::Memtable(_, raw) => Value::copied(&raw[skip..]),
-                Found::Table(_, value) => value.skip(skip),
+                StoredVersion::Memtable(_, raw) => Value::copied(&raw[skip..]),
+                StoredVersion::Table(_, value) => value.skip(skip),
             }
         };
         Ok(Some(Entry {
@@ -365,7 +365,7 @@ impl Core {
         options: ScanOptions,
     ) -> Result<Scan> {
         let now_ms = self.env.clock.unix_ms();
-        self.scan_when(tree, state, snapshot, pin, options, now_ms)
+        self.scan_at_time(tree, state, snapshot, pin, options, now_ms)
             .inspect_err(|e| self.note_error(e))
     }
 
@@ -378,11 +378,11 @@ impl Core {
         pin: Option<SeqNo>,
         options: ScanOptions,
     ) -> Result<Scan> {
-        self.scan_when(tree, state, snapshot, pin, options, 0)
+        self.scan_at_time(tree, state, snapshot, pin, options, 0)
             .inspect_err(|e| self.note_error(e))
     }
 
-    fn scan_when(
+    fn scan_at_time(
         self: &Arc<Self>,
         tree: &Arc<Tree>,
         state: Arc<TreeState>,
@@ -447,7 +447,7 @@ impl Core {
         let tables = sources.iter().filter(|s| !matches!(s, Source::Memtable(_)));
         let lost = tables.count().saturating_sub(1) as u64;
         if lost > 0 && count.is_multiple_of(SAMPLE_INTERVAL) {
-            self.note_read_loss(tree, SAMPLE_INTERVAL * SCAN_DEBT_BYTES * lost);
+            self.add_read_debt(tree, SAMPLE_INTERVAL * SCAN_DEBT_BYTES * lost);
         }
         let (start, end) = bounds.restore(range);
         let view = View {
@@ -459,7 +459,7 @@ impl Core {
         };
         let merge = MergingIter::with_tombstones(sources, tombstones, snapshot);
         let mut inner = VisibleIter::new(merge, view);
-        inner.pause_after(PATIENCE);
+        inner.pause_after(PAUSE_INTERVAL);
         Ok(Scan {
             core: Arc::clone(self),
             tree: Arc::clone(tree),
@@ -469,7 +469,7 @@ impl Core {
             keys_only: options.keys_only,
             blob: None,
             entries: 0,
-            pauses: Pauses::default(),
+            pauses: SkipState::default(),
         })
     }
 }
@@ -481,7 +481,7 @@ const SAMPLE_INTERVAL: u64 = 64;
 /// filter probe about 0.03 us, and an extra source 2 us in a ten-entry scan (9 us with three sources, 6 us with one).
 /// The constants are four times those costs, because foreground latency matters more than background work. They affect
 /// only when compaction runs, never what a read returns.
-pub(crate) const GET_LOSS_BYTES: u64 = 32;
+pub(crate) const GET_DEBT_BYTES: u64 = 32;
 const SCAN_DEBT_BYTES: u64 = 2 << 10;
 
 /// Bytes read on a block cache miss by a seek in the deepest level: usually two blocks. More than half of all ten-entry
@@ -519,7 +519,7 @@ impl Bounds {
         (range, bounds)
     }
 
-    /// Rebuilds the bounds that were passed to [`take`](Self::take).
+    /// Rebuilds the bounds that were passed to [`take`](Self::load_current).
     fn restore(&self, range: KeyRange) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let start = match (self.has_start, self.start_excluded) {
             (false, _) => Bound::Unbounded,
@@ -791,7 +791,7 @@ pub struct Scan {
     /// The current value, if it was read from a blob file.
     blob: Option<Value>,
     entries: u64,
-    pauses: Pauses,
+    pauses: SkipState,
 }
 
 impl Scan {
@@ -806,34 +806,34 @@ impl Scan {
         self.blob = None;
         let mut more = self.inner.next().inspect_err(|e| self.core.note_error(e))?;
         if !more && self.inner.is_paused() {
-            more = self.go_on().inspect_err(|e| self.core.note_error(e))?;
+            more = self.resume().inspect_err(|e| self.core.note_error(e))?;
         }
         if more {
-            self.take()?;
+            self.load_current()?;
         }
         Ok(more)
     }
 
-    /// Sets the total step budget of [`Scan::next_allowed`]; see [`VisibleIter::allow`].
-    pub(crate) fn allow(&mut self, steps: u64) -> Result<()> {
+    /// Sets the total step budget of [`Scan::next_within_budget`]; see [`VisibleIter::allow`].
+    pub(crate) fn set_budget(&mut self, steps: u64) -> Result<()> {
         let allowed = self.inner.allow(steps);
         allowed.inspect_err(|e| self.core.note_error(e))
     }
 
     /// Advances within the step budget; see [`VisibleIter::next_allowed`].
-    pub(crate) fn next_allowed(&mut self) -> Result<Moved> {
+    pub(crate) fn next_within_budget(&mut self) -> Result<StepResult> {
         self.blob = None;
         let moved = self.inner.next_allowed();
         let moved = moved.inspect_err(|e| self.core.note_error(e))?;
-        if moved == Moved::Found {
-            self.take()?;
+        if moved == StepResult::Found {
+            self.load_current()?;
         }
         Ok(moved)
     }
 
     /// Counts the current entry and loads its value from a blob file if needed.
     #[inline]
-    fn take(&mut self) -> Result<()> {
+    fn load_current(&mut self) -> Result<()> {
         self.entries += 1;
         if self.inner.kind().is_blob() && !self.keys_only {
             let (key, pointer) = (self.inner.key(), self.inner.raw_value());
@@ -879,8 +879,8 @@ impl Scan {
     /// (at or before `key` in a reverse scan).
     pub fn seek(&mut self, key: &[u8]) -> Result<()> {
         self.blob = None;
-        self.pauses = Pauses::default();
-        self.inner.pause_after(PATIENCE);
+        self.pauses = SkipState::default();
+        self.inner.pause_after(PAUSE_INTERVAL);
         self.inner
             .seek(key)
             .inspect_err(|e| self.core.note_error(e))
@@ -943,3 +943,7 @@ impl Iterator for Pairs {
         }
     }
 }
+
+// Former name, kept for compatibility.
+#[doc(hidden)]
+pub use self::StoredVersion as Found;

@@ -11,8 +11,8 @@ use crate::base::key::SeqNo;
 use crate::base::options::LEVELS;
 use crate::core::{Core, Now};
 use crate::read::value::Entry;
-use crate::read::{Found, GET_LOSS_BYTES};
-use crate::table::sstable::{Wanted, key_hash};
+use crate::read::{GET_DEBT_BYTES, StoredVersion};
+use crate::table::sstable::{KeyLookup, key_hash};
 use crate::tree::{TableFile, Tree, TreeState};
 
 /// Up to this many keys are read with individual point reads.
@@ -90,7 +90,7 @@ impl Core {
                 };
                 let (result_index, covered) = places[at];
                 if trailer.seqno() > covered {
-                    let found = Found::Memtable(trailer, value);
+                    let found = StoredVersion::Memtable(trailer, value);
                     match self.materialize(&state.levels, keys[result_index], found, &now) {
                         Ok(answer) => answers[result_index] = answer,
                         Err(error) => failed = Some(error),
@@ -135,7 +135,7 @@ impl Core {
             .reading
             .reads(keys.len() as u64, hits);
         let lost = open.iter().map(|o| o.probed.saturating_sub(1)).sum::<u64>();
-        self.note_read_loss(tree, GET_LOSS_BYTES * lost);
+        self.add_read_debt(tree, GET_DEBT_BYTES * lost);
         Ok(answers)
     }
 
@@ -146,7 +146,7 @@ impl Core {
         state: &TreeState,
         open: &mut [PendingKey<'k>],
         snapshot: SeqNo,
-        answer: &mut impl FnMut(&PendingKey<'k>, Found<'static>) -> Result<()>,
+        answer: &mut impl FnMut(&PendingKey<'k>, StoredVersion<'static>) -> Result<()>,
     ) -> Result<()> {
         // The first `left` elements of `open` are the pending keys, in order.
         let mut left = open.len();
@@ -162,7 +162,7 @@ impl Core {
                 o.probed += 1;
             }
             wanted.clear();
-            wanted.extend(open.iter().map(|o| Wanted::new(o.key, o.hash)));
+            wanted.extend(open.iter().map(|o| KeyLookup::new(o.key, o.hash)));
             table.get_many(&mut wanted, snapshot)?;
             let mut any = false;
             for (o, w) in open.iter_mut().zip(&mut wanted) {
@@ -171,7 +171,7 @@ impl Core {
                 };
                 any = true;
                 if entry.trailer.seqno() > o.covered {
-                    answer(o, Found::Table(entry.trailer, entry.value.into()))?;
+                    answer(o, StoredVersion::Table(entry.trailer, entry.value.into()))?;
                 }
                 o.result_index = DONE;
             }

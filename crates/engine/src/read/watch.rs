@@ -15,7 +15,7 @@
 //! 4. At the end of the durable WAL, the watch waits for the next fsync.
 //!
 //! [`Watch`] documents the guarantees and errors. With an external (replicated) log, a watch returns the applied
-//! batches, which are already durable in that log. [`crate::core::feed`] keeps the newest of them in memory.
+//! batches, which are already durable in that log. [`crate::core::changefeed`] keeps the newest of them in memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ use crate::base::batch::{BatchReader, Operations};
 use crate::base::error::{Error, Result};
 use crate::base::event::WatchStats;
 use crate::base::key::{Kind, NamespaceId, SeqNo, prefix_end};
-use crate::core::feed::{Committed, DropRecord, Held, Ring, WakeFn};
+use crate::core::changefeed::{Committed, DropRecord, RetentionHold, Ring, WakeFn};
 use crate::core::{Core, RECORD_BATCH, RECORD_DROP};
 
 /// Maximum size of the records in the ring buffer, in bytes.
@@ -189,7 +189,7 @@ impl WatchBatch {
     }
 
     /// Resumes iteration at a cursor returned by [`Events::place`].
-    pub fn events_at(&self, place: Place) -> Events<'_> {
+    pub fn events_at(&self, place: EventCursor) -> Events<'_> {
         let source = match place.0 {
             CursorState::Batch(next, left) => {
                 Source::Batch(next, Operations::resume(&self.record.payload, left))
@@ -206,7 +206,7 @@ impl WatchBatch {
 
 /// A cursor into the events of a batch, for callers that cannot hold an iterator while they wait.
 #[derive(Clone, Copy, Debug)]
-pub struct Place(CursorState);
+pub struct EventCursor(CursorState);
 
 #[derive(Clone, Copy, Debug)]
 enum CursorState {
@@ -236,8 +236,8 @@ impl Events<'_> {
     }
 
     /// Returns a cursor for the iterator's current position.
-    pub fn place(&self) -> Place {
-        Place(match &self.source {
+    pub fn place(&self) -> EventCursor {
+        EventCursor(match &self.source {
             Source::Batch(next, operations) => CursorState::Batch(*next, operations.left()),
             Source::Drop(id) => CursorState::Drop(*id),
         })
@@ -702,7 +702,7 @@ impl Core {
                 SeqNo::ZERO => 0,
                 from => self.locate(Some(from))?.1.segment(),
             };
-            self.feed.hold(Some(Held { from, most, others }));
+            self.feed.hold(Some(RetentionHold { from, most, others }));
         }
         Ok(())
     }
@@ -915,3 +915,7 @@ pub(crate) fn stats(core: &Core) -> WatchStats {
         },
     }
 }
+
+// Former name, kept for compatibility.
+#[doc(hidden)]
+pub use self::EventCursor as Place;

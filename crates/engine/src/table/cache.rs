@@ -180,7 +180,7 @@ impl Hint {
     }
 
     /// Whether the block was cached at its last lookup.
-    pub(crate) fn was_here(&self) -> bool {
+    pub(crate) fn was_cached(&self) -> bool {
         matches!(self.read(), HintState::Slot(_))
     }
 
@@ -798,7 +798,7 @@ impl BlockCache {
     }
 
     /// Whether a block is cached. Does not count as a use.
-    pub(crate) fn has(&self, file: FileId, offset: u64, hint: &Hint) -> bool {
+    pub(crate) fn contains(&self, file: FileId, offset: u64, hint: &Hint) -> bool {
         let key = Key { file, offset };
         let (shard, tag) = self.shard(key.hash());
         hint.read() != HintState::Absent && shard.read().find(key, tag).is_some()

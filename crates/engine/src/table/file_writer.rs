@@ -49,7 +49,7 @@ impl FileWriter {
 
     /// Writes the buffer up to the last chunk boundary, if it holds at least one chunk's worth of data.
     #[inline]
-    pub(crate) fn write_pieces(&mut self) -> Result<()> {
+    pub(crate) fn write_chunks(&mut self) -> Result<()> {
         if self.position() >= self.next_yield {
             self.next_yield = self.position() + YIELD_INTERVAL_BYTES;
             give_way();
@@ -85,7 +85,7 @@ impl FileWriter {
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<()> {
         if bytes.len() < self.chunk_bytes {
             self.buf.extend_from_slice(bytes);
-            return self.write_pieces();
+            return self.write_chunks();
         }
         self.write_all()?;
         self.file.write_at(bytes, self.written)?;
@@ -148,7 +148,7 @@ mod tests {
                 writer.append(&part).unwrap();
             } else {
                 writer.buf.extend_from_slice(&part);
-                writer.write_pieces().unwrap();
+                writer.write_chunks().unwrap();
             }
             assert!(writer.buf.len() < PIECE);
         }

@@ -119,7 +119,7 @@ impl RangeTombstones {
 
     /// Like `from_unfragmented`, but keeps only the sequence numbers needed at the ascending snapshots `readers` or at
     /// any later snapshot.
-    pub(crate) fn seen_at<'a>(
+    pub(crate) fn visible_at<'a>(
         tombstones: impl IntoIterator<Item = &'a RangeTombstone>,
         readers: &[SeqNo],
     ) -> Self {

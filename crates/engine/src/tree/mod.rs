@@ -7,11 +7,17 @@
 //! `active` is newer than everything in `immutables`, which are ordered newest first and are all newer than L0, and so
 //! on down the levels.
 
-pub mod overview;
+pub mod deleted_ranges;
 pub mod read_debt;
+pub mod schedule_state;
 pub mod trees;
 pub mod version;
-pub mod voids;
+
+// Former module paths, kept for compatibility.
+#[doc(hidden)]
+pub use self::deleted_ranges as voids;
+#[doc(hidden)]
+pub use self::schedule_state as overview;
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,9 +31,9 @@ use crate::base::key::{NamespaceId, SeqNo};
 use crate::table::blob::BlobFile;
 use crate::table::memtable::{ChunkPool, Memtable};
 use crate::table::sstable::Table;
+use crate::tree::deleted_ranges::DeletedRanges;
 use crate::tree::read_debt::ReadDebt;
 use crate::tree::version::{LevelFile, Version};
-use crate::tree::voids::Voids;
 
 /// The levels of a tree, with a reader slot for each file.
 pub type Levels = Version<TableSlot, BlobSlot>;
@@ -164,7 +170,7 @@ pub struct Tree {
     /// Accumulated cost of reads that had to search several sorted runs.
     pub read_debt: ReadDebt,
     /// Key ranges known to contain no live key.
-    pub voids: Voids,
+    pub voids: DeletedRanges,
     chunks: Arc<ChunkPool>,
 }
 
@@ -191,7 +197,7 @@ impl Tree {
             dropped: AtomicBool::new(false),
             flushing: AtomicBool::new(false),
             read_debt: ReadDebt::default(),
-            voids: Voids::default(),
+            voids: DeletedRanges::default(),
             chunks,
         }
     }

@@ -137,10 +137,10 @@ fn a_namespace_is_dropped_on_a_full_disk() {
 
 #[test]
 fn more_tables_and_blob_files_than_may_be_open_are_read() {
-    const MOST: u64 = 128;
+    const MAX_FILES: u64 = 128;
     const KEYS: u64 = 3000;
     let (world, faults) = faulty(7);
-    faults.limit_open_files(MOST);
+    faults.limit_open_files(MAX_FILES);
     let value = |number: u64| {
         let mut value = vec![0; if number.is_multiple_of(4) { 700 } else { 100 }];
         Rng::new(number).fill_bytes(&mut value);
@@ -163,10 +163,14 @@ fn more_tables_and_blob_files_than_may_be_open_are_read() {
         let stats = db.stats();
         let tables: u64 = stats.levels.iter().map(|level| level.files).sum();
         assert!(
-            tables > MOST / 8 && stats.blob_files > MOST / 16,
+            tables > MAX_FILES / 8 && stats.blob_files > MAX_FILES / 16,
             "{stats:?}"
         );
-        assert!(faults.open_files() <= MOST / 4, "{}", faults.open_files());
+        assert!(
+            faults.open_files() <= MAX_FILES / 4,
+            "{}",
+            faults.open_files()
+        );
         db.close().unwrap();
         db = world.open(tiny()).unwrap();
     }

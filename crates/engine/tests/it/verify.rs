@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use firn_engine::filenames;
 use firn_engine::key::NamespaceId;
-use firn_engine::names;
 use firn_engine::version::FileMeta;
 use firn_engine::version::edit::{Op, VersionEdit};
 use firn_engine::version::set::VersionSet;
@@ -600,7 +600,7 @@ fn a_manifest_that_says_wrong_things_of_a_table_is_found() {
         set.apply(VersionEdit::of(ops)).unwrap();
         drop(set);
         let report = verify(&disk);
-        let path = names::sstable_path(Path::new(DIR), id);
+        let path = filenames::sstable_path(Path::new(DIR), id);
         assert!(
             report
                 .problems

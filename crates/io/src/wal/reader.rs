@@ -33,7 +33,7 @@ use crate::wal::record::{
 use crate::wal::segment::{FileName, Listing, SEGMENT_HEADER_BYTES, SegmentHeader};
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// Bytes between two progress callbacks of [`walk`].
+/// Bytes between two progress callbacks of [`read_log`].
 const PROGRESS_BYTES: u64 = 4 << 20;
 
 /// One record of the log.
@@ -79,7 +79,7 @@ pub fn scan<E: From<Error>>(
     from: Option<Lsn>,
     f: impl FnMut(Record<'_>) -> std::result::Result<(), E>,
 ) -> std::result::Result<ScanReport, E> {
-    Ok(walk(fs, dir, from, false, |_, _, _| Ok(()), f)?.report)
+    Ok(read_log(fs, dir, from, false, |_, _, _| Ok(()), f)?.report)
 }
 
 /// Like [`scan`], but records corruption in [`ScanReport::problems`] and continues with the next valid record.
@@ -92,7 +92,7 @@ pub fn verify<E: From<Error>>(
     from: Option<Lsn>,
     f: impl FnMut(Record<'_>) -> std::result::Result<(), E>,
 ) -> std::result::Result<ScanReport, E> {
-    Ok(walk(fs, dir, from, true, |_, _, _| Ok(()), f)?.report)
+    Ok(read_log(fs, dir, from, true, |_, _, _| Ok(()), f)?.report)
 }
 
 /// A segment that is part of the log's chain.
@@ -105,7 +105,7 @@ pub(crate) struct ChainSegment {
 
 /// The result of a replay, as needed by recovery.
 #[derive(Debug, Default)]
-pub(crate) struct Walk {
+pub(crate) struct ReplayState {
     pub(crate) report: ScanReport,
     pub(crate) listing: Listing,
     /// The segments read, in order. The last one is the tail segment.
@@ -329,7 +329,7 @@ pub(crate) fn gap_before(fs: &dyn Fs, dir: &Path, number: u32, until: u64) -> Re
 
 /// Returns a lower bound for the segment of the synced position, from the newest segment whose first frame records one.
 /// Read errors are ignored here, because replay reports them.
-pub(crate) fn stated_segment(fs: &dyn Fs, dir: &Path) -> u32 {
+pub(crate) fn last_synced_segment(fs: &dyn Fs, dir: &Path) -> u32 {
     let numbers = Listing::read(fs, dir).map(|listing| listing.segments);
     let stated = |number| {
         let mut reader = SegmentReader::open(fs, dir, number, Vec::new()).ok()?;
@@ -344,17 +344,17 @@ pub(crate) fn stated_segment(fs: &dyn Fs, dir: &Path) -> u32 {
 /// Reads the log and passes each record to `f`. Corruption is an error, unless `tolerant` is set: then it is recorded
 /// and skipped. `read` is called periodically with the segment, the offset reached, and the highest synced position
 /// recorded so far.
-pub(crate) fn walk<E: From<Error>>(
+pub(crate) fn read_log<E: From<Error>>(
     fs: &dyn Fs,
     dir: &Path,
     from: Option<Lsn>,
     tolerant: bool,
     mut read: impl FnMut(&SegmentHeader, u64, Lsn) -> Result<()>,
     mut f: impl FnMut(Record<'_>) -> std::result::Result<(), E>,
-) -> std::result::Result<Walk, E> {
+) -> std::result::Result<ReplayState, E> {
     let listing = Listing::read(fs, dir)?;
     let from = from.unwrap_or(Lsn::ZERO);
-    let mut walk = Walk::default();
+    let mut walk = ReplayState::default();
     let classifier = GapClassifier {
         fs,
         dir,

@@ -89,7 +89,7 @@ pub(crate) enum Synced {
 
 impl Synced {
     /// Encodes the position `synced` for a frame in `segment`, whose predecessor is `previous`.
-    pub(crate) fn state(synced: Lsn, segment: u32, previous: u32) -> Self {
+    pub(crate) fn encode(synced: Lsn, segment: u32, previous: u32) -> Self {
         if synced.segment() == segment {
             Self::This(synced.offset())
         } else if synced.segment() == previous && previous != 0 {

@@ -245,7 +245,7 @@ impl Listing {
 }
 
 /// Writes of at least this size use a system call even in a mapped segment, because a page fault per page costs more.
-pub(crate) const CALL_BYTES: usize = 8 << 10;
+pub(crate) const MIN_SYSCALL_BYTES: usize = 8 << 10;
 
 /// Bytes prefaulted at the start of a new mapped segment. A segment switch triggers a sync of the previous segment, and
 /// during that journal commit the first store to a page blocks for 2 to 4 ms. Prefaulting lets a fast writer continue
@@ -256,14 +256,14 @@ const PREFAULT_BYTES: u64 = 2 << 20;
 
 /// An older segment or a spare file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct SegmentFile {
     pub(crate) number: u32,
     pub(crate) bytes: u64,
     /// All blocks of the file have been written before, as in [`Segment::is_written`].
     pub(crate) is_written: bool,
 }
 
-impl Kept {
+impl SegmentFile {
     /// Describes a file found when opening the log. Assumes that all its blocks were written, which is usually true. A
     /// wrong guess only makes syncs slower.
     pub(crate) fn found(&(number, bytes): &(u32, u64)) -> Self {
@@ -311,9 +311,9 @@ impl Segment {
     }
 
     /// Describes this segment after the log has left it, filled up to `end`.
-    pub(crate) fn kept(&self, end: u64) -> Kept {
+    pub(crate) fn kept(&self, end: u64) -> SegmentFile {
         let is_filled = end > SEGMENT_HEADER_BYTES && end + UNFILLED_BYTES >= self.header.capacity;
-        Kept {
+        SegmentFile {
             number: self.header.number,
             bytes: self.header.capacity,
             is_written: self.is_written || is_filled,
@@ -333,7 +333,7 @@ impl Segment {
 
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         match &self.map {
-            Some(map) if bytes.len() < CALL_BYTES && map.try_write(offset, bytes) => Ok(()),
+            Some(map) if bytes.len() < MIN_SYSCALL_BYTES && map.try_write(offset, bytes) => Ok(()),
             _ => self.file.write_at(bytes, offset),
         }
     }
@@ -365,7 +365,7 @@ fn sync_failed(error: Error) -> PrepareError {
 
 /// Statistics of the spare files, readable without the pool lock, which is held during file creation.
 #[derive(Debug, Default)]
-pub(crate) struct Spares {
+pub(crate) struct SpareStats {
     /// Total size of the spares in bytes.
     pub(crate) bytes: AtomicU64,
     /// Size of the largest spare in bytes.
@@ -383,17 +383,17 @@ pub(crate) struct Pool {
     segment_bytes: u64,
     mapped: bool,
     limits: SpareLimits,
-    usage: Usage,
+    usage: Workload,
     /// The disk is full, so only one spare is kept.
-    is_scarce: bool,
+    disk_full: bool,
     next_number: u32,
-    spares: Vec<Kept>,
-    spare_stats: Arc<Spares>,
+    spares: Vec<SegmentFile>,
+    spare_stats: Arc<SpareStats>,
 }
 
 /// The log's current workload, which determines how new segments are prepared.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Usage {
+pub(crate) struct Workload {
     /// The log is synced often, so zero-filling and recycling files pay off.
     pub(crate) synced_often: bool,
     /// Small records are written through a mapping. Off if each sync covers only a few records: a sync write-protects
@@ -404,7 +404,7 @@ pub(crate) struct Usage {
     pub(crate) appends_long: bool,
 }
 
-impl Usage {
+impl Workload {
     /// The workload assumed for an empty log. Its first segment is small, so it is both zero-filled and mapped.
     pub(crate) const UNKNOWN: Self = Self {
         synced_often: true,
@@ -447,8 +447,8 @@ impl Pool {
             segment_bytes,
             mapped,
             limits,
-            usage: Usage::new(false, false),
-            is_scarce: false,
+            usage: Workload::new(false, false),
+            disk_full: false,
             next_number: listing.last_number() + 1,
             spares: Vec::new(),
             spare_stats: Arc::default(),
@@ -456,7 +456,7 @@ impl Pool {
         for &number in &listing.temps {
             pool.fs.remove_file(&FileName::Temp(number).path(dir))?;
         }
-        for spare in listing.spares.iter().map(Kept::found) {
+        for spare in listing.spares.iter().map(SegmentFile::found) {
             if pool.spares.len() < pool.spare_limit()
                 && spare.bytes >= SEGMENT_HEADER_BYTES + END_RESERVE_BYTES
             {
@@ -472,7 +472,7 @@ impl Pool {
 
     /// While `is_scarce` is set, keeps at most one spare. Setting it deletes all spares but the largest.
     pub(crate) fn set_scarce(&mut self, is_scarce: bool) -> Result<()> {
-        self.is_scarce = is_scarce;
+        self.disk_full = is_scarce;
         if !is_scarce || self.spares.len() < 2 {
             return Ok(());
         }
@@ -489,7 +489,7 @@ impl Pool {
     }
 
     fn spare_limit(&self) -> usize {
-        if self.is_scarce {
+        if self.disk_full {
             return 1;
         }
         let SpareLimits { seldom, often } = self.limits;
@@ -502,12 +502,12 @@ impl Pool {
     }
 
     /// Updates the workload used to prepare segments.
-    pub(crate) fn set_usage(&mut self, usage: Usage) {
+    pub(crate) fn set_usage(&mut self, usage: Workload) {
         self.usage = usage;
     }
 
     /// Returns the shared statistics of the spares.
-    pub(crate) fn spares(&self) -> Arc<Spares> {
+    pub(crate) fn spares(&self) -> Arc<SpareStats> {
         Arc::clone(&self.spare_stats)
     }
 
@@ -537,8 +537,9 @@ impl Pool {
         wanted: u64,
         use_reserve: bool,
     ) -> std::result::Result<Segment, PrepareError> {
-        let fits = |spare: &Kept| spare.bytes >= required && spare.bytes <= u64::from(u32::MAX);
-        let largest = |spares: &[Kept], serves: &dyn Fn(&Kept) -> bool| {
+        let fits =
+            |spare: &SegmentFile| spare.bytes >= required && spare.bytes <= u64::from(u32::MAX);
+        let largest = |spares: &[SegmentFile], serves: &dyn Fn(&SegmentFile) -> bool| {
             let fitting = spares.iter().enumerate();
             fitting
                 .filter(|(_, spare)| fits(spare) && serves(spare))
@@ -546,7 +547,7 @@ impl Pool {
                 .map(|(index, _)| index)
         };
         // Zero-filling a partly written spare costs as much as creating a new file.
-        let serves: &dyn Fn(&Kept) -> bool = if self.usage.synced_often {
+        let serves: &dyn Fn(&SegmentFile) -> bool = if self.usage.synced_often {
             &|spare| spare.is_written && spare.bytes >= wanted
         } else {
             &|_| true
@@ -678,8 +679,8 @@ impl Pool {
     /// Retires a segment. On success it no longer exists under its segment name, even after a crash. The file is kept
     /// as a spare if one is needed. In a rarely synced log, an unsynced file is kept only as the reserve or to replace
     /// a smaller spare: reusing it would first flush all its obsolete pages to disk, while deleting it writes nothing.
-    pub(crate) fn retire(&mut self, segment: Kept, is_synced: bool) -> Result<()> {
-        let Kept { number, bytes, .. } = segment;
+    pub(crate) fn retire(&mut self, segment: SegmentFile, is_synced: bool) -> Result<()> {
+        let SegmentFile { number, bytes, .. } = segment;
         let path = FileName::Segment(number).path(&self.dir);
         let is_full_size = bytes == self.segment_bytes;
         let smaller = self
@@ -728,7 +729,7 @@ impl Pool {
             });
         match made {
             Ok(is_written) => {
-                self.spares.push(Kept {
+                self.spares.push(SegmentFile {
                     number,
                     bytes: capacity,
                     is_written,

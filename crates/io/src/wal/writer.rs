@@ -36,16 +36,16 @@ use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::exec::Priority;
 use crate::fs::OpenMode;
-use crate::wal::reader::{self, Record, ScanReport, Walk};
+use crate::wal::reader::{self, Record, ReplayState, ScanReport};
 use crate::wal::record::{
     FRAME_HEADER_BYTES, FrameHeader, FrameKey, KIND_FILLER, KIND_MARKER, Lsn, MAX_KIND,
     MAX_PAYLOAD_BYTES, Synced, frame_bytes,
 };
 use crate::wal::segment::{
-    CALL_BYTES, END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, FileName, Kept, Pool, SEGMENT_HEADER_BYTES,
-    Segment, SpareLimits, Spares, Usage,
+    END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, FileName, MIN_SYSCALL_BYTES, Pool,
+    SEGMENT_HEADER_BYTES, Segment, SegmentFile, SpareLimits, SpareStats, Workload,
 };
-use crate::wal::writer::next::{Next, Renewal, Second};
+use crate::wal::writer::next::{AfterNext, EarlySwitch, Next};
 use crate::wal::writer::rewrite::Rewrites;
 
 /// Appends up to this size are assembled in a buffer and written at once.
@@ -139,7 +139,7 @@ struct Inner {
     /// The offset of the next frame in the current segment.
     position: u64,
     next: Next,
-    second: Second,
+    second: AfterNext,
     /// The previous segment filled up quickly, so two segments are prepared ahead.
     fills_fast: bool,
     /// The slowest segment preparation so far, in seconds per byte. 0 before the first one.
@@ -149,14 +149,14 @@ struct Inner {
     /// Filled segments that are not synced yet, oldest first. They keep their mappings.
     unsynced: VecDeque<Segment>,
     /// All live segments before the current one, oldest first.
-    older: VecDeque<Kept>,
-    renewal: Renewal,
+    older: VecDeque<SegmentFile>,
+    renewal: EarlySwitch,
     poison: Option<Error>,
     closed: bool,
     /// No new marker is needed: the last frame is a marker that covers all earlier frames, or nothing was appended.
     is_marked: bool,
     marker_armed: bool,
-    /// The last append had at least `CALL_BYTES` and so used a system call.
+    /// The last append had at least `MIN_SYSCALL_BYTES` and so used a system call.
     appends_long: bool,
     appended_bytes: u64,
     /// `appended_bytes` and the sync count at the time the current segment became current.
@@ -184,7 +184,7 @@ struct Shared {
     options: LogOptions,
     pool: Mutex<Pool>,
     /// The pool's statistics, readable while a segment preparation holds the pool lock.
-    spares: Arc<Spares>,
+    spares: Arc<SpareStats>,
     sync: std::sync::Mutex<SyncState>,
     /// Signalled when a sync ends; used with `sync`. This is the std type because parking_lot's requeues waiters onto
     /// the mutex, so each one wakes only after the previous one was scheduled.
@@ -218,7 +218,7 @@ pub struct Replayed {
     env: Env,
     dir: PathBuf,
     options: LogOptions,
-    walk: Walk,
+    walk: ReplayState,
     rewrites: Rewrites,
 }
 
@@ -293,7 +293,7 @@ impl Log {
         env.fs.create_dir_all(dir)?;
         let mut rewrites = Rewrites::new(&env.fs, dir);
         let read = |segment: &_, end, stated| rewrites.read(segment, end, stated);
-        let walk = reader::walk(&*env.fs, dir, options.from, false, read, replay)?;
+        let walk = reader::read_log(&*env.fs, dir, options.from, false, read, replay)?;
         Ok(Replayed {
             env,
             dir: dir.to_path_buf(),
@@ -329,7 +329,7 @@ impl Log {
         let first = options.whole_from.map_or(0, |from| from.segment());
         let (current, position) = match walk.chain.last() {
             Some(tail) => {
-                for segment in walk.listing.segments.iter().map(Kept::found) {
+                for segment in walk.listing.segments.iter().map(SegmentFile::found) {
                     if segment.number > tail.header.number || segment.number < first {
                         pool.retire(segment, true)?;
                     }
@@ -352,7 +352,7 @@ impl Log {
                     env.fs.sync_dir(parent)?;
                 }
                 let bytes = FIRST_SEGMENT_BYTES.min(options.segment_bytes);
-                pool.set_usage(Usage::UNKNOWN);
+                pool.set_usage(Workload::UNKNOWN);
                 let first = pool
                     .prepare(0, bytes, bytes, true)
                     .map_err(|failed| failed.error)?;
@@ -364,7 +364,7 @@ impl Log {
             .listing
             .segments
             .iter()
-            .map(Kept::found)
+            .map(SegmentFile::found)
             .filter(|file| (first..number).contains(&file.number))
             .collect();
         let oldest = older.front().map_or(number, |file| file.number);
@@ -384,14 +384,14 @@ impl Log {
                 current,
                 position,
                 next: Next::None,
-                second: Second::None,
+                second: AfterNext::None,
                 fills_fast: false,
                 max_prepare_secs_per_byte: 0.0,
                 segment_began_at: began_at,
                 unsynced: VecDeque::new(),
                 older,
                 appends_long: false,
-                renewal: Renewal::No,
+                renewal: EarlySwitch::No,
                 poison: None,
                 closed: false,
                 is_marked: true,
@@ -652,12 +652,12 @@ impl Log {
         let older = inner.older.iter().map(|kept| (kept.number, kept.bytes));
         older
             .chain([current])
-            .filter(|segment| !self.is_given_up(segment.0))
+            .filter(|segment| !self.is_retired(segment.0))
             .collect()
     }
 
     /// Whether a segment was retired. If not, all bytes read from it before this call are valid.
-    pub(crate) fn is_given_up(&self, segment: u32) -> bool {
+    pub(crate) fn is_retired(&self, segment: u32) -> bool {
         segment < self.shared.oldest.load(Ordering::SeqCst)
     }
 
@@ -680,7 +680,7 @@ impl Log {
         if let Next::Ready(next) = &inner.next {
             disk_bytes += next.header.capacity;
         }
-        if let Second::Ready(second) = &inner.second {
+        if let AfterNext::Ready(second) = &inner.second {
             disk_bytes += second.header.capacity;
         }
         let synced_bytes = shared.synced_bytes.load(Ordering::Relaxed);
@@ -731,7 +731,7 @@ impl Log {
         let mut inner = shared.inner.lock();
         let next = std::mem::replace(&mut inner.next, Next::None);
         let unused = match next {
-            Next::Ready(next) => inner.give_up_second(next),
+            Next::Ready(next) => inner.discard_prepared(next),
             _ => Vec::new(),
         };
         drop(inner);
@@ -861,7 +861,7 @@ impl Shared {
         const PADDING: [u8; 8] = [0; 8];
         let segment = &inner.current;
         let number = segment.header.number;
-        let synced = Synced::state(self.synced_lsn(), number, segment.header.previous);
+        let synced = Synced::encode(self.synced_lsn(), number, segment.header.previous);
         let len_of = |entry: &Entry<'_>| entry.parts.iter().map(|part| part.len()).sum::<usize>();
         let frame = |offset: u64, entry: &Entry<'_>, len: usize| {
             let header = FrameHeader {
@@ -914,7 +914,7 @@ impl Shared {
         inner.position = position;
         inner.is_marked = false;
         inner.appended_bytes += position - start;
-        inner.appends_long = total >= CALL_BYTES as u64;
+        inner.appends_long = total >= MIN_SYSCALL_BYTES as u64;
         self.appended
             .store(Lsn::new(number, position as u32).0, Ordering::Release);
         Ok(())
@@ -1135,7 +1135,8 @@ impl Shared {
         {
             let mut inner = self.inner.lock();
             inner.closed = true;
-            while matches!(inner.next, Next::Preparing) || matches!(inner.second, Second::Preparing)
+            while matches!(inner.next, Next::Preparing)
+                || matches!(inner.second, AfterNext::Preparing)
             {
                 self.prepared.wait(&mut inner);
             }
@@ -1202,7 +1203,7 @@ fn seal(segment: &Segment, end: u64, stale_end: u64, from: Option<Lsn>) -> Resul
 
 /// Replaces a hole before the replay start in segment `first` with filler frames. `whole_from` allows such a hole. Once
 /// it is filled, no later recovery can mistake it for corruption, however far the log is synced.
-fn fill_hole(env: &Env, dir: &Path, walk: &Walk, first: u32) -> Result<()> {
+fn fill_hole(env: &Env, dir: &Path, walk: &ReplayState, first: u32) -> Result<()> {
     let Some(segment) = walk.chain.first() else {
         return Ok(());
     };

@@ -1,7 +1,7 @@
 //! Version negotiation between different builds.
 
 use firn_peer::frame::Kind;
-use firn_peer::hello::{Hello, Welcome};
+use firn_peer::handshake::{Hello, Welcome};
 use firn_replica::transport::{Class, Transport as _};
 
 use crate::common::{End, echo, options, peer, why};
@@ -12,7 +12,7 @@ use crate::hostile::{framed, hello, talk};
 async fn what_two_builds_have_in_common_is_known_when_they_meet() {
     let server = End::new(options(2));
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
-    assert_eq!(server.peers.speaks(1), None);
+    assert_eq!(server.peers.negotiated_version(1), None);
     let old = Hello {
         max: 1,
         class: Class::Bulk,
@@ -22,14 +22,20 @@ async fn what_two_builds_have_in_common_is_known_when_they_meet() {
     // Send the hello twice so that the server closes the connection.
     let frames = talk(&address, &said.repeat(2)).await;
     let welcome = Welcome::decode(&frames[0].body).unwrap();
-    assert_eq!((welcome.version, server.peers.speaks(1)), (1, Some(1)));
+    assert_eq!(
+        (welcome.version, server.peers.negotiated_version(1)),
+        (1, Some(1))
+    );
     let client = End::new(options(1));
     client
         .ask(&peer(2, &address), Class::Log, b"x")
         .await
         .unwrap();
     assert_eq!(
-        (client.peers.speaks(2), server.peers.speaks(1)),
+        (
+            client.peers.negotiated_version(2),
+            server.peers.negotiated_version(1)
+        ),
         (Some(3), Some(3))
     );
 }
@@ -41,7 +47,7 @@ async fn a_connection_from_before_the_cluster_was_raised_carries_nothing_more() 
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     let to = peer(2, &address);
     client.ask(&to, Class::Log, b"before").await.unwrap();
-    client.peers.require(4);
+    client.peers.raise_min_version(4);
     let refused = why(client.ask(&to, Class::Log, b"after").await);
     assert!(
         refused.contains("upgraded to format version 4"),

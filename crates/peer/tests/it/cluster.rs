@@ -9,11 +9,11 @@ use firn_engine::key::NamespaceId;
 use firn_engine::{Options, WriteBatch};
 use firn_io::Env;
 use firn_peer::{Direction, PeerOptions, Peers};
-use firn_replica::home::Home;
+use firn_replica::data_dir::DataDir;
 use firn_replica::log_store::LogStoreOptions;
 use firn_replica::transport::Class;
 use firn_replica::{
-    Member, MemberChange, NodeId, NodeOptions, NodeThread, ReadLevel, Replicator, Role, World,
+    Member, MemberChange, NodeEnv, NodeId, NodeOptions, NodeThread, ReadLevel, Replicator, Role,
     Write,
 };
 use tempfile::TempDir;
@@ -32,10 +32,10 @@ impl Running {
     /// Starts a node in `root`. Reusing a directory restarts its node.
     async fn start(id: NodeId, root: PathBuf, address: &str) -> Self {
         let (env, log_env) = (Env::os(2), Env::os(1));
-        let home = Home::open(Arc::clone(&env.fs), &root, id, &*env.entropy).unwrap();
+        let home = DataDir::open(Arc::clone(&env.fs), &root, id, &*env.entropy).unwrap();
         let mut options = PeerOptions::new(CLUSTER, id, home.incarnation());
         // Allow for slow test machines.
-        options.silence = Duration::from_secs(5);
+        options.read_timeout = Duration::from_secs(5);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -60,7 +60,7 @@ impl Running {
             kept_entries: Some(5),
             ..NodeOptions::new(id, root)
         };
-        let world = World {
+        let world = NodeEnv {
             env,
             log_env,
             transport: Arc::clone(&peers) as _,

@@ -17,9 +17,9 @@ pub(crate) const CLUSTER: ClusterId = ClusterId([5; 16]);
 pub(crate) const LONG: Duration = Duration::from_secs(20);
 
 /// A [`Handler`] that wraps a closure.
-pub(crate) struct Answers<F>(pub(crate) F);
+pub(crate) struct FnHandler<F>(pub(crate) F);
 
-impl<F> Handler for Answers<F>
+impl<F> Handler for FnHandler<F>
 where
     F: Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
 {
@@ -30,7 +30,7 @@ where
 
 /// A handler that echoes every request.
 pub(crate) fn echo() -> Arc<dyn Handler> {
-    Arc::new(Answers(|request: Bytes| -> BoxFuture<'static, Bytes> {
+    Arc::new(FnHandler(|request: Bytes| -> BoxFuture<'static, Bytes> {
         Box::pin(async move { request })
     }))
 }
@@ -38,7 +38,7 @@ pub(crate) fn echo() -> Arc<dyn Handler> {
 pub(crate) fn options(node: NodeId) -> PeerOptions {
     let mut options = PeerOptions::new(CLUSTER, node, 100 + node);
     // Allow for slow test machines.
-    options.silence = Duration::from_secs(5);
+    options.read_timeout = Duration::from_secs(5);
     options
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use firn_peer::frame::{self, Decoded, Frame, Kind};
-use firn_peer::hello::{Hello, Refusal, Welcome};
+use firn_peer::handshake::{Hello, Refusal, Welcome};
 use firn_peer::{ClassLimits, ClusterId, PeerOptions};
 use firn_replica::transport::{Class, Transport as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -149,7 +149,7 @@ async fn garbage_ends_a_connection_and_nothing_else() {
         flipped,
         framed(Kind::Request, 3, 0, "of another stream"),
         framed(Kind::Hello, 2, 0, hello().encode()),
-        framed(Kind::Answer, 2, 0, "to nothing"),
+        framed(Kind::Response, 2, 0, "to nothing"),
         framed(Kind::Credit, 2, 0, vec![1; 8]),
         framed(Kind::Ping, 2, 0, "with a body"),
     ] {
@@ -171,7 +171,7 @@ async fn more_than_was_granted_is_not_taken() {
         queue_bytes: 1000,
     };
     let server = End::new(small);
-    let handler = crate::common::Answers(
+    let handler = crate::common::FnHandler(
         |_: Bytes| -> firn_replica::transport::BoxFuture<'static, Bytes> {
             Box::pin(std::future::pending())
         },
@@ -195,8 +195,8 @@ async fn more_than_was_granted_is_not_taken() {
 #[tokio::test]
 async fn the_silent_are_dropped() {
     let mut quick = options(2);
-    quick.hello_timeout = Duration::from_millis(300);
-    quick.silence = Duration::from_millis(200);
+    quick.handshake_timeout = Duration::from_millis(300);
+    quick.read_timeout = Duration::from_millis(200);
     let (_server, address) = server(quick).await;
     assert!(talk(&address, b"").await.is_empty());
     assert!(talk(&address, &[0x20, 0]).await.is_empty());
@@ -231,7 +231,7 @@ async fn a_peer_that_fell_silent_is_noticed() {
     });
     let mut quick = options(1);
     quick.ping_interval = Duration::from_millis(10);
-    quick.silence = Duration::from_millis(50);
+    quick.read_timeout = Duration::from_millis(50);
     let client = End::new(quick);
     let result = client.ask(&peer(2, &address), Class::Urgent, b"x").await;
     let error = result.unwrap_err().to_string();

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::address::free_address;
-use crate::common::{Answers, End, LONG, echo, options, peer, why};
+use crate::common::{End, FnHandler, LONG, echo, options, peer, why};
 
 #[tokio::test]
 async fn requests_of_a_class_begin_in_the_order_of_the_calls() {
@@ -19,7 +19,7 @@ async fn requests_of_a_class_begin_in_the_order_of_the_calls() {
     let order = Arc::clone(&seen);
     // The handler answers later requests first.
     let server = End::new(options(2));
-    let handler = Answers(move |request: Bytes| -> BoxFuture<'static, Bytes> {
+    let handler = FnHandler(move |request: Bytes| -> BoxFuture<'static, Bytes> {
         let number = request[0];
         order.lock().push(number);
         Box::pin(async move {
@@ -61,7 +61,7 @@ async fn classes_do_not_wait_for_each_other() {
     let gate = Arc::new(Semaphore::new(0));
     let closed = Arc::clone(&gate);
     let server = End::new(options(2));
-    let handler = Answers(move |request: Bytes| -> BoxFuture<'static, Bytes> {
+    let handler = FnHandler(move |request: Bytes| -> BoxFuture<'static, Bytes> {
         let gate = Arc::clone(&closed);
         Box::pin(async move {
             if request[0] == b'b' {
@@ -104,7 +104,7 @@ async fn what_waits_to_be_sent_is_limited_and_so_is_what_is_under_way() {
     let begun = Arc::new(AtomicU64::new(0));
     let (closed, counted) = (Arc::clone(&gate), Arc::clone(&begun));
     let server = End::new(of_server);
-    let handler = Answers(move |request: Bytes| -> BoxFuture<'static, Bytes> {
+    let handler = FnHandler(move |request: Bytes| -> BoxFuture<'static, Bytes> {
         let gate = Arc::clone(&closed);
         counted.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {
@@ -164,7 +164,7 @@ async fn a_request_larger_than_a_mebibyte_goes_over() {
 #[tokio::test]
 async fn a_call_ends_when_its_time_is_over() {
     let server = End::new(options(2));
-    let handler = Answers(|request: Bytes| -> BoxFuture<'static, Bytes> {
+    let handler = FnHandler(|request: Bytes| -> BoxFuture<'static, Bytes> {
         Box::pin(async move {
             if request == "never" {
                 std::future::pending::<()>().await;
@@ -193,7 +193,7 @@ async fn a_node_that_is_away_is_found_again() {
     let (tell, told) = oneshot::channel();
     let tell = Mutex::new(Some(tell));
     let second = End::new(options(3));
-    let handler = Answers(move |_: Bytes| -> BoxFuture<'static, Bytes> {
+    let handler = FnHandler(move |_: Bytes| -> BoxFuture<'static, Bytes> {
         let _ = tell.lock().take().unwrap().send(());
         Box::pin(std::future::pending())
     });
@@ -221,7 +221,7 @@ async fn a_node_that_is_away_is_found_again() {
 async fn nobody_there_is_said_at_once_and_not_asked_too_often() {
     let address = free_address();
     let mut slow = options(1);
-    slow.pause = (Duration::from_secs(600), Duration::from_secs(600));
+    slow.reconnect_backoff = (Duration::from_secs(600), Duration::from_secs(600));
     let client = End::new(slow);
     let to = peer(2, &address);
     for _ in 0..100 {
@@ -238,7 +238,7 @@ async fn a_connection_without_requests_is_closed_and_made_again() {
     let server = End::new(options(2));
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     let mut brief = options(1);
-    brief.idle = Duration::from_millis(1);
+    brief.idle_timeout = Duration::from_millis(1);
     let client = End::new(brief);
     let to = peer(2, &address);
     for round in 1..=3 {
@@ -273,7 +273,7 @@ async fn a_node_that_moved_is_called_at_its_new_address() {
     let first = End::new(options(2));
     let second = End::new(options(2));
     let handler = |name: &'static str| {
-        Arc::new(Answers(move |_: Bytes| -> BoxFuture<'static, Bytes> {
+        Arc::new(FnHandler(move |_: Bytes| -> BoxFuture<'static, Bytes> {
             Box::pin(async move { Bytes::from_static(name.as_bytes()) })
         }))
     };

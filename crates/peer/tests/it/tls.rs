@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use firn_io::Env;
 use firn_io::clock::ManualClock;
-use firn_peer::{DoorFiles, PeerOptions, Tls, TlsFiles, certified_name};
+use firn_peer::{ListenerTlsFiles, PeerOptions, Tls, TlsFiles, client_cert_name};
 use firn_replica::transport::Class;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -211,8 +211,8 @@ fn what_is_wrong_with_the_files_is_said() {
     assert!(error.contains("node.key"), "{error}");
 }
 
-fn door(files: &TlsFiles) -> DoorFiles {
-    DoorFiles {
+fn frontend(files: &TlsFiles) -> ListenerTlsFiles {
+    ListenerTlsFiles {
         cert: files.cert.clone(),
         key: files.key.clone(),
         client_ca: Some(files.ca.clone()),
@@ -225,7 +225,7 @@ async fn clients_may_speak_an_older_version_and_show_who_they_are() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ca = authority(1);
     let files = issue(dirs[0].path(), &ca, &[&ca], "127.0.0.1");
-    let server = Tls::load_for_doors(&Env::os(1), door(&files)).unwrap();
+    let server = Tls::load_for_listeners(&Env::os(1), frontend(&files)).unwrap();
     let ada = issue(dirs[1].path(), &ca, &[&ca], "ada.example");
     let mut roots = RootCertStore::empty();
     roots
@@ -255,7 +255,7 @@ async fn clients_may_speak_an_older_version_and_show_who_they_are() {
             let (_near, far) = (ends.0.unwrap(), ends.1.unwrap());
             let connection = far.get_ref().1;
             assert_eq!(connection.protocol_version(), Some(number));
-            let name = certified_name(connection);
+            let name = client_cert_name(connection);
             assert_eq!(name.as_deref(), is_shown.then_some("ada.example"));
         }
     }
@@ -271,7 +271,7 @@ fn a_certificate_that_clients_would_refuse_takes_no_other_ones_place() {
         clock: clock.clone(),
         ..Env::os(1)
     };
-    let tls = Tls::load_for_doors(&env, door(&files)).unwrap();
+    let tls = Tls::load_for_listeners(&env, frontend(&files)).unwrap();
     tls.reload().unwrap();
     // Set the clock to before the certificate's validity period.
     clock.set_unix_ms(1_000);
@@ -281,5 +281,5 @@ fn a_certificate_that_clients_would_refuse_takes_no_other_ones_place() {
         "{error}"
     );
     // The initial load accepts the certificate, because there is none to fall back on.
-    Tls::load_for_doors(&env, door(&files)).unwrap();
+    Tls::load_for_listeners(&env, frontend(&files)).unwrap();
 }

@@ -61,7 +61,7 @@ fn entry(term: u64, index: u64, len: usize) -> Entry {
     }
 }
 
-fn ignore() -> Flushed {
+fn ignore() -> SyncCallback {
     Box::new(|_| ())
 }
 
@@ -132,7 +132,7 @@ fn what_a_crash_leaves_is_a_state_that_was() {
                 }
                 let at = states.len();
                 let seen = Arc::clone(&durable);
-                let flushed: Flushed = Box::new(move |result| {
+                let flushed: SyncCallback = Box::new(move |result| {
                     result.unwrap();
                     seen.fetch_max(at, Ordering::Relaxed);
                 });
@@ -204,7 +204,7 @@ fn one_sync_covers_what_came_meanwhile() {
     let done = Arc::new(AtomicUsize::new(0));
     for index in 0..50 {
         let done = Arc::clone(&done);
-        let flushed: Flushed = Box::new(move |_| {
+        let flushed: SyncCallback = Box::new(move |_| {
             done.fetch_add(1, Ordering::Relaxed);
         });
         store.append(vec![entry(1, index, 9)], flushed).unwrap();
@@ -287,9 +287,9 @@ fn a_purge_gives_up_only_what_it_says() {
         append();
         store.purge(id(9)).unwrap();
         exec.run_all();
-        if store.is_short() {
+        if store.is_out_of_space() {
             waited += 1;
-            assert!(store.shortages() > 0);
+            assert!(store.out_of_space_count() > 0);
             assert_eq!(store.fits(3000), Some(false));
             // Entries that are already written can be synced, so a flush can proceed and free space.
             store.sync_to(10).unwrap();
@@ -403,7 +403,7 @@ fn a_failed_sync_is_told_to_all_and_is_final() {
     let failed = Arc::new(AtomicUsize::new(0));
     for index in 1..4 {
         let failed = Arc::clone(&failed);
-        let flushed: Flushed = Box::new(move |result| {
+        let flushed: SyncCallback = Box::new(move |result| {
             failed.fetch_add(usize::from(result.is_err()), Ordering::Relaxed);
         });
         store.append(vec![entry(1, index, 9)], flushed).unwrap();

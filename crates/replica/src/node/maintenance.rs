@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::time::{sleep, timeout};
 
-use crate::budget::Budget;
-use crate::node::{Inner, UPKEEP};
-use crate::raft::net::{Returned, Sending};
+use crate::log_retention::LogRetention;
+use crate::node::{Inner, MAINTENANCE_INTERVAL};
+use crate::raft::net::{RecoveredPeers, SnapshotTransfers};
 
 /// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
 /// the maximum election timeout. The silence is long enough for the followers that it still reaches to let its lease
@@ -17,17 +17,18 @@ const SILENT_ROUNDS: u32 = 6;
 /// Rounds without a quorum after which a leader stops reporting itself as the leader.
 const ISOLATED_ROUNDS: u32 = 2;
 
-/// The leader checks for reclaimable space once in this many [`UPKEEP`] intervals.
+/// The leader checks for reclaimable space once in this many [`MAINTENANCE_INTERVAL`] intervals.
 const SPACE_ROUNDS: u32 = 5;
 
-/// An unused snapshot is kept for this many [`UPKEEP`] intervals, so that an interrupted transfer can resume.
+/// An unused snapshot is kept for this many [`MAINTENANCE_INTERVAL`] intervals, so that an interrupted transfer can
+/// resume.
 const SNAPSHOT_ROUNDS: u32 = 60;
 
 /// Task that resets the replication backoff of followers that are reachable again.
-pub(super) async fn reset_backoffs(inner: Arc<Inner>, returned: Arc<Returned>) {
+pub(super) async fn reset_backoffs(inner: Arc<Inner>, returned: Arc<RecoveredPeers>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         // Wake up periodically to notice shutdown.
-        let Ok(nodes) = timeout(UPKEEP, returned.some()).await else {
+        let Ok(nodes) = timeout(MAINTENANCE_INTERVAL, returned.some()).await else {
             continue;
         };
         if inner.raft.trigger().reset_backoff(nodes).await.is_err() {
@@ -42,7 +43,7 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_still: Arc<Ato
     let mut unheard = 0_u32;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(inner.options.timing.election_max / 2).await;
-        unheard = match inner.leads_nobody() {
+        unheard = match inner.has_lost_quorum() {
             true => unheard.saturating_add(1),
             false => 0,
         };
@@ -62,36 +63,36 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, is_still: Arc<Ato
 }
 
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
-pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<Sending>) {
+pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<SnapshotTransfers>) {
     let (mut half_way, mut unsent) = (None, 0_u32);
     let mut rounds = 0_u32;
     let options = &inner.options;
-    let mut budget = Budget::new(options.log_bytes, options.kept_entries);
+    let mut budget = LogRetention::new(options.log_bytes, options.kept_entries);
     while !inner.is_closed.load(Ordering::Acquire) {
-        sleep(UPKEEP).await;
+        sleep(MAINTENANCE_INTERVAL).await;
         if inner.machine.failure().is_some() {
             // A node whose state machine has failed must not take part in Raft. Shutdown errors are irrelevant.
             let _ = inner.raft.shutdown().await;
         }
-        half_way = inner.end_change(half_way).await;
+        half_way = inner.finish_joint_config(half_way).await;
         // An unapplied entry may be an upgrade, so lower the minimum protocol version only if the whole log is applied.
         // An upgrade entry that was truncated then no longer counts.
         let (applied, transport) = (inner.machine.applied(), &inner.world.transport);
         match applied == inner.log.bounds().1 {
-            true => transport.allow(inner.machine.level()),
-            false => transport.require(inner.machine.level()),
+            true => transport.set_min_version(inner.machine.level()),
+            false => transport.raise_min_version(inner.machine.level()),
         }
-        inner.inbox.tidy().await;
+        inner.inbox.remove_abandoned().await;
         rounds = rounds.wrapping_add(1);
         if rounds.is_multiple_of(SPACE_ROUNDS) {
-            inner.give_space_back().await;
+            inner.reclaim_space().await;
         }
         let applied = inner.machine.applied().map_or(0, |id| id.index);
-        let snapshot = inner.machine.mark();
+        let snapshot = inner.machine.purge_point();
         let snapshot = snapshot.and_then(|mark| mark.last).map_or(0, |id| id.index);
         let has_grown = applied.saturating_sub(snapshot) > 1;
         let log = inner.log.stats();
-        let is_full = inner.machine.is_short_of_room();
+        let is_full = inner.machine.is_out_of_space();
         // Release an unused snapshot eventually, because it pins deleted files.
         unsent = if sending.all().is_empty() {
             unsent + 1
@@ -99,16 +100,16 @@ pub(super) async fn run_maintenance(inner: Arc<Inner>, sending: Arc<Sending>) {
             0
         };
         if unsent > SNAPSHOT_ROUNDS || is_full && unsent > 0 {
-            inner.machine.forget_snapshot();
+            inner.machine.release_snapshot();
         }
         // These triggers fail only if Raft has stopped, which is reported elsewhere.
-        if has_grown && (budget.is_exceeded(&log) || is_full) {
+        if has_grown && (budget.snapshot_due(&log) || is_full) {
             let _ = inner.trigger_snapshot().await;
         }
         let purged = inner.log.bounds().0.map_or(0, |id| id.index);
         let progress = inner.status().progress;
         let needed_after = budget.needed_after(&progress, &sending.all(), purged);
-        let last_beyond = |bytes, after| inner.log.last_beyond(bytes, after);
+        let last_beyond = |bytes, after| inner.log.retention_boundary(bytes, after);
         let upto = match is_full {
             true => snapshot.min(needed_after),
             false => budget.purge_upto(&log, snapshot, needed_after, last_beyond),

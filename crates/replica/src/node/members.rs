@@ -21,7 +21,7 @@ impl Inner {
         let mut tries = 4 * (self.options.timing.election_max.as_millis() / 10).max(1);
         let begun = tokio::time::Instant::now();
         loop {
-            let checked = self.check_heard(voters, begun.elapsed());
+            let checked = self.check_quorum_contact(voters, begun.elapsed());
             tries -= 1;
             if checked.is_ok() || tries == 0 {
                 return checked;
@@ -32,12 +32,16 @@ impl Inner {
 
     /// Fails unless a majority of `voters` has responded `within` this duration. A short duration excludes nodes that
     /// have just died.
-    pub(super) fn check_heard(&self, voters: &BTreeSet<NodeId>, within: Duration) -> Result<()> {
+    pub(super) fn check_quorum_contact(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        within: Duration,
+    ) -> Result<()> {
         let status = self.status();
         let is_heard = |id: &NodeId| {
             *id == self.id
                 || status
-                    .heard
+                    .last_contact
                     .get(id)
                     .is_some_and(|ago| ago.is_some_and(|ago| ago < within))
         };
@@ -52,14 +56,14 @@ impl Inner {
     }
 
     /// Whether this node is the leader but has not heard from a quorum recently.
-    pub(super) fn leads_nobody(&self) -> bool {
+    pub(super) fn has_lost_quorum(&self) -> bool {
         let (status, fresh) = (self.status(), self.options.timing.election_max * 2);
         status.role == Role::Leader
             && status
                 .membership
                 .voters
                 .iter()
-                .any(|voters| self.check_heard(voters, fresh).is_err())
+                .any(|voters| self.check_quorum_contact(voters, fresh).is_err())
     }
 
     pub(super) async fn change(&self, change: MemberChange) -> Result<()> {
@@ -86,7 +90,7 @@ impl Inner {
                 }
                 (ChangeMembers::AddNodes([(id, member)].into()), true)
             }
-            MemberChange::Move(id, member) => {
+            MemberChange::UpdateAddresses(id, member) => {
                 if unknown(&id) {
                     return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                 }
@@ -151,7 +155,7 @@ impl Inner {
     /// Completes a joint configuration that is unchanged since the previous check (`before`). Its change has failed or
     /// its leader has died, and until it is completed every quorum needs majorities of both sets. Returns the ID of the
     /// current joint configuration, if this node is the leader and there is one.
-    pub(super) async fn end_change(&self, before: Option<LogId>) -> Option<LogId> {
+    pub(super) async fn finish_joint_config(&self, before: Option<LogId>) -> Option<LogId> {
         let joint = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();

@@ -73,7 +73,7 @@ impl fmt::Debug for NodeOptions {
 
 /// A node's external dependencies.
 #[derive(Clone, Debug)]
-pub struct World {
+pub struct NodeEnv {
     /// The engine's environment.
     pub env: Env,
     /// The log's environment. Uses the same disk but its own executor, so that syncs never queue behind other work.

@@ -8,7 +8,7 @@ use openraft_rt::WatchReceiver;
 use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
-use crate::message::{Answer, Request};
+use crate::message::{Request, Response};
 use crate::node::{Inner, Leader, Node};
 use crate::planted::{self, Bug};
 use crate::raft::errors::{read_error, refused};
@@ -18,7 +18,7 @@ use crate::transport::{Class, Peer};
 
 pub(super) struct PendingRead {
     pub(super) is_forwarded: bool,
-    pub(super) answer: oneshot::Sender<Result<u64>>,
+    pub(super) handle_request: oneshot::Sender<Result<u64>>,
 }
 
 impl Node {
@@ -26,7 +26,7 @@ impl Node {
     pub(super) async fn read_index(&self, level: ReadLevel) -> Result<(u64, Option<u64>)> {
         // Without a valid lease, for example on a follower, fall back to a quorum read.
         if level == ReadLevel::Lease
-            && self.inner.is_in_time()
+            && self.inner.is_time_fresh()
             && let Ok((index, term)) = self.inner.lease_index()
         {
             return Ok((index, Some(term)));
@@ -34,7 +34,7 @@ impl Node {
         let (answer, answered) = oneshot::channel();
         self.inner.reads.push(PendingRead {
             is_forwarded: false,
-            answer,
+            handle_request: answer,
         });
         let index = answered.await.unwrap_or(Err(Error::Closed))?;
         Ok((index, None))
@@ -72,7 +72,7 @@ impl Inner {
             return Ok((committed, term));
         }
         // The target of a leadership transfer does not wait for the lease to expire.
-        if self.handed_over.load(Ordering::Acquire) >= term {
+        if self.transfer_term.load(Ordering::Acquire) >= term {
             return Err(Error::NoQuorum);
         }
         // Followers wait for a full `election_max`, counted from when they received the leader's message, which is
@@ -93,9 +93,9 @@ impl Inner {
             .transport
             .call(leader, Class::Urgent, request, timeout);
         let bytes = call.await.map_err(|_| Error::NoQuorum)?;
-        match Answer::decode(&bytes)? {
-            Answer::ReadIndex(index) => Ok(index),
-            Answer::Refused(refusal) => Err(refused(refusal)),
+        match Response::decode(&bytes)? {
+            Response::ReadIndex(index) => Ok(index),
+            Response::Refused(refusal) => Err(refused(refusal)),
             other => Err(Error::Protocol(format!("{other:?}"))),
         }
     }
@@ -103,11 +103,11 @@ impl Inner {
 
 /// Task that serves read-index requests. One quorum round, or one request to the leader, serves all queued reads.
 pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
-    while inner.reads.some(&inner.is_closed).await.is_some() {
+    while inner.reads.wait_non_empty(&inner.is_closed).await.is_some() {
         let waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
         let (result, passed_on) = match inner.leader() {
             Leader::Me => match inner.quorum_index().await {
-                Ok(index) => (Ok(inner.in_time(index).await), false),
+                Ok(index) => (Ok(inner.fresh_read_index(index).await), false),
                 refused => (refused, false),
             },
             Leader::Other(peer) if waiting.iter().any(|read| !read.is_forwarded) => {
@@ -117,7 +117,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
                 let leader = Some(peer.id);
                 (Err(Error::NotLeader { leader }), false)
             }
-            Leader::Nobody | Leader::Alone => (Err(inner.nobody()), false),
+            Leader::Unknown | Leader::Isolated => (Err(inner.no_leader_error()), false),
         };
         for read in waiting {
             let told = match &result {
@@ -129,7 +129,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
                 Err(_) => Err(Error::NoQuorum),
             };
             // The caller may have dropped the receiver.
-            let _ = read.answer.send(told);
+            let _ = read.handle_request.send(told);
         }
     }
 }

@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 use crate::error::{Error, Result};
 use crate::machine::Snapshot;
 use crate::message::{
-    Answer, AppendAnswer, AppendRequest, Refusal, Request, TransferAnswer, TransferRequest,
-    VoteAnswer, VoteRequest,
+    AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
+    VoteRequest, VoteResponse,
 };
 use crate::node::Inner;
 use crate::node::reads::PendingRead;
@@ -26,12 +26,12 @@ use crate::replicator::Role;
 use crate::types::{Entry, Vote};
 
 impl Inner {
-    pub(super) async fn answer(self: &Arc<Self>, request: &Bytes) -> Answer {
+    pub(super) async fn handle_request(self: &Arc<Self>, request: &Bytes) -> Response {
         let request = match Request::decode(request) {
             Ok(request) => request,
-            Err(error) => return Answer::Refused(Refusal::Malformed(error.to_string())),
+            Err(error) => return Response::Refused(Refusal::Malformed(error.to_string())),
         };
-        let failed = |detail: String| Answer::Refused(Refusal::Failed(detail));
+        let failed = |detail: String| Response::Refused(Refusal::Failed(detail));
         if let Request::Vote(asked) | Request::PreVote(asked) = &request
             && !asked.transfer
             && let Some(refused) = self.refused_vote()
@@ -40,7 +40,7 @@ impl Inner {
         }
         match request {
             Request::Append(request) => match self.append(request).await {
-                Ok(answer) => Answer::Append(answer),
+                Ok(answer) => Response::Append(answer),
                 Err(error) => failed(error.to_string()),
             },
             Request::Vote(request) => match self.raft.vote(raft_vote_request(&request)).await {
@@ -58,55 +58,57 @@ impl Inner {
                 let (answer, answered) = oneshot::channel();
                 self.reads.push(PendingRead {
                     is_forwarded: true,
-                    answer,
+                    handle_request: answer,
                 });
                 match answered.await.unwrap_or(Err(Error::Closed)) {
-                    Ok(index) => Answer::ReadIndex(index),
-                    Err(error) => Answer::Refused(refusal(error)),
+                    Ok(index) => Response::ReadIndex(index),
+                    Err(error) => Response::Refused(refusal(error)),
                 }
             }
             Request::Propose(writes) => match self.submit(writes, true).await {
-                Ok((id, outcomes)) => Answer::Propose(id, outcomes),
-                Err(error) => Answer::Refused(refusal(error)),
+                Ok((id, outcomes)) => Response::Propose(id, outcomes),
+                Err(error) => Response::Refused(refusal(error)),
             },
             Request::SnapshotOffer { vote, meta, files } => {
                 if let Some(other) = self.higher_vote(vote) {
-                    return Answer::Installed(other);
+                    return Response::Installed(other);
                 }
                 let (own, _) = self.machine.dirs();
                 let offered = self.inbox.offer((vote, meta, files), &own).await;
-                offered.unwrap_or_else(Answer::Refused)
+                offered.unwrap_or_else(Response::Refused)
             }
             Request::SnapshotChunk(chunk) => {
                 let taken = self.inbox.chunk(chunk).await;
-                taken.unwrap_or_else(Answer::Refused)
+                taken.unwrap_or_else(Response::Refused)
             }
             Request::SnapshotInstall { vote, last } => {
                 let install = |snapshot| self.install(vote, snapshot);
                 let installed = self.inbox.install(vote, last, install).await;
-                installed.unwrap_or_else(Answer::Refused)
+                installed.unwrap_or_else(Response::Refused)
             }
-            Request::View(asked) => self.answer_view(asked).await,
-            Request::Here(node, member) => Answer::Here(self.take_here(node, member).await),
+            Request::ReadRange(asked) => self.answer_view(asked).await,
+            Request::AddressUpdate(node, member) => {
+                Response::Here(self.handle_address_update(node, member).await)
+            }
             Request::Time(told) => self.answer_time(told).await,
-            Request::Room(cluster) => self.answer_room(cluster),
-            Request::Call(call) => self.answer_call(call).await,
+            Request::DiskSpace(cluster) => self.handle_space_request(cluster),
+            Request::Forward(call) => self.answer_call(call).await,
         }
     }
 
     /// The end of a lease that this node may have granted before it restarted. `None` once that has passed.
-    pub(super) fn promise(&self) -> Option<LocalInstant> {
+    pub(super) fn restart_lease(&self) -> Option<LocalInstant> {
         let now = LocalInstant::of(self.pace.as_ref());
-        self.promised_until.filter(|until| now < *until)
+        self.restart_lease_until.filter(|until| now < *until)
     }
 
     /// Returns a vote rejection if a lease from before the restart may still hold, or if heartbeats may be unread after
     /// a stall. Raft sends the same rejection while it has a live leader.
-    fn refused_vote(&self) -> Option<Answer> {
-        if self.promise().is_none() && self.listens() {
+    fn refused_vote(&self) -> Option<Response> {
+        if self.restart_lease().is_none() && self.can_trust_silence() {
             return None;
         }
-        Some(Answer::Vote(VoteAnswer {
+        Some(Response::Vote(VoteResponse {
             vote: self.log.vote()?,
             granted: false,
             last: self.log.bounds().1,
@@ -115,9 +117,9 @@ impl Inner {
 
     /// Whether missing heartbeats can be taken as leader failure. After a long silence this is true despite stalls, so
     /// that a permanently overloaded node does not wait forever.
-    pub(super) fn listens(&self) -> bool {
+    pub(super) fn can_trust_silence(&self) -> bool {
         let silence = || self.attention.silence(LocalInstant::of(self.pace.as_ref()));
-        self.attention.listens() || silence() > self.options.timing.election_max * 4
+        self.attention.is_caught_up() || silence() > self.options.timing.election_max * 4
     }
 
     /// Returns this node's vote if it is higher than `offered`.
@@ -131,7 +133,7 @@ impl Inner {
     /// campaign again.
     pub(super) async fn step_down_after_transfer(&self) {
         let status = self.status();
-        let has_handed_over = self.handed_over.load(Ordering::Acquire) >= status.term;
+        let has_handed_over = self.transfer_term.load(Ordering::Acquire) >= status.term;
         let other = status.voters().into_iter().find(|id| *id != self.id);
         let (Role::Leader, true, Some(other)) = (status.role, has_handed_over, other) else {
             return;
@@ -162,19 +164,19 @@ impl Inner {
         Ok(vote(&response.vote))
     }
 
-    async fn append(&self, request: AppendRequest) -> Result<AppendAnswer> {
+    async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
         let is_heartbeat = request.entries.is_empty();
         // A new leader resends entries that are already in the log. When disk space is tight, do not count those.
-        let is_tight = self.is_tight();
+        let is_tight = self.is_log_space_low();
         let is_new = |entry: &&Entry| !is_tight || !self.log.has_entry(entry.id);
         let new = request.entries.iter().filter(is_new);
         let bytes = new.map(Entry::log_bytes).sum();
-        let is_full = || self.machine.is_short_of_room() && self.machine.is_overfull();
-        if !is_heartbeat && (self.has_room_in_log(bytes) != Some(true) || is_full()) {
+        let is_full = || self.machine.is_out_of_space() && self.machine.is_overfull();
+        if !is_heartbeat && (self.log_can_accept(bytes) != Some(true) || is_full()) {
             // The node keeps following and voting. The leader will retry.
             return Err(Error::Overloaded);
         }
-        let _entering = self.entering(bytes);
+        let _entering = self.reserve_log_bytes(bytes);
         let entries = request.entries.into_iter().map(config::raft_entry);
         let rpc = AppendEntriesRequest {
             vote: raft_vote(request.vote),
@@ -186,31 +188,31 @@ impl Inner {
         let answer = answer.map_err(|error| Error::Failed(error.to_string()))?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.attention
-                .note_leader(LocalInstant::of(self.pace.as_ref()));
+                .record_leader_contact(LocalInstant::of(self.pace.as_ref()));
         }
         Ok(match answer {
-            AppendEntriesResponse::Success => AppendAnswer::Taken,
+            AppendEntriesResponse::Success => AppendResponse::Success,
             AppendEntriesResponse::PartialSuccess(id) => {
-                AppendAnswer::TakenUpTo(id.as_ref().map(log_id))
+                AppendResponse::PartialSuccess(id.as_ref().map(log_id))
             }
-            AppendEntriesResponse::Conflict => AppendAnswer::Conflict,
-            AppendEntriesResponse::HigherVote(higher) => AppendAnswer::HigherVote(vote(&higher)),
+            AppendEntriesResponse::Conflict => AppendResponse::Conflict,
+            AppendEntriesResponse::HigherVote(higher) => AppendResponse::HigherVote(vote(&higher)),
         })
     }
 
-    async fn begin_transfer(&self, request: TransferRequest) -> Answer {
+    async fn begin_transfer(&self, request: TransferRequest) -> Response {
         let last = request.last.map(raft_log_id);
         let rpc = TransferLeaderRequest::new(raft_vote(request.from), request.to, last);
         match self.raft.handle_transfer_leader(rpc).await {
-            Ok(Ok(())) => Answer::Transfer(TransferAnswer::Begun),
+            Ok(Ok(())) => Response::Transfer(TransferResponse::Started),
             Ok(Err(TransferLeaderError::VoteChanged { actual, .. })) => {
-                Answer::Transfer(TransferAnswer::VoteChanged(vote(&actual)))
+                Response::Transfer(TransferResponse::VoteChanged(vote(&actual)))
             }
             Ok(Err(TransferLeaderError::LogNotFlushed { actual, .. })) => {
                 let actual: Option<RaftLogId> = actual;
-                Answer::Transfer(TransferAnswer::LogTooShort(actual.as_ref().map(log_id)))
+                Response::Transfer(TransferResponse::LogTooShort(actual.as_ref().map(log_id)))
             }
-            Err(error) => Answer::Refused(Refusal::Failed(error.to_string())),
+            Err(error) => Response::Refused(Refusal::Failed(error.to_string())),
         }
     }
 }

@@ -9,26 +9,26 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
 use tokio::sync::oneshot;
 
+use crate::clock_offset::ClockOffset;
+use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
-use crate::home::Home;
-use crate::lag::Lag;
-use crate::machine::{LogLink, Machine};
-use crate::node::attention::{self, Attention};
+use crate::machine::{LogLink, StateMachine};
+use crate::node::disk_space::{self, DiskSpace};
 use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
-use crate::node::options::{NodeOptions, World};
+use crate::node::options::{NodeEnv, NodeOptions};
 use crate::node::reads::serve_read_indexes;
-use crate::node::room::{self, Room};
+use crate::node::stall_detector::{self, StallDetector};
 use crate::node::writes::{self, Writes};
-use crate::node::{Counters, Inner, Node, Queue, refill, time};
-use crate::pace::Pace;
+use crate::node::{Counters, Inner, Node, Queue, peer_repair, time};
 use crate::planted::{self, Bug};
 use crate::raft::config::config;
 use crate::raft::log::RaftLog;
 use crate::raft::machine::RaftMachine;
-use crate::raft::net::{RaftNet, Returned, Sending};
+use crate::raft::net::{RaftNet, RecoveredPeers, SnapshotTransfers};
 use crate::raft::rt::{self, LocalInstant};
+use crate::sim_control::SimProcess;
 use crate::time::ClusterTime;
-use crate::transfer::Inbox;
+use crate::transfer::SnapshotReceiver;
 
 impl Node {
     /// Starts a node in the caller's runtime, which must be a current-thread runtime.
@@ -36,12 +36,16 @@ impl Node {
     /// # Errors
     /// The directory belongs to another node, is corrupt or unreadable, or the log ends before the state machine's
     /// position. Nothing is changed then. Do not start the node with this ID again until the cause is known.
-    pub async fn start(options: NodeOptions, world: World) -> Result<Self> {
+    pub async fn start(options: NodeOptions, world: NodeEnv) -> Result<Self> {
         Self::start_at(options, world, None).await
     }
 
     /// Like [`Node::start`], but runs the node's tasks under `pace`. For simulations.
-    pub async fn start_paced(options: NodeOptions, world: World, pace: Arc<Pace>) -> Result<Self> {
+    pub async fn start_paced(
+        options: NodeOptions,
+        world: NodeEnv,
+        pace: Arc<SimProcess>,
+    ) -> Result<Self> {
         let starting = Self::start_at(options, world, Some(Arc::clone(&pace)));
         let started = pace.spawn(starting).await;
         // A join error means that the pace was ended during startup.
@@ -54,7 +58,11 @@ impl Node {
         rt::reset(seed);
     }
 
-    async fn start_at(options: NodeOptions, world: World, pace: Option<Arc<Pace>>) -> Result<Self> {
+    async fn start_at(
+        options: NodeOptions,
+        world: NodeEnv,
+        pace: Option<Arc<SimProcess>>,
+    ) -> Result<Self> {
         let mut settings = config(&options.timing)?;
         if planted::is(Bug::LeaderRestore) {
             settings.enable_leader_restore = Some(true);
@@ -69,16 +77,16 @@ impl Node {
         }
         rt::seed(world.env.entropy.next_u64() ^ options.id);
         let fs = Arc::clone(&world.env.fs);
-        let home = Home::open(fs, &options.root, options.id, &*world.env.entropy)?;
+        let home = DataDir::open(fs, &options.root, options.id, &*world.env.entropy)?;
         let link = Arc::new(LogLink::default());
-        let machine = Machine::open(
+        let machine = StateMachine::open(
             world.env.clone(),
             home,
             options.engine.clone(),
             link,
             options.listener.clone(),
         )?;
-        world.transport.require(machine.level());
+        world.transport.raise_min_version(machine.level());
         // This process holds the directory now, so `begun` is later than any response of the previous one. The wait
         // equals a running follower's lease, so it tolerates the same clock drift.
         let begun = LocalInstant::of(pace.as_ref());
@@ -89,8 +97,8 @@ impl Node {
         let promised_until = followed.then(|| begun + options.timing.election_max);
         settings.enable_elect = !followed;
         let is_still = Arc::new(AtomicBool::new(false));
-        let (handed_over, returned) = (Arc::default(), Arc::new(Returned::default()));
-        let sending = Arc::new(Sending::default());
+        let (handed_over, returned) = (Arc::default(), Arc::new(RecoveredPeers::default()));
+        let sending = Arc::new(SnapshotTransfers::default());
         let net = RaftNet {
             id: options.id,
             transport: Arc::clone(&world.transport),
@@ -113,37 +121,37 @@ impl Node {
         let raft = raft
             .await
             .map_err(|error| Error::Failed(error.to_string()))?;
-        machine.wait_for_room();
+        machine.enable_disk_full_retry();
         let (_, incoming) = machine.dirs();
         let time = ClusterTime::new(Arc::clone(&world.env.clock));
-        let lag = Arc::new(Lag::open(Arc::clone(&world.env.fs), &options.root));
+        let lag = Arc::new(ClockOffset::open(Arc::clone(&world.env.fs), &options.root));
         let node = Self {
             inner: Arc::new(Inner {
                 id: options.id,
                 raft,
                 machine,
                 log,
-                inbox: Inbox::new(world.env.clone(), incoming),
+                inbox: SnapshotReceiver::new(world.env.clone(), incoming),
                 world,
                 runtime,
                 pace,
                 options,
                 writes: Writes::default(),
                 reads: Queue::default(),
-                handed_over,
+                transfer_term: handed_over,
                 time,
                 lag,
                 serve_call: Mutex::default(),
-                told: Mutex::default(),
+                broadcast_queues: Mutex::default(),
                 no_calls: Mutex::default(),
                 time_term: AtomicU64::new(u64::MAX),
                 has_lifetimes: AtomicBool::new(false),
                 time_stuck: Mutex::default(),
-                promised_until,
+                restart_lease_until: promised_until,
                 is_closed: AtomicBool::new(false),
                 is_isolated: AtomicBool::new(false),
-                attention: Attention::default(),
-                room: Room::default(),
+                attention: StallDetector::default(),
+                room: DiskSpace::default(),
                 tallies: Counters::default(),
             }),
         };
@@ -153,10 +161,10 @@ impl Node {
         inner.spawn(run_maintenance(Arc::clone(inner), sending));
         inner.spawn(silence_isolated_leader(Arc::clone(inner), is_still));
         inner.spawn(reset_backoffs(Arc::clone(inner), returned));
-        inner.spawn(attention::listen(Arc::clone(inner)));
-        inner.spawn(room::look_after_room(Arc::clone(inner)));
-        inner.spawn(refill::refill(Arc::clone(inner)));
-        inner.spawn(time::keep_time(Arc::clone(inner)));
+        inner.spawn(stall_detector::detect_stalls(Arc::clone(inner)));
+        inner.spawn(disk_space::monitor_disk_space(Arc::clone(inner)));
+        inner.spawn(peer_repair::refill(Arc::clone(inner)));
+        inner.spawn(time::sync_time(Arc::clone(inner)));
         Ok(node)
     }
 
@@ -164,7 +172,7 @@ impl Node {
     /// tasks on that runtime share the thread and reach the node without a cross-thread wakeup.
     pub fn start_thread(
         options: NodeOptions,
-        world: World,
+        world: NodeEnv,
         runtime: Runtime,
     ) -> Result<NodeThread> {
         let (tell, told) = std::sync::mpsc::channel();

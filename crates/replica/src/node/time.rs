@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::message::{Answer, Request};
-use crate::node::{Inner, Leader, TIME_STEP, UPKEEP};
-use crate::time::Opinion;
+use crate::message::{Request, Response};
+use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, TIME_STEP};
+use crate::time::ClockSample;
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
 
@@ -37,16 +37,16 @@ impl Inner {
     }
 
     /// Handles a time request. `told` is the sender's cluster time, if it knows it.
-    pub(super) async fn answer_time(&self, told: Option<u64>) -> Answer {
+    pub(super) async fn answer_time(&self, told: Option<u64>) -> Response {
         // The current leader ignores a stale leader's time.
         if let Some(time_ms) = told
             && !matches!(self.leader(), Leader::Me)
         {
-            self.time.told(time_ms);
+            self.time.sync_from_leader(time_ms);
             self.save_clock_offset().await;
         }
         let (wall_ms, time_ms) = self.local_clocks();
-        Answer::Time { wall_ms, time_ms }
+        Response::Time { wall_ms, time_ms }
     }
 
     /// Returns this node's wall clock and cluster time. If cluster time is unknown, the saved offset is subtracted from
@@ -55,7 +55,7 @@ impl Inner {
         let (wall_ms, time_ms) = (self.time.wall_ms(), self.time.now_ms());
         match time_ms {
             Some(_) => (wall_ms, time_ms),
-            None => (self.lag.guess(wall_ms), None),
+            None => (self.lag.estimate_time(wall_ms), None),
         }
     }
 
@@ -71,7 +71,7 @@ impl Inner {
         let (tell, told) = oneshot::channel();
         let lag = Arc::clone(&self.lag);
         let job = move || {
-            let _ = lag.keep(wall_ms, time_ms);
+            let _ = lag.save(wall_ms, time_ms);
             let _ = tell.send(());
         };
         let exec = &self.world.env.exec;
@@ -82,17 +82,17 @@ impl Inner {
     /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a
     /// quorum. Older builds count toward the quorum but give no sample. If `waits` is set, waits briefly for more
     /// responses after reaching a quorum.
-    async fn sample_clocks(&self, waits: bool) -> Option<Vec<Opinion>> {
+    async fn sample_clocks(&self, waits: bool) -> Option<Vec<ClockSample>> {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
         let request: bytes::Bytes = Request::Time(self.time.now_ms()).encode().into();
         let most = self.options.timing.election_max * 2;
         let (wall_ms, time_ms) = self.local_clocks();
-        let mut opinions = vec![self.time.opinion(wall_ms, time_ms)];
+        let mut opinions = vec![self.time.sample(wall_ms, time_ms)];
         let (mut answers, mut calls) = (1, FuturesUnordered::new());
         for &id in voters.iter().filter(|id| **id != self.id) {
             let transport = &self.world.transport;
-            if self.knows_moments_only(id) {
+            if self.lacks_ttl_support(id) {
                 answers += 1;
             } else if let Some(member) = status.membership.nodes.get(&id) {
                 let address = member.address.clone();
@@ -112,8 +112,8 @@ impl Inner {
             };
             let Ok(bytes) = answer else { continue };
             answers += 1;
-            if let Ok(Answer::Time { wall_ms, time_ms }) = Answer::decode(&bytes) {
-                opinions.push(self.time.opinion(wall_ms, time_ms));
+            if let Ok(Response::Time { wall_ms, time_ms }) = Response::decode(&bytes) {
+                opinions.push(self.time.sample(wall_ms, time_ms));
             }
         }
         has_majority(answers).then_some(opinions)
@@ -121,10 +121,10 @@ impl Inner {
 
     /// On a new leader, waits until all entries of earlier terms are applied and cluster time is established. Returns
     /// false if this node is no longer the leader.
-    pub(super) async fn take_over_time(&self) -> bool {
+    pub(super) async fn establish_time(&self) -> bool {
         let (term, _) = self.term_and_leader();
         if self.time_term.load(Ordering::Relaxed) == term {
-            return self.still_leads();
+            return self.is_leader();
         }
         // If Raft has stopped, return true so that the following proposal reports the error.
         let has_ended = || {
@@ -136,11 +136,11 @@ impl Inner {
             if has_ended() {
                 return true;
             }
-            if !self.still_leads() || self.term_and_leader().0 != term {
+            if !self.is_leader() || self.term_and_leader().0 != term {
                 return false;
             }
             // Wake up periodically to notice shutdown.
-            if let Ok(Err(_)) = timeout(UPKEEP, metrics.changed()).await {
+            if let Ok(Err(_)) = timeout(MAINTENANCE_INTERVAL, metrics.changed()).await {
                 return true;
             }
         }
@@ -151,23 +151,23 @@ impl Inner {
             if has_ended() {
                 return true;
             }
-            if !self.still_leads() {
+            if !self.is_leader() {
                 return false;
             }
             let is_known = self.time.now_ms().is_some();
             if is_known {
-                self.time.not_before(self.machine.time_ms());
+                self.time.advance_to(self.machine.time_ms());
                 self.save_clock_offset().await;
             }
             match self.sample_clocks(!is_known).await {
                 Some(_) if is_known => is_told = true,
-                Some(opinions) => self.time.begin(&opinions),
+                Some(opinions) => self.time.initialize(&opinions),
                 // Calls to unreachable nodes fail immediately, so back off.
                 None => sleep(self.options.timing.heartbeat).await,
             }
         }
         self.time_term.store(term, Ordering::Relaxed);
-        self.still_leads()
+        self.is_leader()
     }
 
     /// How far the state machine's time lags behind cluster time. Zero if no value can expire.
@@ -181,14 +181,14 @@ impl Inner {
 
     /// On an idle leader, proposes an empty entry if the state machine's time lags by at least `step`.
     fn propose_time_entry(&self, step: Duration) {
-        if self.writes.is_quiet() && self.time_lag() >= step && self.still_leads() {
-            self.writes.push_nothing();
+        if self.writes.is_idle() && self.time_lag() >= step && self.is_leader() {
+            self.writes.push_empty();
         }
     }
 
     /// Whether the state machine's time is recent enough for a read on the leader. Proposes a time entry early if it
     /// soon will not be.
-    pub(super) fn is_in_time(&self) -> bool {
+    pub(super) fn is_time_fresh(&self) -> bool {
         let lateness = self.time_lag();
         if lateness >= TIME_STEP && lateness < MAX_READ_LAG {
             self.propose_time_entry(TIME_STEP);
@@ -198,9 +198,9 @@ impl Inner {
 
     /// Returns a read index of at least `index` at which expired values are no longer visible. Commits a time entry
     /// first if necessary.
-    pub(super) async fn in_time(&self, index: u64) -> u64 {
+    pub(super) async fn fresh_read_index(&self, index: u64) -> u64 {
         let now = || self.world.env.clock.monotonic();
-        if self.is_in_time() || now() < *self.time_stuck.lock() {
+        if self.is_time_fresh() || now() < *self.time_stuck.lock() {
             return index;
         }
         let most = self.options.timing.election_max;
@@ -215,13 +215,13 @@ impl Inner {
     }
 
     /// Whether the node's build supports only absolute expiry times and not TTLs.
-    pub(super) fn knows_moments_only(&self, node: NodeId) -> bool {
-        let speaks = self.world.transport.speaks(node);
+    pub(super) fn lacks_ttl_support(&self, node: NodeId) -> bool {
+        let speaks = self.world.transport.negotiated_version(node);
         speaks.is_some_and(|version| version < VERSION)
     }
 
     /// Gets the time of a leader that does not support TTLs, by proposing an empty entry and reading its timestamp.
-    pub(super) async fn time_of_older(&self, leader: &Peer) -> Result<u64> {
+    pub(super) async fn legacy_leader_time(&self, leader: &Peer) -> Result<u64> {
         let request = Request::Propose(Vec::new()).encode().into();
         let most = self.options.timing.election_max * 2;
         let call = self
@@ -229,8 +229,8 @@ impl Inner {
             .transport
             .call(leader, Class::Log, request, most)
             .await;
-        match Answer::decode(&call.map_err(|_| Error::NoQuorum)?)? {
-            Answer::Propose(id, _) => {
+        match Response::decode(&call.map_err(|_| Error::NoQuorum)?)? {
+            Response::Propose(id, _) => {
                 if let Some(applied) = self.machine.watch().wait(id.index) {
                     let applied = timeout(most, applied).await;
                     applied
@@ -247,23 +247,23 @@ impl Inner {
 
 /// Leader task: distributes cluster time, slews it toward the wall clocks, and advances the state machine's time when
 /// there are no reads.
-pub(super) async fn keep_time(inner: Arc<Inner>) {
+pub(super) async fn sync_time(inner: Arc<Inner>) {
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(SYNC_INTERVAL).await;
-        if !inner.still_leads() {
+        if !inner.is_leader() {
             continue;
         }
         inner.propose_time_entry(MAX_IDLE_LAG);
         if inner.time.now_ms().is_some()
             && let Some(opinions) = inner.sample_clocks(true).await
-            && inner.still_leads()
+            && inner.is_leader()
         {
             // Entries of earlier terms, which may hold expiring values, may not be applied yet.
             let is_known = inner.time_term.load(Ordering::Relaxed) == inner.term_and_leader().0;
             let may_expire = !is_known
                 || inner.machine.may_expire()
                 || inner.has_lifetimes.load(Ordering::Relaxed);
-            inner.time.near(&opinions, may_expire);
+            inner.time.slew_toward(&opinions, may_expire);
             inner.save_clock_offset().await;
         }
     }

@@ -1,4 +1,4 @@
-//! The write queue. The leader batches queued writes into entries (see [`gather`](crate::gather)), and a follower
+//! The write queue. The leader batches queued writes into entries (see [`gather`](crate::batching)), and a follower
 //! forwards them to the leader.
 
 use std::sync::Arc;
@@ -13,11 +13,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
+use crate::batching::Batcher;
 use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
-use crate::gather::Gather;
-use crate::message::{Answer, Refusal, Request};
-use crate::node::{ENTRIES_IN_FLIGHT, ENTRY_BYTES, ENTRY_WRITES, Inner, Leader, Queue, UPKEEP};
+use crate::message::{Refusal, Request, Response};
+use crate::node::{
+    ENTRIES_IN_FLIGHT, Inner, Leader, MAINTENANCE_INTERVAL, MAX_BATCH_BYTES, MAX_BATCH_WRITES,
+    Queue,
+};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Data, Reply, log_id};
 use crate::raft::errors::refused;
@@ -58,10 +61,10 @@ pub(super) struct Writes {
     bytes: AtomicUsize,
     /// Number of queued writes.
     count: AtomicUsize,
-    gather: Mutex<Gather>,
+    gather: Mutex<Batcher>,
     /// When the last entry completed.
     done: Mutex<Option<LocalInstant>>,
-    /// The [`Machine::cut_due`](crate::machine::Machine::cut_due) value for which a cut was last proposed.
+    /// The [`StateMachine::cut_due`](crate::machine::StateMachine::cut_due) value for which a cut was last proposed.
     cut_proposed: AtomicU64,
     /// Number of entries that await a quorum.
     in_flight: AtomicUsize,
@@ -77,12 +80,12 @@ impl Writes {
     }
 
     /// Whether no entry is in flight.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.in_flight.load(Ordering::Acquire) == 0
     }
 
     /// Queues an empty proposal, which advances the state machine's time.
-    pub(super) fn push_nothing(&self) {
+    pub(super) fn push_empty(&self) {
         let (answer, _) = oneshot::channel();
         self.queue.push(PendingWrite {
             writes: Vec::new(),
@@ -108,7 +111,10 @@ impl Inner {
     pub(super) async fn submit(&self, mut writes: Vec<Write>, is_forwarded: bool) -> Proposed {
         if planted::is(Bug::WallMoments) {
             let wall_ms = self.time.wall_ms();
-            writes = writes.iter().map(|w| w.with_moments(wall_ms)).collect();
+            writes = writes
+                .iter()
+                .map(|w| w.with_expiry_times(wall_ms))
+                .collect();
         }
         if self.is_closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
@@ -159,7 +165,7 @@ impl Inner {
         taken
     }
 
-    pub(super) fn still_leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         matches!(self.leader(), Leader::Me) && !self.is_closed.load(Ordering::Acquire)
     }
 
@@ -167,26 +173,26 @@ impl Inner {
     async fn wait_for_slot(&self) {
         let is_next = || {
             let gather = self.writes.gather.lock();
-            let most = match gather.goes_beside_another(self.writes.count()) {
+            let most = match gather.allows_pipelining(self.writes.count()) {
                 true => ENTRIES_IN_FLIGHT,
                 false => 1,
             };
             self.writes.in_flight.load(Ordering::Acquire) < most
         };
-        while !is_next() && self.still_leads() {
+        while !is_next() && self.is_leader() {
             // Wake up periodically, because the entries of a partitioned leader never complete.
-            let _ = timeout(UPKEEP, self.writes.room.notified()).await;
+            let _ = timeout(MAINTENANCE_INTERVAL, self.writes.room.notified()).await;
         }
     }
 
-    /// Waits briefly for expected writes, to form a larger batch (see [`Gather`]).
+    /// Waits briefly for expected writes, to form a larger batch (see [`Batcher`]).
     async fn wait_for_batch(&self) {
         let writes = &self.writes;
         let idle = writes
             .done
             .lock()
             .map_or(Duration::MAX, |done| LocalInstant::now() - done);
-        let wanted = writes.gather.lock().wanted(writes.count(), idle);
+        let wanted = writes.gather.lock().batch_target(writes.count(), idle);
         let Some((crowd, most)) = wanted else { return };
         let is_there = || {
             let bytes = writes.bytes.load(Ordering::Acquire);
@@ -200,7 +206,7 @@ impl Inner {
         let _ = timeout(most, all).await;
         // Check the queue and not the timeout result: the batch may have filled as the timer fired.
         if !is_there() {
-            writes.gather.lock().missed(writes.count());
+            writes.gather.lock().on_timeout(writes.count());
         }
     }
 
@@ -211,35 +217,41 @@ impl Inner {
             return;
         };
         if self.writes.cut_proposed.swap(due, Ordering::Relaxed) != due {
-            let _ = self.raft.client_write_ff(Data(command::cut()), None).await;
+            let _ = self
+                .raft
+                .client_write_ff(Data(command::flush_marker()), None)
+                .await;
         }
     }
 
     /// Proposes a memtable cut if that would free space. Without further writes, deleted and expired data would
     /// otherwise stay on disk indefinitely.
-    pub(super) async fn give_space_back(&self) {
+    pub(super) async fn reclaim_space(&self) {
         if matches!(self.leader(), Leader::Me) && self.machine.wants_cut() {
             // If this fails, the next check proposes the cut again.
-            let _ = self.raft.client_write_ff(Data(command::cut()), None).await;
+            let _ = self
+                .raft
+                .client_write_ff(Data(command::flush_marker()), None)
+                .await;
         }
     }
 
     /// Builds a command from the writes, in the background if they are large. Returns `None` if the node is closing.
     async fn build_command(self: &Arc<Self>, pending: &[PendingWrite]) -> Option<CommandBuilder> {
         let writes = pending.iter().flat_map(|pending| &pending.writes);
-        if writes.clone().any(|write| !write.lifetimes().is_empty()) {
+        if writes.clone().any(|write| !write.ttls().is_empty()) {
             // Set this before the TTLs are converted to expiry times.
             self.has_lifetimes.store(true, Ordering::Relaxed);
         }
         let bytes: usize = pending.iter().map(|pending| pending.bytes).sum();
-        // `take_over_time` has established cluster time for this term.
+        // `establish_time` has established cluster time for this term.
         let mut builder = CommandBuilder::new(self.time_ms());
         if bytes <= INLINE_BYTES {
             writes.for_each(|write| builder.add(write));
             return Some(builder);
         }
         let writes: Vec<Write> = writes.cloned().collect();
-        let built = self.machine_job(move |_| {
+        let built = self.run_blocking(move |_| {
             writes.iter().for_each(|write| builder.add(write));
             Ok(builder)
         });
@@ -262,7 +274,7 @@ impl Inner {
             return;
         };
         let data = Data(builder.finish());
-        let entering = self.entering(data.0.len() as u64);
+        let entering = self.reserve_log_bytes(data.0.len() as u64);
         let (tell, told) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
             // The task below holds the receiver unless the node has stopped.
@@ -336,7 +348,7 @@ impl Inner {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
             let encode = move |_: &Self| Ok(Bytes::from(Request::Propose(writes).encode()));
-            let Ok(request) = inner.machine_job(encode).await else {
+            let Ok(request) = inner.run_blocking(encode).await else {
                 let closing = "this node is closing".into();
                 return Err(TransportError::Unreachable(closing));
             };
@@ -349,9 +361,9 @@ impl Inner {
     fn forward_without_ttls(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> Called {
         let (inner, leader) = (Arc::clone(self), leader.clone());
         Box::pin(async move {
-            let time_ms = inner.time_of_older(&leader).await;
+            let time_ms = inner.legacy_leader_time(&leader).await;
             let time_ms = time_ms.map_err(|e| TransportError::Unreachable(e.to_string()))?;
-            let writes = writes.iter().map(|write| write.with_moments(time_ms));
+            let writes = writes.iter().map(|write| write.with_expiry_times(time_ms));
             inner.call_leader(&leader, writes.collect()).await
         })
     }
@@ -373,12 +385,12 @@ impl Inner {
         }
         let writes: Vec<Write> = own.iter().flat_map(|p| p.writes.iter().cloned()).collect();
         let count = writes.len();
-        let are_living = writes.iter().any(|write| !write.lifetimes().is_empty());
+        let are_living = writes.iter().any(|write| !write.ttls().is_empty());
         self.tallies
             .forwarded
             .fetch_add(count as u64, Ordering::Relaxed);
         let bytes: usize = own.iter().map(|pending| pending.bytes).sum();
-        let call = if are_living && self.knows_moments_only(leader.id) {
+        let call = if are_living && self.lacks_ttl_support(leader.id) {
             self.forward_without_ttls(leader, writes)
         } else if bytes <= INLINE_BYTES {
             // Call the transport synchronously, which fixes the request's order.
@@ -389,15 +401,15 @@ impl Inner {
         let inner = Arc::clone(self);
         self.spawn(async move {
             let answer = match call.await {
-                Ok(bytes) => match Answer::decode(&bytes) {
-                    Ok(Answer::Propose(id, outcomes)) if outcomes.len() == count => {
+                Ok(bytes) => match Response::decode(&bytes) {
+                    Ok(Response::Propose(id, outcomes)) if outcomes.len() == count => {
                         Ok((id, outcomes))
                     }
                     // The leader has restarted with an older build. It wrote nothing.
-                    Ok(Answer::Refused(Refusal::Malformed(_))) if are_living => {
+                    Ok(Response::Refused(Refusal::Malformed(_))) if are_living => {
                         Err(Refusal::NotLeader(None))
                     }
-                    Ok(Answer::Refused(refusal)) => Err(refusal),
+                    Ok(Response::Refused(refusal)) => Err(refusal),
                     // The leader may still have written the entry.
                     other => Err(Refusal::Unknown(format!(
                         "unexpected response from the leader: {other:?}"
@@ -436,26 +448,32 @@ impl Inner {
 
 /// Whether an entry of this size is full.
 fn is_batch_full(bytes: usize, writes: usize) -> bool {
-    bytes >= ENTRY_BYTES || writes >= ENTRY_WRITES
+    bytes >= MAX_BATCH_BYTES || writes >= MAX_BATCH_WRITES
 }
 
 /// The proposer task: proposes queued writes, or forwards them to the leader.
 pub(super) async fn propose(inner: Arc<Inner>) {
-    while inner.writes.queue.some(&inner.is_closed).await.is_some() {
+    while inner
+        .writes
+        .queue
+        .wait_non_empty(&inner.is_closed)
+        .await
+        .is_some()
+    {
         match inner.leader() {
             Leader::Me => {
                 inner.wait_for_slot().await;
-                if inner.still_leads() {
+                if inner.is_leader() {
                     inner.wait_for_batch().await;
                     // The batch may have grown too large to be sent alongside another entry.
                     inner.wait_for_slot().await;
                 }
-                if !inner.take_over_time().await {
+                if !inner.establish_time().await {
                     continue;
                 }
-                inner.wait_for_look().await;
+                inner.wait_for_allowance().await;
                 inner.propose_cut().await;
-                let pending = inner.refuse_without_room(inner.take_writes());
+                let pending = inner.reject_over_limit(inner.take_writes());
                 if !pending.is_empty() {
                     inner.propose_entry(pending).await;
                 }
@@ -470,10 +488,10 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 inner.forward_writes(&peer, alone);
                 inner.forward_writes(&peer, others);
             }
-            Leader::Nobody | Leader::Alone => {
+            Leader::Unknown | Leader::Isolated => {
                 for pending in inner.take_writes() {
                     // The caller may have dropped the receiver.
-                    let _ = pending.answer.send(Err(inner.nobody()));
+                    let _ = pending.answer.send(Err(inner.no_leader_error()));
                 }
             }
         }

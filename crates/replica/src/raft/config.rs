@@ -110,7 +110,7 @@ impl Default for Timing {
 }
 
 /// Backoff for replication to an unreachable node. It grows because each attempt reads entries from the log. It is
-/// reset when the node answers heartbeats again (see `Returned`).
+/// reset when the node answers heartbeats again (see `RecoveredPeers`).
 const RETRY: &str = "50ms 100ms ...500ms";
 
 /// Builds openraft's settings. The [module documentation](self) explains them.

@@ -6,7 +6,7 @@ use openraft::errors::{
 use openraft::raft::VoteRequest as RaftVoteRequest;
 
 use crate::error::Error;
-use crate::message::{Answer, Refusal, VoteAnswer, VoteRequest};
+use crate::message::{Refusal, Response, VoteRequest, VoteResponse};
 use crate::raft::config::{Types, log_id, raft_log_id, raft_vote, vote};
 
 /// Converts a redirect to the leader.
@@ -84,8 +84,8 @@ pub(crate) fn raft_vote_request(request: &VoteRequest) -> RaftVoteRequest<Types>
 }
 
 /// Converts openraft's vote response to a wire message.
-pub(crate) fn vote_answer(answer: &openraft::raft::VoteResponse<Types>) -> Answer {
-    Answer::Vote(VoteAnswer {
+pub(crate) fn vote_answer(answer: &openraft::raft::VoteResponse<Types>) -> Response {
+    Response::Vote(VoteResponse {
         vote: vote(&answer.vote),
         granted: answer.vote_granted,
         last: answer.last_log_id.as_ref().map(log_id),

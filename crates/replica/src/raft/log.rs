@@ -39,15 +39,15 @@ impl RaftLog {
         Self { log, exec }
     }
 
-    async fn read(&self, start: u64, end: u64, most_bytes: usize) -> io::Result<Vec<RaftEntry>> {
-        let entries = if self.log.bytes_to_read(start, end, most_bytes) <= INLINE_BYTES {
-            self.log.entries(start, end, most_bytes)
+    async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
+        let entries = if self.log.bytes_to_read(start, end, max_bytes) <= INLINE_BYTES {
+            self.log.entries(start, end, max_bytes)
         } else {
             let (tell, told) = oneshot::channel();
             let log = self.log.clone();
             let job = move || {
                 // The caller may have dropped the receiver.
-                let _ = tell.send(log.entries(start, end, most_bytes));
+                let _ = tell.send(log.entries(start, end, max_bytes));
             };
             self.exec.submit(Priority::High, Box::new(job));
             told.await.unwrap_or(Err(Error::Closed))

@@ -1,4 +1,4 @@
-//! openraft's state machine traits, implemented on [`Machine`].
+//! openraft's state machine traits, implemented on [`StateMachine`].
 
 use std::io;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
-use crate::machine::{Machine, Snapshot};
+use crate::machine::{Snapshot, StateMachine};
 use crate::message::SnapshotMeta;
 use crate::raft::config::{
     CommittedLeaderId, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types, entry,
@@ -30,7 +30,7 @@ const MAX_FAILED_FLUSH_POLLS: u32 = 5000;
 const ENTRIES_PER_YIELD: usize = 64;
 
 #[derive(Clone, Debug)]
-pub(crate) struct RaftMachine(pub(crate) Machine);
+pub(crate) struct RaftMachine(pub(crate) StateMachine);
 
 fn stored_membership(meta: &SnapshotMeta) -> io::Result<RaftStoredMembership> {
     let members = raft_membership(&meta.membership).map_err(io_error)?;
@@ -87,7 +87,7 @@ impl RaftStateMachine<Types> for RaftMachine {
             let (raft_entry, responder) = item?;
             let mut stuck = 0;
             // Do not stall on a full disk: the deletes that would free space come after these entries.
-            while self.0.must_wait() && !self.0.is_short_of_room() {
+            while self.0.must_wait() && !self.0.is_out_of_space() {
                 let error = self.0.flush_error();
                 // Keep counting without an error, because it is cleared while the flush is retried.
                 stuck += u32::from(stuck > 0 || error.is_some());
@@ -99,7 +99,7 @@ impl RaftStateMachine<Types> for RaftMachine {
                 }
                 tokio::time::sleep(STALL_POLL_INTERVAL).await;
             }
-            let outcomes: Result<Vec<Outcome>, _> = self.0.apply_in_turn(entry(&raft_entry)).await;
+            let outcomes: Result<Vec<Outcome>, _> = self.0.apply_async(entry(&raft_entry)).await;
             let outcomes = outcomes.map_err(io_error)?;
             if let Some(responder) = responder {
                 responder.send(outcomes);
@@ -127,7 +127,7 @@ impl RaftStateMachine<Types> for RaftMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
-        let mark = self.0.mark();
+        let mark = self.0.purge_point();
         mark.map(|mark| raft_snapshot(&mark, None)).transpose()
     }
 }

@@ -29,9 +29,10 @@ use tokio::time::{Sleep, sleep};
 
 use crate::command;
 use crate::error::Error;
-use crate::machine::{DAMAGED_SNAPSHOT, Machine, Snapshot};
+use crate::machine::{DAMAGED_SNAPSHOT, Snapshot, StateMachine};
 use crate::message::{
-    Answer, AppendAnswer, AppendRequest, Request, TransferAnswer, TransferRequest, VoteRequest,
+    AppendRequest, AppendResponse, Request, Response, TransferRequest, TransferResponse,
+    VoteRequest,
 };
 use crate::planted::{self, Bug};
 use crate::raft::config::{
@@ -64,11 +65,11 @@ pub(crate) struct RaftNet {
     /// starts transfers on its own when the leader is removed from the membership.
     pub(crate) handed_over: Arc<AtomicU64>,
     /// Nodes that have become reachable again.
-    pub(crate) returned: Arc<Returned>,
+    pub(crate) returned: Arc<RecoveredPeers>,
     /// Snapshot transfers in progress.
-    pub(crate) sending: Arc<Sending>,
+    pub(crate) sending: Arc<SnapshotTransfers>,
     /// Supplies snapshots, and is marked as failed if one turns out to be corrupt.
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// Environment for reading snapshot files and for background encoding.
     pub(crate) env: Env,
     pub(crate) transfer: TransferOptions,
@@ -84,23 +85,23 @@ pub(crate) struct RaftPeer {
     log_timeout: Duration,
     is_still: Arc<AtomicBool>,
     handed_over: Arc<AtomicU64>,
-    returned: Arc<Returned>,
-    sending: Arc<Sending>,
+    returned: Arc<RecoveredPeers>,
+    sending: Arc<SnapshotTransfers>,
     /// Whether the last append or heartbeat failed.
     is_unreachable: Arc<AtomicBool>,
-    machine: Machine,
+    machine: StateMachine,
     env: Env,
     transfer: TransferOptions,
 }
 
 /// Nodes that answer heartbeats again after being unreachable. Their replication backoff can be reset.
 #[derive(Debug, Default)]
-pub(crate) struct Returned {
+pub(crate) struct RecoveredPeers {
     nodes: Mutex<BTreeSet<NodeId>>,
     came: Notify,
 }
 
-impl Returned {
+impl RecoveredPeers {
     fn push(&self, node: NodeId) {
         self.nodes.lock().insert(node);
         self.came.notify_one();
@@ -120,9 +121,9 @@ impl Returned {
 
 /// Snapshot transfers in progress: the last index of the snapshot, by target node.
 #[derive(Debug, Default)]
-pub(crate) struct Sending(Mutex<BTreeMap<NodeId, u64>>);
+pub(crate) struct SnapshotTransfers(Mutex<BTreeMap<NodeId, u64>>);
 
-impl Sending {
+impl SnapshotTransfers {
     /// Returns all transfers in progress.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
         self.0.lock().clone()
@@ -135,9 +136,9 @@ impl Sending {
     }
 }
 
-/// Guard that removes a transfer from [`Sending`].
+/// Guard that removes a transfer from [`SnapshotTransfers`].
 struct TransferGuard<'s> {
-    of: &'s Sending,
+    of: &'s SnapshotTransfers,
     to: NodeId,
     last: u64,
 }
@@ -191,10 +192,10 @@ impl RaftNetworkFactory<Types> for RaftNet {
     }
 }
 
-fn unexpected_response(answer: &Answer) -> RPCError<Types> {
+fn unexpected_response(answer: &Response) -> RPCError<Types> {
     match answer {
         // `Unreachable` makes openraft back off. An immediate retry would be refused too.
-        Answer::Refused(refusal) => Unreachable::from_string(format!("{refusal:?}")).into(),
+        Response::Refused(refusal) => Unreachable::from_string(format!("{refusal:?}")).into(),
         answer => NetworkError::from_string(format!("unexpected response: {answer:?}")).into(),
     }
 }
@@ -209,7 +210,7 @@ fn payload_bytes(entry: &RaftEntry) -> usize {
 /// Returns the target format version if `entry` is an upgrade.
 fn raises_to(entry: &RaftEntry) -> Option<u16> {
     match &entry.payload {
-        RaftPayload::Normal(data) => command::raises_to(&data.0),
+        RaftPayload::Normal(data) => command::upgrade_target(&data.0),
         RaftPayload::Blank | RaftPayload::Membership(_) => None,
     }
 }
@@ -227,7 +228,7 @@ impl RaftPeer {
         request: &Request,
         timeout: Duration,
         action: RPCTypes,
-    ) -> BoxFuture<'static, Result<Answer, RPCError<Types>>> {
+    ) -> BoxFuture<'static, Result<Response, RPCError<Types>>> {
         self.call_encoded(class, request.encode().into(), timeout, action)
     }
 
@@ -237,13 +238,13 @@ impl RaftPeer {
         request: Bytes,
         timeout: Duration,
         action: RPCTypes,
-    ) -> BoxFuture<'static, Result<Answer, RPCError<Types>>> {
+    ) -> BoxFuture<'static, Result<Response, RPCError<Types>>> {
         let answer = self.transport.call(&self.peer, class, request, timeout);
         let (from, to) = (self.from, self.peer.id);
         let decode = move |answer| match answer {
             Ok(bytes) => {
                 let bytes: Bytes = bytes;
-                Answer::decode(&bytes).map_err(|error| NetworkError::new(&error).into())
+                Response::decode(&bytes).map_err(|error| NetworkError::new(&error).into())
             }
             Err(TransportError::Timeout) => Err(RPCError::Timeout(Timeout {
                 action,
@@ -262,7 +263,7 @@ impl RaftPeer {
         // and a recently added node may run a build that would halt on it.
         let raised = rpc.entries.iter().filter_map(raises_to).max();
         if let Some(level) = raised.filter(|_| !planted::is(Bug::BlindUpgrade)) {
-            self.transport.require(level);
+            self.transport.raise_min_version(level);
         }
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
@@ -320,22 +321,22 @@ impl RaftPeer {
         let (is_unreachable, returned) =
             (Arc::clone(&self.is_unreachable), Arc::clone(&self.returned));
         let (class, to) = (self.class, self.peer.id);
-        let note = move |answer: &Result<Answer, RPCError<Types>>| {
+        let note = move |answer: &Result<Response, RPCError<Types>>| {
             let was_away = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
             if was_away && answer.is_ok() && class == Class::Urgent {
                 returned.push(to);
             }
         };
-        let convert = move |answer: Result<Answer, _>| match answer? {
-            Answer::Append(AppendAnswer::Taken) => Ok(AppendEntriesResponse::Success),
-            Answer::Append(AppendAnswer::TakenUpTo(id)) => {
+        let convert = move |answer: Result<Response, _>| match answer? {
+            Response::Append(AppendResponse::Success) => Ok(AppendEntriesResponse::Success),
+            Response::Append(AppendResponse::PartialSuccess(id)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(id.map(raft_log_id)))
             }
             // A request without a previous entry cannot conflict.
-            Answer::Append(AppendAnswer::Conflict) if had_previous => {
+            Response::Append(AppendResponse::Conflict) if had_previous => {
                 Ok(AppendEntriesResponse::Conflict)
             }
-            Answer::Append(AppendAnswer::HigherVote(vote)) => {
+            Response::Append(AppendResponse::HigherVote(vote)) => {
                 Ok(AppendEntriesResponse::HigherVote(raft_vote(vote)))
             }
             answer => Err(unexpected_response(&answer)),
@@ -350,7 +351,7 @@ impl RaftPeer {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let answer = self.call(Class::Urgent, &request, option.soft_ttl(), RPCTypes::Vote);
         match answer.await? {
-            Answer::Vote(answer) => Ok(VoteResponse::new(
+            Response::Vote(answer) => Ok(VoteResponse::new(
                 raft_vote(answer.vote),
                 answer.last.map(raft_log_id),
                 answer.granted,
@@ -575,7 +576,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let sent = async {
             let failed = |error: Error| TransportError::Unreachable(format!("a snapshot: {error}"));
             let ours = self.machine.snapshot_with(wanted).await.map_err(failed)?;
-            self.transport.require(self.machine.level());
+            self.transport.raise_min_version(self.machine.level());
             let sent = sender.send(self.peer.clone(), vote(&leader), ours.clone());
             let sent = sent.await;
             if let Err(error) = &sent
@@ -615,12 +616,12 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let timeout = option.soft_ttl();
         let answer = self.call(Class::Urgent, &message, timeout, RPCTypes::TransferLeader);
         match answer.await? {
-            Answer::Transfer(TransferAnswer::Begun) => Ok(Ok(())),
-            Answer::Transfer(TransferAnswer::VoteChanged(actual)) => {
+            Response::Transfer(TransferResponse::Started) => Ok(Ok(())),
+            Response::Transfer(TransferResponse::VoteChanged(actual)) => {
                 let actual = raft_vote(actual);
                 Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
             }
-            Answer::Transfer(TransferAnswer::LogTooShort(actual)) => {
+            Response::Transfer(TransferResponse::LogTooShort(actual)) => {
                 let actual = actual.map(raft_log_id);
                 let expected = last;
                 Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
@@ -684,7 +685,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_that_ends_late_does_not_end_the_next_one() {
-        let sending = Sending::default();
+        let sending = SnapshotTransfers::default();
         let first = sending.begin(2, 10);
         let other = sending.begin(3, 10);
         let next = sending.begin(2, 20);

@@ -3,7 +3,7 @@
 //!
 //! A node runs on one thread with a current-thread runtime. In a simulation all nodes share one such thread with a
 //! paused clock. The order of tasks, timers and channel events then depends only on the seeds, and each node's clock
-//! runs at its own [`pace`].
+//! runs at its own [`sim_control`].
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -19,8 +19,8 @@ use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
 use rand_core::TryRng;
 use tokio::runtime::Handle;
 
-use crate::pace::{self, Pace};
 use crate::raft::watch::Watch;
+use crate::sim_control::{self, SimProcess};
 
 thread_local! {
     static RNG: RefCell<Rng> = RefCell::new(Rng::new(0));
@@ -63,8 +63,8 @@ pub(crate) struct LocalInstant(tokio::time::Instant);
 
 impl LocalInstant {
     /// The current time on the clock of `pace`. Works from any task.
-    pub(crate) fn of(pace: Option<&Arc<Pace>>) -> Self {
-        Self(pace::now_of(pace))
+    pub(crate) fn of(pace: Option<&Arc<SimProcess>>) -> Self {
+        Self(sim_control::now_of(pace))
     }
 }
 
@@ -106,7 +106,7 @@ impl SubAssign<Duration> for LocalInstant {
 
 impl openraft_rt::Instant for LocalInstant {
     fn now() -> Self {
-        Self(pace::now())
+        Self(sim_control::now())
     }
 }
 
@@ -138,11 +138,11 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        pace::spawn(&Handle::current(), pace::current().as_ref(), future)
+        sim_control::spawn(&Handle::current(), sim_control::current().as_ref(), future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        tokio::time::sleep(pace::outside(duration))
+        tokio::time::sleep(sim_control::to_runtime_duration(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
@@ -153,7 +153,7 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        tokio::time::timeout(pace::outside(duration), future)
+        tokio::time::timeout(sim_control::to_runtime_duration(duration), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -15,9 +15,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, RaftSnapshotBuilder, StorageError};
 
-use crate::home::Home;
+use crate::data_dir::DataDir;
 use crate::log_store::{LogStore, LogStoreOptions};
-use crate::machine::{LogLink, Machine, Snapshot};
+use crate::machine::{LogLink, Snapshot, StateMachine};
 use crate::raft::config::{RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types};
 use crate::raft::log::{RaftLog, io_error};
 use crate::raft::machine::{RaftMachine, RaftSnapshot, raft_snapshot};
@@ -32,7 +32,7 @@ struct WithFiles(RaftMachine);
 impl WithFiles {
     async fn snapshot(&self) -> io::Result<RaftSnapshot> {
         let machine = &self.0.0;
-        let wanted = machine.mark().and_then(|mark| mark.last);
+        let wanted = machine.purge_point().and_then(|mark| mark.last);
         let snapshot = machine.snapshot_with(wanted).await.map_err(io_error)?;
         let meta = snapshot.meta.clone();
         raft_snapshot(&meta, Some(snapshot))
@@ -103,10 +103,10 @@ impl StoreBuilder<Types, RaftLog, WithFiles> for Builder {
             ..Options::default()
         };
         let home =
-            Home::open(Arc::clone(&env.fs), root, 1, &*env.entropy).expect("a fresh directory");
+            DataDir::open(Arc::clone(&env.fs), root, 1, &*env.entropy).expect("a fresh directory");
         let log_dir = home.log_dir();
         let link = Arc::new(LogLink::default());
-        let machine = Machine::open(env.clone(), home, options, Arc::clone(&link), None);
+        let machine = StateMachine::open(env.clone(), home, options, Arc::clone(&link), None);
         let machine = machine.expect("a fresh engine");
         let log_options = LogStoreOptions {
             segment_bytes: 64 << 10,

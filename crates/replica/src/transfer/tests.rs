@@ -95,7 +95,7 @@ enum Weather {
 
 /// A transport to one receiver, with fault injection.
 struct Way {
-    inbox: Arc<Inbox>,
+    inbox: Arc<SnapshotReceiver>,
     weather: SyncMutex<Weather>,
     count: AtomicU64,
     chunk_bytes: AtomicU64,
@@ -109,7 +109,11 @@ impl fmt::Debug for Way {
     }
 }
 
-async fn answer(inbox: &Inbox, request: Request, installed: &SyncMutex<Vec<Files>>) -> Answer {
+async fn answer(
+    inbox: &SnapshotReceiver,
+    request: Request,
+    installed: &SyncMutex<Vec<Files>>,
+) -> Response {
     let answer = match request {
         Request::SnapshotOffer { vote, meta, files } => {
             inbox.offer((vote, meta, files), Path::new(OWN)).await
@@ -125,7 +129,7 @@ async fn answer(inbox: &Inbox, request: Request, installed: &SyncMutex<Vec<Files
         }
         other => panic!("{other:?}"),
     };
-    answer.unwrap_or_else(Answer::Refused)
+    answer.unwrap_or_else(Response::Refused)
 }
 
 impl Transport for Way {
@@ -158,7 +162,7 @@ impl Transport for Way {
             }
             answer(&inbox, request, &installed).await
         };
-        let delivered: BoxFuture<'static, Answer> = match weather {
+        let delivered: BoxFuture<'static, Response> = match weather {
             Weather::CutAt(at) if number >= at => {
                 return Box::pin(async { Err(TransportError::Unreachable("cut".into())) });
             }
@@ -193,7 +197,7 @@ impl Pair {
         let disk = MemFs::new();
         write_all(&disk, SENT, &files());
         receiver.fs.create_dir_durable(Path::new(OWN)).unwrap();
-        let inbox = Inbox::new(receiver, PathBuf::from(INCOMING));
+        let inbox = SnapshotReceiver::new(receiver, PathBuf::from(INCOMING));
         Self {
             sender: env(&disk),
             way: Arc::new(Way {
@@ -384,7 +388,7 @@ async fn what_cannot_be_is_refused() {
     assert!(matches!(nothing_offered, Err(Refusal::Malformed(_))));
     assert_eq!(
         offer(vec![file("a", 10)]).await,
-        Ok(Answer::SnapshotHave(vec![0]))
+        Ok(Response::SnapshotProgress(vec![0]))
     );
     for wrong in [
         chunk(1, 0, b"x"),
@@ -408,7 +412,7 @@ async fn what_cannot_be_is_refused() {
     assert!(matches!(wrong, Err(Refusal::Malformed(_))));
     assert_eq!(
         offer(vec![file("a", 10)]).await,
-        Ok(Answer::SnapshotHave(vec![0]))
+        Ok(Response::SnapshotProgress(vec![0]))
     );
 }
 
@@ -418,10 +422,10 @@ async fn what_nobody_continues_is_removed() {
     let pair = Pair::new(&disk);
     pair.send(Weather::CutAt(6)).await.unwrap_err();
     let inbox = &pair.way.inbox;
-    inbox.tidy().await;
+    inbox.remove_abandoned().await;
     assert!(disk.exists(Path::new(INCOMING)).unwrap());
-    tokio::time::advance(KEEP_INCOMING).await;
-    inbox.tidy().await;
+    tokio::time::advance(INCOMING_TTL).await;
+    inbox.remove_abandoned().await;
     assert!(!disk.exists(Path::new(INCOMING)).unwrap());
     assert_eq!(pair.send(Weather::Calm).await, Ok(VOTE));
     pair.check_installed();

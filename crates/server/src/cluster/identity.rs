@@ -83,7 +83,7 @@ impl Identity {
     /// A message that names the file in the way.
     pub fn check_claim(env: &Env, dir: &Path) -> Result<(), String> {
         let fs = &*env.fs;
-        firn_replica::home::Home::check_claim(fs, dir).map_err(|error| error.to_string())?;
+        firn_replica::data_dir::DataDir::check_claim(fs, dir).map_err(|error| error.to_string())?;
         let tmp = dir.join(format!("{FILE}.tmp"));
         let is_free = || -> firn_io::Result<bool> {
             Ok(!fs.exists(&tmp)? || has_magic_or_is_torn(fs, &tmp, FIRST_LINE.as_bytes())?)

@@ -1,7 +1,7 @@
 //! Joins a new node to a cluster, or decides to bootstrap one if none exists. Later requests promotion to voter.
 //!
 //! The node uses the members' HTTP API. `POST /v1/cluster/claim` reveals whether a node is a member or is also waiting
-//! (see [`crate::cluster::lobby`]). `POST /v1/cluster/members` adds this node as a learner, and `POST
+//! (see [`crate::cluster::bootstrap`]). `POST /v1/cluster/members` adds this node as a learner, and `POST
 //! /v1/cluster/promote` makes it a voter once it has caught up. A follower responds with the leader's address, and the
 //! request is repeated there.
 
@@ -17,9 +17,9 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
-use crate::cluster::ask::{Ask, LOOK};
+use crate::cluster::bootstrap::Bootstrap;
+use crate::cluster::http_client::{NodeClient, PROBE_TIMEOUT};
 use crate::cluster::identity::Identity;
-use crate::cluster::lobby::Lobby;
 use crate::config::ClusterId;
 
 /// Timeout for a request to a member.
@@ -43,7 +43,7 @@ enum Refused {
 /// Posts to `address`, following leader redirects, and returns the body of a successful response. `socket`, if given,
 /// selects one of the addresses that `address` resolves to.
 async fn ask_leader(
-    ask: &Ask,
+    ask: &NodeClient,
     (address, mut socket): (&str, Option<SocketAddr>),
     path: &str,
     body: &impl Serialize,
@@ -98,13 +98,13 @@ enum Probed {
 }
 
 async fn probe_socket(
-    ask: &Ask,
+    ask: &NodeClient,
     socket: SocketAddr,
     address: &str,
     claim: Option<u64>,
 ) -> (Probed, Option<u64>) {
     let (path, body) = ("/v1/cluster/claim", ClaimBody { claim });
-    let (status, answer) = match ask.post(socket, address, path, &body, LOOK).await {
+    let (status, answer) = match ask.post(socket, address, path, &body, PROBE_TIMEOUT).await {
         Ok(answer) => answer,
         Err(detail) => return (Probed::Unreachable(detail), None),
     };
@@ -139,9 +139,9 @@ async fn probe_socket(
 
 /// Probes every IP address of one `--join` entry, some of which may be unused. Returns the most significant state and
 /// all claims seen.
-async fn probe(ask: &Ask, address: &str, claim: Option<u64>) -> (Probed, Vec<u64>) {
+async fn probe(ask: &NodeClient, address: &str, claim: Option<u64>) -> (Probed, Vec<u64>) {
     let nobody = |detail| (Probed::Unreachable(detail), Vec::new());
-    let sockets: Vec<SocketAddr> = match timeout(LOOK, lookup_host(address)).await {
+    let sockets: Vec<SocketAddr> = match timeout(PROBE_TIMEOUT, lookup_host(address)).await {
         Ok(Ok(sockets)) => sockets.collect(),
         Ok(Err(error)) => return nobody(format!("cannot resolve {address}: {error}")),
         Err(_) => return nobody(format!("cannot resolve {address}: timed out")),
@@ -171,7 +171,7 @@ pub async fn join(
     addresses: &[String],
     member: &Member,
     requested_id: Option<u64>,
-    lobby: &Lobby,
+    lobby: &Bootstrap,
 ) -> Result<Option<Identity>, String> {
     let body = JoinBody {
         peer: member.address.clone(),
@@ -184,7 +184,7 @@ pub async fn join(
         let ask = lobby.ask();
         let probes = addresses.iter().map(|at| probe(ask, at, lobby.claim()));
         let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
-        lobby.know(claims.concat());
+        lobby.set_claims(claims.concat());
         let (mut waits, mut others) = (Vec::new(), Vec::new());
         for (address, found) in addresses.iter().zip(found) {
             match found {
@@ -215,7 +215,7 @@ pub async fn join(
         if waits.is_empty() && others.is_empty() && lobby.decide(round) {
             return Ok(None);
         }
-        lobby.wait_for(match (waits.is_empty(), lobby.claim()) {
+        lobby.set_wait_reason(match (waits.is_empty(), lobby.claim()) {
             (true, None) => "no node in join is a cluster member".into(),
             (true, Some(_)) if others.is_empty() => "another node will bootstrap the cluster".into(),
             (true, Some(_)) => others.join("; "),
@@ -243,10 +243,10 @@ pub async fn become_voter(cluster: std::sync::Weak<Cluster>, addresses: Vec<Stri
             return;
         }
         let is_member = status.membership.nodes.contains_key(&me);
-        if !is_member || cluster.trouble().is_some() {
+        if !is_member || cluster.unready_reason().is_some() {
             continue;
         }
-        let (leader, ask) = (cluster.leader_http(), cluster.ask().clone());
+        let (leader, ask) = (cluster.leader_http(), cluster.client().clone());
         drop(cluster);
         let body = NodeBody {
             node: Some(me),

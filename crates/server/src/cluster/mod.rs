@@ -9,24 +9,24 @@
 //!
 //! # Member lifecycle
 //!
-//! 1. A directory becomes a node in one of two ways. [`found`] makes it the first node of a new cluster, keeping any
-//!    standalone data (see [`firn_replica::adopt`]). Or it joins through a member ([`Cluster::admit`]), which assigns
-//!    an unused node ID. Until then it waits in [`lobby`].
+//! 1. A directory becomes a node in one of two ways. [`bootstrap`] makes it the first node of a new cluster, keeping
+//!    any standalone data (see [`firn_replica::adopt`]). Or it joins through a member ([`Cluster::admit`]), which
+//!    assigns an unused node ID. Until then it waits in [`bootstrap`].
 //! 2. An admitted node is a learner. It is promoted to voter once it has caught up.
 //! 3. A member removes it. A node that lost its disk rejoins under a new ID: the old member is removed when the new one
 //!    joins from the same address.
 //!
-//! A member's address may change at any time; [`whereabouts`] announces it to the others.
+//! A member's address may change at any time; [`discovery`] announces it to the others.
 //!
 //! Node IDs are never reused: a new ID is greater than every existing ID and every log index so far, and the entry that
 //! admits the node advances the log.
 
-pub mod ask;
+pub mod bootstrap;
+pub mod discovery;
+pub mod http_client;
 pub mod identity;
 pub mod join;
-pub mod lobby;
-pub mod whereabouts;
-pub mod wire;
+pub mod network;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -36,14 +36,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_api::http::{ClusterReply, LEVEL_HEADER, MemberReply};
+use firn_api::http::{ClusterReply, FORMAT_VERSION_HEADER, MemberReply};
 use firn_engine::Options;
 use firn_io::Env;
 use firn_replica::adopt::Recovered;
 use firn_replica::transport::Transport;
 use firn_replica::{
-    Member, MemberChange, Node, NodeOptions, NodeThread, ReadLevel, Replicator, Role, Status,
-    World, formats,
+    Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, ReadLevel, Replicator, Role,
+    Status, formats,
 };
 use firn_service::error::{Error, Result};
 use parking_lot::Mutex;
@@ -51,14 +51,14 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::cluster::ask::Ask;
+use crate::cluster::discovery::OwnAddresses;
+use crate::cluster::http_client::NodeClient;
 use crate::cluster::identity::Identity;
-use crate::cluster::whereabouts::Here;
 use crate::config::{ClusterId, Config};
 
 /// Returns the TCP network described by `config`.
-pub fn wiring(config: &Config) -> wire::Sockets {
-    wire::Sockets::new(config)
+pub fn network_builder(config: &Config) -> network::Sockets {
+    network::Sockets::new(config)
 }
 
 /// Node ID of the first node of a cluster.
@@ -91,7 +91,7 @@ pub trait Network: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// A message that names the invalid file. The previous certificates stay in use.
-    fn renew(&self) -> std::result::Result<(), String> {
+    fn reload_tls(&self) -> std::result::Result<(), String> {
         Ok(())
     }
     /// Counters for metrics: name, help, value.
@@ -102,7 +102,7 @@ pub trait Network: fmt::Debug + Send + Sync {
 
 /// Builds a [`Network`] in two steps: `bind` fixes the address to advertise, and `connect` follows once the node has an
 /// ID.
-pub trait Wiring: fmt::Debug + Send + Sync {
+pub trait NetworkBuilder: fmt::Debug + Send + Sync {
     /// Sets the listen address and returns it, with port 0 replaced by a free port.
     ///
     /// # Errors
@@ -127,10 +127,10 @@ pub struct Cluster {
     thread: Mutex<Option<NodeThread>>,
     network: Arc<dyn Network>,
     identity: Identity,
-    here: Here,
-    ask: Ask,
+    here: OwnAddresses,
+    client: NodeClient,
     /// Why the node cannot serve reads now.
-    trouble: Mutex<Option<String>>,
+    unready_reason: Mutex<Option<String>>,
     /// Explanation for the operator, set if the node was removed from the cluster.
     removed: Mutex<Option<String>>,
     /// Why the node has failed permanently.
@@ -152,7 +152,7 @@ impl fmt::Debug for Cluster {
 ///
 /// # Errors
 /// The identity file cannot be read or written, or the database cannot be adopted.
-pub fn found(
+pub fn bootstrap(
     env: &Env,
     dir: &Path,
     cluster: Option<ClusterId>,
@@ -210,10 +210,10 @@ pub fn start(
     env: Env,
     log_env: Env,
     options: NodeOptions,
-    (identity, here, ask): (Identity, Here, Ask),
+    (identity, here, ask): (Identity, OwnAddresses, NodeClient),
     network: Arc<dyn Network>,
 ) -> std::result::Result<Cluster, firn_replica::Error> {
-    let world = World {
+    let world = NodeEnv {
         env,
         log_env,
         transport: network.transport(),
@@ -236,8 +236,8 @@ pub fn start(
         network,
         identity,
         here,
-        ask,
-        trouble: Mutex::new(Some("the node has just started".into())),
+        client: ask,
+        unready_reason: Mutex::new(Some("the node has just started".into())),
         removed: Mutex::default(),
         failure: watch::Sender::new(None),
         leader_changes: AtomicU64::new(0),
@@ -274,15 +274,15 @@ impl Cluster {
     }
 
     /// Returns the client for the HTTP API of other nodes.
-    pub(crate) fn ask(&self) -> &Ask {
-        &self.ask
+    pub(crate) fn client(&self) -> &NodeClient {
+        &self.client
     }
 
     /// Initializes a first node with an empty log as a single-node cluster. Does nothing on any other node.
     ///
     /// # Errors
     /// The log cannot be written.
-    pub async fn begin_alone(
+    pub async fn init_single_node(
         &self,
         member: Member,
     ) -> std::result::Result<(), firn_replica::Error> {
@@ -300,19 +300,19 @@ impl Cluster {
     }
 
     /// Spawns the readiness probe, which ends when the cluster is dropped.
-    pub fn watch_over(self: &Arc<Self>) {
+    pub fn spawn_probe(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         tokio::spawn(probe(weak));
     }
 
     /// Returns why the node is not ready, or `None` if it is ready.
-    pub fn trouble(&self) -> Option<String> {
-        let trouble = self.trouble.lock().clone()?;
+    pub fn unready_reason(&self) -> Option<String> {
+        let trouble = self.unready_reason.lock().clone()?;
         Some(self.removed.lock().clone().unwrap_or(trouble))
     }
 
     fn is_troubled(&self) -> bool {
-        self.trouble.lock().is_some()
+        self.unready_reason.lock().is_some()
     }
 
     fn set_removed(&self, what: Option<String>) {
@@ -323,9 +323,10 @@ impl Cluster {
     }
 
     /// Returns the addresses that this node advertises.
-    pub(crate) fn told(&self) -> Member {
+    pub(crate) fn advertised(&self) -> Member {
         let status = self.node.status();
-        self.here.beside(status.membership.nodes.get(&status.node))
+        self.here
+            .to_advertise(status.membership.nodes.get(&status.node))
     }
 
     /// Waits until the node has failed permanently and returns the reason. Only a restart recovers it.
@@ -364,7 +365,7 @@ impl Cluster {
             .map(|(&id, member)| {
                 let is_me = id == status.node;
                 // The membership may not have this node's current addresses yet.
-                let here = is_me.then(|| self.here.beside(Some(member)));
+                let here = is_me.then(|| self.here.to_advertise(Some(member)));
                 let member = here.as_ref().unwrap_or(member);
                 let has = if is_me {
                     status.last_index
@@ -372,7 +373,7 @@ impl Cluster {
                     status.progress.get(&id).copied().flatten()
                 };
                 let lag = status.last_index.zip(has);
-                let heard = status.heard.get(&id).copied().flatten();
+                let heard = status.last_contact.get(&id).copied().flatten();
                 let knows = status.role == Role::Leader;
                 MemberReply {
                     node: id,
@@ -393,7 +394,7 @@ impl Cluster {
                     heard_ms: heard
                         .filter(|_| knows && !is_me)
                         .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
-                    knows_level: self.node.knows(id),
+                    knows_level: self.node.supported_version(id),
                 }
             })
             .collect();
@@ -406,8 +407,8 @@ impl Cluster {
             last_index: status.last_index,
             committed_index: status.committed.map(|id| id.index),
             applied_index: status.applied.map(|id| id.index),
-            trouble: status.failure.or_else(|| self.trouble()),
-            level: self.node.level(),
+            trouble: status.failure.or_else(|| self.unready_reason()),
+            level: self.node.format_version(),
             members,
         }
     }
@@ -506,7 +507,7 @@ impl Cluster {
     /// is that the node at its HTTP address belongs to no cluster and reports the same peer address.
     async fn remove_replaced(&self, id: u64, known: &Member) -> Result<()> {
         let is_gone =
-            id != self.identity.node && self.ask.is_new(&known.http, &known.address).await;
+            id != self.identity.node && self.client.is_unjoined(&known.http, &known.address).await;
         if !is_gone {
             let detail = format!(
                 "node {id} is at {} already; if its disk was lost, remove it first, and it will rejoin under a \
@@ -576,7 +577,7 @@ impl Cluster {
             Some(to) => to,
             None => {
                 let others = status.membership.nodes.keys().copied();
-                let heard = |id: &u64| status.heard.get(id).copied().flatten();
+                let heard = |id: &u64| status.last_contact.get(id).copied().flatten();
                 let best = others
                     .filter(|&id| id != status.node && status.membership.is_voter(id))
                     .filter(|id| heard(id).is_some_and(|ago| ago < PROBE_TIMEOUT))
@@ -584,7 +585,7 @@ impl Cluster {
                 best.ok_or_else(|| Error::invalid("no other voter can be reached"))?
             }
         };
-        let transferred = self.node.transfer(to).await;
+        let transferred = self.node.transfer_leadership(to).await;
         transferred.map_err(|error| match error {
             firn_replica::Error::NotLeader { leader } => self.not_leader(leader),
             error => error.into(),
@@ -611,21 +612,21 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster uses a newer format version.
-    pub fn check_newcomer(&self, known: u16) -> Result<()> {
-        let level = self.node.level();
+    pub fn check_joiner_version(&self, known: u16) -> Result<()> {
+        let level = self.node.format_version();
         if known >= level {
             return Ok(());
         }
         Err(Error::invalid(format!(
             "the cluster uses format version {level}, but the new node supports only up to {known}: start it \
-             with the same build as the other nodes (a request without the header {LEVEL_HEADER} implies \
+             with the same build as the other nodes (a request without the header {FORMAT_VERSION_HEADER} implies \
              version {})",
             formats::OLDEST
         )))
     }
 
     /// Returns whether this node is the leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.node.status().role == Role::Leader
     }
 
@@ -673,7 +674,7 @@ async fn probe(weak: Weak<Cluster>) {
                 Some(_) => "the leader does not answer, or this node is behind".into(),
             }),
         };
-        let before = std::mem::replace(&mut *cluster.trouble.lock(), trouble.clone());
+        let before = std::mem::replace(&mut *cluster.unready_reason.lock(), trouble.clone());
         match (&before, &trouble) {
             (Some(_), None) => tracing::info!("ready"),
             (None, Some(detail)) => tracing::warn!(detail, "not ready"),

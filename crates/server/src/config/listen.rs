@@ -49,14 +49,14 @@ impl Dialect {
 
 /// The API that a listener serves, and its namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Speech {
+pub struct ListenerApi {
     /// `None` for the native API, which takes the namespace from the path.
     pub dialect: Option<Dialect>,
     /// The dialect's namespace. It is created if it does not exist.
     pub namespace: String,
 }
 
-impl Default for Speech {
+impl Default for ListenerApi {
     fn default() -> Self {
         let namespace = DEFAULT_NAMESPACE.into();
         Self {
@@ -66,7 +66,7 @@ impl Default for Speech {
     }
 }
 
-impl Speech {
+impl ListenerApi {
     /// Parses `NAME` or `NAME/NAMESPACE`.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ impl Speech {
     }
 }
 
-impl fmt::Display for Speech {
+impl fmt::Display for ListenerApi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.dialect.map_or("native", Dialect::name))?;
         match self.namespace.as_str() {
@@ -112,16 +112,16 @@ impl fmt::Display for Speech {
 
 /// An additional HTTP listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listen {
+pub struct Listener {
     /// The API that the listener serves.
-    pub speech: Speech,
+    pub api: ListenerApi,
     /// Host and port.
     pub address: String,
 }
 
 /// Configurable limits of the dialects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Numbers {
+pub struct DialectLimits {
     /// `kv-json`: requests per connection and window; 0 means no limit.
     pub rate_requests: u64,
     /// `kv-json`: length of the rate limit window.
@@ -132,7 +132,7 @@ pub struct Numbers {
     pub value_bytes: u64,
 }
 
-impl Default for Numbers {
+impl Default for DialectLimits {
     fn default() -> Self {
         Self {
             rate_requests: 10,

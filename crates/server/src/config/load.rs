@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::config::Config;
 use crate::config::error::{ConfigError, refuse};
 use crate::config::settings::SETTINGS;
-use crate::config::typed::{self, at_home, variable};
+use crate::config::typed::{self, expand_home, unquote_variable};
 
 /// Builds the configuration from a file, environment variables and flags.
 ///
@@ -39,7 +39,7 @@ pub fn load(
     let home = env.remove("HOME");
     env.retain(|name, value| is_ours(name, value));
     for (name, value) in env {
-        let value = variable(&value);
+        let value = unquote_variable(&value);
         let Some(setting) = SETTINGS.iter().find(|s| s.env == name) else {
             let near = nearest(&name, SETTINGS.iter().map(|s| s.env));
             return refuse(name, format!("no such setting{near}"));
@@ -73,11 +73,11 @@ pub fn load(
         &mut config.backup.key_file,
     ];
     for path in optional.into_iter().flatten().chain([&mut config.data_dir]) {
-        at_home(path, home.as_deref());
+        expand_home(path, home.as_deref());
     }
     if let Some(to) = config.backup.to.as_mut().filter(|to| !to.contains("://")) {
         let mut path = PathBuf::from(&*to);
-        at_home(&mut path, home.as_deref());
+        expand_home(&mut path, home.as_deref());
         *to = path.display().to_string();
     }
     config.validate()?;
@@ -94,7 +94,8 @@ const COMMAND_VARIABLES: &[&str] = &[
 ];
 
 fn is_ours(name: &str, value: &str) -> bool {
-    let is_of_another = COMMAND_VARIABLES.contains(&name) || typed::is_of_kubernetes(name, value);
+    let is_of_another =
+        COMMAND_VARIABLES.contains(&name) || typed::is_kubernetes_variable(name, value);
     name.starts_with("FIRN_") && !is_of_another
 }
 
@@ -226,7 +227,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    use crate::config::listen::{Listen, Speech};
+    use crate::config::listen::{Listener, ListenerApi};
 
     fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
         list.iter()
@@ -358,7 +359,7 @@ mod tests {
         let config = toml("dialect = [\"000=[::1]:1\", \"query/a=b:2\"]").unwrap();
         let env = pairs(&[("FIRN_DIALECT", "kv-json=[::1]:1, 003/a=b:2")]);
         assert_eq!(config, load(None, env, &[]).unwrap());
-        assert_eq!(config.dialect[1].speech.to_string(), "query/a");
+        assert_eq!(config.dialect[1].api.to_string(), "query/a");
     }
 
     #[test]
@@ -366,8 +367,8 @@ mod tests {
         let config = Config {
             insecure: true,
             data_dir: "a \"b\"".into(),
-            dialect: vec![Listen {
-                speech: Speech::parse("001/shop").unwrap(),
+            dialect: vec![Listener {
+                api: ListenerApi::parse("001/shop").unwrap(),
                 address: "127.0.0.1:1".into(),
             }],
             slow_request: Duration::from_millis(1500),

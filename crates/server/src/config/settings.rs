@@ -7,7 +7,7 @@ use std::time::Duration;
 use firn_api::{duration, size};
 use firn_engine::Durability;
 
-use crate::config::listen::{Listen, Speech};
+use crate::config::listen::{Listener, ListenerApi};
 use crate::config::typed::ClusterId;
 use crate::config::{Config, LogFormat};
 
@@ -317,7 +317,7 @@ macro_rules! kinds {
         $(mod $name {
             #[allow(unused_imports, reason = "each kind uses some of them")]
             use super::{
-                ClusterId, Duration, Durability, Listen, LogFormat, PathBuf, Speech, duration, size,
+                ClusterId, Duration, Durability, Listener, LogFormat, PathBuf, ListenerApi, duration, size,
             };
             pub(super) fn read(text: &str) -> Result<$type, String> {
                 let read: fn(&str) -> Result<$type, String> = $read;
@@ -344,8 +344,8 @@ kinds! {
             _ => Err(format!("{text:?} is not an address: write host:port, as 127.0.0.1:8080")),
         },
         String::clone;
-    speech Speech, Speech::parse, Speech::to_string;
-    listeners Vec<Listen>,
+    speech ListenerApi, ListenerApi::parse, ListenerApi::to_string;
+    listeners Vec<Listener>,
         |text| text
             .split(',')
             .map(str::trim)
@@ -354,13 +354,13 @@ kinds! {
                 let Some((speech, address)) = one.rsplit_once('=') else {
                     return Err(format!("{one:?} is not a listener: write NAME=host:port"));
                 };
-                let (speech, address) = (Speech::parse(speech)?, super::address::read(address)?);
-                Ok(Listen { speech, address })
+                let (speech, address) = (ListenerApi::parse(speech)?, super::address::read(address)?);
+                Ok(Listener { api: speech, address })
             })
             .collect(),
         |list| list
             .iter()
-            .map(|one| format!("{}={}", one.speech, one.address))
+            .map(|one| format!("{}={}", one.api, one.address))
             .collect::<Vec<_>>()
             .join(",");
     address_or_off Option<String>,

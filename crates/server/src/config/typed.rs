@@ -10,7 +10,7 @@ use firn_io::Env;
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
 
 /// Converts a timeout setting, where zero means no limit, to a duration.
-pub(super) fn lasting(limit: Duration) -> Duration {
+pub(super) fn or_forever(limit: Duration) -> Duration {
     match limit {
         Duration::ZERO => FOREVER,
         limit => limit,
@@ -53,7 +53,7 @@ impl ClusterId {
 /// Strips a trailing carriage return and surrounding quotes from an environment variable. Env files may have Windows
 /// line endings, and some readers (`docker --env-file`) keep quotes. A value that names an existing path is returned
 /// unchanged.
-pub fn variable(value: &str) -> &str {
+pub fn unquote_variable(value: &str) -> &str {
     let line = value.trim_end_matches('\r');
     let bare = ['"', '\''].into_iter().find_map(|quote| {
         let rest = line.strip_prefix(quote)?;
@@ -68,7 +68,7 @@ pub fn variable(value: &str) -> &str {
 
 /// Expands a leading `~` to `home`, which shells do only at the start of a word. A path that exists as written is left
 /// unchanged.
-pub fn at_home(path: &mut PathBuf, home: Option<&str>) {
+pub fn expand_home(path: &mut PathBuf, home: Option<&str>) {
     if let (Some(home), Ok(rest)) = (home, path.strip_prefix("~"))
         && !path.exists()
     {
@@ -77,7 +77,7 @@ pub fn at_home(path: &mut PathBuf, home: Option<&str>) {
 }
 
 /// Returns whether this is one of the address variables that Kubernetes sets for a service named `firn` or `firn-...`.
-pub(super) fn is_of_kubernetes(name: &str, value: &str) -> bool {
+pub(super) fn is_kubernetes_variable(name: &str, value: &str) -> bool {
     if name.starts_with("FIRN_SERVICE_") || name.starts_with("FIRN_PORT") {
         return true;
     }
@@ -150,16 +150,16 @@ mod tests {
         ] {
             assert_eq!(with(&[("FIRN_DATA_DIR", dir), ("FIRN_RESP", resp)]), want);
         }
-        assert_eq!(variable("\""), "\"");
-        assert_eq!(variable("it's"), "it's");
+        assert_eq!(unquote_variable("\""), "\"");
+        assert_eq!(unquote_variable("it's"), "it's");
         // An older build may have created a directory with this name.
         let place = tempfile::tempdir().unwrap();
         let odd = place.path().join("data\r");
         let odd = odd.to_str().unwrap();
-        assert_eq!(variable(odd), odd.trim_end());
+        assert_eq!(unquote_variable(odd), odd.trim_end());
         #[allow(clippy::disallowed_methods, reason = "the test makes a directory")]
         std::fs::create_dir(odd).unwrap();
-        assert_eq!(variable(odd), odd);
+        assert_eq!(unquote_variable(odd), odd);
     }
 
     #[test]
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn no_time_is_no_limit() {
-        assert_eq!(lasting(Duration::from_secs(1)), Duration::from_secs(1));
-        assert!(lasting(Duration::ZERO) > Duration::from_secs(1 << 29));
+        assert_eq!(or_forever(Duration::from_secs(1)), Duration::from_secs(1));
+        assert!(or_forever(Duration::ZERO) > Duration::from_secs(1 << 29));
     }
 }

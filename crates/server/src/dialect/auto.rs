@@ -5,7 +5,7 @@
 //!
 //! | Request | Dialect |
 //! |---|---|
-//! | `POST /batchput` | `query` if `Keys` and `Values` (or in lower case) are both arrays, else `put-read` |
+//! | `POST /batchput` | `query` if `TrackingMode` and `Values` (or in lower case) are both arrays, else `put-read` |
 //! | `POST /kv/put` | `kv-verbs` if the body has a `key` that is not null, or is a form; else `kv-json` |
 //! | `POST /kv/batch-put` | `kv-json` if the body has a `value` and no `items`, else `kv-verbs` |
 //! | `GET /kv/read/{key}`, `DELETE /kv/delete/{key}` | `kv-verbs`; with one segment `kv-json` |
@@ -19,10 +19,10 @@
 use http::Method;
 
 use crate::dialect::form::{BadEscape, Params};
-use crate::dialect::json::{Json, Kind, Syntax, Utf8};
-use crate::dialect::{Answer, Call, kv_json, kv_verbs, plain, put_read, query, v1_raw};
+use crate::dialect::{Call, DialectReply, kv_json, kv_verbs, plain, put_read, query, v1_raw};
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 
-pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
+pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let path = call.path();
     let post = call.method() == Method::POST;
     match path {
@@ -63,11 +63,11 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
     if loose.is_some_and(|head| head.eq_ignore_ascii_case("/kv/")) {
         return kv_verbs::handle(call).await;
     }
-    plain::nowhere()
+    plain::route_not_found()
 }
 
 /// Returns whether a path under `/kv` belongs to `kv-verbs`.
-async fn verbs(call: &mut Call<'_>) -> Result<bool, Answer> {
+async fn verbs(call: &mut Call<'_>) -> Result<bool, DialectReply> {
     let rest = call.path().strip_prefix("/kv/").unwrap_or_default();
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     let (first, key) = rest.split_once('/').unwrap_or((rest, ""));
@@ -113,10 +113,10 @@ struct Members {
 
 impl Members {
     /// Collects the fields that appear before the end of the body or the first syntax error.
-    async fn of(call: &mut Call<'_>) -> Result<Self, Answer> {
+    async fn of(call: &mut Call<'_>) -> Result<Self, DialectReply> {
         let body = match call.whole_body().await {
             Ok(body) => body,
-            Err(error) => return Err(plain::refused(&error, "Internal server error")),
+            Err(error) => return Err(plain::service_error(&error, "Internal server error")),
         };
         let mut members = Self::default();
         // The selected dialect reports syntax errors.
@@ -124,7 +124,7 @@ impl Members {
         Ok(members)
     }
 
-    fn read(&mut self, json: &mut Json<'_>) -> Result<(), Syntax> {
+    fn read(&mut self, json: &mut Json<'_>) -> Result<(), SyntaxError> {
         json.object(&mut |json, name| {
             let kind = json.kind()?;
             match name.as_str() {

@@ -8,14 +8,14 @@ use http::header::CONNECTION;
 use hyper::body::Incoming;
 
 use crate::config::listen::Dialect;
-use crate::connection::Activity;
-use crate::dialect::allowance::Rate;
+use crate::dialect::rate_limit::Rate;
 use crate::dialect::{
-    Answer, Call, Session, Speaker, auto, kv_json, kv_verbs, put_read, query, v1_raw,
+    Call, DialectHandler, DialectReply, Session, auto, kv_json, kv_verbs, put_read, query, v1_raw,
 };
 use crate::http::body::Upload;
 use crate::http::request::Request;
-use crate::http::{Guest, Reply, coding, problem, rate, settle};
+use crate::http::{Reply, RequestHandler, coding, discard_body, problem, rate};
+use crate::net::timeouts::Activity;
 
 impl Dialect {
     /// Returns whether `path` is a health or metrics route, which is exempt from the rate limit.
@@ -30,11 +30,11 @@ impl Dialect {
     }
 }
 
-impl Speaker {
+impl DialectHandler {
     /// Handles a request. Errors are returned as replies.
     pub(crate) async fn handle(
         &self,
-        door: &Guest,
+        frontend: &RequestHandler,
         request: http::Request<Incoming>,
         activity: Arc<Activity>,
         session: &Session,
@@ -42,36 +42,36 @@ impl Speaker {
         let (parts, incoming) = request.into_parts();
         let mut incoming = Upload::from(incoming);
         activity.sized(incoming.is_sized());
-        let (service, metrics) = (door.core.clone(), Arc::clone(&door.metrics));
+        let (service, metrics) = (frontend.core.clone(), Arc::clone(&frontend.metrics));
         let client = activity.client();
         let running = Request::begin(
             service,
             metrics,
             activity,
             "http",
-            door.slow_request,
+            frontend.slow_request,
             parts.uri.clone(),
         );
         let admitted = match self.dialect.is_health(parts.uri.path()) {
             true => Ok(()),
-            false => rate::admit(&door.service, parts.uri.path(), &client).0,
+            false => rate::admit(&frontend.service, parts.uri.path(), &client).0,
         };
-        let is_metrics = parts.uri.path() == "/metrics" && !door.has_open_metrics;
+        let is_metrics = parts.uri.path() == "/metrics" && !frontend.has_open_metrics;
         let is_open = self.dialect.is_health(parts.uri.path()) && !is_metrics;
         let known = match &admitted {
             // Browsers send CORS preflight requests without credentials.
             Ok(()) if !is_open && parts.method != http::Method::OPTIONS => {
-                let known = door.identify(&parts.headers, &client).await;
+                let known = frontend.identify(&parts.headers, &client).await;
                 known.inspect(|_| running.authenticated())
             }
             _ => Ok(None),
         };
         let (guest, known) = match &known {
-            Ok(guest) => (guest.as_deref().unwrap_or(door), Ok(())),
-            Err(error) => (door, Err(error.clone())),
+            Ok(guest) => (guest.as_deref().unwrap_or(frontend), Ok(())),
+            Err(error) => (frontend, Err(error.clone())),
         };
         let mut call = Call {
-            door: guest,
+            frontend: guest,
             speaker: self,
             parts: &parts,
             incoming: &mut incoming,
@@ -88,19 +88,19 @@ impl Speaker {
             Err(error) => {
                 let mut reply = problem::reply(&error, parts.uri.path());
                 if call.is_for_pages() {
-                    v1_raw::show_to_pages(&parts, &mut reply);
+                    v1_raw::add_cors_headers(&parts, &mut reply);
                 }
-                Answer::new(error.code, reply)
+                DialectReply::new(error.code, reply)
             }
         };
         let op = call.op;
         drop(call);
-        let answer = answer.in_room(&door.service, parts.uri.path());
-        let Answer { mut reply, code } = answer;
+        let answer = answer.reserve_memory(&frontend.service, parts.uri.path());
+        let DialectReply { mut reply, code } = answer;
         let code = code.map_or("ok", Code::name);
         running.waited(incoming.waited());
-        running.answered();
-        if !settle(&parts, incoming, code).await {
+        running.reply_started();
+        if !discard_body(&parts, incoming, code).await {
             let close = HeaderValue::from_static("close");
             reply.headers_mut().insert(CONNECTION, close);
         }
@@ -118,12 +118,12 @@ impl Call<'_> {
         dialect == Dialect::V1Raw || dialect == Dialect::Auto && self.is_v1()
     }
 
-    async fn answer(&mut self, session: &Session) -> Answer {
+    async fn answer(&mut self, session: &Session) -> DialectReply {
         let dialect = self.speaker.dialect;
         if !self.is_for_pages()
-            && let Err(error) = self.door.check_origin(self.parts)
+            && let Err(error) = self.frontend.check_origin(self.parts)
         {
-            return Answer::new(error.code, problem::reply(&error, self.path()));
+            return DialectReply::new(error.code, problem::reply(&error, self.path()));
         }
         match dialect {
             Dialect::KvJson => {
@@ -132,7 +132,7 @@ impl Call<'_> {
                     requests: numbers.rate_requests,
                     window: numbers.rate_window,
                 };
-                let now = self.door.service.clock().monotonic();
+                let now = self.frontend.service.clock().monotonic();
                 if !session.0.take(rate, now) {
                     return kv_json::too_many();
                 }

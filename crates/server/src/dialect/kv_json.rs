@@ -10,16 +10,16 @@
 //! | any `/health` | 200 `{"status": "ok"}` |
 //!
 //! The key is the second segment of the decoded path, and further segments are ignored. Empty values cannot be stored.
-//! Each connection is limited to ten requests in five seconds ([`super::allowance`]).
+//! Each connection is limited to ten requests in five seconds ([`super::rate_limit`]).
 
 use firn_api::code::Code;
 use http::{HeaderValue, Method, StatusCode};
 
 use crate::dialect::form::{BadEscape, Params, decode};
-use crate::dialect::json::{Json, Kind, Syntax, Utf8};
 use crate::dialect::render::{Shape, push_page_safe, push_pair};
-use crate::dialect::{Answer, Call, plain};
+use crate::dialect::{Call, DialectReply, plain};
 use crate::http::{empty, json_bytes};
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 
 const FAILED_READ: &str = "Internal server error";
 const FAILED_WRITE: &str = "SSTable Write Failed";
@@ -27,13 +27,13 @@ const FAILED_BATCH: &str = "Batch WAL Write Failed";
 const FAILED_DELETE: &str = "Failed to delete key";
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-pub(super) fn too_many() -> Answer {
+pub(super) fn too_many() -> DialectReply {
     // Counted as `overloaded`, but sent with the dialect's own status.
     let status = StatusCode::TOO_MANY_REQUESTS;
     plain::line(Code::Overloaded, status, "Too many requests")
 }
 
-pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
+pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let path = call.path();
     let tidy = cleaned(path);
     if tidy != path || path == "/kv" {
@@ -45,17 +45,17 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
     }
     if path == "/health" {
         call.op = "health";
-        return Answer::ok(plain::text(StatusCode::OK, "{\"status\": \"ok\"}"));
+        return DialectReply::ok(plain::text(StatusCode::OK, "{\"status\": \"ok\"}"));
     }
     if !path.starts_with("/kv/") {
-        return plain::nowhere();
+        return plain::route_not_found();
     }
     let not_allowed = || {
         let status = StatusCode::METHOD_NOT_ALLOWED;
         plain::line(Code::MethodNotAllowed, status, "Method Not Allowed")
     };
     let Some(decoded) = decode(path, false) else {
-        return plain::bad(
+        return plain::bad_request(
             Code::InvalidEncoding,
             "400 Bad Request: a % in the path is no escape",
         );
@@ -68,7 +68,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
     }
     let key = decoded.split(|&b| b == b'/').nth(2).unwrap_or_default();
     let key = key.to_vec();
-    let no_key = || plain::bad(Code::InvalidArgument, "Missing key in URL");
+    let no_key = || plain::bad_request(Code::InvalidArgument, "Missing key in URL");
     match *call.method() {
         Method::GET => {
             let params = Params::parse(call.raw_query(), BadEscape::Drop);
@@ -84,54 +84,54 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
         Method::POST => put(call, key).await,
         Method::DELETE if key.is_empty() => no_key(),
         Method::DELETE => match call.delete_existing(key).await {
-            Ok(true) => Answer::ok(empty(StatusCode::NO_CONTENT)),
+            Ok(true) => DialectReply::ok(empty(StatusCode::NO_CONTENT)),
             Ok(false) => {
                 let status = StatusCode::INTERNAL_SERVER_ERROR;
                 plain::line(Code::NotFound, status, FAILED_DELETE)
             }
-            Err(error) => plain::refused(&error, FAILED_DELETE),
+            Err(error) => plain::service_error(&error, FAILED_DELETE),
         },
         _ => not_allowed(),
     }
 }
 
-async fn get(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
+async fn get(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match call.get(key.clone()).await {
         Ok(Some(value)) => {
-            let room = match call.room_to_render(&key, &value) {
+            let room = match call.reserve_rendered(&key, &value) {
                 Ok(room) => room,
-                Err(error) => return plain::refused(&error, FAILED_READ),
+                Err(error) => return plain::service_error(&error, FAILED_READ),
             };
             let mut body = Vec::with_capacity(key.len() + value.len() + 24);
             push_pair(&mut body, &key, &value, push_page_safe);
             drop(room);
             body.push(b'\n');
-            Answer::ok(json_bytes(StatusCode::OK, body))
+            DialectReply::ok(json_bytes(StatusCode::OK, body))
         }
         Ok(None) => plain::line(Code::NotFound, StatusCode::NOT_FOUND, "Key not found"),
-        Err(error) => plain::refused(&error, FAILED_READ),
+        Err(error) => plain::service_error(&error, FAILED_READ),
     }
 }
 
-async fn range(call: &mut Call<'_>, start: &[u8], end: &[u8]) -> Answer {
+async fn range(call: &mut Call<'_>, start: &[u8], end: &[u8]) -> DialectReply {
     if start.is_empty() || end.is_empty() {
         let what = "Missing start or end key in query";
-        return plain::bad(Code::InvalidArgument, what);
+        return plain::bad_request(Code::InvalidArgument, what);
     }
     match call.range(start, end, Shape::Object).await {
-        Ok(body) => Answer::ok(plain::with_body(StatusCode::OK, JSON, body)),
-        Err(error) => plain::refused(&error, FAILED_READ),
+        Ok(body) => DialectReply::ok(plain::with_body(StatusCode::OK, JSON, body)),
+        Err(error) => plain::service_error(&error, FAILED_READ),
     }
 }
 
-fn not_json() -> Answer {
-    plain::bad(Code::InvalidJson, "Invalid JSON request")
+fn not_json() -> DialectReply {
+    plain::bad_request(Code::InvalidJson, "Invalid JSON request")
 }
 
-async fn put(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
+async fn put(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     let body = match call.whole_body().await {
         Ok(body) => body,
-        Err(error) => return plain::refused(&error, FAILED_WRITE),
+        Err(error) => return plain::service_error(&error, FAILED_WRITE),
     };
     // Data after the JSON value is ignored.
     let read = fields(&mut Json::new(&body, Utf8::EachByte), ["value"]);
@@ -143,16 +143,16 @@ async fn put(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
             plain::line(Code::InvalidArgument, status, "WAL Write Failed")
         }
         Ok(Ok([value])) => match call.put(key, value).await {
-            Ok(()) => Answer::ok(empty(StatusCode::CREATED)),
-            Err(error) => plain::refused(&error, FAILED_WRITE),
+            Ok(()) => DialectReply::ok(empty(StatusCode::CREATED)),
+            Err(error) => plain::service_error(&error, FAILED_WRITE),
         },
     }
 }
 
-async fn batch(call: &mut Call<'_>) -> Answer {
+async fn batch(call: &mut Call<'_>) -> DialectReply {
     let body = match call.whole_body().await {
         Ok(body) => body,
-        Err(error) => return plain::refused(&error, FAILED_BATCH),
+        Err(error) => return plain::service_error(&error, FAILED_BATCH),
     };
     let mut json = Json::new(&body, Utf8::EachByte);
     let (mut entries, mut wrong) = (Vec::new(), false);
@@ -160,7 +160,7 @@ async fn batch(call: &mut Call<'_>) -> Answer {
         Ok(Kind::Null) => json.skip(),
         _ => json.array(&mut |json| {
             match fields(json, ["key", "value"])? {
-                Ok([key, value]) if call.room_for(entries.len()) => entries.push((key, value)),
+                Ok([key, value]) if call.fits_batch(entries.len()) => entries.push((key, value)),
                 Ok(_) => {}
                 Err(WrongType) => wrong = true,
             }
@@ -178,8 +178,8 @@ async fn batch(call: &mut Call<'_>) -> Answer {
     }
     let entries = entries.into_iter().map(|(key, value)| (key, Some(value)));
     match call.batch(entries.collect()).await {
-        Ok(()) => Answer::ok(empty(StatusCode::CREATED)),
-        Err(error) => plain::refused(&error, FAILED_BATCH),
+        Ok(()) => DialectReply::ok(empty(StatusCode::CREATED)),
+        Err(error) => plain::service_error(&error, FAILED_BATCH),
     }
 }
 
@@ -192,7 +192,7 @@ pub(super) struct WrongType;
 pub(super) fn fields<const N: usize>(
     json: &mut Json<'_>,
     names: [&str; N],
-) -> Result<Result<[String; N], WrongType>, Syntax> {
+) -> Result<Result<[String; N], WrongType>, SyntaxError> {
     let mut values = [const { String::new() }; N];
     let mut wrong = false;
     match json.kind()? {

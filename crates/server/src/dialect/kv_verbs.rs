@@ -23,10 +23,10 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use crate::dialect::form::{BadEscape, Params, decode, lossy};
-use crate::dialect::json::{Json, Kind, Syntax, Utf8};
-use crate::dialect::render::{Shape, nothing, push_pair, push_plain};
-use crate::dialect::{Answer, Call, plain, retry_after};
+use crate::dialect::render::{Shape, empty_range, push_pair, push_plain};
+use crate::dialect::{Call, DialectReply, plain, retry_after};
 use crate::http::body::ReplyBody;
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 
 /// Maximum body size.
 const MAX_BODY_BYTES: u64 = 102_400;
@@ -34,7 +34,7 @@ const BODY_NAME: &str = "the largest body of this dialect";
 const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
 const POWERED_BY: HeaderName = HeaderName::from_static("x-powered-by");
 
-pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
+pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let mut answer = match body(call).await {
         Ok(body) => route(call, body).await,
         Err(refused) => refused,
@@ -95,7 +95,7 @@ enum Items {
 }
 
 /// Reads and parses the body. This happens before routing, for every path.
-async fn body(call: &mut Call<'_>) -> Result<Body, Answer> {
+async fn body(call: &mut Call<'_>) -> Result<Body, DialectReply> {
     if !call.has_body() {
         return Ok(Body::default());
     }
@@ -134,7 +134,7 @@ async fn body(call: &mut Call<'_>) -> Result<Body, Answer> {
     parse(&bytes).map_err(|syntax| long(&format!("The body is not JSON: {syntax}")))
 }
 
-fn parse(bytes: &[u8]) -> Result<Body, Syntax> {
+fn parse(bytes: &[u8]) -> Result<Body, SyntaxError> {
     if bytes.is_empty() {
         return Ok(Body::default());
     }
@@ -153,14 +153,14 @@ fn parse(bytes: &[u8]) -> Result<Body, Syntax> {
         Kind::Array => json.skip()?,
         _ => {
             let what = "neither an object nor an array";
-            return Err(Syntax { at: 0, what });
+            return Err(SyntaxError { at: 0, what });
         }
     }
     json.end()?;
     Ok(body)
 }
 
-fn field(json: &mut Json<'_>) -> Result<Field, Syntax> {
+fn field(json: &mut Json<'_>) -> Result<Field, SyntaxError> {
     Ok(match json.string_or_kind()? {
         Ok(text) => Field::Text(text),
         Err(Kind::Null) => Field::Absent,
@@ -168,7 +168,7 @@ fn field(json: &mut Json<'_>) -> Result<Field, Syntax> {
     })
 }
 
-fn items(json: &mut Json<'_>) -> Result<Items, Syntax> {
+fn items(json: &mut Json<'_>) -> Result<Items, SyntaxError> {
     let mut list = Vec::new();
     match json.kind()? {
         Kind::Null => return json.skip().map(|()| Items::Absent),
@@ -193,7 +193,7 @@ fn items(json: &mut Json<'_>) -> Result<Items, Syntax> {
     Ok(Items::List(list))
 }
 
-async fn route(call: &mut Call<'_>, body: Body) -> Answer {
+async fn route(call: &mut Call<'_>, body: Body) -> DialectReply {
     let path = call.path();
     let bare = path.strip_suffix('/').unwrap_or(path);
     let mut segments = bare.split('/').skip(1);
@@ -205,7 +205,7 @@ async fn route(call: &mut Call<'_>, body: Body) -> Answer {
     if path == "/" && reads {
         let kind = HeaderValue::from_static("text/html; charset=utf-8");
         let body = ReplyBody::full("Hello World!");
-        return Answer::ok(plain::with_body(StatusCode::OK, kind, body));
+        return DialectReply::ok(plain::with_body(StatusCode::OK, kind, body));
     }
     if !first.eq_ignore_ascii_case("kv") || more {
         return nowhere(call);
@@ -236,7 +236,7 @@ fn key_of(raw: &str) -> Result<Vec<u8>, String> {
     decoded.ok_or_else(|| format!("Failed to decode param '{raw}'"))
 }
 
-async fn put(call: &mut Call<'_>, body: Body) -> Answer {
+async fn put(call: &mut Call<'_>, body: Body) -> DialectReply {
     let (key, value) = match (body.key, body.value) {
         (Field::Text(key), Field::Text(value)) => (key, value),
         (Field::Absent, _) | (_, Field::Absent) => return broken(Code::InvalidArgument),
@@ -249,7 +249,7 @@ async fn put(call: &mut Call<'_>, body: Body) -> Answer {
     }
 }
 
-async fn batch(call: &mut Call<'_>, items: Items) -> Answer {
+async fn batch(call: &mut Call<'_>, items: Items) -> DialectReply {
     let items = match items {
         Items::List(items) => items,
         Items::Absent => return broken(Code::InvalidArgument),
@@ -274,10 +274,10 @@ async fn batch(call: &mut Call<'_>, items: Items) -> Answer {
     }
 }
 
-async fn read(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
+async fn read(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match call.get(key.clone()).await {
         Ok(Some(value)) => {
-            let room = match call.room_to_render(&key, &value) {
+            let room = match call.reserve_rendered(&key, &value) {
                 Ok(room) => room,
                 Err(error) => return refused(&error),
             };
@@ -286,7 +286,7 @@ async fn read(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
             drop(room);
             ok(body)
         }
-        Ok(None) => Answer {
+        Ok(None) => DialectReply {
             code: Some(Code::NotFound),
             ..ok("{\"error\":\"NOT_FOUND\"}")
         },
@@ -294,20 +294,20 @@ async fn read(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
     }
 }
 
-async fn range(call: &mut Call<'_>) -> Answer {
+async fn range(call: &mut Call<'_>) -> DialectReply {
     let params = Params::parse(call.raw_query(), BadEscape::Keep);
     let body = match (params.get("start"), params.get("end")) {
         (Some(start), Some(end)) => call.range(start, end, Shape::Data).await,
-        _ => Ok(nothing(Shape::Data)),
+        _ => Ok(empty_range(Shape::Data)),
     };
     match body {
-        Ok(body) => Answer::ok(plain::with_body(StatusCode::OK, JSON, body)),
+        Ok(body) => DialectReply::ok(plain::with_body(StatusCode::OK, JSON, body)),
         Err(error) => refused(&error),
     }
 }
 
-fn ok(body: impl Into<Bytes>) -> Answer {
-    Answer::ok(plain::with_body(
+fn ok(body: impl Into<Bytes>) -> DialectReply {
+    DialectReply::ok(plain::with_body(
         StatusCode::OK,
         JSON,
         ReplyBody::full(body),
@@ -315,7 +315,7 @@ fn ok(body: impl Into<Bytes>) -> Answer {
 }
 
 /// `{"message":...,"error":...,"statusCode":...}`
-fn full(code: Code, status: StatusCode, message: &str) -> Answer {
+fn full(code: Code, status: StatusCode, message: &str) -> DialectReply {
     let mut body = b"{\"message\":".to_vec();
     push_plain(&mut body, message.as_bytes());
     body.extend_from_slice(b",\"error\":");
@@ -324,27 +324,27 @@ fn full(code: Code, status: StatusCode, message: &str) -> Answer {
         status.canonical_reason().unwrap_or_default().as_bytes(),
     );
     body.extend_from_slice(format!(",\"statusCode\":{}}}", status.as_u16()).as_bytes());
-    Answer::new(code, plain::with_body(status, JSON, ReplyBody::full(body)))
+    DialectReply::new(code, plain::with_body(status, JSON, ReplyBody::full(body)))
 }
 
-fn long(message: &str) -> Answer {
+fn long(message: &str) -> DialectReply {
     full(Code::InvalidArgument, StatusCode::BAD_REQUEST, message)
 }
 
 /// `{"statusCode":...,"message":...}`
-fn short(code: Code, status: StatusCode, message: &str) -> Answer {
+fn short(code: Code, status: StatusCode, message: &str) -> DialectReply {
     let mut body = format!("{{\"statusCode\":{},\"message\":", status.as_u16()).into_bytes();
     push_plain(&mut body, message.as_bytes());
     body.push(b'}');
-    Answer::new(code, plain::with_body(status, JSON, ReplyBody::full(body)))
+    DialectReply::new(code, plain::with_body(status, JSON, ReplyBody::full(body)))
 }
 
-fn broken(code: Code) -> Answer {
+fn broken(code: Code) -> DialectReply {
     let status = StatusCode::INTERNAL_SERVER_ERROR;
     short(code, status, "Internal server error")
 }
 
-fn nowhere(call: &Call<'_>) -> Answer {
+fn nowhere(call: &Call<'_>) -> DialectReply {
     let target = match call.parts.uri.query() {
         Some(query) => Cow::Owned(format!("{}?{query}", call.path())),
         None => Cow::Borrowed(call.path()),
@@ -353,14 +353,14 @@ fn nowhere(call: &Call<'_>) -> Answer {
     full(Code::RouteNotFound, StatusCode::NOT_FOUND, &message)
 }
 
-fn refused(error: &Error) -> Answer {
+fn refused(error: &Error) -> DialectReply {
     error.log("request failed");
     let status = error.code.http_status();
     let mut answer = match error.code {
         Code::Overloaded => {
             let body = ReplyBody::full("{\"error\":\"STORE_OVERLOADED\"}");
             let reply = plain::with_body(StatusCode::SERVICE_UNAVAILABLE, JSON, body);
-            Answer::new(error.code, reply)
+            DialectReply::new(error.code, reply)
         }
         Code::BodyTooLarge => {
             let status = StatusCode::PAYLOAD_TOO_LARGE;

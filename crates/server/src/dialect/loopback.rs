@@ -14,12 +14,12 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::blocking::Blocking;
-use crate::config::listen::{Dialect, Numbers};
-use crate::connection::Activity;
-use crate::dialect::{Session, Speaker};
-use crate::http::cors::Pages;
-use crate::http::{Door, Guest};
+use crate::config::listen::{Dialect, DialectLimits};
+use crate::dialect::{DialectHandler, Session};
+use crate::http::cors::AllowedOrigins;
+use crate::http::{HttpFrontend, RequestHandler};
 use crate::metrics::Metrics;
+use crate::net::timeouts::Activity;
 
 /// Memory budget for the database behind a [`Loopback`].
 pub const MEMORY_BYTES: usize = 8 << 20;
@@ -29,8 +29,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// An HTTP front end that serves one in-memory connection at a time.
 #[derive(Debug)]
 pub struct Loopback {
-    door: Arc<Guest>,
-    speaker: Option<Arc<Speaker>>,
+    frontend: Arc<RequestHandler>,
+    speaker: Option<Arc<DialectHandler>>,
 }
 
 impl Loopback {
@@ -57,7 +57,7 @@ impl Loopback {
         let core = Core::new(db, parts);
         // A new database has no users.
         let _ = core.refresh_access();
-        let door = Arc::new(Door {
+        let frontend = Arc::new(HttpFrontend {
             metrics: Metrics::new(core.clone(), None, None),
             core,
             cluster: None,
@@ -65,20 +65,23 @@ impl Loopback {
             slow_request: TIMEOUT,
             // Fuzz inputs may contain any host name.
             local: false,
-            pages: Pages::default(),
+            pages: AllowedOrigins::default(),
             has_open_metrics: true,
             is_encrypted: false,
             started: env.clock.monotonic(),
         });
-        let (door, speaker) = (Arc::new(Guest::new(&door, Caller::ANYBODY)), None);
-        Self { door, speaker }
+        let (frontend, speaker) = (
+            Arc::new(RequestHandler::new(&frontend, Caller::UNRESTRICTED)),
+            None,
+        );
+        Self { frontend, speaker }
     }
 
     /// Switches the front end to `dialect`.
     #[must_use]
-    pub fn speaking(self, dialect: Dialect) -> Self {
-        let numbers = Numbers::default();
-        let speaker = Speaker::new(dialect, DEFAULT_NAMESPACE.into(), numbers, None);
+    pub fn with_dialect(self, dialect: Dialect) -> Self {
+        let numbers = DialectLimits::default();
+        let speaker = DialectHandler::new(dialect, DEFAULT_NAMESPACE.into(), numbers, None);
         Self {
             speaker: Some(Arc::new(speaker)),
             ..self
@@ -86,24 +89,24 @@ impl Loopback {
     }
 
     /// Returns the front end's request handler.
-    pub(crate) fn guest(&self) -> Arc<Guest> {
-        Arc::clone(&self.door)
+    pub(crate) fn handler(&self) -> Arc<RequestHandler> {
+        Arc::clone(&self.frontend)
     }
 
     /// Sends `bytes` as a client, closes the write side and returns everything the server sends.
     pub async fn exchange(&self, bytes: &[u8]) -> Vec<u8> {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         let (mut from, mut to) = tokio::io::split(client);
-        let (door, speaker) = (Arc::clone(&self.door), self.speaker.clone());
+        let (frontend, speaker) = (Arc::clone(&self.frontend), self.speaker.clone());
         let session = Arc::new(Session::default());
         let activity = Arc::new(Activity::default());
         let service = service_fn(move |request| {
-            let (door, activity) = (Arc::clone(&door), Arc::clone(&activity));
+            let (frontend, activity) = (Arc::clone(&frontend), Arc::clone(&activity));
             let (speaker, session) = (speaker.clone(), Arc::clone(&session));
             async move {
                 let reply = match speaker {
-                    None => door.handle(request, activity).await,
-                    Some(speaker) => speaker.handle(&door, request, activity, &session).await,
+                    None => frontend.handle(request, activity).await,
+                    Some(speaker) => speaker.handle(&frontend, request, activity, &session).await,
                 };
                 Ok::<_, std::convert::Infallible>(reply)
             }

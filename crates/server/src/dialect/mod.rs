@@ -16,7 +16,6 @@
 //! `docs/dialects.md`, which a test generates, lists each dialect's behaviour case by case. FirnDB does not imitate
 //! cases in which the original store lost data, hung or returned wrong results.
 
-mod allowance;
 mod auto;
 mod dispatch;
 mod form;
@@ -27,6 +26,7 @@ pub mod loopback;
 mod plain;
 mod put_read;
 mod query;
+mod rate_limit;
 mod render;
 mod sniff;
 mod v1_raw;
@@ -35,7 +35,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::json;
 use firn_service::error::{Error, Result};
 use firn_service::range::Range;
 use firn_service::request::batch::{Action, Op};
@@ -47,31 +46,31 @@ use http::request::Parts;
 use http::{HeaderValue, Method};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::config::listen::{Dialect, Numbers};
-use crate::dialect::allowance::Used;
+use crate::config::listen::{Dialect, DialectLimits};
+use crate::dialect::rate_limit::WindowCounter;
 use crate::http::body::{Received, Upload, receive};
-use crate::http::{Guest, Reply, problem};
+use crate::http::{Reply, RequestHandler, problem};
 
 /// Per-connection state: usage of the dialect's rate limit.
 #[derive(Debug, Default)]
-pub(crate) struct Session(Used);
+pub(crate) struct Session(WindowCounter);
 
 /// The dialect configuration of one listener.
 #[derive(Debug)]
-pub(crate) struct Speaker {
+pub(crate) struct DialectHandler {
     pub(crate) dialect: Dialect,
     pub(crate) namespace: String,
-    pub(crate) numbers: Numbers,
+    pub(crate) numbers: DialectLimits,
     /// The user for requests without credentials.
     pub(crate) user: Option<Arc<str>>,
     counters: v1_raw::Counters,
 }
 
-impl Speaker {
+impl DialectHandler {
     pub(crate) fn new(
         dialect: Dialect,
         namespace: String,
-        numbers: Numbers,
+        numbers: DialectLimits,
         user: Option<&str>,
     ) -> Self {
         Self {
@@ -86,12 +85,12 @@ impl Speaker {
 
 /// A reply and its error code for metrics. `None` is counted as `ok`.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct DialectReply {
     reply: Reply,
     code: Option<Code>,
 }
 
-impl Answer {
+impl DialectReply {
     fn ok(reply: Reply) -> Self {
         Self { reply, code: None }
     }
@@ -102,7 +101,7 @@ impl Answer {
     }
 
     /// Reserves in-flight memory for the reply, or replaces the reply with an overload error.
-    fn in_room(mut self, service: &Service, path: &str) -> Self {
+    fn reserve_memory(mut self, service: &Service, path: &str) -> Self {
         match self.reply.body_mut().reserve(service) {
             Ok(()) => self,
             Err(error) => Self::new(error.code, problem::reply(&error, path)),
@@ -129,8 +128,8 @@ fn retry_after(reply: &mut Reply, error: &Error) {
 /// A dialect request in progress, with the service operations that dialects use.
 #[derive(Debug)]
 struct Call<'a> {
-    door: &'a Guest,
-    speaker: &'a Speaker,
+    frontend: &'a RequestHandler,
+    speaker: &'a DialectHandler,
     parts: &'a Parts,
     incoming: &'a mut Upload,
     /// The body, once it has been read.
@@ -157,16 +156,16 @@ impl<'a> Call<'a> {
 
     /// Reads the body, up to the smaller of `limit` and `limits.body_bytes`.
     async fn body(&mut self, name: &str, limit: u64) -> Result<Bytes> {
-        let door = self.door;
-        let (most, code) = (door.service.limits().body_bytes, Code::BodyTooLarge);
+        let frontend = self.frontend;
+        let (most, code) = (frontend.service.limits().body_bytes, Code::BodyTooLarge);
         let (name, limit) = if most < limit {
             ("limits.body_bytes", most)
         } else {
             (name, limit)
         };
         if self.received.is_none() {
-            let pace = door.body_timeout;
-            let body = receive(&door.service, self.incoming, pace, code, name, limit).await?;
+            let pace = frontend.body_timeout;
+            let body = receive(&frontend.service, self.incoming, pace, code, name, limit).await?;
             self.received = Some(body);
         }
         let bytes = self.received.as_ref().map(|r| r.bytes.clone());
@@ -179,14 +178,14 @@ impl<'a> Call<'a> {
     }
 
     /// Reserves memory for the worst-case JSON size of a key and value, before they are rendered.
-    fn room_to_render(&self, key: &[u8], value: &[u8]) -> Result<Option<OwnedSemaphorePermit>> {
+    fn reserve_rendered(&self, key: &[u8], value: &[u8]) -> Result<Option<OwnedSemaphorePermit>> {
         let bytes = key.iter().chain(value).map(|byte| match byte {
             b'"' | b'\\' | b'<' | b'>' | b'&' | ..0x20 => 6,
             // An invalid byte becomes the 3 bytes of U+FFFD. A 3-byte line separator becomes a 6-byte escape.
             0x80.. => 3,
             _ => 1,
         });
-        self.door.service.reserve_reply(bytes.sum())
+        self.frontend.service.reserve_reply(bytes.sum())
     }
 
     /// Frees the raw body after parsing. Its memory reservation now covers the parsed form.
@@ -211,7 +210,7 @@ impl<'a> Call<'a> {
 
     async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         self.op = "get";
-        let (service, ns) = (&self.door.service, &self.speaker.namespace);
+        let (service, ns) = (&self.frontend.service, &self.speaker.namespace);
         let entry = service.get(ns, key.into(), Consistency::default()).await?;
         Ok(entry.map(|entry| Bytes::from_owner(entry.value)))
     }
@@ -243,7 +242,7 @@ impl<'a> Call<'a> {
         value: Option<Bytes>,
         condition: Option<Condition>,
     ) -> Result<()> {
-        let (service, ns) = (&self.door.service, &self.speaker.namespace);
+        let (service, ns) = (&self.frontend.service, &self.speaker.namespace);
         let write = Write {
             key,
             value,
@@ -275,15 +274,15 @@ impl<'a> Call<'a> {
                 condition: None,
             })
             .collect();
-        let (service, ns) = (&self.door.service, &self.speaker.namespace);
+        let (service, ns) = (&self.frontend.service, &self.speaker.namespace);
         let durability = service.default_durability();
         service.batch(ns, ops, durability).await.map(drop)
     }
 
     /// Returns whether to keep collecting entries after `count`. An oversized batch is rejected anyway, and its parsed
     /// entries would take many times the memory of the body.
-    fn room_for(&self, count: usize) -> bool {
-        (count as u64) <= self.door.service.limits().batch_ops
+    fn fits_batch(&self, count: usize) -> bool {
+        (count as u64) <= self.frontend.service.limits().batch_ops
     }
 
     /// The keys from `start` to `end`, both inclusive.
@@ -295,14 +294,14 @@ impl<'a> Call<'a> {
     ) -> Result<crate::http::body::ReplyBody> {
         self.op = "range";
         if start > end {
-            return Ok(render::nothing(shape));
+            return Ok(render::empty_range(shape));
         }
         let query = RangeQuery {
             namespace: self.speaker.namespace.clone(),
-            range: inclusive(start, end, self.door.service.limits().key_bytes),
+            range: inclusive(start, end, self.frontend.service.limits().key_bytes),
             ..RangeQuery::default()
         };
-        render::range(&self.door.service, query, shape).await
+        render::range(&self.frontend.service, query, shape).await
     }
 }
 

@@ -5,7 +5,7 @@ use firn_service::error::Error;
 use http::header::{CONTENT_TYPE, HeaderName, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 
-use crate::dialect::{Answer, retry_after};
+use crate::dialect::{DialectReply, retry_after};
 use crate::http::body::ReplyBody;
 use crate::http::{Reply, empty};
 
@@ -25,20 +25,20 @@ pub(crate) fn with_body(status: StatusCode, kind: HeaderValue, body: ReplyBody) 
 }
 
 /// Builds a one-line error reply, with `nosniff` so that browsers treat it as text.
-pub(crate) fn line(code: Code, status: StatusCode, what: &str) -> Answer {
+pub(crate) fn line(code: Code, status: StatusCode, what: &str) -> DialectReply {
     let mut reply = with_body(status, TEXT, ReplyBody::full(format!("{what}\n")));
     let nosniff = HeaderValue::from_static("nosniff");
     reply.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
-    Answer::new(code, reply)
+    DialectReply::new(code, reply)
 }
 
 /// Builds a 400 reply.
-pub(crate) fn bad(code: Code, what: &str) -> Answer {
+pub(crate) fn bad_request(code: Code, what: &str) -> DialectReply {
     line(code, StatusCode::BAD_REQUEST, what)
 }
 
 /// Builds the 404 reply for an unknown path.
-pub(crate) fn nowhere() -> Answer {
+pub(crate) fn route_not_found() -> DialectReply {
     line(
         Code::RouteNotFound,
         StatusCode::NOT_FOUND,
@@ -48,7 +48,7 @@ pub(crate) fn nowhere() -> Answer {
 
 /// Builds the reply for a service error. Internal errors use `words`, the original store's message. Errors that the
 /// original store did not have (disk full, overload, limits) keep their own status and message.
-pub(crate) fn refused(error: &Error, words: &str) -> Answer {
+pub(crate) fn service_error(error: &Error, words: &str) -> DialectReply {
     error.log("request failed");
     let status = error.code.http_status();
     let what = match status {
@@ -62,7 +62,7 @@ pub(crate) fn refused(error: &Error, words: &str) -> Answer {
 }
 
 /// Builds a 301 redirect.
-pub(crate) fn moved(to: &str, with_link: bool) -> Answer {
+pub(crate) fn moved(to: &str, with_link: bool) -> DialectReply {
     let mut reply = empty(StatusCode::MOVED_PERMANENTLY);
     if with_link {
         let mut link = String::from("<a href=\"");
@@ -81,7 +81,7 @@ pub(crate) fn moved(to: &str, with_link: bool) -> Answer {
         reply = with_body(StatusCode::MOVED_PERMANENTLY, kind, ReplyBody::full(link));
     }
     set(&mut reply, LOCATION, to);
-    Answer::ok(reply)
+    DialectReply::ok(reply)
 }
 
 /// Sets a header, unless `text` is not a valid header value.

@@ -16,29 +16,29 @@ use firn_api::code::Code;
 use http::{HeaderValue, Method, StatusCode};
 
 use crate::dialect::form::{BadEscape, Params};
-use crate::dialect::json::{Json, Kind, Syntax, Utf8};
 use crate::dialect::kv_json::WrongType;
 use crate::dialect::render::Shape;
-use crate::dialect::{Answer, Call, plain};
+use crate::dialect::{Call, DialectReply, plain};
 use crate::http::body::ReplyBody;
 use crate::http::empty;
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 
 const FAILED_PUT: &str = "Failed to store data";
 const FAILED_READ: &str = "Failed to fetch data";
 const FAILED_BATCH: &str = "Failed to store batch data";
 const FAILED_DELETE: &str = "Failed to delete key";
 
-pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
+pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let path = call.path();
     let methods: &[Method] = match path {
         "/health-check" => {
             call.op = "health";
-            return Answer::ok(plain::text(StatusCode::OK, "OK"));
+            return DialectReply::ok(plain::text(StatusCode::OK, "OK"));
         }
         "/put" | "/batchput" => &[Method::POST],
         "/read" | "/readrange" => &[Method::GET],
         "/delete" => &[Method::DELETE, Method::POST],
-        _ => return plain::nowhere(),
+        _ => return plain::route_not_found(),
     };
     if !methods.contains(call.method()) {
         let status = StatusCode::METHOD_NOT_ALLOWED;
@@ -51,60 +51,60 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
         ("/batchput", _) => batch(call).await,
         ("/readrange", _) => match (param("start"), param("end")) {
             (Some(start), Some(end)) => range(call, start, end).await,
-            _ => plain::bad(Code::InvalidArgument, "Start and End keys are required"),
+            _ => plain::bad_request(Code::InvalidArgument, "Start and End keys are required"),
         },
-        (_, None) => plain::bad(Code::InvalidArgument, "Key is required"),
+        (_, None) => plain::bad_request(Code::InvalidArgument, "Key is required"),
         ("/read", Some(key)) => match call.get(key.to_vec()).await {
             Ok(Some(value)) if !value.is_empty() => {
                 let kind = HeaderValue::from_static("application/octet-stream");
                 let body = ReplyBody::full(value);
-                Answer::ok(plain::with_body(StatusCode::OK, kind, body))
+                DialectReply::ok(plain::with_body(StatusCode::OK, kind, body))
             }
             Ok(_) => not_found(),
-            Err(error) => plain::refused(&error, FAILED_READ),
+            Err(error) => plain::service_error(&error, FAILED_READ),
         },
         (_, Some(key)) => match call.delete(key.to_vec()).await {
             Ok(()) => done(),
-            Err(error) => plain::refused(&error, FAILED_DELETE),
+            Err(error) => plain::service_error(&error, FAILED_DELETE),
         },
     }
 }
 
-fn done() -> Answer {
-    Answer::ok(empty(StatusCode::OK))
+fn done() -> DialectReply {
+    DialectReply::ok(empty(StatusCode::OK))
 }
 
-fn not_found() -> Answer {
+fn not_found() -> DialectReply {
     plain::line(Code::NotFound, StatusCode::NOT_FOUND, "Key not found")
 }
 
-async fn range(call: &mut Call<'_>, start: &[u8], end: &[u8]) -> Answer {
+async fn range(call: &mut Call<'_>, start: &[u8], end: &[u8]) -> DialectReply {
     for bound in [start, end] {
         match call.get(bound.to_vec()).await {
             Ok(Some(value)) if !value.is_empty() => {}
             Ok(_) => return not_found(),
-            Err(error) => return plain::refused(&error, FAILED_READ),
+            Err(error) => return plain::service_error(&error, FAILED_READ),
         }
     }
     match call.range(start, end, Shape::Base64Object).await {
         Ok(body) => {
             let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-            Answer::ok(plain::with_body(StatusCode::OK, kind, body))
+            DialectReply::ok(plain::with_body(StatusCode::OK, kind, body))
         }
-        Err(error) => plain::refused(&error, FAILED_READ),
+        Err(error) => plain::service_error(&error, FAILED_READ),
     }
 }
 
-async fn put(call: &mut Call<'_>) -> Answer {
+async fn put(call: &mut Call<'_>) -> DialectReply {
     let body = match call.whole_body().await {
         Ok(body) => body,
-        Err(error) => return plain::refused(&error, FAILED_PUT),
+        Err(error) => return plain::service_error(&error, FAILED_PUT),
     };
     // Data after the JSON value is ignored.
     let read = entry(&mut Json::new(&body, Utf8::EachByte));
     call.forget(body);
     let Ok(Ok((key, data))) = read else {
-        return plain::bad(Code::InvalidJson, "Invalid request body");
+        return plain::bad_request(Code::InvalidJson, "Invalid request body");
     };
     let written = match data.is_empty() {
         true => call.delete(key).await,
@@ -112,12 +112,12 @@ async fn put(call: &mut Call<'_>) -> Answer {
     };
     match written {
         Ok(()) => done(),
-        Err(error) => plain::refused(&error, FAILED_PUT),
+        Err(error) => plain::service_error(&error, FAILED_PUT),
     }
 }
 
 /// Reads `key` and `data` case-insensitively. `value` is used if `data` is absent.
-fn entry(json: &mut Json<'_>) -> Result<Result<(String, String), WrongType>, Syntax> {
+fn entry(json: &mut Json<'_>) -> Result<Result<(String, String), WrongType>, SyntaxError> {
     let (mut key, mut data, mut value) = (Ok(String::new()), None, None);
     match json.kind()? {
         Kind::Null => json.skip()?,
@@ -146,10 +146,10 @@ fn entry(json: &mut Json<'_>) -> Result<Result<(String, String), WrongType>, Syn
     Ok(key.and_then(|key| Ok((key, data?))))
 }
 
-async fn batch(call: &mut Call<'_>) -> Answer {
+async fn batch(call: &mut Call<'_>) -> DialectReply {
     let body = match call.whole_body().await {
         Ok(body) => body,
-        Err(error) => return plain::refused(&error, FAILED_BATCH),
+        Err(error) => return plain::service_error(&error, FAILED_BATCH),
     };
     let mut json = Json::new(&body, Utf8::EachByte);
     let (mut entries, mut wrong) = (Vec::new(), false);
@@ -157,7 +157,7 @@ async fn batch(call: &mut Call<'_>) -> Answer {
         Ok(Kind::Null) => json.skip(),
         _ => json.object(&mut |json, key| {
             match json.string_or_kind()? {
-                Ok(_) | Err(Kind::Null) if !call.room_for(entries.len()) => {}
+                Ok(_) | Err(Kind::Null) if !call.fits_batch(entries.len()) => {}
                 Ok(value) => entries.push((key, (!value.is_empty()).then_some(value))),
                 Err(Kind::Null) => entries.push((key, None)),
                 Err(_) => wrong = true,
@@ -168,11 +168,11 @@ async fn batch(call: &mut Call<'_>) -> Answer {
     let read = read.and_then(|()| json.end());
     call.forget(body);
     if read.is_err() || wrong {
-        return plain::bad(Code::InvalidJson, "Invalid JSON format");
+        return plain::bad_request(Code::InvalidJson, "Invalid JSON format");
     }
     match call.batch(entries).await {
         Ok(()) => done(),
-        Err(error) => plain::refused(&error, FAILED_BATCH),
+        Err(error) => plain::service_error(&error, FAILED_BATCH),
     }
 }
 

@@ -6,7 +6,7 @@
 //! | `GET /?key=k` | 200 and the bytes; 404 |
 //! | `DELETE /?key=k` | 200, whether or not the key existed |
 //! | `GET /range?start=a&end=b` | 200 `["1","2"]`: values in key order, both ends inclusive |
-//! | `POST /batchput` `{"Keys":["a"],"Values":["1"]}` | 200, all or nothing; lower case names too |
+//! | `POST /batchput` `{"TrackingMode":["a"],"Values":["1"]}` | 200, all or nothing; lower case names too |
 //!
 //! Error responses have no body: 400 (with `Connection: close`) means that the key is missing, and 500 that a batch is
 //! malformed. Errors that the original store did not have include a message.
@@ -18,22 +18,22 @@ use http::header::{CONNECTION, CONTENT_TYPE, SERVER};
 use http::{HeaderValue, Method, StatusCode};
 
 use crate::dialect::form::{BadEscape, Params, lossy};
-use crate::dialect::json::{Json, Kind, Syntax, Utf8};
 use crate::dialect::render::{Chunked, Shape};
-use crate::dialect::{Answer, Call, plain, retry_after};
+use crate::dialect::{Call, DialectReply, plain, retry_after};
 use crate::http::Reply;
 use crate::http::body::ReplyBody;
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 
 /// Maximum size of the request line and headers.
 const MAX_HEAD_BYTES: usize = 32_768;
 
-pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
+pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let mut answer = if head_bytes(call) > MAX_HEAD_BYTES {
         let kind = HeaderValue::from_static("text/html");
         let page = "<h1>Bad Request (Bad Request)</h1>";
         let body = ReplyBody::full(page);
         let reply = plain::with_body(StatusCode::BAD_REQUEST, kind, body);
-        Answer::new(Code::LimitExceeded, reply)
+        DialectReply::new(Code::LimitExceeded, reply)
     } else {
         route(call).await
     };
@@ -60,7 +60,7 @@ fn head_bytes(call: &Call<'_>) -> usize {
     call.method().as_str().len() + target + " HTTP/1.1\r\n \r\n".len() + lines
 }
 
-async fn route(call: &mut Call<'_>) -> Answer {
+async fn route(call: &mut Call<'_>) -> DialectReply {
     let path = call.path();
     let params = Params::parse(call.raw_query(), BadEscape::Keep);
     let param = |name| params.joined(name).map(|value| lossy(&value));
@@ -74,7 +74,7 @@ async fn route(call: &mut Call<'_>) -> Answer {
             match range.await {
                 Ok(body) => {
                     let kind = HeaderValue::from_static("application/json");
-                    Answer::ok(plain::with_body(StatusCode::OK, kind, body))
+                    DialectReply::ok(plain::with_body(StatusCode::OK, kind, body))
                 }
                 Err(error) => refused(&error),
             }
@@ -84,7 +84,7 @@ async fn route(call: &mut Call<'_>) -> Answer {
             Some(key) => match call.get(key).await {
                 Ok(Some(value)) => {
                     let kind = HeaderValue::from_static("application/octet-stream");
-                    Answer::ok(plain::with_body(StatusCode::OK, kind, chunked(value)))
+                    DialectReply::ok(plain::with_body(StatusCode::OK, kind, chunked(value)))
                 }
                 Ok(None) => status_only(Code::NotFound, StatusCode::NOT_FOUND),
                 Err(error) => refused(&error),
@@ -118,18 +118,18 @@ fn nothing(status: StatusCode) -> Reply {
 }
 
 /// Builds an error reply with an empty body.
-fn status_only(code: Code, status: StatusCode) -> Answer {
-    Answer::new(code, nothing(status))
+fn status_only(code: Code, status: StatusCode) -> DialectReply {
+    DialectReply::new(code, nothing(status))
 }
 
-fn done(outcome: Result<(), Error>) -> Answer {
+fn done(outcome: Result<(), Error>) -> DialectReply {
     match outcome {
-        Ok(()) => Answer::ok(nothing(StatusCode::OK)),
+        Ok(()) => DialectReply::ok(nothing(StatusCode::OK)),
         Err(error) => refused(&error),
     }
 }
 
-fn refused(error: &Error) -> Answer {
+fn refused(error: &Error) -> DialectReply {
     error.log("request failed");
     let status = error.code.http_status();
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -141,17 +141,17 @@ fn refused(error: &Error) -> Answer {
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     reply.headers_mut().insert(CONTENT_TYPE, kind);
     retry_after(&mut reply, error);
-    Answer::new(error.code, reply)
+    DialectReply::new(error.code, reply)
 }
 
-async fn batch(call: &mut Call<'_>) -> Answer {
+async fn batch(call: &mut Call<'_>) -> DialectReply {
     let body = match call.whole_body().await {
         Ok(body) => body,
         Err(error) => return refused(&error),
     };
     let broken = || status_only(Code::InvalidJson, StatusCode::INTERNAL_SERVER_ERROR);
     let uneven = || status_only(Code::InvalidArgument, StatusCode::BAD_REQUEST);
-    let most = |count| call.room_for(count);
+    let most = |count| call.fits_batch(count);
     let read = lists(&mut Json::new(&body, Utf8::Refuse), &most);
     call.forget(body);
     match read {
@@ -173,7 +173,7 @@ enum Lists {
     Wrong,
 }
 
-fn lists(json: &mut Json<'_>, room: &dyn Fn(usize) -> bool) -> Result<Lists, Syntax> {
+fn lists(json: &mut Json<'_>, room: &dyn Fn(usize) -> bool) -> Result<Lists, SyntaxError> {
     let (mut keys, mut values) = (None, None);
     match json.kind()? {
         Kind::Null => {

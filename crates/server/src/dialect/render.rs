@@ -14,7 +14,7 @@ use firn_api::text;
 use firn_service::Service;
 use firn_service::error::Result;
 use firn_service::range::EntryRef;
-use firn_service::request::scan::{RangeQuery, Sink, Walk};
+use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use tokio::task::JoinHandle;
 
 use crate::http::body::{Chunks, ReplyBody, spawn_counted};
@@ -207,7 +207,7 @@ pub(crate) async fn range(service: &Service, query: RangeQuery, shape: Shape) ->
 }
 
 /// Renders an empty range.
-pub(crate) fn nothing(shape: Shape) -> ReplyBody {
+pub(crate) fn empty_range(shape: Shape) -> ReplyBody {
     let (begin, end) = shape.around();
     let both = [begin, end].concat();
     match shape {
@@ -216,15 +216,15 @@ pub(crate) fn nothing(shape: Shape) -> ReplyBody {
     }
 }
 
-type Filled = (Box<Walk<Rows>>, Result<()>);
+type Filled = (Box<RangeScan<Rows>>, Result<()>);
 
-fn fill_now(mut walk: Box<Walk<Rows>>) -> Filled {
+fn fill_now(mut walk: Box<RangeScan<Rows>>) -> Filled {
     let outcome = walk.fill(CHUNK_BYTES);
     (walk, outcome)
 }
 
 /// Takes the rendered bytes from a scan, and returns the scan too if it is not finished.
-fn take((mut walk, outcome): Filled) -> Result<(Bytes, Option<Box<Walk<Rows>>>)> {
+fn take((mut walk, outcome): Filled) -> Result<(Bytes, Option<Box<RangeScan<Rows>>>)> {
     outcome?;
     let mut chunk = std::mem::take(&mut walk.sink.out);
     if walk.is_done() {
@@ -245,7 +245,7 @@ struct Stream {
 
 #[derive(Debug)]
 enum State {
-    Resting(Box<Walk<Rows>>),
+    Resting(Box<RangeScan<Rows>>),
     Filling(JoinHandle<Filled>),
     Done,
 }

@@ -29,14 +29,14 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::dialect::form::decode;
-use crate::dialect::{Answer, Call, plain, sniff};
+use crate::dialect::{Call, DialectReply, plain, sniff};
 use crate::http::body::ReplyBody;
 use crate::http::{Reply, empty};
 use crate::metrics;
 
 const FAILED: &str = "Internal Server Error";
 
-pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
+pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
     let asked = call.parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD);
     let from_page = call.parts.headers.contains_key(ORIGIN);
     let mut answer = match asked {
@@ -53,16 +53,16 @@ pub(super) async fn handle(call: &mut Call<'_>) -> Answer {
             ] {
                 headers.append(VARY, HeaderValue::from(name));
             }
-            Answer::ok(reply)
+            DialectReply::ok(reply)
         }
         _ => route(call).await,
     };
-    show_to_pages(call.parts, &mut answer.reply);
+    add_cors_headers(call.parts, &mut answer.reply);
     answer
 }
 
 /// Adds CORS headers that let any origin read the reply.
-pub(super) fn show_to_pages(parts: &Parts, reply: &mut Reply) {
+pub(super) fn add_cors_headers(parts: &Parts, reply: &mut Reply) {
     let headers = reply.headers_mut();
     headers.append(VARY, HeaderValue::from(ORIGIN));
     if parts.headers.contains_key(ORIGIN) {
@@ -70,14 +70,14 @@ pub(super) fn show_to_pages(parts: &Parts, reply: &mut Reply) {
     }
 }
 
-async fn route(call: &mut Call<'_>) -> Answer {
+async fn route(call: &mut Call<'_>) -> DialectReply {
     match call.path() {
         "/healthz" => {
             call.op = "health";
             if call.method() != Method::GET {
                 return not_allowed(&[Method::GET]);
             }
-            Answer::ok(plain::text(StatusCode::OK, "kv-store up and healthy"))
+            DialectReply::ok(plain::text(StatusCode::OK, "kv-store up and healthy"))
         }
         "/metrics" => {
             call.op = "metrics";
@@ -88,41 +88,41 @@ async fn route(call: &mut Call<'_>) -> Answer {
         }
         path => match key_of(path) {
             Ok(Some(key)) => {
-                let begin = call.door.service.clock().monotonic();
+                let begin = call.frontend.service.clock().monotonic();
                 let answer = one(call, key).await;
-                let end = call.door.service.clock().monotonic();
+                let end = call.frontend.service.clock().monotonic();
                 let took = end.saturating_sub(begin);
                 let counters = &call.speaker.counters;
                 counters.note(call.op, call.method(), &answer, took);
                 answer
             }
-            Ok(None) => plain::nowhere(),
+            Ok(None) => plain::route_not_found(),
             Err(()) => {
                 let what = "400 Bad Request: a % in the path is no escape";
-                plain::bad(Code::InvalidEncoding, what)
+                plain::bad_request(Code::InvalidEncoding, what)
             }
         },
     }
 }
 
-async fn one(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
+async fn one(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
     match *call.method() {
         Method::PUT => {
             call.op = "put";
             let numbers = &call.speaker.numbers;
             if key.len() as u64 > numbers.key_bytes {
-                return plain::bad(Code::KeyTooLarge, "key too large");
+                return plain::bad_request(Code::KeyTooLarge, "key too large");
             }
             let value = match call.body("dialects.value_bytes", numbers.value_bytes).await {
                 Ok(value) => value,
                 Err(error) if error.code == Code::BodyTooLarge => {
-                    return plain::bad(Code::ValueTooLarge, "value too large");
+                    return plain::bad_request(Code::ValueTooLarge, "value too large");
                 }
-                Err(error) => return plain::refused(&error, FAILED),
+                Err(error) => return plain::service_error(&error, FAILED),
             };
             match call.put(key, value).await {
-                Ok(()) => Answer::ok(empty(StatusCode::CREATED)),
-                Err(error) => plain::refused(&error, FAILED),
+                Ok(()) => DialectReply::ok(empty(StatusCode::CREATED)),
+                Err(error) => plain::service_error(&error, FAILED),
             }
         }
         Method::GET => match call.get(key).await {
@@ -133,32 +133,32 @@ async fn one(call: &mut Call<'_>, key: Vec<u8>) -> Answer {
                     let kind = HeaderValue::from_static(kind);
                     reply.headers_mut().insert(CONTENT_TYPE, kind);
                 }
-                Answer::ok(reply)
+                DialectReply::ok(reply)
             }
             // An oversized key cannot exist, so it is reported as not found.
             Ok(None) => nothing(),
             Err(error) if error.code == Code::KeyTooLarge => nothing(),
-            Err(error) => plain::refused(&error, FAILED),
+            Err(error) => plain::service_error(&error, FAILED),
         },
         Method::DELETE => match call.delete(key).await {
-            Ok(()) => Answer::ok(empty(StatusCode::NO_CONTENT)),
+            Ok(()) => DialectReply::ok(empty(StatusCode::NO_CONTENT)),
             Err(error) if error.code == Code::KeyTooLarge => {
-                Answer::ok(empty(StatusCode::NO_CONTENT))
+                DialectReply::ok(empty(StatusCode::NO_CONTENT))
             }
-            Err(error) => plain::refused(&error, FAILED),
+            Err(error) => plain::service_error(&error, FAILED),
         },
         _ => not_allowed(&[Method::PUT, Method::GET, Method::DELETE]),
     }
 }
 
-fn nothing() -> Answer {
-    Answer {
+fn nothing() -> DialectReply {
+    DialectReply {
         code: Some(Code::NotFound),
-        ..plain::nowhere()
+        ..plain::route_not_found()
     }
 }
 
-fn not_allowed(methods: &[Method]) -> Answer {
+fn not_allowed(methods: &[Method]) -> DialectReply {
     let mut reply = empty(StatusCode::METHOD_NOT_ALLOWED);
     for method in methods {
         // One header per method, as in the original store.
@@ -166,7 +166,7 @@ fn not_allowed(methods: &[Method]) -> Answer {
             reply.headers_mut().append(ALLOW, name);
         }
     }
-    Answer::new(Code::MethodNotAllowed, reply)
+    DialectReply::new(Code::MethodNotAllowed, reply)
 }
 
 /// Extracts the key from a path under `/v1/`. Returns `None` if there is no key, and an error for an invalid escape.
@@ -197,10 +197,10 @@ fn escape(path: &[u8]) -> String {
     out
 }
 
-async fn page(call: &Call<'_>) -> Answer {
-    let metrics = std::sync::Arc::clone(&call.door.metrics);
+async fn page(call: &Call<'_>) -> DialectReply {
+    let metrics = std::sync::Arc::clone(&call.frontend.metrics);
     let own = call.speaker.counters.page();
-    let page = call.door.service.blocking(move || {
+    let page = call.frontend.service.blocking(move || {
         let internal =
             |e: std::fmt::Error| firn_service::error::Error::new(Code::Internal, e.to_string());
         Ok(own.map_err(internal)? + &metrics.prometheus_page().map_err(internal)?)
@@ -208,13 +208,13 @@ async fn page(call: &Call<'_>) -> Answer {
     match page.await {
         Ok(page) => {
             let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-            Answer::ok(plain::with_body(
+            DialectReply::ok(plain::with_body(
                 StatusCode::OK,
                 kind,
                 ReplyBody::full(page),
             ))
         }
-        Err(error) => plain::refused(&error, FAILED),
+        Err(error) => plain::service_error(&error, FAILED),
     }
 }
 
@@ -279,7 +279,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    fn note(&self, op: &'static str, method: &Method, answer: &Answer, took: Duration) {
+    fn note(&self, op: &'static str, method: &Method, answer: &DialectReply, took: Duration) {
         let took = took.as_secs_f64();
         let transport = "http";
         if answer.code.is_none() {

@@ -12,7 +12,7 @@ use crate::grpc::proto::{
     FlushResponse, GetNamespaceRequest, ListNamespacesRequest, ListNamespacesResponse, Namespace,
     StatsRequest, StatsResponse, VerifyRequest, VerifyResponse,
 };
-use crate::http::Guest;
+use crate::http::RequestHandler;
 
 fn namespace(ns: NamespaceBody) -> Namespace {
     Namespace {
@@ -23,57 +23,69 @@ fn namespace(ns: NamespaceBody) -> Namespace {
     }
 }
 
-pub(crate) async fn list(door: &Guest, _: ListNamespacesRequest) -> Result<ListNamespacesResponse> {
-    let namespaces = door.service.namespaces().await?;
+pub(crate) async fn list(
+    frontend: &RequestHandler,
+    _: ListNamespacesRequest,
+) -> Result<ListNamespacesResponse> {
+    let namespaces = frontend.service.namespaces().await?;
     Ok(ListNamespacesResponse {
         namespaces: namespaces.into_iter().map(namespace).collect(),
     })
 }
 
-pub(crate) async fn info(door: &Guest, asked: GetNamespaceRequest) -> Result<Namespace> {
-    Ok(namespace(door.service.namespace_info(&asked.name).await?))
+pub(crate) async fn info(
+    frontend: &RequestHandler,
+    asked: GetNamespaceRequest,
+) -> Result<Namespace> {
+    Ok(namespace(
+        frontend.service.namespace_info(&asked.name).await?,
+    ))
 }
 
 pub(crate) async fn create(
-    door: &Guest,
+    frontend: &RequestHandler,
     asked: CreateNamespaceRequest,
 ) -> Result<CreateNamespaceResponse> {
-    let created = door.service.create_namespace(&asked.name).await?;
+    let created = frontend.service.create_namespace(&asked.name).await?;
     Ok(CreateNamespaceResponse { created })
 }
 
 pub(crate) async fn remove(
-    door: &Guest,
+    frontend: &RequestHandler,
     asked: DropNamespaceRequest,
 ) -> Result<DropNamespaceResponse> {
-    door.service.drop_namespace(&asked.name).await?;
+    frontend.service.drop_namespace(&asked.name).await?;
     Ok(DropNamespaceResponse {})
 }
 
-pub(crate) async fn flush(door: &Guest, _: FlushRequest) -> Result<FlushResponse> {
-    door.service.flush().await?;
+pub(crate) async fn flush(frontend: &RequestHandler, _: FlushRequest) -> Result<FlushResponse> {
+    frontend.service.flush().await?;
     Ok(FlushResponse {})
 }
 
-pub(crate) async fn compact(door: &Guest, asked: CompactRequest) -> Result<CompactResponse> {
+pub(crate) async fn compact(
+    frontend: &RequestHandler,
+    asked: CompactRequest,
+) -> Result<CompactResponse> {
     let range = kv::some_range(asked.range)?;
-    door.service
+    frontend
+        .service
         .compact(kv::namespace(&asked.namespace), range)
         .await?;
     Ok(CompactResponse {})
 }
 
 pub(crate) async fn checkpoint(
-    door: &Guest,
+    frontend: &RequestHandler,
     asked: CheckpointRequest,
 ) -> Result<CheckpointResponse> {
     let name = (!asked.name.is_empty()).then_some(asked.name);
-    let path = door.service.checkpoint(name).await?;
+    let path = frontend.service.checkpoint(name).await?;
     Ok(CheckpointResponse { path })
 }
 
-pub(crate) async fn verify(door: &Guest, _: VerifyRequest) -> Result<VerifyResponse> {
-    let report = door.service.verify().await?;
+pub(crate) async fn verify(frontend: &RequestHandler, _: VerifyRequest) -> Result<VerifyResponse> {
+    let report = frontend.service.verify().await?;
     let problems = report.problems.into_iter().map(|problem| Problem {
         path: problem.path,
         offset: problem.offset,
@@ -89,8 +101,8 @@ pub(crate) async fn verify(door: &Guest, _: VerifyRequest) -> Result<VerifyRespo
     })
 }
 
-pub(crate) async fn stats(door: &Guest, _: StatsRequest) -> Result<StatsResponse> {
-    let stats = door.stats().await?;
+pub(crate) async fn stats(frontend: &RequestHandler, _: StatsRequest) -> Result<StatsResponse> {
+    let stats = frontend.stats().await?;
     let levels = stats.levels.into_iter().map(|level| Level {
         level: level.level,
         files: level.files,

@@ -1,17 +1,20 @@
 //! Redis commands over gRPC.
 
-use firn_service::data::answer::Reply;
 use firn_service::error::Result;
+use firn_service::redis::value::Reply;
 
 use crate::grpc::kv;
 use crate::grpc::proto::value::{Kind, List, Map, Pair};
 use crate::grpc::proto::{CommandRequest, CommandResponse, Value};
-use crate::http::Guest;
+use crate::http::RequestHandler;
 
-pub(crate) async fn command(door: &Guest, asked: CommandRequest) -> Result<CommandResponse> {
+pub(crate) async fn command(
+    frontend: &RequestHandler,
+    asked: CommandRequest,
+) -> Result<CommandResponse> {
     let words = asked.words.into_iter().map(Vec::from).collect();
     let namespace = kv::namespace(&asked.namespace);
-    let reply = door.for_commands().command(namespace, &[words]).await?;
+    let reply = frontend.for_commands().command(namespace, &[words]).await?;
     Ok(CommandResponse {
         reply: reply.into_iter().next().map(value),
     })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_service::Caller;
-use firn_service::access::Need;
+use firn_service::access::Requirement;
 use firn_service::error::{Error, Result};
 use http::Response;
 use http::request::Parts;
@@ -13,27 +13,28 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::connection::Activity;
-use crate::grpc::table::{self, Method, Run, Size};
+use crate::grpc::table::{self, Dispatch, Method, Size};
 use crate::grpc::unary::CallBody;
 use crate::grpc::{
-    Calling, FRAMING, GrpcBody, GrpcDoor, OPEN, PacedRequest, Reply, SMALL, kv, status, timeout,
+    BufferedCall, FRAMING_BYTES, GrpcBody, GrpcFrontend, LimitedRequestStream, MAX_OPEN_BYTES,
+    MAX_SMALL_BYTES, Reply, kv, status, timeout,
 };
-use crate::http::Guest;
+use crate::http::RequestHandler;
 use crate::http::body::{Upload, receive};
 use crate::http::request::Request;
+use crate::net::timeouts::Activity;
 
-impl GrpcDoor {
+impl GrpcFrontend {
     /// Handles a call. Errors are returned as replies.
     pub(crate) async fn handle(
         &self,
-        door: &Arc<Guest>,
+        frontend: &Arc<RequestHandler>,
         request: http::Request<Incoming>,
         activity: Arc<Activity>,
     ) -> Response<GrpcBody> {
         let (parts, body) = request.into_parts();
-        let (core, metrics) = (door.core.clone(), Arc::clone(&door.metrics));
-        let (slow, client) = (door.slow_request, activity.client());
+        let (core, metrics) = (frontend.core.clone(), Arc::clone(&frontend.metrics));
+        let (slow, client) = (frontend.slow_request, activity.client());
         let uri = parts.uri.clone();
         let running = Request::begin(core, metrics, activity, "grpc", slow, uri);
         let method = table::method(parts.uri.path());
@@ -47,38 +48,38 @@ impl GrpcDoor {
                 return Err(Error::new(Code::RouteNotFound, detail));
             };
             running.set_op(method.op);
-            if method.is_lasting() {
-                running.set_lasting();
+            if method.is_long_lived() {
+                running.set_long_lived();
             }
-            door.check_origin(&parts)?;
+            frontend.check_origin(&parts)?;
             if method.op != "health" {
-                door.core.admit(&client)?;
+                frontend.core.admit(&client)?;
             }
             deadline = match timeout(&parts.headers)? {
                 Some(time) => Instant::now().checked_add(time),
                 None => None,
             };
             let known = match method.need {
-                Need::Open => None,
-                _ => door.identify(&parts.headers, &client).await?,
+                Requirement::Open => None,
+                _ => frontend.identify(&parts.headers, &client).await?,
             };
-            let door = known.as_ref().unwrap_or(door);
-            method.need.check(door.service.caller())?;
-            let work = self.dispatch(door, parts, body, method, &running);
+            let frontend = known.as_ref().unwrap_or(frontend);
+            method.need.check(frontend.service.caller())?;
+            let work = self.dispatch(frontend, parts, body, method, &running);
             match deadline {
                 None => work.await,
                 Some(at) => timeout_at(at, work)
                     .await
-                    .unwrap_or_else(|_| Err(status::too_late())),
+                    .unwrap_or_else(|_| Err(status::deadline_exceeded())),
             }
         };
         let answer = answer.await;
         let reply = answer.unwrap_or_else(|error| {
             error.log("call failed");
             running.set_code(error.code.name());
-            status::of(&error).into_http()
+            status::from_error(&error).into_http()
         });
-        running.answered();
+        running.reply_started();
         reply.map(|inner| GrpcBody {
             inner: Some(inner),
             deadline: deadline.map(|at| Box::pin(tokio::time::sleep_until(at))),
@@ -88,50 +89,51 @@ impl GrpcDoor {
 
     async fn dispatch(
         &self,
-        door: &Arc<Guest>,
+        frontend: &Arc<RequestHandler>,
         parts: Parts,
         body: Incoming,
         method: &Method,
         running: &Arc<Request>,
     ) -> Result<Reply> {
-        if let Run::Reflection(of) = method.run {
+        if let Dispatch::Reflection(of) = method.run {
             let missing = || Error::new(Code::Internal, "the descriptors cannot be read");
             let reflection = of(self).ok_or_else(missing)?;
-            let body = PacedRequest::new(body, door.body_timeout);
+            let body = LimitedRequestStream::new(body, frontend.body_timeout);
             let reply = reflection(http::Request::from_parts(parts, body)).await;
             running.set_code("ok");
             return Ok(reply.map_or_else(Status::into_http, |reply| reply.map(CallBody::Stream)));
         }
-        let limits = door.core.limits();
+        let limits = frontend.core.limits();
         let (code, name, limit) = match method.size {
-            _ if method.need == Need::Open => (
+            _ if method.need == Requirement::Open => (
                 Code::BodyTooLarge,
                 "the request size limit of this method",
-                OPEN,
+                MAX_OPEN_BYTES,
             ),
             Size::Small => (
                 Code::BodyTooLarge,
                 "the request size limit of this method",
-                SMALL,
+                MAX_SMALL_BYTES,
             ),
             Size::Value => (
                 Code::ValueTooLarge,
                 "limits.value_bytes with the key",
-                limits.value_bytes + limits.key_bytes + FRAMING,
+                limits.value_bytes + limits.key_bytes + FRAMING_BYTES,
             ),
             Size::Body => (Code::BodyTooLarge, "limits.body_bytes", limits.body_bytes),
         };
         // A connection opened before the first user was created has a stale caller, and open methods need no caller.
-        let stranger = (method.need == Need::Open).then(|| door.core.serve(Caller::stranger()));
+        let stranger = (method.need == Requirement::Open)
+            .then(|| frontend.core.serve(Caller::unauthenticated()));
         let (service, pace) = (
-            stranger.as_ref().unwrap_or(&door.service),
-            door.body_timeout,
+            stranger.as_ref().unwrap_or(&frontend.service),
+            frontend.body_timeout,
         );
         let mut body = Upload::from(body);
         let received = receive(service, &mut body, pace, code, name, limit).await;
         running.waited(body.waited());
         let received = received?;
-        let reply = Self::answer(door, parts, received.bytes.clone(), method, running);
+        let reply = Self::answer(frontend, parts, received.bytes.clone(), method, running);
         let reply = reply.await;
         // The request message borrowed the received bytes, but the reply does not.
         drop(received);
@@ -140,24 +142,24 @@ impl GrpcDoor {
 
     /// Handles a call whose request has been read into memory.
     pub(super) async fn answer(
-        door: &Arc<Guest>,
+        frontend: &Arc<RequestHandler>,
         parts: Parts,
         bytes: Bytes,
         method: &Method,
         running: &Arc<Request>,
     ) -> Reply {
-        let call = Calling {
+        let call = BufferedCall {
             parts,
             bytes,
             running,
         };
         match method.run {
-            Run::Get => call.unary(|asked| kv::get(door, asked)).await,
-            Run::Put => call.unary(|asked| kv::put(door, asked)).await,
-            Run::Boxed(run) | Run::Lasting(run) => run(door, call).await,
-            Run::Reflection(_) => {
+            Dispatch::Get => call.unary(|asked| kv::get(frontend, asked)).await,
+            Dispatch::Put => call.unary(|asked| kv::put(frontend, asked)).await,
+            Dispatch::Boxed(run) | Dispatch::LongLived(run) => run(frontend, call).await,
+            Dispatch::Reflection(_) => {
                 let detail = "this method requires a request stream";
-                status::of(&Error::new(Code::Unsupported, detail)).into_http()
+                status::from_error(&Error::new(Code::Unsupported, detail)).into_http()
             }
         }
     }

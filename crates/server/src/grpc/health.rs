@@ -19,16 +19,16 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::grpc::table::METHODS;
 use crate::grpc::unary::CallBody;
-use crate::grpc::{Calling, Reply};
+use crate::grpc::{BufferedCall, Reply};
 use crate::health;
-use crate::http::{Door, Guest};
+use crate::http::{HttpFrontend, RequestHandler};
 
 /// Polling interval of a health watch.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves `Health`.
-pub(crate) async fn call(door: &Guest, call: Calling<'_>) -> Reply {
-    let mut server = HealthServer::new(Probe(Arc::clone(door.door())));
+pub(crate) async fn call(frontend: &RequestHandler, call: BufferedCall<'_>) -> Reply {
+    let mut server = HealthServer::new(Probe(Arc::clone(frontend.frontend())));
     let running = call.running;
     running.set_code("ok");
     let reply = match server.call(call.into_request()).await {
@@ -44,7 +44,7 @@ pub(crate) async fn call(door: &Guest, call: Calling<'_>) -> Reply {
     reply.map(CallBody::Stream)
 }
 
-struct Probe(Arc<Door>);
+struct Probe(Arc<HttpFrontend>);
 
 fn is_known(name: &str) -> bool {
     name.is_empty()
@@ -54,10 +54,10 @@ fn is_known(name: &str) -> bool {
             .any(|(service, _)| service == name)
 }
 
-async fn status(door: &Door) -> ServingStatus {
-    let (core, cluster) = (door.core.clone(), door.cluster.clone());
+async fn status(frontend: &HttpFrontend) -> ServingStatus {
+    let (core, cluster) = (frontend.core.clone(), frontend.cluster.clone());
     let look = move || Ok(health::ready(&core, cluster.as_deref()));
-    let checks = door.core.blocking(look).await;
+    let checks = frontend.core.blocking(look).await;
     match checks {
         Ok(checks) if checks.iter().all(|check| check.failure.is_none()) => ServingStatus::Serving,
         _ => ServingStatus::NotServing,
@@ -86,14 +86,14 @@ impl Health for Probe {
 
     async fn watch(&self, call: Call<HealthCheckRequest>) -> Result<Answer<Changes>, Status> {
         let (say, changes) = mpsc::channel(1);
-        let door = Arc::clone(&self.0);
+        let frontend = Arc::clone(&self.0);
         let known = is_known(&call.get_ref().service);
         tokio::spawn(async move {
             let mut said = None;
             loop {
-                let draining = door.core.is_leaving();
+                let draining = frontend.core.is_leaving();
                 let now = match known {
-                    true => status(&door).await,
+                    true => status(&frontend).await,
                     false => ServingStatus::ServiceUnknown,
                 };
                 if said != Some(now) && say.send(message(now)).await.is_err() {
@@ -105,7 +105,7 @@ impl Health for Probe {
                 }
                 tokio::select! {
                     () = say.closed() => return,
-                    () = door.core.draining() => {}
+                    () = frontend.core.draining() => {}
                     () = tokio::time::sleep(INTERVAL) => {}
                 }
             }

@@ -22,7 +22,7 @@ use crate::grpc::proto::{
     DeleteRangeRequest, DeleteRangeResponse, DeleteRequest, DeleteResponse, Durability, Entry,
     GetRequest, GetResponse, KeyRange, MultiGetRequest, MultiGetResponse, PutRequest, PutResponse,
 };
-use crate::http::Guest;
+use crate::http::RequestHandler;
 
 /// Maps an empty name to the default namespace.
 pub(crate) fn namespace(name: &str) -> &str {
@@ -128,9 +128,9 @@ fn is_bounded(KeyRange { start, end, prefix }: &KeyRange) -> bool {
         .any(|bound| bound.as_ref().is_some_and(|bytes| !bytes.is_empty()))
 }
 
-pub(crate) async fn get(door: &Guest, asked: GetRequest) -> Result<GetResponse> {
+pub(crate) async fn get(frontend: &RequestHandler, asked: GetRequest) -> Result<GetResponse> {
     let level = consistency(asked.consistency)?;
-    let found = door
+    let found = frontend
         .service
         .get(namespace(&asked.namespace), asked.key, level);
     let Some(entry) = found.await? else {
@@ -143,8 +143,8 @@ pub(crate) async fn get(door: &Guest, asked: GetRequest) -> Result<GetResponse> 
     })
 }
 
-pub(crate) async fn put(door: &Guest, asked: PutRequest) -> Result<PutResponse> {
-    let service = &door.service;
+pub(crate) async fn put(frontend: &RequestHandler, asked: PutRequest) -> Result<PutResponse> {
+    let service = &frontend.service;
     let write = Write {
         key: asked.key,
         value: Some(asked.value),
@@ -159,7 +159,10 @@ pub(crate) async fn put(door: &Guest, asked: PutRequest) -> Result<PutResponse> 
     })
 }
 
-pub(crate) async fn delete(door: &Guest, asked: DeleteRequest) -> Result<DeleteResponse> {
+pub(crate) async fn delete(
+    frontend: &RequestHandler,
+    asked: DeleteRequest,
+) -> Result<DeleteResponse> {
     let condition = condition(asked.condition)?;
     if condition == Some(Condition::Absent) {
         let detail = "condition: absent cannot be used with a delete";
@@ -170,9 +173,9 @@ pub(crate) async fn delete(door: &Guest, asked: DeleteRequest) -> Result<DeleteR
         value: None,
         expiry: None,
         condition,
-        durability: durability(&door.service, asked.durability)?,
+        durability: durability(&frontend.service, asked.durability)?,
     };
-    let done = door
+    let done = frontend
         .service
         .write(namespace(&asked.namespace), write)
         .await?;
@@ -182,10 +185,13 @@ pub(crate) async fn delete(door: &Guest, asked: DeleteRequest) -> Result<DeleteR
     })
 }
 
-pub(crate) async fn multi_get(door: &Guest, asked: MultiGetRequest) -> Result<MultiGetResponse> {
+pub(crate) async fn multi_get(
+    frontend: &RequestHandler,
+    asked: MultiGetRequest,
+) -> Result<MultiGetResponse> {
     let level = consistency(asked.consistency)?;
     let keys = asked.keys.into_iter().map(Vec::from).collect();
-    let entries = door
+    let entries = frontend
         .service
         .multi_get(namespace(&asked.namespace), keys, level)
         .await?;
@@ -203,8 +209,8 @@ pub(crate) async fn multi_get(door: &Guest, asked: MultiGetRequest) -> Result<Mu
     })
 }
 
-pub(crate) async fn batch(door: &Guest, asked: BatchRequest) -> Result<BatchResponse> {
-    let service = &door.service;
+pub(crate) async fn batch(frontend: &RequestHandler, asked: BatchRequest) -> Result<BatchResponse> {
+    let service = &frontend.service;
     let durability = durability(service, asked.durability)?;
     let most = service.limits().batch_ops;
     let name = "limits.batch_ops";
@@ -267,17 +273,17 @@ fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
 }
 
 pub(crate) async fn delete_range(
-    door: &Guest,
+    frontend: &RequestHandler,
     asked: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse> {
-    let durability = durability(&door.service, asked.durability)?;
+    let durability = durability(&frontend.service, asked.durability)?;
     if asked.range.as_ref().is_some_and(is_bounded) == asked.all {
         let detail =
             "range: give start, end or prefix, or all to delete every key of the namespace";
         return Err(Error::invalid(detail));
     }
     let range = some_range(asked.range)?;
-    let done = door
+    let done = frontend
         .service
         .delete_range(namespace(&asked.namespace), range, durability)
         .await?;

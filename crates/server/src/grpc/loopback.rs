@@ -8,24 +8,24 @@ use http::HeaderMap;
 use http_body::Body as _;
 use tonic::Status;
 
-use crate::connection::Activity;
 use crate::dialect::loopback::Loopback;
-use crate::grpc::GrpcDoor;
+use crate::grpc::GrpcFrontend;
 use crate::grpc::table::METHODS;
-use crate::http::Guest;
+use crate::http::RequestHandler;
 use crate::http::request::Request;
+use crate::net::timeouts::Activity;
 
 /// A gRPC front end that serves one in-memory call at a time.
 #[derive(Debug)]
 pub struct GrpcLoopback {
-    door: Arc<Guest>,
+    frontend: Arc<RequestHandler>,
 }
 
 impl GrpcLoopback {
     /// Creates a front end for the same database as `http`.
     pub fn new(http: &Loopback) -> Self {
-        let door = http.guest();
-        Self { door }
+        let frontend = http.handler();
+        Self { frontend }
     }
 
     /// Calls the `firn.v1` method selected by `method` and returns the gRPC status code. Each frame in `frames` is a
@@ -39,12 +39,15 @@ impl GrpcLoopback {
         let mut request = http::Request::new(());
         *request.uri_mut() = http::Uri::from_static(method.path);
         let (parts, ()) = request.into_parts();
-        let (core, metrics) = (self.door.core.clone(), Arc::clone(&self.door.metrics));
+        let (core, metrics) = (
+            self.frontend.core.clone(),
+            Arc::clone(&self.frontend.metrics),
+        );
         let activity = Arc::new(Activity::default());
-        let slow = self.door.slow_request;
+        let slow = self.frontend.slow_request;
         let uri = parts.uri.clone();
         let running = Request::begin(core, metrics, activity, "grpc", slow, uri);
-        let reply = GrpcDoor::answer(&self.door, parts, frames, method, &running).await;
+        let reply = GrpcFrontend::answer(&self.frontend, parts, frames, method, &running).await;
         let (head, mut body) = reply.into_parts();
         let mut trailers = HeaderMap::new();
         while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await

@@ -14,19 +14,19 @@
 //! `GrpcBody` ends the request when its trailers are sent.
 
 mod admin;
+mod codec;
 mod command;
 mod dispatch;
+pub mod docgen;
 mod health;
 mod kv;
 #[doc(hidden)]
 pub mod loopback;
-pub mod page;
 mod range;
 mod status;
 mod table;
 mod unary;
 mod watch;
-mod wire;
 
 /// The messages of `proto/`.
 #[allow(
@@ -68,26 +68,28 @@ use crate::http::request::Request;
 
 const TIMEOUT: &str = "grpc-timeout";
 /// Maximum request size of methods that carry no values.
-const SMALL: u64 = 256 << 10;
+const MAX_SMALL_BYTES: u64 = 256 << 10;
 /// Maximum message size of methods that require no credentials.
-const OPEN: u64 = 4 << 10;
+const MAX_OPEN_BYTES: u64 = 4 << 10;
 /// Bytes that a message may have in addition to its key and value.
-const FRAMING: u64 = 4 << 10;
+const FRAMING_BYTES: u64 = 4 << 10;
 
 type Reply = Response<CallBody>;
 type Reflection = Box<
-    dyn Fn(http::Request<PacedRequest>) -> BoxFuture<Response<TonicBody>, Status> + Send + Sync,
+    dyn Fn(http::Request<LimitedRequestStream>) -> BoxFuture<Response<TonicBody>, Status>
+        + Send
+        + Sync,
 >;
 
 /// The gRPC front end. It holds the reflection services.
-pub(crate) struct GrpcDoor {
+pub(crate) struct GrpcFrontend {
     reflection_v1: Option<Reflection>,
     reflection_v1alpha: Option<Reflection>,
 }
 
-impl std::fmt::Debug for GrpcDoor {
+impl std::fmt::Debug for GrpcFrontend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GrpcDoor").finish_non_exhaustive()
+        f.debug_struct("GrpcFrontend").finish_non_exhaustive()
     }
 }
 
@@ -111,7 +113,7 @@ macro_rules! reflection {
             .$build();
         // The descriptors are compiled in, and a test checks that they load.
         built.ok().map(|server| -> Reflection {
-            let server = server.max_decoding_message_size(OPEN as usize);
+            let server = server.max_decoding_message_size(MAX_OPEN_BYTES as usize);
             Box::new(move |call| {
                 let mut server = server.clone();
                 Box::pin(async move {
@@ -125,7 +127,7 @@ macro_rules! reflection {
     }};
 }
 
-impl GrpcDoor {
+impl GrpcFrontend {
     /// Creates the gRPC front end.
     pub(crate) fn new() -> Self {
         Self {
@@ -136,13 +138,13 @@ impl GrpcDoor {
 }
 
 /// A call whose request is in memory.
-pub(crate) struct Calling<'a> {
+pub(crate) struct BufferedCall<'a> {
     parts: Parts,
     bytes: Bytes,
     running: &'a Arc<Request>,
 }
 
-impl Calling<'_> {
+impl BufferedCall<'_> {
     /// Converts the call to a request for tonic.
     fn into_request(self) -> http::Request<ReplyBody> {
         http::Request::from_parts(self.parts, ReplyBody::full(self.bytes))
@@ -171,7 +173,7 @@ impl Calling<'_> {
             }
             Err(error) => {
                 self.running.set_code(error.code.name());
-                status::of(&error).into_http()
+                status::from_error(&error).into_http()
             }
         }
     }
@@ -230,12 +232,12 @@ impl Body for GrpcBody {
         if let Some(deadline) = &mut this.deadline
             && deadline.as_mut().poll(cx).is_ready()
         {
-            let error = status::too_late();
+            let error = status::deadline_exceeded();
             this.running.set_code(error.code.name());
             this.inner = None;
             let mut trailers = HeaderMap::new();
             // Cannot fail: the status built here is valid in a header.
-            let _ = status::of(&error).add_header(&mut trailers);
+            let _ = status::from_error(&error).add_header(&mut trailers);
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
         Pin::new(inner).poll_frame(cx)
@@ -253,26 +255,26 @@ impl Body for GrpcBody {
 }
 
 /// A client's request stream. Each frame must arrive within the body timeout, and the total size is limited to
-/// [`SMALL`].
-pub(crate) struct PacedRequest {
+/// [`MAX_SMALL_BYTES`].
+pub(crate) struct LimitedRequestStream {
     body: Incoming,
     pace: Duration,
     timer: Pin<Box<Sleep>>,
     left: u64,
 }
 
-impl PacedRequest {
+impl LimitedRequestStream {
     fn new(body: Incoming, pace: Duration) -> Self {
         Self {
             body,
             pace,
             timer: Box::pin(tokio::time::sleep(pace)),
-            left: SMALL,
+            left: MAX_SMALL_BYTES,
         }
     }
 }
 
-impl Body for PacedRequest {
+impl Body for LimitedRequestStream {
     type Data = Bytes;
     type Error = Status;
 
@@ -286,7 +288,7 @@ impl Body for PacedRequest {
                 return Poll::Pending;
             }
             let error = Error::new(Code::RequestTimeout, "see limits.body_timeout");
-            return Poll::Ready(Some(Err(status::of(&error))));
+            return Poll::Ready(Some(Err(status::from_error(&error))));
         };
         this.timer.as_mut().reset(Instant::now() + this.pace);
         let Some(Ok(frame)) = frame else {
@@ -297,8 +299,13 @@ impl Body for PacedRequest {
         let arrived = frame.data_ref().map_or(0, Bytes::len) as u64;
         if arrived > this.left {
             let name = "the size of all requests on a stream";
-            let error = Error::limit(Code::BodyTooLarge, name, SMALL, SMALL + 1);
-            return Poll::Ready(Some(Err(status::of(&error))));
+            let error = Error::limit(
+                Code::BodyTooLarge,
+                name,
+                MAX_SMALL_BYTES,
+                MAX_SMALL_BYTES + 1,
+            );
+            return Poll::Ready(Some(Err(status::from_error(&error))));
         }
         this.left -= arrived;
         Poll::Ready(Some(Ok(frame)))

@@ -13,18 +13,18 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
-use firn_service::request::scan::{RangeQuery, Sink, Walk};
+use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tokio::task::JoinHandle;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request as Call, Response as Answer, Status};
 
+use crate::grpc::codec::Rendered;
 use crate::grpc::proto::RangeRequest;
 use crate::grpc::unary::CallBody;
-use crate::grpc::wire::Rendered;
-use crate::grpc::{Calling, Reply, kv, status};
-use crate::http::Guest;
+use crate::grpc::{BufferedCall, Reply, kv, status};
+use crate::http::RequestHandler;
 use crate::http::body::spawn_counted;
 use crate::http::request::Request;
 
@@ -41,10 +41,10 @@ const EXPIRES_AT_MS: u32 = 4;
 const TYPE: u32 = 5;
 
 /// Serves `KV.Range`.
-pub(crate) async fn call(door: Arc<Guest>, call: Calling<'_>) -> Reply {
+pub(crate) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) -> Reply {
     call.running.set_code(Code::InvalidArgument.name());
     let method = Method {
-        door,
+        frontend,
         running: Arc::clone(call.running),
     };
     Grpc::new(Rendered::default())
@@ -55,7 +55,7 @@ pub(crate) async fn call(door: Arc<Guest>, call: Calling<'_>) -> Reply {
 }
 
 struct Method {
-    door: Arc<Guest>,
+    frontend: Arc<RequestHandler>,
     running: Arc<Request>,
 }
 
@@ -65,9 +65,9 @@ impl ServerStreamingService<RangeRequest> for Method {
     type Future = tonic::codegen::BoxFuture<Answer<Chunks>, Status>;
 
     fn call(&mut self, call: Call<RangeRequest>) -> Self::Future {
-        let (door, running) = (Arc::clone(&self.door), Arc::clone(&self.running));
+        let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
-            match open(&door, call.into_inner()).await {
+            match open(&frontend, call.into_inner()).await {
                 Ok(walk) => {
                     // Counted as cancelled unless the stream reaches its end.
                     running.set_code("cancelled");
@@ -76,14 +76,14 @@ impl ServerStreamingService<RangeRequest> for Method {
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
-                    Err(status::of(&error))
+                    Err(status::from_error(&error))
                 }
             }
         })
     }
 }
 
-async fn open(door: &Guest, asked: RangeRequest) -> Result<Walk<ProtoSink>> {
+async fn open(frontend: &RequestHandler, asked: RangeRequest) -> Result<RangeScan<ProtoSink>> {
     let consistency = kv::consistency(asked.consistency)?;
     let query = RangeQuery {
         namespace: kv::namespace(&asked.namespace).to_owned(),
@@ -95,7 +95,7 @@ async fn open(door: &Guest, asked: RangeRequest) -> Result<Walk<ProtoSink>> {
         cursor: (!asked.cursor.is_empty()).then_some(asked.cursor),
         consistency,
     };
-    door.service.stream(query, ProtoSink::default()).await
+    frontend.service.stream(query, ProtoSink::default()).await
 }
 
 /// Renders entries as the field `entries` of a `RangeResponse`.
@@ -161,9 +161,9 @@ enum State {
 }
 
 /// A scan and the result of rendering its latest chunk.
-type Filled = (Box<Walk<ProtoSink>>, Result<()>);
+type Filled = (Box<RangeScan<ProtoSink>>, Result<()>);
 
-fn fill(mut walk: Box<Walk<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<Filled> {
+fn fill(mut walk: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<Filled> {
     spawn_counted(Some(running), move || {
         let outcome = walk.fill(CHUNK_BYTES);
         (walk, outcome)
@@ -173,7 +173,7 @@ fn fill(mut walk: Box<Walk<ProtoSink>>, running: &Arc<Request>) -> JoinHandle<Fi
 impl Chunks {
     fn fail(&self, error: &Error) -> Poll<Option<std::result::Result<Bytes, Status>>> {
         self.running.set_code(error.code.name());
-        Poll::Ready(Some(Err(status::of(error))))
+        Poll::Ready(Some(Err(status::from_error(error))))
     }
 }
 

@@ -27,7 +27,7 @@ const PUSHBACK: &str = "grpc-retry-pushback-ms";
 const MESSAGE_BYTES: usize = 1_000;
 
 /// Converts an error to a status.
-pub(crate) fn of(error: &Error) -> Status {
+pub(crate) fn from_error(error: &Error) -> Status {
     let mut details = ErrorDetails::new();
     let numbers = [
         ("limit", error.limit),
@@ -60,7 +60,7 @@ pub(crate) fn of(error: &Error) -> Status {
 }
 
 /// Returns the error for a call that exceeded its deadline.
-pub(crate) fn too_late() -> Error {
+pub(crate) fn deadline_exceeded() -> Error {
     let detail = "grpc-timeout expired; a write may still have been applied";
     Error::new(Code::DeadlineExceeded, detail)
 }
@@ -104,7 +104,7 @@ mod tests {
                 retry_after_ms: Some(3),
                 ..Error::new(*code, "detail \u{e9}")
             };
-            let status = of(&error);
+            let status = from_error(&error);
             assert_eq!(status.code() as i32, code.grpc_status() as i32);
             assert_ne!(status.code(), TonicCode::Unknown);
             assert_eq!(status.message(), "detail \u{e9}");
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_long_detail_does_not_outgrow_what_clients_take() {
-        let status = of(&Error::invalid("\u{e9}".repeat(5_000)));
+        let status = from_error(&Error::invalid("\u{e9}".repeat(5_000)));
         assert_eq!(status.message().len(), MESSAGE_BYTES);
         assert!(status.details().len() < 4_000);
     }

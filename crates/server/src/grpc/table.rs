@@ -4,11 +4,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use firn_service::access::need::{READ, WRITE};
-use firn_service::access::{Need, Right};
+use firn_service::access::requirement::{READ, WRITE};
+use firn_service::access::{Requirement, Right};
 
-use crate::grpc::{Calling, GrpcDoor, Reflection, Reply, admin, command, health, kv, range, watch};
-use crate::http::Guest;
+use crate::grpc::{
+    BufferedCall, GrpcFrontend, Reflection, Reply, admin, command, health, kv, range, watch,
+};
+use crate::http::RequestHandler;
 
 /// The request size limit of a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,47 +23,49 @@ pub(crate) enum Size {
     Body,
 }
 
-type Answering<'a> = Pin<Box<dyn Future<Output = Reply> + Send + 'a>>;
-type Answer = for<'a> fn(&'a Arc<Guest>, Calling<'a>) -> Answering<'a>;
+type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Reply> + Send + 'a>>;
+type MethodHandler = for<'a> fn(&'a Arc<RequestHandler>, BufferedCall<'a>) -> HandlerFuture<'a>;
 
 /// A method's handler. Frequent methods run inline and all others are boxed, because each call allocates a future as
 /// large as the largest inline handler.
 #[derive(Clone, Copy)]
-pub(crate) enum Run {
+pub(crate) enum Dispatch {
     Get,
     Put,
     /// A boxed handler for a single request message.
-    Boxed(Answer),
+    Boxed(MethodHandler),
     /// Like `Boxed`, with a response stream that never ends by itself.
-    Lasting(Answer),
+    LongLived(MethodHandler),
     /// A bidirectional stream.
-    Reflection(fn(&GrpcDoor) -> Option<&Reflection>),
+    Reflection(fn(&GrpcFrontend) -> Option<&Reflection>),
 }
 
 /// One row of the method table.
 pub(crate) struct Method {
     pub(crate) path: &'static str,
     /// The required permission.
-    pub(crate) need: Need,
+    pub(crate) need: Requirement,
     /// The `op` label in metrics.
     pub(crate) op: &'static str,
     pub(crate) size: Size,
     /// The equivalent HTTP route.
     pub(crate) http: &'static str,
-    pub(crate) run: Run,
+    pub(crate) run: Dispatch,
 }
 
 impl Method {
     /// Returns whether calls are long-lived streams that never end by themselves.
-    pub(crate) fn is_lasting(&self) -> bool {
-        matches!(self.run, Run::Lasting(_) | Run::Reflection(_))
+    pub(crate) fn is_long_lived(&self) -> bool {
+        matches!(self.run, Dispatch::LongLived(_) | Dispatch::Reflection(_))
     }
 }
 
 /// Wraps a unary handler.
 macro_rules! unary {
     ($handler:path) => {
-        Run::Boxed(|door, call| Box::pin(call.unary(move |asked| $handler(door, asked))))
+        Dispatch::Boxed(|frontend, call| {
+            Box::pin(call.unary(move |asked| $handler(frontend, asked)))
+        })
     };
 }
 
@@ -75,39 +79,39 @@ macro_rules! methods {
 }
 
 methods! {
-    "/firn.v1.KV/Get" (Need::Keys(READ)) "get" Small "GET /v1/keys/{key}" Run::Get;
-    "/firn.v1.KV/Put" (Need::Keys(WRITE)) "put" Value "PUT /v1/keys/{key}" Run::Put;
-    "/firn.v1.KV/Delete" (Need::Keys(WRITE)) "delete" Small "DELETE /v1/keys/{key}" unary!(kv::delete);
-    "/firn.v1.KV/MultiGet" (Need::Keys(READ)) "mget" Body "POST /v1/mget" unary!(kv::multi_get);
-    "/firn.v1.KV/Batch" (Need::Keys(WRITE)) "batch" Body "POST /v1/batch" unary!(kv::batch);
-    "/firn.v1.KV/Range" (Need::Range(Right::Read)) "range" Small "GET /v1/range"
-        Run::Boxed(|door, call| Box::pin(range::call(Arc::clone(door), call)));
-    "/firn.v1.KV/DeleteRange" (Need::Range(Right::Write)) "delete_range" Small "DELETE /v1/range"
+    "/firn.v1.KV/Get" (Requirement::Keys(READ)) "get" Small "GET /v1/keys/{key}" Dispatch::Get;
+    "/firn.v1.KV/Put" (Requirement::Keys(WRITE)) "put" Value "PUT /v1/keys/{key}" Dispatch::Put;
+    "/firn.v1.KV/Delete" (Requirement::Keys(WRITE)) "delete" Small "DELETE /v1/keys/{key}" unary!(kv::delete);
+    "/firn.v1.KV/MultiGet" (Requirement::Keys(READ)) "mget" Body "POST /v1/mget" unary!(kv::multi_get);
+    "/firn.v1.KV/Batch" (Requirement::Keys(WRITE)) "batch" Body "POST /v1/batch" unary!(kv::batch);
+    "/firn.v1.KV/Range" (Requirement::Range(Right::Read)) "range" Small "GET /v1/range"
+        Dispatch::Boxed(|frontend, call| Box::pin(range::call(Arc::clone(frontend), call)));
+    "/firn.v1.KV/DeleteRange" (Requirement::Range(Right::Write)) "delete_range" Small "DELETE /v1/range"
         unary!(kv::delete_range);
-    "/firn.v1.KV/Watch" (Need::Range(Right::Read)) "watch" Small "GET /v1/watch"
-        Run::Lasting(|door, call| Box::pin(watch::call(Arc::clone(door), call)));
-    "/firn.v1.KV/Command" (Need::Known) "command" Body "POST /v1/command" unary!(command::command);
+    "/firn.v1.KV/Watch" (Requirement::Range(Right::Read)) "watch" Small "GET /v1/watch"
+        Dispatch::LongLived(|frontend, call| Box::pin(watch::call(Arc::clone(frontend), call)));
+    "/firn.v1.KV/Command" (Requirement::Authenticated) "command" Body "POST /v1/command" unary!(command::command);
 
-    "/firn.v1.Namespaces/List" (Need::Known) "namespace" Small "GET /v1/ns" unary!(admin::list);
-    "/firn.v1.Namespaces/Get" (Need::Known) "namespace" Small "GET /v1/ns/{ns}" unary!(admin::info);
-    "/firn.v1.Namespaces/Create" (Need::Namespace) "namespace" Small "PUT /v1/ns/{ns}" unary!(admin::create);
-    "/firn.v1.Namespaces/Drop" (Need::Namespace) "namespace" Small "DELETE /v1/ns/{ns}" unary!(admin::remove);
+    "/firn.v1.Namespaces/List" (Requirement::Authenticated) "namespace" Small "GET /v1/ns" unary!(admin::list);
+    "/firn.v1.Namespaces/Get" (Requirement::Authenticated) "namespace" Small "GET /v1/ns/{ns}" unary!(admin::info);
+    "/firn.v1.Namespaces/Create" (Requirement::Namespace) "namespace" Small "PUT /v1/ns/{ns}" unary!(admin::create);
+    "/firn.v1.Namespaces/Drop" (Requirement::Namespace) "namespace" Small "DELETE /v1/ns/{ns}" unary!(admin::remove);
 
-    "/firn.v1.Admin/Flush" (Need::Admin) "flush" Small "POST /v1/admin/flush" unary!(admin::flush);
-    "/firn.v1.Admin/Compact" (Need::Namespace) "compact" Small "POST /v1/admin/compact" unary!(admin::compact);
-    "/firn.v1.Admin/Checkpoint" (Need::Admin) "checkpoint" Small "POST /v1/admin/checkpoint"
+    "/firn.v1.Admin/Flush" (Requirement::Admin) "flush" Small "POST /v1/admin/flush" unary!(admin::flush);
+    "/firn.v1.Admin/Compact" (Requirement::Namespace) "compact" Small "POST /v1/admin/compact" unary!(admin::compact);
+    "/firn.v1.Admin/Checkpoint" (Requirement::Admin) "checkpoint" Small "POST /v1/admin/checkpoint"
         unary!(admin::checkpoint);
-    "/firn.v1.Admin/Verify" (Need::Admin) "verify" Small "POST /v1/admin/verify" unary!(admin::verify);
-    "/firn.v1.Admin/Stats" (Need::Admin) "stats" Small "GET /v1/admin/stats" unary!(admin::stats);
+    "/firn.v1.Admin/Verify" (Requirement::Admin) "verify" Small "POST /v1/admin/verify" unary!(admin::verify);
+    "/firn.v1.Admin/Stats" (Requirement::Admin) "stats" Small "GET /v1/admin/stats" unary!(admin::stats);
 
-    "/grpc.health.v1.Health/Check" (Need::Open) "health" Small "GET /readyz"
-        Run::Boxed(|door, call| Box::pin(health::call(door, call)));
-    "/grpc.health.v1.Health/Watch" (Need::Open) "health" Small "GET /readyz"
-        Run::Lasting(|door, call| Box::pin(health::call(door, call)));
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" (Need::Open) "reflection" Small ""
-        Run::Reflection(|door| door.reflection_v1.as_ref());
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" (Need::Open) "reflection" Small ""
-        Run::Reflection(|door| door.reflection_v1alpha.as_ref());
+    "/grpc.health.v1.Health/Check" (Requirement::Open) "health" Small "GET /readyz"
+        Dispatch::Boxed(|frontend, call| Box::pin(health::call(frontend, call)));
+    "/grpc.health.v1.Health/Watch" (Requirement::Open) "health" Small "GET /readyz"
+        Dispatch::LongLived(|frontend, call| Box::pin(health::call(frontend, call)));
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" (Requirement::Open) "reflection" Small ""
+        Dispatch::Reflection(|frontend| frontend.reflection_v1.as_ref());
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" (Requirement::Open) "reflection" Small ""
+        Dispatch::Reflection(|frontend| frontend.reflection_v1alpha.as_ref());
 }
 
 /// Looks up a method by its path.

@@ -17,7 +17,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::grpc::{Reply, status, wire};
+use crate::grpc::{Reply, codec, status};
 
 /// Size of the message prefix: a compression flag (1 if compressed) and the length.
 const PREFIX_BYTES: usize = 5;
@@ -42,7 +42,12 @@ pub(crate) fn read<M: Message + Default>(
         status.metadata_mut().insert(ACCEPTED, identity);
         return Err(status);
     }
-    let broken = |detail: String| Err(status::of(&Error::new(Code::InvalidEncoding, detail)));
+    let broken = |detail: String| {
+        Err(status::from_error(&Error::new(
+            Code::InvalidEncoding,
+            detail,
+        )))
+    };
     if body.len() < PREFIX_BYTES {
         return broken(format!(
             "the request has {} bytes, but the message prefix requires {PREFIX_BYTES}",
@@ -62,7 +67,7 @@ pub(crate) fn read<M: Message + Default>(
             body.len()
         ));
     }
-    wire::decode(body)
+    codec::decode(body)
 }
 
 /// Builds a reply that contains `message`.

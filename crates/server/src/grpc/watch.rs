@@ -13,7 +13,7 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Change;
 use firn_service::error::{Error, Result};
-use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, Story, WatchQuery};
+use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, StreamEncoder, WatchQuery};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::mpsc;
@@ -21,12 +21,12 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request as Call, Response as Answer, Status};
 
+use crate::grpc::codec::Rendered;
 use crate::grpc::proto::watch_event::{self, Delete, DeleteRange, DropNamespace, Put};
 use crate::grpc::proto::{WatchEvent, WatchRequest};
 use crate::grpc::unary::CallBody;
-use crate::grpc::wire::Rendered;
-use crate::grpc::{Calling, Reply, kv, status};
-use crate::http::Guest;
+use crate::grpc::{BufferedCall, Reply, kv, status};
+use crate::http::RequestHandler;
 use crate::http::request::Request;
 
 // Field numbers of `WatchResponse`. A test checks them against the generated code.
@@ -34,10 +34,10 @@ const EVENTS: u32 = 1;
 const PROGRESS: u32 = 2;
 
 /// Serves `KV.Watch`.
-pub(crate) async fn call(door: Arc<Guest>, call: Calling<'_>) -> Reply {
+pub(crate) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) -> Reply {
     call.running.set_code(Code::InvalidArgument.name());
     let method = Method {
-        door,
+        frontend,
         running: Arc::clone(call.running),
     };
     Grpc::new(Rendered::default())
@@ -48,7 +48,7 @@ pub(crate) async fn call(door: Arc<Guest>, call: Calling<'_>) -> Reply {
 }
 
 struct Method {
-    door: Arc<Guest>,
+    frontend: Arc<RequestHandler>,
     running: Arc<Request>,
 }
 
@@ -58,9 +58,9 @@ impl ServerStreamingService<WatchRequest> for Method {
     type Future = tonic::codegen::BoxFuture<Answer<WatchStream>, Status>;
 
     fn call(&mut self, call: Call<WatchRequest>) -> Self::Future {
-        let (door, running) = (Arc::clone(&self.door), Arc::clone(&self.running));
+        let (frontend, running) = (Arc::clone(&self.frontend), Arc::clone(&self.running));
         Box::pin(async move {
-            match open(&door, call.into_inner()).await {
+            match open(&frontend, call.into_inner()).await {
                 Ok(chunks) => {
                     // A client disconnect is the normal end of a watch.
                     running.set_code("ok");
@@ -68,14 +68,17 @@ impl ServerStreamingService<WatchRequest> for Method {
                 }
                 Err(error) => {
                     running.set_code(error.code.name());
-                    Err(status::of(&error))
+                    Err(status::from_error(&error))
                 }
             }
         })
     }
 }
 
-async fn open(door: &Guest, asked: WatchRequest) -> Result<mpsc::Receiver<Result<Bytes>>> {
+async fn open(
+    frontend: &RequestHandler,
+    asked: WatchRequest,
+) -> Result<mpsc::Receiver<Result<Bytes>>> {
     if asked.all_namespaces && !asked.namespace.is_empty() {
         let detail = "all_namespaces: cannot be combined with a namespace";
         return Err(Error::invalid(detail));
@@ -98,9 +101,14 @@ async fn open(door: &Guest, asked: WatchRequest) -> Result<mpsc::Receiver<Result
         range,
         from: asked.from_version,
     };
-    let feed = door.service.watch(query, renderer).await?;
+    let feed = frontend.service.watch(query, renderer).await?;
     let (chunks, received) = mpsc::channel(1);
-    tokio::spawn(watch::tell(door.core.clone(), feed, heartbeat, chunks));
+    tokio::spawn(watch::stream_changes(
+        frontend.core.clone(),
+        feed,
+        heartbeat,
+        chunks,
+    ));
     Ok(received)
 }
 
@@ -156,7 +164,7 @@ impl Sink for Renderer {
     }
 }
 
-impl Story for Renderer {
+impl StreamEncoder for Renderer {
     type Chunk = Result<Bytes>;
 
     fn progress(&mut self, version: u64) {
@@ -200,7 +208,7 @@ impl Stream for WatchStream {
             let next = next.unwrap_or_else(|| Err(Error::shutting_down()));
             Some(next.map_err(|error| {
                 self.running.set_code(error.code.name());
-                status::of(&error)
+                status::from_error(&error)
             }))
         })
     }

@@ -10,18 +10,18 @@ use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::query::Params;
-use crate::http::{Guest, Reply, empty, json};
+use crate::http::{Reply, RequestHandler, empty, json};
 
 /// `GET /v1/ns`.
-pub(crate) async fn namespaces(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn namespaces(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let namespaces = door.service.namespaces().await?;
+    let namespaces = frontend.service.namespaces().await?;
     Ok(json(StatusCode::OK, &NamespacesReply { namespaces }))
 }
 
 /// `GET`, `PUT` and `DELETE /v1/ns/{ns}`.
 pub(crate) async fn namespace(
-    door: &Guest,
+    frontend: &RequestHandler,
     name: &str,
     method: &Method,
     query: Option<&str>,
@@ -29,7 +29,7 @@ pub(crate) async fn namespace(
     Params::parse(query, &[])?;
     match *method {
         Method::PUT => {
-            let created = door.service.create_namespace(name).await?;
+            let created = frontend.service.create_namespace(name).await?;
             Ok(empty(if created {
                 StatusCode::CREATED
             } else {
@@ -37,25 +37,25 @@ pub(crate) async fn namespace(
             }))
         }
         Method::DELETE => {
-            door.service.drop_namespace(name).await?;
+            frontend.service.drop_namespace(name).await?;
             Ok(empty(StatusCode::NO_CONTENT))
         }
         _ => Ok(json(
             StatusCode::OK,
-            &door.service.namespace_info(name).await?,
+            &frontend.service.namespace_info(name).await?,
         )),
     }
 }
 
 /// `POST /v1/admin/flush`.
-pub(crate) async fn flush(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn flush(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    door.service.flush().await?;
+    frontend.service.flush().await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
 /// `POST /v1/admin/compact`.
-pub(crate) async fn compact(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn compact(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     let params = Params::parse(query, &["ns", "start", "end", "prefix", "key_enc"])?;
     let range = params.range()?;
     if range.is_empty() {
@@ -63,7 +63,8 @@ pub(crate) async fn compact(door: &Guest, query: Option<&str>) -> Result<Reply> 
             "the start of the range is not before its end",
         ));
     }
-    door.service
+    frontend
+        .service
         .compact(params.text("ns")?.unwrap_or(DEFAULT_NAMESPACE), range)
         .await?;
     Ok(empty(StatusCode::NO_CONTENT))
@@ -71,14 +72,22 @@ pub(crate) async fn compact(door: &Guest, query: Option<&str>) -> Result<Reply> 
 
 /// `POST /v1/admin/checkpoint`. With an empty body, the server picks the name.
 pub(crate) async fn checkpoint(
-    door: &Guest,
+    frontend: &RequestHandler,
     query: Option<&str>,
     body: &mut Upload,
 ) -> Result<Reply> {
     Params::parse(query, &[])?;
     let (code, limit) = (Code::BodyTooLarge, 64 << 10);
     let name = "the body of a checkpoint";
-    let received = receive(&door.service, body, door.body_timeout, code, name, limit).await?;
+    let received = receive(
+        &frontend.service,
+        body,
+        frontend.body_timeout,
+        code,
+        name,
+        limit,
+    )
+    .await?;
     let body = match &*received.bytes {
         b"" => CheckpointBody::default(),
         bytes => {
@@ -88,33 +97,33 @@ pub(crate) async fn checkpoint(
                 .0
         }
     };
-    let path = door.service.checkpoint(body.name).await?;
+    let path = frontend.service.checkpoint(body.name).await?;
     Ok(json(StatusCode::CREATED, &CheckpointReply { path }))
 }
 
 /// `POST /v1/admin/copies`.
-pub(crate) async fn copy(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn copy(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    Ok(json(StatusCode::CREATED, &door.service.copy().await?))
+    Ok(json(StatusCode::CREATED, &frontend.service.copy().await?))
 }
 
 /// `GET /v1/admin/copies/{copy}/{file}`, and `DELETE` without a file.
 pub(crate) async fn copied(
-    door: &Guest,
+    frontend: &RequestHandler,
     name: &str,
     file: Option<&str>,
     query: Option<&str>,
 ) -> Result<Reply> {
     let params = Params::parse(query, &["offset", "bytes"])?;
     let Some(file) = file else {
-        door.service.forget_copy(name).await?;
+        frontend.service.forget_copy(name).await?;
         return Ok(empty(StatusCode::NO_CONTENT));
     };
     let part = (
         params.number("offset")?.unwrap_or_default(),
         params.number("bytes")?.unwrap_or_default(),
     );
-    let bytes = door.service.copied(name, file, part).await?;
+    let bytes = frontend.service.copied(name, file, part).await?;
     let mut reply = Reply::new(ReplyBody::full(bytes));
     let kind = HeaderValue::from_static("application/octet-stream");
     reply.headers_mut().insert(CONTENT_TYPE, kind);
@@ -122,26 +131,26 @@ pub(crate) async fn copied(
 }
 
 /// `POST /v1/admin/verify`.
-pub(crate) async fn verify(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn verify(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    Ok(json(StatusCode::OK, &door.service.verify().await?))
+    Ok(json(StatusCode::OK, &frontend.service.verify().await?))
 }
 
 /// `GET /v1/admin/history`.
-pub(crate) async fn history(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn history(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let backups = door.metrics.backups.as_ref();
+    let backups = frontend.metrics.backups.as_ref();
     let history = HistoryReply {
-        trees: door.service.trees().await?,
+        trees: frontend.service.trees().await?,
         backup: backups.map(|backups| backups.status().body()),
-        ..door.metrics.pulse.read()
+        ..frontend.metrics.history.read()
     };
     Ok(json(StatusCode::OK, &history))
 }
 
 /// `GET /v1/admin/stats`.
-pub(crate) async fn stats(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn stats(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let stats = door.stats().await?;
+    let stats = frontend.stats().await?;
     Ok(json(StatusCode::OK, &stats))
 }

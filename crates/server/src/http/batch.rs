@@ -19,24 +19,24 @@ use std::time::Duration;
 
 use crate::http::body::Upload;
 use crate::http::query::Params;
-use crate::http::{Guest, Reply, json, json_bytes};
+use crate::http::{Reply, RequestHandler, json, json_bytes};
 
 /// `POST /v1/batch`.
 pub(crate) async fn batch(
-    door: &Guest,
+    frontend: &RequestHandler,
     ns: &str,
     query: Option<&str>,
     body: &mut Upload,
 ) -> Result<Reply> {
     let params = Params::parse(query, &["durability"])?;
-    let durability = params.durability(&door.service)?;
+    let durability = params.durability(&frontend.service)?;
     let translate_all = |service: &Core, body: BatchBody| -> Result<Vec<Op>> {
         let ops = body.ops.into_iter().enumerate();
         ops.map(|(index, op)| translate(service, op).map_err(|e| e.at(index)))
             .collect()
     };
-    let (ops, _room) = door.json_body(body, translate_all).await?;
-    let done = door.service.batch(ns, ops, durability).await?;
+    let (ops, _room) = frontend.json_body(body, translate_all).await?;
+    let done = frontend.service.batch(ns, ops, durability).await?;
     let last = done
         .versions
         .iter()
@@ -153,7 +153,7 @@ fn translate(service: &Core, op: BatchOp) -> Result<Op> {
 
 /// `POST /v1/mget`.
 pub(crate) async fn mget(
-    door: &Guest,
+    frontend: &RequestHandler,
     ns: &str,
     query: Option<&str>,
     body: &mut Upload,
@@ -170,14 +170,14 @@ pub(crate) async fn mget(
         })
         .collect()
     };
-    let (keys, _room) = door.json_body(body, decode).await?;
-    let entries = door.service.multi_get(ns, keys, consistency).await?;
+    let (keys, _room) = frontend.json_body(body, decode).await?;
+    let entries = frontend.service.multi_get(ns, keys, consistency).await?;
     let bytes = |(key, entry): &(Vec<u8>, Option<Entry>)| {
         key.len() + entry.as_ref().map_or(0, |entry| entry.value.len())
     };
     let bytes = entries.iter().map(bytes).sum();
     let render = move |_: &Core| render(&entries, enc);
-    let out = door.service.inline_or_blocking(bytes, render).await?;
+    let out = frontend.service.inline_or_blocking(bytes, render).await?;
     let mut reply = json_bytes(StatusCode::OK, out);
     reply
         .headers_mut()

@@ -10,7 +10,7 @@ use firn_api::code::Code;
 use firn_api::text::{self, Enc};
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
-use firn_service::request::scan::{Sink, Walk};
+use firn_service::request::scan::{RangeScan, Sink};
 use firn_service::{Core, Service};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -268,7 +268,7 @@ impl ReplyBody {
         }
     }
 
-    pub(crate) fn stream(walk: Walk<JsonSink>, path: &str) -> Self {
+    pub(crate) fn stream(walk: RangeScan<JsonSink>, path: &str) -> Self {
         let stream = EntryStream {
             state: State::Resting(Box::new(walk)),
             path: path.into(),
@@ -413,13 +413,13 @@ struct EntryStream {
 
 #[derive(Debug)]
 enum State {
-    Resting(Box<Walk<JsonSink>>),
+    Resting(Box<RangeScan<JsonSink>>),
     Filling(JoinHandle<Filled>),
     Done,
 }
 
 /// A scan and the result of rendering its latest chunk.
-type Filled = (Box<Walk<JsonSink>>, Result<()>);
+type Filled = (Box<RangeScan<JsonSink>>, Result<()>);
 
 impl EntryStream {
     fn poll_chunk(&mut self, cx: &mut Context<'_>, request: Option<&Arc<Request>>) -> Poll<Bytes> {
@@ -459,7 +459,7 @@ impl EntryStream {
     }
 }
 
-fn fill(mut walk: Box<Walk<JsonSink>>, request: Option<&Arc<Request>>) -> JoinHandle<Filled> {
+fn fill(mut walk: Box<RangeScan<JsonSink>>, request: Option<&Arc<Request>>) -> JoinHandle<Filled> {
     spawn_counted(request, move || {
         let outcome = walk.fill(CHUNK_BYTES);
         (walk, outcome)
@@ -478,14 +478,14 @@ pub(crate) fn spawn_counted<T: Send + 'static>(
     })
 }
 
-fn push_end(out: &mut Vec<u8>, walk: &Walk<JsonSink>) {
+fn push_end(out: &mut Vec<u8>, walk: &RangeScan<JsonSink>) {
     out.extend_from_slice(b"{\"end\":true,");
     push_count(out, walk);
     out.extend_from_slice(b"}\n");
 }
 
 /// `"count":3,"next_cursor":null`
-pub(crate) fn push_count(out: &mut Vec<u8>, walk: &Walk<JsonSink>) {
+pub(crate) fn push_count(out: &mut Vec<u8>, walk: &RangeScan<JsonSink>) {
     out.extend_from_slice(b"\"count\":");
     text::push_number(out, walk.count());
     out.extend_from_slice(b",\"next_cursor\":");

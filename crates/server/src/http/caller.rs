@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text::base64_decode;
-use firn_service::access::rate::Client;
+use firn_service::access::rate_limit::Client;
 use firn_service::access::{Credentials, DEFAULT_USER};
 use firn_service::error::{Error, Result};
 use firn_service::{Caller, Service};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 
-use crate::http::{Guest, Seen};
+use crate::http::{CachedLogin, RequestHandler};
 
 fn unauthenticated(detail: impl Into<String>) -> Error {
     Error::new(Code::Unauthenticated, detail)
@@ -48,7 +48,7 @@ fn credentials(header: &HeaderValue) -> Result<Credentials> {
     })
 }
 
-impl Guest {
+impl RequestHandler {
     /// The service for Redis commands, with the permissions that the caller has on the RESP port.
     pub(crate) fn for_commands(&self) -> Service {
         let caller = self.service.caller().clone();
@@ -62,7 +62,7 @@ impl Guest {
         let certified = self
             .certified
             .as_deref()
-            .and_then(|name| access.known(name));
+            .and_then(|name| access.log_in_by_name(name));
         certified.or_else(|| access.without_credentials(self.user.as_deref()))
     }
 
@@ -77,13 +77,13 @@ impl Guest {
         from: &Client,
     ) -> Result<Option<Arc<Self>>> {
         let access = self.core.access();
-        if !access.is_known() {
-            self.core.until_users_are_known().await?;
+        if !access.is_loaded() {
+            self.core.wait_for_users().await?;
         }
         if !access.is_on() {
             // A connection opened before access control was known to be off still has an unauthenticated caller.
             let is_stranger = self.service.caller().user().is_some();
-            let anybody = || Arc::new(Self::new(&self.door, Caller::ANYBODY));
+            let anybody = || Arc::new(Self::new(&self.frontend, Caller::UNRESTRICTED));
             return Ok(is_stranger.then(anybody));
         }
         let (header, generation) = (headers.get(AUTHORIZATION), access.generation());
@@ -101,8 +101,8 @@ impl Guest {
                 unauthenticated(detail)
             })?,
         };
-        let guest = Arc::new(Self::new(&self.door, caller));
-        *self.seen.lock() = Some(Seen {
+        let guest = Arc::new(Self::new(&self.frontend, caller));
+        *self.seen.lock() = Some(CachedLogin {
             header: header.cloned(),
             generation,
             guest: Arc::clone(&guest),

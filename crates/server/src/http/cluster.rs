@@ -1,7 +1,7 @@
 //! Cluster status and membership changes over HTTP. Followers reject leader-only requests with the leader's address.
 
 use firn_api::http::{
-    ClaimBody, ClaimReply, JoinBody, JoinReply, LEVEL_HEADER, NodeBody, UpgradeReply,
+    ClaimBody, ClaimReply, FORMAT_VERSION_HEADER, JoinBody, JoinReply, NodeBody, UpgradeReply,
 };
 use firn_replica::{Member, formats};
 use firn_service::error::{Error, Result};
@@ -12,44 +12,52 @@ use crate::cluster::Cluster;
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::route::Target;
-use crate::http::{Guest, Reply, empty, json};
+use crate::http::{Reply, RequestHandler, empty, json};
 use firn_api::code::Code;
 
-fn cluster(door: &Guest) -> Result<&Cluster> {
-    door.cluster.as_deref().ok_or_else(|| {
+fn cluster(frontend: &RequestHandler) -> Result<&Cluster> {
+    frontend.cluster.as_deref().ok_or_else(|| {
         let detail = "this server is not a cluster node; see docs/cluster.md to set up a cluster";
         Error::new(Code::Unsupported, detail)
     })
 }
 
 /// `GET /v1/cluster`.
-pub(crate) fn describe(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) fn describe(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    Ok(json(StatusCode::OK, &cluster(door)?.describe()))
+    Ok(json(StatusCode::OK, &cluster(frontend)?.describe()))
 }
 
 /// `POST /v1/cluster/claim`.
-pub(crate) async fn claim(door: &Guest, query: Option<&str>, body: &mut Upload) -> Result<Reply> {
+pub(crate) async fn claim(
+    frontend: &RequestHandler,
+    query: Option<&str>,
+    body: &mut Upload,
+) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let cluster = cluster(door)?;
-    let (_, _room): (ClaimBody, _) = door.json_body(body, |_, asked| Ok(asked)).await?;
+    let cluster = cluster(frontend)?;
+    let (_, _room): (ClaimBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
     let reply = ClaimReply {
         member: true,
         yields: false,
         claim: None,
-        peer: cluster.told().address.clone(),
+        peer: cluster.advertised().address.clone(),
     };
     Ok(json(StatusCode::OK, &reply))
 }
 
 /// `POST /v1/cluster/members`.
-pub(crate) async fn admit(door: &Guest, parts: &Parts, body: &mut Upload) -> Result<Reply> {
+pub(crate) async fn admit(
+    frontend: &RequestHandler,
+    parts: &Parts,
+    body: &mut Upload,
+) -> Result<Reply> {
     Params::parse(parts.uri.query(), &[])?;
-    let cluster = cluster(door)?;
-    let known = parts.headers.get(LEVEL_HEADER);
+    let cluster = cluster(frontend)?;
+    let known = parts.headers.get(FORMAT_VERSION_HEADER);
     let known = known.and_then(|known| known.to_str().ok()?.parse().ok());
-    cluster.check_newcomer(known.unwrap_or(formats::OLDEST))?;
-    let (asked, _room): (JoinBody, _) = door.json_body(body, |_, asked| Ok(asked)).await?;
+    cluster.check_joiner_version(known.unwrap_or(formats::OLDEST))?;
+    let (asked, _room): (JoinBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
     let member = Member {
         address: asked.peer,
         http: asked.http,
@@ -61,22 +69,22 @@ pub(crate) async fn admit(door: &Guest, parts: &Parts, body: &mut Upload) -> Res
 }
 
 /// `POST /v1/cluster/upgrade`.
-pub(crate) async fn upgrade(door: &Guest, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn upgrade(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let level = cluster(door)?.upgrade().await?;
+    let level = cluster(frontend)?.upgrade().await?;
     Ok(json(StatusCode::OK, &UpgradeReply { level }))
 }
 
 /// `POST /v1/cluster/promote`, `demote`, `remove` and `transfer`.
 pub(crate) async fn change(
-    door: &Guest,
+    frontend: &RequestHandler,
     target: Target<'_>,
     query: Option<&str>,
     body: &mut Upload,
 ) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let cluster = cluster(door)?;
-    let (asked, _room): (NodeBody, _) = door.json_body(body, |_, asked| Ok(asked)).await?;
+    let cluster = cluster(frontend)?;
+    let (asked, _room): (NodeBody, _) = frontend.json_body(body, |_, asked| Ok(asked)).await?;
     if asked.force && !matches!(target, Target::Remove) {
         return Err(Error::invalid("force is only allowed for remove"));
     }

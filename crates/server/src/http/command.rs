@@ -1,20 +1,20 @@
 //! Redis commands over HTTP, which give JSON access to hashes, lists and the other types.
 
 use firn_api::code::Code;
-use firn_api::http::{CommandBody, Word};
+use firn_api::http::{CommandArg, CommandBody};
 use firn_api::text;
 use firn_service::Core;
-use firn_service::data::answer::Reply as Answer;
 use firn_service::error::{Error, Result};
+use firn_service::redis::value::Reply as Answer;
 use http::StatusCode;
 
 use crate::http::body::Upload;
 use crate::http::query::Params;
-use crate::http::{Guest, Reply, json_bytes};
+use crate::http::{Reply, RequestHandler, json_bytes};
 
 /// `POST /v1/command`: runs one command, or several as a transaction.
 pub(crate) async fn command(
-    door: &Guest,
+    frontend: &RequestHandler,
     ns: &str,
     query: Option<&str>,
     body: &mut Upload,
@@ -25,12 +25,12 @@ pub(crate) async fn command(
             CommandBody::One(words) => (true, vec![words]),
             CommandBody::Many(commands) => (false, commands),
         };
-        let words = |words: Vec<Word>| words.into_iter().map(bytes_of).collect();
+        let words = |words: Vec<CommandArg>| words.into_iter().map(bytes_of).collect();
         let commands = commands.into_iter().map(words).collect::<Result<_>>()?;
         Ok((is_one, commands))
     };
-    let ((is_one, commands), _room) = door.any_json_body(body, decode).await?;
-    let replies = door.for_commands().command(ns, &commands).await?;
+    let ((is_one, commands), _room) = frontend.any_json_body(body, decode).await?;
+    let replies = frontend.for_commands().command(ns, &commands).await?;
     let render = move || {
         let mut out = Vec::new();
         if is_one {
@@ -43,15 +43,15 @@ pub(crate) async fn command(
         out.push(b'}');
         Ok(out)
     };
-    let out = door.service.blocking(render).await?;
+    let out = frontend.service.blocking(render).await?;
     Ok(json_bytes(StatusCode::OK, out))
 }
 
-fn bytes_of(word: Word) -> Result<Vec<u8>> {
+fn bytes_of(word: CommandArg) -> Result<Vec<u8>> {
     match word {
-        Word::Text(text) => Ok(text.into_bytes()),
-        Word::Number(number) => Ok(number.to_string().into_bytes()),
-        Word::Bytes { b64 } => text::base64_decode(&b64)
+        CommandArg::Text(text) => Ok(text.into_bytes()),
+        CommandArg::Number(number) => Ok(number.to_string().into_bytes()),
+        CommandArg::Bytes { b64 } => text::base64_decode(&b64)
             .map_err(|e| Error::new(Code::InvalidEncoding, format!("b64 is {e}"))),
     }
 }

@@ -18,9 +18,9 @@ const PRIVATE_ALLOWED: HeaderName = HeaderName::from_static("access-control-allo
 
 /// The origins in `cors_origins`. `*` matches any origin.
 #[derive(Clone, Debug, Default)]
-pub struct Pages(Vec<String>);
+pub struct AllowedOrigins(Vec<String>);
 
-impl Pages {
+impl AllowedOrigins {
     /// Creates the list of allowed origins.
     pub fn of(origins: &[String]) -> Self {
         Self(origins.to_vec())
@@ -40,7 +40,11 @@ impl Pages {
 
     /// Returns the response headers for a preflight to a path that supports `methods`. Returns `None` if the request is
     /// not a preflight from an allowed origin.
-    pub(crate) fn answer(&self, parts: &Parts, methods: Option<HeaderValue>) -> Option<HeaderMap> {
+    pub(crate) fn preflight(
+        &self,
+        parts: &Parts,
+        methods: Option<HeaderValue>,
+    ) -> Option<HeaderMap> {
         let asked = parts.headers.get(ACCESS_CONTROL_REQUEST_METHOD)?;
         self.allowed(parts)?;
         let mut headers = HeaderMap::new();
@@ -57,7 +61,7 @@ impl Pages {
     }
 
     /// Adds the headers that let an allowed origin read the reply.
-    pub(crate) fn describe(&self, parts: &Parts, headers: &mut HeaderMap) {
+    pub(crate) fn add_headers(&self, parts: &Parts, headers: &mut HeaderMap) {
         if self.0.is_empty() {
             return;
         }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use firn_api::code::Code;
 use firn_api::text;
 use firn_service::DEFAULT_NAMESPACE;
-use firn_service::access::Need;
-use firn_service::access::rate::Client;
+use firn_service::access::Requirement;
+use firn_service::access::rate_limit::Client;
 use firn_service::error::{Error, Result};
 use http::header::{
     ACCEPT, ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, VARY,
@@ -16,18 +16,18 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, Version};
 use hyper::body::Incoming;
 
-use crate::connection::Activity;
 use crate::health;
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::request::Request;
 use crate::http::route::Target;
 use crate::http::{
-    Door, Guest, Reply, admin, batch, cluster, coding, command, console, empty, json, kv, openapi,
-    problem, range, rate, settle, text_page, users, watch,
+    HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
+    discard_body, empty, json, kv, openapi, problem, range, rate, text_page, users, watch,
 };
+use crate::net::timeouts::Activity;
 
-impl Guest {
+impl RequestHandler {
     /// Handles a request. Errors are returned as replies.
     pub(crate) async fn handle(
         &self,
@@ -64,7 +64,7 @@ impl Guest {
                 let path = parts.uri.path();
                 let mut reply = match &self.cluster {
                     Some(cluster) if error.code == Code::NotLeader => {
-                        problem::reply_of_other(&error, path, cluster.leader_http())
+                        problem::reply_not_leader(&error, path, cluster.leader_http())
                     }
                     _ => problem::reply(&error, path),
                 };
@@ -79,13 +79,13 @@ impl Guest {
             let headers = reply.headers_mut().entry(CACHE_CONTROL);
             headers.or_insert(HeaderValue::from_static("no-cache"));
         }
-        self.pages.describe(&parts, reply.headers_mut());
+        self.pages.add_headers(&parts, reply.headers_mut());
         if let Some(allowance) = allowance {
             rate::describe(allowance, self.service.limits(), reply.headers_mut());
         }
         running.waited(body.waited());
-        running.answered();
-        if !settle(&parts, body, code).await {
+        running.reply_started();
+        if !discard_body(&parts, body, code).await {
             let close = HeaderValue::from_static("close");
             reply.headers_mut().insert(CONNECTION, close);
         }
@@ -105,7 +105,7 @@ impl Guest {
         let target = Target::parse(parts.uri.path());
         if parts.method == Method::OPTIONS {
             let methods = target.and_then(|target| names_of(target.methods()));
-            if let Some(headers) = self.pages.answer(parts, methods) {
+            if let Some(headers) = self.pages.preflight(parts, methods) {
                 let mut reply = empty(StatusCode::NO_CONTENT);
                 reply.headers_mut().extend(headers);
                 return Ok(reply);
@@ -113,9 +113,9 @@ impl Guest {
         }
         let need = target.map(|target| target.need(&parts.method));
         let is_open = match need {
-            Some(Need::Open) => true,
+            Some(Requirement::Open) => true,
             // Operators need metrics while a node is catching up and has not loaded its users yet.
-            Some(Need::Metrics) => self.has_open_metrics || !self.core.access().is_known(),
+            Some(Requirement::Metrics) => self.has_open_metrics || !self.core.access().is_loaded(),
             _ => false,
         };
         if is_open {
@@ -180,7 +180,7 @@ impl Guest {
             Target::Mget { ns } => batch::mget(self, &namespace(ns)?, query, body).await,
             Target::Command { ns } => command::command(self, &namespace(ns)?, query, body).await,
             Target::Watch { ns } => {
-                running.set_lasting();
+                running.set_long_lived();
                 let ns = ns.map(|ns| namespace(Some(ns))).transpose()?;
                 watch::get(self, ns, parts).await
             }
@@ -284,12 +284,12 @@ impl Guest {
 }
 
 /// Handles `?redirect=1`: redirects the client to the leader instead of forwarding the request.
-fn redirect(door: &Door, parts: &Parts, target: Target<'_>) -> Result<Option<Reply>> {
+fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Result<Option<Reply>> {
     let pairs = parts.uri.query().unwrap_or_default().split('&');
-    let wish = pairs
+    let opts = pairs
         .filter_map(|pair| pair.strip_prefix("redirect"))
         .next_back();
-    let wants = match wish {
+    let wants = match opts {
         None | Some("=0" | "=false") => false,
         Some("" | "=" | "=1" | "=true") => true,
         Some(_) => return Err(Error::invalid("redirect is neither true nor false")),
@@ -307,7 +307,7 @@ fn redirect(door: &Door, parts: &Parts, target: Target<'_>) -> Result<Option<Rep
     if !wants || is_about_this_node {
         return Ok(None);
     }
-    let Some(leader) = door
+    let Some(leader) = frontend
         .cluster
         .as_ref()
         .and_then(|cluster| cluster.leader_http())
@@ -316,7 +316,11 @@ fn redirect(door: &Door, parts: &Parts, target: Target<'_>) -> Result<Option<Rep
     };
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut reply = empty(StatusCode::TEMPORARY_REDIRECT);
-    let scheme = if door.is_encrypted { "https" } else { "http" };
+    let scheme = if frontend.is_encrypted {
+        "https"
+    } else {
+        "http"
+    };
     let location = HeaderValue::from_str(&format!("{scheme}://{leader}{path}")).map_err(|_| {
         Error::new(
             Code::Internal,

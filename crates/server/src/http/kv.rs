@@ -13,16 +13,21 @@ use http::{HeaderValue, StatusCode};
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::problem::etag;
 use crate::http::query::Params;
-use crate::http::{Guest, Reply, empty, key_of, written};
+use crate::http::{Reply, RequestHandler, empty, key_of, written};
 
 /// `GET` and `HEAD`: hyper leaves the body of a `HEAD` reply out.
-pub(crate) async fn get(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> Result<Reply> {
+pub(crate) async fn get(
+    frontend: &RequestHandler,
+    ns: &str,
+    raw: &str,
+    parts: &Parts,
+) -> Result<Reply> {
     let params = Params::parse(parts.uri.query(), &["consistency", "key_enc"])?;
     let consistency = params.consistency()?;
     let must_match = tags(parts, IF_MATCH)?;
     let must_differ = tags(parts, IF_NONE_MATCH)?;
     let key = key_of(raw, params.keys_are_base64()?)?;
-    let entry = door.service.get(ns, key, consistency).await?;
+    let entry = frontend.service.get(ns, key, consistency).await?;
     let version = entry.as_ref().map(|e| e.version.0);
     // A missing key is reported before conditions are evaluated (RFC 9110, 13.2.1).
     if let (Some(tags), Some(_)) = (must_match, version)
@@ -63,7 +68,7 @@ pub(crate) async fn get(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> Res
 
 /// `PUT`: 204, or 201 where `If-None-Match: *` shows that the key is new.
 pub(crate) async fn put(
-    door: &Guest,
+    frontend: &RequestHandler,
     ns: &str,
     raw: &str,
     parts: &Parts,
@@ -71,19 +76,27 @@ pub(crate) async fn put(
 ) -> Result<Reply> {
     let known = ["ttl", "expires_at", "durability", "key_enc"];
     let params = Params::parse(parts.uri.query(), &known)?;
-    let durability = params.durability(&door.service)?;
+    let durability = params.durability(&frontend.service)?;
     let expiry = match (params.ttl()?, params.parsed("expires_at", unix_seconds)?) {
         (Some(_), Some(_)) => return Err(Error::invalid("ttl and expires_at exclude each other")),
-        (Some(ttl), None) => Some(door.service.expiry_of(ttl)?),
+        (Some(ttl), None) => Some(frontend.service.expiry_of(ttl)?),
         (None, Some(ms)) => Some(checked_expiry(ms)?),
         (None, None) => None,
     };
     let condition = condition(parts)?;
     let key = key_of(raw, params.keys_are_base64()?)?;
-    firn_service::limits::key(door.service.limits(), &key)?;
-    let limit = door.service.limits().value_bytes;
+    firn_service::limits::key(frontend.service.limits(), &key)?;
+    let limit = frontend.service.limits().value_bytes;
     let (code, name) = (Code::ValueTooLarge, "limits.value_bytes");
-    let mut value = receive(&door.service, body, door.body_timeout, code, name, limit).await?;
+    let mut value = receive(
+        &frontend.service,
+        body,
+        frontend.body_timeout,
+        code,
+        name,
+        limit,
+    )
+    .await?;
     let write = Write {
         key,
         value: Some(value.take()),
@@ -91,7 +104,7 @@ pub(crate) async fn put(
         condition,
         durability,
     };
-    let done = door.service.write(ns, write).await?;
+    let done = frontend.service.write(ns, write).await?;
     let created = condition == Some(Condition::Absent);
     let status = if created {
         StatusCode::CREATED
@@ -104,9 +117,14 @@ pub(crate) async fn put(
 }
 
 /// `DELETE`: 204, whether or not the key existed.
-pub(crate) async fn delete(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> Result<Reply> {
+pub(crate) async fn delete(
+    frontend: &RequestHandler,
+    ns: &str,
+    raw: &str,
+    parts: &Parts,
+) -> Result<Reply> {
     let params = Params::parse(parts.uri.query(), &["durability", "key_enc"])?;
-    let durability = params.durability(&door.service)?;
+    let durability = params.durability(&frontend.service)?;
     let condition = condition(parts)?;
     if condition == Some(Condition::Absent) {
         return Err(Error::invalid("If-None-Match cannot be used with DELETE"));
@@ -119,7 +137,7 @@ pub(crate) async fn delete(door: &Guest, ns: &str, raw: &str, parts: &Parts) -> 
         condition,
         durability,
     };
-    let done = door.service.write(ns, write).await?;
+    let done = frontend.service.write(ns, write).await?;
     Ok(written(
         empty(StatusCode::NO_CONTENT),
         done.version,

@@ -48,14 +48,14 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
 use crate::http::body::{Received, ReplyBody, Upload, drain, receive};
-use crate::http::cors::Pages;
+use crate::http::cors::AllowedOrigins;
 use crate::metrics::Metrics;
 
 pub(crate) type Reply = Response<ReplyBody>;
 
 /// State of the HTTP front end, shared by all requests.
 #[derive(Debug)]
-pub struct Door {
+pub struct HttpFrontend {
     pub(crate) core: Core,
     /// The node, if the server is part of a cluster.
     pub(crate) cluster: Option<Arc<Cluster>>,
@@ -65,7 +65,7 @@ pub struct Door {
     /// The server is meant to be reachable from this machine only.
     pub(crate) local: bool,
     /// Origins allowed by CORS.
-    pub(crate) pages: Pages,
+    pub(crate) pages: AllowedOrigins,
     /// `/metrics` needs no credentials.
     pub(crate) has_open_metrics: bool,
     /// Clients reach this server and the other nodes over HTTPS.
@@ -75,34 +75,34 @@ pub struct Door {
 
 /// The HTTP front end bound to one caller. Requests run with that caller's permissions.
 #[derive(Debug)]
-pub(crate) struct Guest {
+pub(crate) struct RequestHandler {
     pub(crate) service: Service,
-    door: Arc<Door>,
+    frontend: Arc<HttpFrontend>,
     /// The name in the client's certificate.
     certified: Option<Arc<str>>,
     /// The listener's user for requests without credentials, if it has one.
     user: Option<Arc<str>>,
-    seen: Mutex<Option<Seen>>,
+    seen: Mutex<Option<CachedLogin>>,
 }
 
 /// The last valid credentials on a connection, and the handler for their caller.
 #[derive(Debug)]
-struct Seen {
+struct CachedLogin {
     header: Option<HeaderValue>,
     /// Generation of the user database when the credentials were checked.
     generation: u64,
-    guest: Arc<Guest>,
+    guest: Arc<RequestHandler>,
 }
 
-impl Deref for Guest {
-    type Target = Door;
+impl Deref for RequestHandler {
+    type Target = HttpFrontend;
 
-    fn deref(&self) -> &Door {
-        &self.door
+    fn deref(&self) -> &HttpFrontend {
+        &self.frontend
     }
 }
 
-impl Door {
+impl HttpFrontend {
     /// Rejects requests from web pages of origins that are not allowed.
     pub(crate) fn check_origin(&self, parts: &Parts) -> Result<()> {
         origin::check(parts, self.is_local(), &self.pages)
@@ -114,11 +114,11 @@ impl Door {
     }
 }
 
-impl Guest {
-    pub(crate) fn new(door: &Arc<Door>, caller: Caller) -> Self {
+impl RequestHandler {
+    pub(crate) fn new(frontend: &Arc<HttpFrontend>, caller: Caller) -> Self {
         Self {
-            service: door.core.serve(caller),
-            door: Arc::clone(door),
+            service: frontend.core.serve(caller),
+            frontend: Arc::clone(frontend),
             certified: None,
             user: None,
             seen: Mutex::default(),
@@ -126,25 +126,25 @@ impl Guest {
     }
 
     /// Creates the handler for a new connection. Each request authenticates itself.
-    pub(crate) fn stranger(
-        door: &Arc<Door>,
+    pub(crate) fn unauthenticated(
+        frontend: &Arc<HttpFrontend>,
         certified: Option<Arc<str>>,
         user: Option<Arc<str>>,
     ) -> Self {
         // Without access control, every client has all permissions.
-        let caller = match door.core.access().is_on() {
-            true => Caller::stranger(),
-            false => Caller::ANYBODY,
+        let caller = match frontend.core.access().is_on() {
+            true => Caller::unauthenticated(),
+            false => Caller::UNRESTRICTED,
         };
         Self {
             certified,
             user,
-            ..Self::new(door, caller)
+            ..Self::new(frontend, caller)
         }
     }
 
-    pub(crate) fn door(&self) -> &Arc<Door> {
-        &self.door
+    pub(crate) fn frontend(&self) -> &Arc<HttpFrontend> {
+        &self.frontend
     }
 
     /// Returns the service's statistics, plus the uptime and connection count.
@@ -201,7 +201,7 @@ impl Guest {
 ///
 /// On HTTP/2 the body is drained concurrently with the reply. Resetting the stream right after the reply would not
 /// affect other streams, but some clients (curl 7.88) then discard the reply.
-pub(crate) async fn settle(parts: &Parts, mut body: Upload, code: &str) -> bool {
+pub(crate) async fn discard_body(parts: &Parts, mut body: Upload, code: &str) -> bool {
     if parts.version == Version::HTTP_2 {
         if !body.is_end() {
             tokio::spawn(async move { drain(&mut body).await });

@@ -1,7 +1,7 @@
 //! Generates `/openapi.json` (OpenAPI 3.1) and `docs/api/http.md` from [`OPERATIONS`] and [`PARAMETERS`]. Tests check
 //! that the router knows each operation and that the page is up to date.
 
-use firn_service::access::Need;
+use firn_service::access::Requirement;
 use serde_json::{Value, json};
 
 use crate::http::route::Target;
@@ -29,7 +29,7 @@ pub struct Parameter {
     /// The parameter's name.
     pub name: &'static str,
     /// `query` or `header`.
-    pub place: &'static str,
+    pub location: &'static str,
     /// A JSON Schema type.
     pub kind: &'static str,
     /// One or two sentences.
@@ -44,7 +44,7 @@ const fn parameter(
 ) -> Parameter {
     Parameter {
         name,
-        place,
+        location: place,
         kind,
         help,
     }
@@ -801,7 +801,7 @@ fn has_twin(path: &str) -> bool {
 }
 
 /// Returns every method and path with its required permission.
-pub fn permissions() -> impl Iterator<Item = (&'static str, String, Need)> {
+pub fn permissions() -> impl Iterator<Item = (&'static str, String, Requirement)> {
     OPERATIONS.iter().flat_map(|operation| {
         let need = need(operation);
         let paths = paths_of(operation).into_iter();
@@ -809,11 +809,11 @@ pub fn permissions() -> impl Iterator<Item = (&'static str, String, Need)> {
     })
 }
 
-fn need(operation: &Operation) -> Need {
+fn need(operation: &Operation) -> Requirement {
     let method = http::Method::from_bytes(operation.method.to_uppercase().as_bytes());
     let target = Target::parse(operation.path);
     // A test checks that every operation has a target.
-    target.map_or(Need::Admin, |target| {
+    target.map_or(Requirement::Admin, |target| {
         target.need(&method.unwrap_or_default())
     })
 }
@@ -876,7 +876,7 @@ fn describe(operation: &Operation, path: &str) -> Value {
         .iter()
         .filter(|p| operation.parameters.contains(&p.name))
     {
-        parameters.push(json!({ "name": p.name, "in": p.place, "description": p.help, "schema": parameter_schema(p) }));
+        parameters.push(json!({ "name": p.name, "in": p.location, "description": p.help, "schema": parameter_schema(p) }));
     }
     let mut replies = serde_json::Map::new();
     for (status, help, body) in operation.replies {
@@ -1136,7 +1136,7 @@ pub fn http_page() -> String {
     for p in PARAMETERS {
         page.push_str(&format!(
             "| `{}` | {} | {} | {} |\n",
-            p.name, p.place, p.kind, p.help
+            p.name, p.location, p.kind, p.help
         ));
     }
     page

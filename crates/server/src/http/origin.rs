@@ -15,11 +15,11 @@ use firn_service::error::{Error, Result};
 use http::header::{HOST, HeaderName, ORIGIN};
 use http::request::Parts;
 
-use crate::http::cors::Pages;
+use crate::http::cors::AllowedOrigins;
 
 /// Rejects a request from a web page of an origin that is not allowed. With `local`, also rejects a `Host` that does
 /// not name this machine.
-pub(crate) fn check(parts: &Parts, local: bool, pages: &Pages) -> Result<()> {
+pub(crate) fn check(parts: &Parts, local: bool, pages: &AllowedOrigins) -> Result<()> {
     let host = match parts.uri.authority() {
         Some(authority) => Some(authority.as_str()),
         None => text(parts, HOST)?,

@@ -60,7 +60,7 @@ pub(crate) fn reply(error: &Error, path: &str) -> Response<ReplyBody> {
 }
 
 /// Builds the error reply for a leader-only request, with the leader's address.
-pub(crate) fn reply_of_other(
+pub(crate) fn reply_not_leader(
     error: &Error,
     path: &str,
     leader: Option<String>,

@@ -9,10 +9,10 @@ use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::body::{JsonSink, ReplyBody, push_count};
 use crate::http::query::Params;
-use crate::http::{Guest, Reply, empty, json_bytes, kv, written};
+use crate::http::{Reply, RequestHandler, empty, json_bytes, kv, written};
 
 /// `GET`: a page; with `Accept: application/x-ndjson` a stream that ends with a trailer line.
-pub(crate) async fn get(door: &Guest, ns: &str, parts: &Parts) -> Result<Reply> {
+pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> Result<Reply> {
     let known = [
         "start",
         "end",
@@ -50,7 +50,7 @@ pub(crate) async fn get(door: &Guest, ns: &str, parts: &Parts) -> Result<Reply> 
         consistency,
     };
     let mut reply = if kv::accepts(parts, NDJSON) {
-        let walk = door.service.stream(query, JsonSink::lines(enc)).await?;
+        let walk = frontend.service.stream(query, JsonSink::lines(enc)).await?;
         // A HEAD reply has no body, so the range is not scanned.
         let body = if parts.method == Method::HEAD {
             ReplyBody::empty()
@@ -64,7 +64,7 @@ pub(crate) async fn get(door: &Guest, ns: &str, parts: &Parts) -> Result<Reply> 
         reply
     } else {
         let sink = JsonSink::list(b"{\"entries\":[".to_vec(), enc);
-        let mut walk = door.service.page(query, sink).await?;
+        let mut walk = frontend.service.page(query, sink).await?;
         let mut out = std::mem::take(&mut walk.sink.out);
         out.extend_from_slice(b"],");
         push_count(&mut out, &walk);
@@ -78,10 +78,14 @@ pub(crate) async fn get(door: &Guest, ns: &str, parts: &Parts) -> Result<Reply> 
 }
 
 /// `DELETE`: deletes the whole range atomically.
-pub(crate) async fn delete(door: &Guest, ns: &str, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn delete(
+    frontend: &RequestHandler,
+    ns: &str,
+    query: Option<&str>,
+) -> Result<Reply> {
     let known = ["start", "end", "prefix", "all", "durability", "key_enc"];
     let params = Params::parse(query, &known)?;
-    let durability = params.durability(&door.service)?;
+    let durability = params.durability(&frontend.service)?;
     let bounded = ["start", "end", "prefix"]
         .iter()
         .any(|name| params.bytes(name).is_some_and(|bound| !bound.is_empty()));
@@ -95,7 +99,7 @@ pub(crate) async fn delete(door: &Guest, ns: &str, query: Option<&str>) -> Resul
             "the start of the range is not before its end",
         ));
     }
-    let done = door.service.delete_range(ns, range, durability).await?;
+    let done = frontend.service.delete_range(ns, range, durability).await?;
     let version = done.versions.first().copied().flatten().unwrap_or_default();
     Ok(written(
         empty(StatusCode::NO_CONTENT),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use firn_api::limits::Limits;
 use firn_service::Core;
-use firn_service::access::rate::{Allowance, Client};
+use firn_service::access::rate_limit::{BucketState, Client};
 use firn_service::error::{Error, Result};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -22,7 +22,7 @@ pub(crate) fn admit(
     service: &Core,
     path: &str,
     client: &Client,
-) -> (Result<()>, Option<Allowance>) {
+) -> (Result<()>, Option<BucketState>) {
     if matches!(
         Target::parse(path),
         Some(Target::Livez | Target::Readyz | Target::Metrics)
@@ -38,10 +38,10 @@ pub(crate) fn admit(
     }
 }
 
-fn spent(refused: &Error, limits: &Limits) -> Allowance {
+fn spent(refused: &Error, limits: &Limits) -> BucketState {
     let burst = burst(limits);
     let full = f64::from(burst) / limits.rate.max(1) as f64;
-    Allowance {
+    BucketState {
         burst,
         remaining: 0,
         full_in: Duration::from_secs_f64(full)
@@ -59,7 +59,7 @@ fn burst(limits: &Limits) -> u32 {
 }
 
 /// Adds the headers that report the client's remaining quota.
-pub(crate) fn describe(allowance: Allowance, limits: &Limits, headers: &mut HeaderMap) {
+pub(crate) fn describe(allowance: BucketState, limits: &Limits, headers: &mut HeaderMap) {
     let window = u64::from(allowance.burst).div_ceil(limits.rate.max(1));
     let policy = format!("\"client\";q={};w={}", allowance.burst, window.max(1));
     let reset = allowance.full_in.as_secs_f64().ceil() as u64;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use firn_service::Core;
 use http::Uri;
 
-use crate::connection::Activity;
 use crate::metrics::Metrics;
+use crate::net::timeouts::Activity;
 
 /// Records the request on drop, which happens when the reply has been sent or the client has disconnected.
 pub(crate) struct Request {
@@ -78,13 +78,13 @@ impl Request {
     }
 
     /// Marks the request as a long-lived stream, which is never logged as slow.
-    pub(crate) fn set_lasting(&self) {
+    pub(crate) fn set_long_lived(&self) {
         self.lock().lasting = true;
     }
 
     /// Records that the reply has started. From here on the client sets the pace, so only time in [`Request::working`]
     /// is counted.
-    pub(crate) fn answered(&self) {
+    pub(crate) fn reply_started(&self) {
         let took = self.now().saturating_sub(self.begin);
         let mut outcome = self.lock();
         outcome.worked = Some(took.saturating_sub(outcome.waited));
@@ -138,8 +138,8 @@ impl Drop for Request {
         if took >= self.slow && !lasting {
             let path = self.uri.path();
             tracing::warn!(op, code, path, took_ms, "slow request");
-            let pulse = &self.metrics.pulse;
-            pulse.note_slow(self.proto, op, code, path, took);
+            let history = &self.metrics.history;
+            history.record_slow(self.proto, op, code, path, took);
         } else {
             let path = self.uri.path();
             tracing::debug!(op, code, path, took_us = took.as_micros() as u64, "request");

@@ -1,8 +1,8 @@
 //! Maps paths to routes. Paths are matched before percent-decoding, because a key may contain any byte and an encoded
 //! slash in a namespace name is not a separator.
 
-use firn_service::access::need::{READ, WRITE};
-use firn_service::access::{Need, Right};
+use firn_service::access::requirement::{READ, WRITE};
+use firn_service::access::{Requirement, Right};
 use http::Method;
 
 /// The route of a path. Names and keys are still percent-encoded.
@@ -182,23 +182,23 @@ impl<'a> Target<'a> {
     }
 
     /// Returns the permission that the request requires.
-    pub(crate) fn need(&self, method: &Method) -> Need {
+    pub(crate) fn need(&self, method: &Method) -> Requirement {
         let writes = matches!(*method, Method::PUT | Method::DELETE);
         match self {
             // The console holds no data. It fetches everything with its user's credentials.
-            Self::Livez | Self::Readyz | Self::Console { .. } => Need::Open,
-            Self::Metrics => Need::Metrics,
+            Self::Livez | Self::Readyz | Self::Console { .. } => Requirement::Open,
+            Self::Metrics => Requirement::Metrics,
             // Each command checks its own permissions.
-            Self::Command { .. } => Need::Known,
-            Self::OpenApi | Self::Namespaces => Need::Known,
-            Self::Key { .. } if writes => Need::Keys(WRITE),
-            Self::Key { .. } | Self::Mget { .. } => Need::Keys(READ),
-            Self::Range { .. } if writes => Need::Range(Right::Write),
-            Self::Range { .. } | Self::Watch { .. } => Need::Range(Right::Read),
-            Self::Batch { .. } => Need::Keys(WRITE),
-            Self::Namespace { .. } if writes => Need::Namespace,
-            Self::Namespace { .. } => Need::Known,
-            Self::Compact => Need::Namespace,
+            Self::Command { .. } => Requirement::Authenticated,
+            Self::OpenApi | Self::Namespaces => Requirement::Authenticated,
+            Self::Key { .. } if writes => Requirement::Keys(WRITE),
+            Self::Key { .. } | Self::Mget { .. } => Requirement::Keys(READ),
+            Self::Range { .. } if writes => Requirement::Range(Right::Write),
+            Self::Range { .. } | Self::Watch { .. } => Requirement::Range(Right::Read),
+            Self::Batch { .. } => Requirement::Keys(WRITE),
+            Self::Namespace { .. } if writes => Requirement::Namespace,
+            Self::Namespace { .. } => Requirement::Authenticated,
+            Self::Compact => Requirement::Namespace,
             Self::Flush
             | Self::Checkpoint
             | Self::Copies
@@ -213,8 +213,8 @@ impl<'a> Target<'a> {
             | Self::Users
             | Self::User { .. }
             | Self::Roles
-            | Self::Role { .. } => Need::Admin,
-            Self::Cluster | Self::Claim | Self::Members | Self::Promote => Need::Join,
+            | Self::Role { .. } => Requirement::Admin,
+            Self::Cluster | Self::Claim | Self::Members | Self::Promote => Requirement::Join,
         }
     }
 

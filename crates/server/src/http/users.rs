@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use firn_api::code::Code;
 use firn_api::http::{RoleBody, RolesReply, TokenReply, UserBody, UserReply, UsersReply};
-use firn_service::access::{Book, Grant, Role, User, secret};
+use firn_service::access::{Grant, Role, User, UserSet, secret};
 use firn_service::error::{Error, Result};
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -12,7 +12,7 @@ use http::{Method, StatusCode};
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::route::Target;
-use crate::http::{Guest, Reply, empty, json};
+use crate::http::{Reply, RequestHandler, empty, json};
 
 fn missing(kind: &str, name: &str) -> Error {
     Error::new(Code::NotFound, format!("there is no {kind} {name:?}"))
@@ -38,7 +38,7 @@ fn describe(name: &str, user: &User) -> UserReply {
     }
 }
 
-fn roles(book: &Book) -> RolesReply {
+fn roles(book: &UserSet) -> RolesReply {
     let texts = |role: &Role| role.grants.iter().map(ToString::to_string).collect();
     let roles = book
         .role
@@ -51,7 +51,7 @@ fn roles(book: &Book) -> RolesReply {
 
 /// `/v1/users`, `/v1/users/{name}`, `/v1/roles`, `/v1/roles/{name}`.
 pub(crate) async fn answer(
-    door: &Guest,
+    frontend: &RequestHandler,
     target: Target<'_>,
     parts: &Parts,
     body: &mut Upload,
@@ -65,33 +65,36 @@ pub(crate) async fn answer(
     };
     match target {
         Target::Users => {
-            let book = door.service.book().await?;
+            let book = frontend.service.users().await?;
             let users = book.user.iter().map(|(name, user)| describe(name, user));
             let users = users.collect();
             Ok(json(StatusCode::OK, &UsersReply { users }))
         }
-        Target::Roles => Ok(json(StatusCode::OK, &roles(&door.service.book().await?))),
+        Target::Roles => Ok(json(
+            StatusCode::OK,
+            &roles(&frontend.service.users().await?),
+        )),
         Target::Role { name: raw } => {
             let name = name(raw)?;
             match parts.method {
                 Method::PUT => {
                     let (asked, _room): (RoleBody, _) =
-                        door.json_body(body, |_, asked| Ok(asked)).await?;
+                        frontend.json_body(body, |_, asked| Ok(asked)).await?;
                     let grants = grants(asked.grants)?;
                     let change = |_| {
                         Ok(Some(Role {
                             grants: grants.clone(),
                         }))
                     };
-                    door.service.change_role(&name, change).await?;
+                    frontend.service.change_role(&name, change).await?;
                     Ok(empty(StatusCode::NO_CONTENT))
                 }
                 Method::DELETE => {
-                    door.service.change_role(&name, |_| Ok(None)).await?;
+                    frontend.service.change_role(&name, |_| Ok(None)).await?;
                     Ok(empty(StatusCode::NO_CONTENT))
                 }
                 _ => {
-                    let mut all = roles(&door.service.book().await?);
+                    let mut all = roles(&frontend.service.users().await?);
                     let grants = all.roles.remove(&name);
                     let grants = grants.ok_or_else(|| missing("role", &name))?;
                     Ok(json(StatusCode::OK, &RoleBody { grants }))
@@ -99,13 +102,16 @@ pub(crate) async fn answer(
             }
         }
         Target::User { name: raw } => match parts.method {
-            Method::PUT => put(door, &name(raw)?, body).await,
+            Method::PUT => put(frontend, &name(raw)?, body).await,
             Method::DELETE => {
-                door.service.change_user(&name(raw)?, |_| Ok(None)).await?;
+                frontend
+                    .service
+                    .change_user(&name(raw)?, |_| Ok(None))
+                    .await?;
                 Ok(empty(StatusCode::NO_CONTENT))
             }
             _ => {
-                let (name, book) = (name(raw)?, door.service.book().await?);
+                let (name, book) = (name(raw)?, frontend.service.users().await?);
                 let user = book.user.get(&name).ok_or_else(|| missing("user", &name))?;
                 Ok(json(StatusCode::OK, &describe(&name, user)))
             }
@@ -115,8 +121,8 @@ pub(crate) async fn answer(
 }
 
 /// Creates or updates a user. Omitted fields keep their values. A requested token is returned only in this reply.
-async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
-    let parsed = door.json_body(body, |_, asked| Ok(asked)).await;
+async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result<Reply> {
+    let parsed = frontend.json_body(body, |_, asked| Ok(asked)).await;
     let (asked, _room): (UserBody, _) = parsed.map_err(|error| Error {
         detail: secret::without_value(&error.detail),
         ..error
@@ -130,10 +136,10 @@ async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
         }
         // Hashing is slow, so it runs on the blocking pool.
         Some(password) => {
-            let user = door.service.book().await?.user.remove(name);
+            let user = frontend.service.users().await?.user.remove(name);
             let existing = user.map(|user| user.passwords).unwrap_or_default();
             let hash = move || secret::reuse_or_hash(password.as_bytes(), &existing);
-            Some(door.core.blocking(hash).await?)
+            Some(frontend.core.blocking(hash).await?)
         }
         None => None,
     };
@@ -172,7 +178,7 @@ async fn put(door: &Guest, name: &str, body: &mut Upload) -> Result<Reply> {
         }
         Ok(Some(user))
     };
-    door.service.change_user(name, change).await?;
+    frontend.service.change_user(name, change).await?;
     match token {
         Some(token) => Ok(json(StatusCode::OK, &TokenReply { token })),
         None => Ok(empty(StatusCode::NO_CONTENT)),

@@ -21,7 +21,7 @@ use firn_api::text::{self, Enc};
 use firn_engine::Change;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::error::{Error, Result};
-use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, Story, WatchQuery};
+use firn_service::request::watch::{self, ChangeRef, Heartbeat, Sink, StreamEncoder, WatchQuery};
 use http::HeaderValue;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
@@ -29,13 +29,17 @@ use tokio::sync::mpsc;
 
 use crate::http::body::ReplyBody;
 use crate::http::query::Params;
-use crate::http::{Guest, Reply, kv, problem};
+use crate::http::{Reply, RequestHandler, kv, problem};
 
 /// Sets the browser's reconnection delay, in milliseconds.
 const SSE_BEGIN: &[u8] = b"retry: 1000\n";
 
 /// `GET`: watches the namespace named in the path or the query, or all namespaces.
-pub(crate) async fn get(door: &Guest, ns: Option<Cow<'_, str>>, parts: &Parts) -> Result<Reply> {
+pub(crate) async fn get(
+    frontend: &RequestHandler,
+    ns: Option<Cow<'_, str>>,
+    parts: &Parts,
+) -> Result<Reply> {
     let known = [
         "ns",
         "all_ns",
@@ -81,12 +85,17 @@ pub(crate) async fn get(door: &Guest, ns: Option<Cow<'_, str>>, parts: &Parts) -
             None => params.number("from")?,
         },
     };
-    let mut feed = door.service.watch(query, renderer).await?;
+    let mut feed = frontend.service.watch(query, renderer).await?;
     if sse {
         feed.sink.out.extend_from_slice(SSE_BEGIN);
     }
     let (chunks, received) = mpsc::channel(1);
-    tokio::spawn(watch::tell(door.core.clone(), feed, heartbeat, chunks));
+    tokio::spawn(watch::stream_changes(
+        frontend.core.clone(),
+        feed,
+        heartbeat,
+        chunks,
+    ));
     let mut reply = Reply::new(ReplyBody::task(received));
     let kind = HeaderValue::from_static(if sse { SSE } else { NDJSON });
     let headers = reply.headers_mut();
@@ -199,7 +208,7 @@ impl Sink for Renderer {
     }
 }
 
-impl Story for Renderer {
+impl StreamEncoder for Renderer {
     type Chunk = Bytes;
 
     fn progress(&mut self, version: u64) {

@@ -47,7 +47,7 @@ impl Handshake {
             tls,
             alpn,
             plain,
-            time_limit: config.pace().header,
+            time_limit: config.timeouts().header,
         })
     }
 

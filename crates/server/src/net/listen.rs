@@ -29,7 +29,7 @@ const KEEPALIVE: Duration = Duration::from_secs(300);
 const MAX_REFUSALS: usize = 64;
 
 /// Returns the connection limit: `wanted`, or less if the open file limit requires it.
-pub(crate) fn most_connections(wanted: u64, most_open_files: Option<u64>) -> u64 {
+pub(crate) fn max_connections(wanted: u64, most_open_files: Option<u64>) -> u64 {
     let possible = most_open_files.map_or(u64::MAX, |files| {
         (files / 4 * 3).saturating_sub(RESERVED_DESCRIPTORS)
     });
@@ -45,13 +45,13 @@ pub(crate) fn most_connections(wanted: u64, most_open_files: Option<u64>) -> u64
 
 /// Tracks the `accept` errors of one listener.
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
+pub(crate) struct AcceptErrors {
     /// Errors since the last log line.
     unlogged: u64,
     logged_at: Option<Instant>,
 }
 
-impl Failures {
+impl AcceptErrors {
     /// Counts an error, logs it at a limited rate, and backs off unless an immediate retry can succeed.
     pub(crate) async fn note(&mut self, error: &io::Error, metrics: Option<&Metrics>) {
         if let Some(metrics) = metrics {
@@ -75,9 +75,9 @@ impl Failures {
 
 /// A slot in the connection limit, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place(Arc<Metrics>);
+pub(crate) struct ConnectionSlot(Arc<Metrics>);
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.0.connections.dec();
     }
@@ -85,16 +85,16 @@ impl Drop for Place {
 
 /// Enforces the connection limit for a front end.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct ConnectionLimiter {
     metrics: Arc<Metrics>,
     most: u64,
     /// The error sent to a client when the limit is reached.
     refusal: Arc<str>,
     refusals: Arc<Semaphore>,
-    failures: Failures,
+    failures: AcceptErrors,
 }
 
-impl Gate {
+impl ConnectionLimiter {
     /// Creates a gate that sends `refusal` to clients once `most` connections are open.
     pub(crate) fn new(metrics: &Arc<Metrics>, most: u64, refusal: &str) -> Self {
         Self {
@@ -102,7 +102,7 @@ impl Gate {
             most,
             refusal: refusal.into(),
             refusals: Arc::new(Semaphore::new(MAX_REFUSALS)),
-            failures: Failures::default(),
+            failures: AcceptErrors::default(),
         }
     }
 
@@ -111,7 +111,7 @@ impl Gate {
         &mut self,
         accepted: io::Result<(TcpStream, SocketAddr)>,
         handshake: &Arc<Handshake>,
-    ) -> Option<(TcpStream, SocketAddr, Place)> {
+    ) -> Option<(TcpStream, SocketAddr, ConnectionSlot)> {
         let metrics = &self.metrics;
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
@@ -137,7 +137,7 @@ impl Gate {
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         metrics.connections.inc();
-        Some((stream, peer, Place(Arc::clone(metrics))))
+        Some((stream, peer, ConnectionSlot(Arc::clone(metrics))))
     }
 }
 
@@ -147,10 +147,10 @@ mod tests {
 
     #[test]
     fn connections_leave_descriptors_to_the_store() {
-        assert_eq!(most_connections(20_000, None), 20_000);
-        assert_eq!(most_connections(20_000, Some(1 << 20)), 20_000);
-        assert_eq!(most_connections(20_000, Some(1024)), 736);
-        assert_eq!(most_connections(10, Some(1024)), 10);
-        assert_eq!(most_connections(10, Some(3)), 1);
+        assert_eq!(max_connections(20_000, None), 20_000);
+        assert_eq!(max_connections(20_000, Some(1 << 20)), 20_000);
+        assert_eq!(max_connections(20_000, Some(1024)), 736);
+        assert_eq!(max_connections(10, Some(1024)), 10);
+        assert_eq!(max_connections(10, Some(3)), 1);
     }
 }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use firn_peer::certified_name;
+use firn_peer::client_cert_name;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -32,7 +32,7 @@ impl Stream {
     pub fn certified(&self) -> Option<Arc<str>> {
         match self {
             Self::Plain(_) => None,
-            Self::Tls(stream) => certified_name(stream.get_ref().1),
+            Self::Tls(stream) => client_cert_name(stream.get_ref().1),
         }
     }
 

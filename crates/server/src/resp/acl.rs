@@ -6,16 +6,16 @@
 //! Administrative commands require the `admin` permission as well as a rule that allows them.
 
 use firn_service::access::{Grant, Right, User, secret};
-use firn_service::data::command::{CATEGORIES, How};
-use firn_service::data::{DATABASES, database_name, glob};
 use firn_service::error::Error;
+use firn_service::redis::spec::{CATEGORIES, ExecMode};
+use firn_service::redis::{DATABASES, database_name, glob};
 
+use crate::resp::auth::may_use_all;
 use crate::resp::command::{Allowed, Table};
-use crate::resp::entry::may_use_all;
 use crate::resp::parse::{Args, integer};
-use crate::resp::session::{SYNTAX, Session, Stop, refuse, refuse_with};
+use crate::resp::session::{CommandError, SYNTAX, Session, command_error, command_error_with};
 
-type Done = Result<(), Stop>;
+type Done = Result<(), CommandError>;
 
 /// The permissions of a pattern like `~app:*` or `%R~app:*`.
 fn grants_of(pattern: &str) -> Result<Vec<(Right, Vec<u8>)>, String> {
@@ -177,14 +177,15 @@ fn fresh() -> User {
     }
 }
 
-fn text(bytes: &[u8]) -> Result<&str, Stop> {
-    std::str::from_utf8(bytes).map_err(|_| refuse("ERR user names and rules must be valid UTF-8"))
+fn text(bytes: &[u8]) -> Result<&str, CommandError> {
+    std::str::from_utf8(bytes)
+        .map_err(|_| command_error("ERR user names and rules must be valid UTF-8"))
 }
 
 /// Blocks on a request for users. Must run on the blocking pool.
-fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<T, Stop> {
+fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<T, CommandError> {
     if s.is_in_exec {
-        return Err(refuse(
+        return Err(command_error(
             "ERR users cannot be listed or changed inside a transaction",
         ));
     }
@@ -218,7 +219,7 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
     };
     let changed = wait(s, service.change_user(&name, change));
     if let Some(what) = problem {
-        return Err(refuse_with(what));
+        return Err(command_error_with(what));
     }
     changed?;
     s.out.ok();
@@ -266,7 +267,7 @@ fn rules(user: &User) -> Vec<String> {
 
 pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
     let service = s.service().clone();
-    let book = wait(s, service.book())?;
+    let book = wait(s, service.users())?;
     s.out.array(book.user.len());
     for (name, user) in &book.user {
         let line = format!("user {name} {}", rules(user).join(" "));
@@ -277,7 +278,7 @@ pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
 
 pub(crate) fn users(s: &mut Session, _: Args<'_>) -> Done {
     let service = s.service().clone();
-    let book = wait(s, service.book())?;
+    let book = wait(s, service.users())?;
     s.out.array(book.user.len());
     for name in book.user.keys() {
         s.out.bulk(name.as_bytes());
@@ -287,7 +288,7 @@ pub(crate) fn users(s: &mut Session, _: Args<'_>) -> Done {
 
 pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> Done {
     let (service, name) = (s.service().clone(), text(args.get(2))?);
-    let book = wait(s, service.book())?;
+    let book = wait(s, service.users())?;
     let Some(user) = book.user.get(name) else {
         s.out.null();
         return Ok(());
@@ -349,7 +350,9 @@ pub(crate) fn cat(s: &mut Session, args: Args<'_>) -> Done {
         3 => {
             let category = text(args.get(2))?.to_ascii_lowercase();
             if !CATEGORIES.contains(&category.as_str()) {
-                return Err(refuse_with(format!("ERR Unknown category '{category}'")));
+                return Err(command_error_with(format!(
+                    "ERR Unknown category '{category}'"
+                )));
             }
             let rows = s
                 .table
@@ -370,7 +373,7 @@ pub(crate) fn cat(s: &mut Session, args: Args<'_>) -> Done {
 pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> Done {
     let bits = match args.len() {
         2 => 256,
-        3 => integer(args.get(2)).filter(|bits| (1..=4096).contains(bits)).ok_or(refuse(
+        3 => integer(args.get(2)).filter(|bits| (1..=4096).contains(bits)).ok_or(command_error(
             "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
         ))?,
         _ => return Err(SYNTAX),
@@ -388,16 +391,21 @@ pub(crate) fn genpass(s: &mut Session, args: Args<'_>) -> Done {
 pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
     let name = text(args.get(2))?;
     let access = s.shared.core.access();
-    let Some(caller) = access.known(name).map(|caller| access.for_commands(caller)) else {
-        return Err(refuse_with(format!("ERR User '{name}' not found")));
+    let Some(caller) = access
+        .log_in_by_name(name)
+        .map(|caller| access.for_commands(caller))
+    else {
+        return Err(command_error_with(format!("ERR User '{name}' not found")));
     };
     let inner = args.from(3);
     let Some(row) = s.table.find(inner.get(0)) else {
         let command = String::from_utf8_lossy(inner.get(0)).into_owned();
-        return Err(refuse_with(format!("ERR Command '{command}' not found")));
+        return Err(command_error_with(format!(
+            "ERR Command '{command}' not found"
+        )));
     };
     let mut command = &s.table.rows[usize::from(row)];
-    if command.how == How::Container
+    if command.how == ExecMode::Container
         && let Some(sub) = s.table.find_sub(command.name, inner.get(1))
     {
         command = &s.table.rows[usize::from(sub)];
@@ -425,7 +433,7 @@ pub(crate) fn dryrun(s: &mut Session, args: Args<'_>) -> Done {
 }
 
 pub(crate) fn reload(s: &mut Session, _: Args<'_>) -> Done {
-    Err(refuse(if s.shared.core.access().is_from_file() {
+    Err(command_error(if s.shared.core.access().is_from_file() {
         "ERR the server never writes the users file; edit it, then send SIGHUP to reload it"
     } else {
         "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store users in the Redis configuration."

@@ -1,46 +1,46 @@
 //! Blocking commands, such as `BLPOP` and `XREAD BLOCK`.
 //!
 //! The service runs them without blocking, and replies null if there is no data. The connection then registers as
-//! blocked ([`firn_service::data::waiting`]) and retries the command: once when no further change can be missed, and
+//! blocked ([`firn_service::redis::blocking`]) and retries the command: once when no further change can be missed, and
 //! again whenever a key changes, until it finds data or times out. Commands do not block inside a transaction.
 
 use std::time::Duration;
 
-use firn_service::data::Program;
-use firn_service::data::args::Joined;
-use firn_service::data::reply::Proto;
-use firn_service::data::stop::{Done, Stop};
-use firn_service::data::waiting::Waiting;
+use firn_service::redis::CommandList;
+use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::blocking::BlockedClient;
+use firn_service::redis::error::{CommandError, CommandResult};
+use firn_service::redis::reply::Proto;
 use tokio::time::Instant;
 
 use crate::resp::command::Command;
 use crate::resp::parse::Args;
-use crate::resp::session::{Hold, Session, refuse};
+use crate::resp::session::{Session, Wait, command_error};
 
 /// The state of a blocked command.
 #[derive(Debug)]
 pub struct Blocked {
     /// The client's registration in the queues of its keys.
-    pub waiting: Waiting,
+    pub waiting: BlockedClient,
     /// The deadline, if any.
     pub until: Option<Instant>,
     /// The phase of the wait.
     pub phase: Phase,
     /// The command with each `$` replaced by the stream's last ID at the time it blocked.
-    pub fixed: Option<Program>,
+    pub fixed: Option<CommandList>,
 }
 
 /// The phase of a blocked command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// Just registered. A change may have been missed.
-    Deaf,
+    Registered,
     /// Woken, and no change can be missed any more.
-    Hears,
+    Woken,
     /// Timed out.
-    Over,
+    TimedOut,
     /// Ended by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
-    Ended(bool),
+    Unblocked(bool),
 }
 
 /// Longer timeouts are capped to this value.
@@ -79,12 +79,16 @@ fn is_null(reply: &[u8]) -> bool {
 }
 
 /// The command with the last id of each stream in place of `$`.
-fn fixed(s: &mut Session, command: &Command, args: Args<'_>) -> Result<Option<Program>, Stop> {
+fn fixed(
+    s: &mut Session,
+    command: &Command,
+    args: Args<'_>,
+) -> Result<Option<CommandList>, CommandError> {
     if command.name != "xread" || !args.iter().any(|arg| arg == b"$") {
         return Ok(None);
     }
     let keys: Vec<usize> = command.key_positions(args).collect();
-    let mut joined = Joined::default();
+    let mut joined = ArgBuffer::default();
     for at in 0..args.len() {
         // Each ID is `keys.len()` positions after its key.
         let key = at.checked_sub(keys.len()).filter(|key| keys.contains(key));
@@ -93,7 +97,7 @@ fn fixed(s: &mut Session, command: &Command, args: Args<'_>) -> Result<Option<Pr
             None => joined.push(args.get(at)),
         }
     }
-    Ok(Some(Program::of(0, joined.args())))
+    Ok(Some(CommandList::of(0, joined.args())))
 }
 
 /// Runs a command that may block.
@@ -101,8 +105,8 @@ pub(crate) fn run(
     s: &mut Session,
     command: &Command,
     args: Args<'_>,
-    run: impl FnOnce(&mut Session, Args<'_>) -> Done,
-) -> Done {
+    run: impl FnOnce(&mut Session, Args<'_>) -> CommandResult,
+) -> CommandResult {
     let fixed_before = s.blocked.as_mut().and_then(|blocked| blocked.fixed.take());
     let done = run_with(s, command, args, fixed_before.as_ref(), run);
     if let Some(blocked) = &mut s.blocked
@@ -117,19 +121,21 @@ fn run_with(
     s: &mut Session,
     command: &Command,
     args: Args<'_>,
-    fixed_before: Option<&Program>,
-    run: impl FnOnce(&mut Session, Args<'_>) -> Done,
-) -> Done {
+    fixed_before: Option<&CommandList>,
+    run: impl FnOnce(&mut Session, Args<'_>) -> CommandResult,
+) -> CommandResult {
     let args = fixed_before
         .and_then(|program| program.rows().next())
         .map_or(args, |(_, args)| args);
     if let Some(Blocked {
-        phase: Phase::Ended(true),
+        phase: Phase::Unblocked(true),
         ..
     }) = &s.blocked
     {
         s.blocked = None;
-        return Err(refuse("UNBLOCKED client unblocked via CLIENT UNBLOCK"));
+        return Err(command_error(
+            "UNBLOCKED client unblocked via CLIENT UNBLOCK",
+        ));
     }
     let before = s.out.bytes.len();
     let keys = || command.key_positions(args).map(|at| args.get(at));
@@ -139,7 +145,7 @@ fn run_with(
         && command.flags.writes
         && timeout(command, args).is_some()
         && s.service().is_waited_for(&s.ns, keys());
-    let done = match is_late && s.is_settled() {
+    let done = match is_late && s.is_acked() {
         true => {
             s.out.null_array();
             Ok(())
@@ -151,17 +157,17 @@ fn run_with(
     let finds_nothing = match &done {
         Ok(()) => is_null(&s.out.bytes[before..]),
         // The stream may have been deleted, or replaced by a value of another type.
-        Err(Stop::Error(text)) if was_blocked && command.name == "xreadgroup" => {
+        Err(CommandError::Error(text)) if was_blocked && command.name == "xreadgroup" => {
             if !text.starts_with("WRONGTYPE") && s.holds(args.get(first_key), "stream")? {
                 return done;
             }
-            return Err(refuse("UNBLOCKED the stream key no longer exists"));
+            return Err(command_error("UNBLOCKED the stream key no longer exists"));
         }
-        Err(Stop::Error(text)) if was_blocked && text.starts_with("WRONGTYPE") => {
+        Err(CommandError::Error(text)) if was_blocked && text.starts_with("WRONGTYPE") => {
             // Keep waiting if the source has another type, but fail if the destination has.
             !(moves(command) && s.holds(args.get(1), "list")?)
         }
-        Err(Stop::Hold(_)) => return done,
+        Err(CommandError::Hold(_)) => return done,
         Err(_) => false,
     };
     let Some(timeout) = timeout(command, args).filter(|_| finds_nothing && !s.is_in_exec) else {
@@ -170,7 +176,7 @@ fn run_with(
     };
     s.out.bytes.truncate(before);
     if let Some(blocked) = &mut s.blocked {
-        if matches!(blocked.phase, Phase::Over | Phase::Ended(_)) {
+        if matches!(blocked.phase, Phase::TimedOut | Phase::Unblocked(_)) {
             s.blocked = None;
             match command.name {
                 _ if moves(command) && s.out.proto == Proto::V2 => s.out.null(),
@@ -181,7 +187,7 @@ fn run_with(
         if done.is_err() {
             blocked.waiting.pass_on();
         }
-        return Err(Hold::Door.into());
+        return Err(Wait::FrontEnd.into());
     }
     let keys = command.key_positions(args).map(|at| args.get(at).to_vec());
     let keys = match command.name {
@@ -194,8 +200,8 @@ fn run_with(
     s.blocked = Some(Blocked {
         waiting: s.service().wait_for(&s.ns, keys, shares),
         until: timeout.map(|timeout| Instant::now() + timeout),
-        phase: Phase::Deaf,
+        phase: Phase::Registered,
         fixed,
     });
-    Err(Hold::Door.into())
+    Err(Wait::FrontEnd.into())
 }

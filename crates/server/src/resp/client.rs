@@ -6,18 +6,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_service::access::{Credentials, DEFAULT_USER};
-use firn_service::data::command::REDIS_VERSION;
-use firn_service::data::reply::Proto;
+use firn_service::redis::reply::Proto;
+use firn_service::redis::spec::REDIS_VERSION;
 
+use crate::resp::clients::{Client, Mail};
 use crate::resp::commands::persistence::timeout;
-use crate::resp::mailbox::{Client, Mail};
 use crate::resp::parse::{Args, integer};
 use crate::resp::pause::Until;
 use crate::resp::pubsub;
-use crate::resp::session::{NOT_AN_INTEGER, ReplyMode, SYNTAX, Session, Stop, refuse, refuse_with};
+use crate::resp::session::{
+    CommandError, NOT_AN_INTEGER, ReplyMode, SYNTAX, Session, command_error, command_error_with,
+};
 use crate::resp::shared::Shared;
 
-type Done = Result<(), Stop>;
+type Done = Result<(), CommandError>;
 
 /// Connection and library names appear in space-separated lines, so only printable ASCII without spaces is valid.
 fn is_name(text: &[u8]) -> bool {
@@ -30,9 +32,9 @@ fn text(bytes: &[u8]) -> String {
 
 const MAX_NAME_BYTES: usize = 1_024;
 
-fn name(bytes: &[u8], what: &str) -> Result<String, Stop> {
+fn name(bytes: &[u8], what: &str) -> Result<String, CommandError> {
     if !is_name(bytes) || bytes.len() > MAX_NAME_BYTES {
-        return Err(refuse_with(format!(
+        return Err(command_error_with(format!(
             "ERR {what} cannot contain spaces, newlines or special characters."
         )));
     }
@@ -43,7 +45,9 @@ fn name(bytes: &[u8], what: &str) -> Result<String, Stop> {
 
 pub(crate) fn ping(s: &mut Session, args: Args<'_>) -> Done {
     if args.len() > 2 {
-        return Err(refuse("ERR wrong number of arguments for 'ping' command"));
+        return Err(command_error(
+            "ERR wrong number of arguments for 'ping' command",
+        ));
     }
     if s.out.proto == Proto::V2 && s.subscriptions.any() {
         s.out.array(2);
@@ -72,7 +76,7 @@ pub(crate) fn reset(s: &mut Session, _: Args<'_>) -> Done {
     s.forget_transaction();
     stop_listening(s);
     s.forget_caller();
-    s.choose(0);
+    s.select(0);
     s.durability = s.service().default_durability();
     s.stale = false;
     s.reply_mode = ReplyMode::On;
@@ -107,14 +111,14 @@ fn log_in(s: &mut Session, user: &[u8], password: &[u8]) -> Done {
     if user == DEFAULT_USER.as_bytes() {
         return Ok(());
     }
-    Err(refuse(
+    Err(command_error(
         "WRONGPASS invalid username-password pair or user is disabled.",
     ))
 }
 
 pub(crate) fn auth(s: &mut Session, args: Args<'_>) -> Done {
     match args.len() {
-        2 if !s.shared.core.access().is_on() => Err(refuse(
+        2 if !s.shared.core.access().is_on() => Err(command_error(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
         )),
         2 | 3 => {
@@ -134,14 +138,14 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
     let mut proto = s.out.proto;
     if args.len() > 1 {
         let Some(version) = integer(args.get(1)) else {
-            return Err(refuse(
+            return Err(command_error(
                 "ERR Protocol version is not an integer or out of range",
             ));
         };
         proto = match version {
             2 => Proto::V2,
             3 => Proto::V3,
-            _ => return Err(refuse("NOPROTO unsupported protocol version")),
+            _ => return Err(command_error("NOPROTO unsupported protocol version")),
         };
     }
     let (mut at, mut new_name, mut credentials) = (2, None, None);
@@ -162,7 +166,7 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
                     true => format!("(argument {at})"),
                     false => text(args.get(at)),
                 };
-                return Err(refuse_with(format!(
+                return Err(command_error_with(format!(
                     "ERR Syntax error in HELLO option '{option}'"
                 )));
             }
@@ -172,8 +176,8 @@ pub(crate) fn hello(s: &mut Session, args: Args<'_>) -> Done {
     if let Some((user, password)) = credentials {
         log_in(s, user, password)?;
     }
-    if s.service().caller().is_stranger() {
-        return Err(refuse(
+    if s.service().caller().is_unauthenticated() {
+        return Err(command_error(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         ));
     }
@@ -233,7 +237,9 @@ pub(crate) fn setinfo(s: &mut Session, args: Args<'_>) -> Done {
         b"lib-ver" => s.client.names.lock().library_version = name(args.get(3), "lib-ver")?,
         _ => {
             let option = text(args.get(2));
-            return Err(refuse_with(format!("ERR Unrecognized option '{option}'")));
+            return Err(command_error_with(format!(
+                "ERR Unrecognized option '{option}'"
+            )));
         }
     }
     s.out.ok();
@@ -248,11 +254,13 @@ pub(crate) fn info(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-fn client_type(name: &str) -> Result<String, Stop> {
+fn client_type(name: &str) -> Result<String, CommandError> {
     let lower = name.to_lowercase();
     match lower.as_str() {
         "normal" | "master" | "replica" | "slave" | "pubsub" => Ok(lower),
-        _ => Err(refuse_with(format!("ERR Unknown client type '{name}'"))),
+        _ => Err(command_error_with(format!(
+            "ERR Unknown client type '{name}'"
+        ))),
     }
 }
 
@@ -265,7 +273,7 @@ pub(crate) fn list(s: &mut Session, args: Args<'_>) -> Done {
         }
         (4.., b"id") => {
             let list: Option<Vec<i64>> = args.from(3).iter().map(integer).collect();
-            ids = Some(list.ok_or(refuse("ERR Invalid client ID"))?);
+            ids = Some(list.ok_or(command_error("ERR Invalid client ID"))?);
         }
         _ => return Err(SYNTAX),
     }
@@ -298,7 +306,7 @@ pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> Done {
     if args.len() == 3 {
         let address = text(args.get(2));
         let Some(client) = clients.iter().find(|c| c.address == address) else {
-            return Err(refuse("ERR No such client"));
+            return Err(command_error("ERR No such client"));
         };
         close(s, client);
         s.out.ok();
@@ -314,7 +322,7 @@ pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> Done {
         match args.get(at).to_ascii_lowercase().as_slice() {
             b"id" => {
                 let id = integer(args.get(at + 1)).filter(|&id| id > 0);
-                let id = id.ok_or(refuse("ERR client-id should be greater than 0"))?;
+                let id = id.ok_or(command_error("ERR client-id should be greater than 0"))?;
                 chosen.retain(|c| c.id == id as u64);
             }
             b"addr" => chosen.retain(|c| c.address == value),
@@ -325,7 +333,7 @@ pub(crate) fn kill(s: &mut Session, args: Args<'_>) -> Done {
             }
             b"user" if s.shared.core.access().is_on() => chosen.retain(|c| c.user() == value),
             b"user" if value == DEFAULT_USER => {}
-            b"user" => return Err(refuse_with(format!("ERR No such user '{value}'"))),
+            b"user" => return Err(command_error_with(format!("ERR No such user '{value}'"))),
             b"maxage" => {
                 let age = integer(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
                 let now = s.service().clock().monotonic();
@@ -354,7 +362,7 @@ pub(crate) fn unblock(s: &mut Session, args: Args<'_>) -> Done {
         b"error" => true,
         _ if args.len() == 3 => false,
         _ => {
-            return Err(refuse(
+            return Err(command_error(
                 "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR",
             ));
         }
@@ -394,7 +402,7 @@ pub(crate) fn pause(s: &mut Session, args: Args<'_>) -> Done {
         _ if args.len() == 3 => true,
         b"all" => true,
         b"write" => false,
-        _ => return Err(refuse("ERR CLIENT PAUSE mode must be WRITE or ALL")),
+        _ => return Err(command_error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
     let time = s.service().clock().monotonic().saturating_add(time);
     s.shared.pause.set(Some(Until { time, is_for_all }));
@@ -410,7 +418,9 @@ pub(crate) fn unpause(s: &mut Session, _: Args<'_>) -> Done {
 
 pub(crate) fn monitor(s: &mut Session, _: Args<'_>) -> Done {
     if s.is_in_exec {
-        return Err(refuse("ERR MONITOR isn't allowed for DENY BLOCKING client"));
+        return Err(command_error(
+            "ERR MONITOR isn't allowed for DENY BLOCKING client",
+        ));
     }
     s.shared.monitors.join(&s.client);
     s.out.ok();

@@ -1,21 +1,21 @@
 //! Command handlers, and the set of commands that a user may run.
 
-use firn_service::access::Need;
-use firn_service::data::args::Args;
-use firn_service::data::stop::Done;
-use firn_service::{Caller, data};
+use firn_service::access::Requirement;
+use firn_service::redis::args::Args;
+use firn_service::redis::error::CommandResult;
+use firn_service::{Caller, redis};
 
 use crate::resp::session::Session;
 
 /// The handler of a command.
 #[derive(Clone, Copy, Debug)]
-pub enum Run {
+pub enum CommandHandler {
     /// A data command, which the service runs.
-    Data(data::Run),
+    Data(redis::DataHandler),
     /// A connection or server command, which this front end runs.
-    Door(fn(&mut Session, Args<'_>) -> Done),
-    /// Like `Door`, but the user must have access to the channels in the arguments.
-    Channels(Channels, fn(&mut Session, Args<'_>) -> Done),
+    Session(fn(&mut Session, Args<'_>) -> CommandResult),
+    /// Like `Session`, but the user must have access to the channels in the arguments.
+    Channels(Channels, fn(&mut Session, Args<'_>) -> CommandResult),
 }
 
 /// Which arguments are channels.
@@ -30,16 +30,16 @@ pub enum Channels {
 }
 
 /// A row of the command table.
-pub type Command = data::command::Command<Run>;
+pub type Command = redis::spec::Command<CommandHandler>;
 
 /// All commands.
-pub type Table = data::command::Table<Run>;
+pub type Table = redis::spec::Table<CommandHandler>;
 
 /// The permission that a command requires.
-pub fn need(command: &Command) -> Need {
+pub fn need(command: &Command) -> Requirement {
     match command.run {
-        Run::Channels(..) => Need::Channels,
-        Run::Data(_) | Run::Door(_) => command.need(),
+        CommandHandler::Channels(..) => Requirement::Channels,
+        CommandHandler::Data(_) | CommandHandler::Session(_) => command.need(),
     }
 }
 
@@ -105,11 +105,11 @@ fn unknown_rule<'a>(table: &Table, rules: &'a [String]) -> Option<&'a String> {
 /// The commands that a caller may run, or `None` for all commands.
 pub(crate) fn allowed_for(table: &Table, caller: &Caller) -> Option<Allowed> {
     let user = caller.user()?;
-    if caller.is_free() && user.commands.is_empty() {
+    if caller.is_unrestricted() && user.commands.is_empty() {
         return None;
     }
     // A rule that this build does not know may be a mistyped prohibition, so nothing is allowed.
-    if caller.is_stranger() || unknown_rule(table, &user.commands).is_some() {
+    if caller.is_unauthenticated() || unknown_rule(table, &user.commands).is_some() {
         return Some(Allowed::default());
     }
     Some(Allowed::matching(table, |command| {

@@ -23,14 +23,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::Sleep;
 
-use crate::net::listen::Place;
+use crate::net::input_buffer::{AHEAD_AFTER, InputBuffer, Peer};
+use crate::net::listen::ConnectionSlot;
 use crate::net::stream::Stream;
-use crate::read_ahead::{AHEAD_AFTER, Peer, ReadAhead};
 use crate::resp::blocked::Phase;
 use crate::resp::client::stop_listening;
-use crate::resp::mailbox::{Client, Mail};
-use crate::resp::parse::{Found, Parser};
-use crate::resp::session::{Hold, Session};
+use crate::resp::clients::{Client, Mail};
+use crate::resp::parse::{ParseStatus, Parser};
+use crate::resp::session::{Session, Wait};
 use crate::resp::shared::Shared;
 use crate::resp::table::COMMANDS;
 
@@ -48,7 +48,7 @@ const FREE_BYTES: usize = 256 << 10;
 
 /// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct RespTimeouts {
     /// Timeout for the next command. Zero disables it.
     pub idle: Duration,
     /// Timeout for a write to the client that makes no progress.
@@ -65,7 +65,7 @@ enum Next {
     /// The connection must close, for example after `QUIT` or a protocol error.
     Close,
     /// A command has to wait.
-    Hold(Hold),
+    Hold(Wait),
 }
 
 /// The state of a connection, apart from its socket.
@@ -90,23 +90,23 @@ impl Connection {
                 false => OUT_BYTES,
             };
             if self.session.out.bytes.len() > out_bytes {
-                return match self.session.flush_run() {
+                return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Flush,
                     Err(hold) => Next::Hold(hold),
                 };
             }
             if !self.has_request {
                 match self.parser.next(&self.buffer) {
-                    Ok(Found::Request) => self.has_request = true,
-                    Ok(Found::Incomplete) => {
-                        self.session.forget_ahead();
-                        return match self.session.flush_run() {
+                    Ok(ParseStatus::Request) => self.has_request = true,
+                    Ok(ParseStatus::Incomplete) => {
+                        self.session.clear_prefetch();
+                        return match self.session.flush_plain_writes() {
                             Ok(()) => Next::Input,
                             Err(hold) => Next::Hold(hold),
                         };
                     }
                     Err(error) => {
-                        if let Err(hold) = self.session.flush_run() {
+                        if let Err(hold) = self.session.flush_plain_writes() {
                             return Next::Hold(hold);
                         }
                         self.session.out.error(&format!("ERR {error}"));
@@ -128,14 +128,14 @@ impl Connection {
                 let rest = &self.buffer[self.parser.consumed()..];
                 self.session.look_ahead_of(args, rest);
             } else {
-                self.session.forget_ahead();
+                self.session.clear_prefetch();
             }
             if let Err(hold) = self.session.step(args) {
                 return Next::Hold(hold);
             }
             self.has_request = false;
             if self.session.closing {
-                return match self.session.flush_run() {
+                return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Close,
                     Err(hold) => Next::Hold(hold),
                 };
@@ -157,7 +157,7 @@ impl Connection {
             self.permit = None;
             self.want = SMALL_BUFFER;
         }
-        let lacks = self.parser.lacks(&self.buffer).min(MAX_READ_BYTES);
+        let lacks = self.parser.missing_bytes(&self.buffer).min(MAX_READ_BYTES);
         let want = self.want.max(lacks);
         if self.buffer.capacity() - self.buffer.len() < want.min(SMALL_BUFFER).max(lacks) {
             self.buffer.reserve(want);
@@ -175,7 +175,7 @@ impl Connection {
 struct Registration {
     shared: Arc<Shared>,
     client: Arc<Client>,
-    _place: Place,
+    _place: ConnectionSlot,
 }
 
 impl Drop for Registration {
@@ -188,8 +188,8 @@ impl Drop for Registration {
 pub(crate) async fn serve_connection(
     stream: Stream,
     shared: Arc<Shared>,
-    pace: Pace,
-    place: Place,
+    pace: RespTimeouts,
+    place: ConnectionSlot,
     alive: mpsc::Sender<()>,
 ) {
     let name = |address: io::Result<std::net::SocketAddr>| {
@@ -213,10 +213,10 @@ pub(crate) async fn serve_connection(
         client.send(Mail::Drain);
     }
     let parser = Parser::new(shared.max_bulk, shared.max_request);
-    let ahead = ReadAhead::new(shared.core.clone());
-    if !shared.core.access().is_known() {
+    let ahead = InputBuffer::new(shared.core.clone());
+    if !shared.core.access().is_loaded() {
         // After a timeout the client is unauthenticated, and its commands get `NOAUTH`.
-        let _ = shared.core.until_users_are_known().await;
+        let _ = shared.core.wait_for_users().await;
     }
     let connection = Box::new(Connection {
         session: Session::new(shared, client, &COMMANDS),
@@ -265,15 +265,15 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     }
                     break;
                 }
-                Next::Hold(Hold::Settle) => settle(&mut connection.session).await,
-                Next::Hold(Hold::Fresh) => {
+                Next::Hold(Wait::Ack) => settle(&mut connection.session).await,
+                Next::Hold(Wait::ReadBarrier) => {
                     settle(&mut connection.session).await;
                     let (stale, at_least) = connection.session.read_point();
                     let service = connection.session.service().clone();
-                    let point = service.read_point(stale, at_least).await;
-                    connection.session.freshened(point);
+                    let point = service.read_barrier(stale, at_least).await;
+                    connection.session.barrier_done(point);
                 }
-                Next::Hold(Hold::Outcome) => {
+                Next::Hold(Wait::Outcome) => {
                     if let Some(call) = connection.session.take_call() {
                         let service = connection.session.service().clone();
                         let outcome = match connection.session.blocked.is_some() {
@@ -288,7 +288,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                         connection.session.called(outcome);
                     }
                 }
-                Next::Hold(Hold::Door) => {
+                Next::Hold(Wait::FrontEnd) => {
                     settle(&mut connection.session).await;
                     if let Some((credentials, from)) = connection.session.take_login() {
                         let core = connection.session.shared.core.clone();
@@ -323,14 +323,14 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                         connection.has_request = false;
                     }
                 }
-                Next::Hold(Hold::Pause(pause)) => tokio::time::sleep(pause).await,
-                Next::Hold(Hold::Thread) => {
+                Next::Hold(Wait::Backpressure(pause)) => tokio::time::sleep(pause).await,
+                Next::Hold(Wait::BlockingPool) => {
                     let moved = tokio::task::spawn_blocking(move || {
-                        connection.session.on_thread = true;
+                        connection.session.may_block = true;
                         // Do not count the thread switch as command time.
                         connection.session.start_clock();
                         let next = connection.run();
-                        connection.session.on_thread = false;
+                        connection.session.may_block = false;
                         (connection, next)
                     });
                     (connection, next) = moved.await.map_err(io::Error::other)?;
@@ -406,9 +406,9 @@ struct Socket {
     stream: Stream,
     client: Arc<Client>,
     mail: UnboundedReceiver<Mail>,
-    pace: Pace,
+    pace: RespTimeouts,
     /// Input that arrived while the connection was waiting.
-    ahead: ReadAhead,
+    ahead: InputBuffer,
     /// Pushed messages that have not been sent yet.
     messages: Vec<bytes::Bytes>,
     /// The server is shutting down: close once no commands are pending.
@@ -449,7 +449,7 @@ impl Socket {
                 Some(Mail::Message(message)) => self.messages.push(message),
                 Some(Mail::Changed(changed)) => {
                     self.client.took_bytes(changed.size());
-                    let message = changed.message(self.client.proto(), self.client.listens());
+                    let message = changed.message(self.client.proto(), self.client.is_subscribed());
                     if let Some(message) = message {
                         self.client.queue_bytes(message.len());
                         self.messages.push(message.into());
@@ -625,7 +625,7 @@ impl Socket {
         if session
             .blocked
             .as_ref()
-            .is_some_and(|blocked| blocked.phase == Phase::Deaf)
+            .is_some_and(|blocked| blocked.phase == Phase::Registered)
         {
             // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous wait.
             self.unblock = None;
@@ -650,13 +650,13 @@ impl Socket {
 
     async fn next_wakeup(&mut self, session: &Session) -> io::Result<Wakeup> {
         let Some(blocked) = &session.blocked else {
-            return Ok(Wakeup::Phase(Phase::Over));
+            return Ok(Wakeup::Phase(Phase::TimedOut));
         };
         let mut timer = blocked
             .until
             .map(|until| Box::pin(tokio::time::sleep_until(until)));
         let waiting = &blocked.waiting;
-        let is_deaf = blocked.phase == Phase::Deaf;
+        let is_deaf = blocked.phase == Phase::Registered;
         let mut woken = pin!(async {
             match is_deaf {
                 true => {
@@ -673,11 +673,11 @@ impl Socket {
         poll_fn(|cx| {
             self.poll_mail(cx)?;
             let wakeup = if let Some(with_error) = self.unblock.take() {
-                Wakeup::Phase(Phase::Ended(with_error))
+                Wakeup::Phase(Phase::Unblocked(with_error))
             } else if woken.as_mut().poll(cx).is_ready() {
-                Wakeup::Phase(Phase::Hears)
+                Wakeup::Phase(Phase::Woken)
             } else if self.leaving || poll_timer(&mut timer, cx).is_ready() {
-                Wakeup::Phase(Phase::Over)
+                Wakeup::Phase(Phase::TimedOut)
             } else if session.is_login_outdated() {
                 Wakeup::UsersChanged
             } else {

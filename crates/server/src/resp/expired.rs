@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use firn_engine::Change;
 use firn_service::Caller;
-use firn_service::data::databases::database_of;
-use firn_service::data::event::{Event, notify};
-use firn_service::data::{DATABASES, database_name};
 use firn_service::error::Result;
 use firn_service::range::EntryRef;
+use firn_service::redis::databases::database_of;
+use firn_service::redis::notify::{Event, notify};
+use firn_service::redis::{DATABASES, database_name};
 use firn_service::request::scan::{self, RangeQuery};
 use firn_service::request::watch::{self, ChangeRef, Feed, WatchQuery};
 use tokio::sync::watch::Receiver;
@@ -118,7 +118,7 @@ fn is_wanted(shared: &Shared) -> bool {
 }
 
 async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
-    let service = shared.core.serve(Caller::ANYBODY);
+    let service = shared.core.serve(Caller::UNRESTRICTED);
     // Start at the version at which the notification was enabled: keys written since may already have expired.
     let from = shared.expired_from.swap(0, Ordering::Relaxed);
     let query = WatchQuery {
@@ -154,7 +154,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
         feed.sink.bytes = 0;
         feed = shared
             .core
-            .serve(Caller::ANYBODY)
+            .serve(Caller::UNRESTRICTED)
             .blocking(move || feed.fill(CHUNK_BYTES).map(|_| feed))
             .await?;
         let due = feed.sink.take(core.clock().unix_ms());
@@ -179,7 +179,7 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
 }
 
 /// The background task that publishes `expired` notifications until shutdown.
-pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
+pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
     let work = async {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

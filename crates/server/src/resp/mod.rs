@@ -9,15 +9,15 @@
 //! | [`connection`] | the connection loop: read, execute, acknowledge, write |
 //! | [`blocked`] | blocking commands |
 //! | [`shared`] | state shared by all connections |
-//! | [`mailbox`], [`hub`] | connected clients, and the pub/sub broker |
+//! | [`clients`], [`broker`] | connected clients, and the pub/sub broker |
 //! | `expired` | the `expired` keyspace notification |
-//! | `entry` | client certificates and channel permissions |
+//! | `auth` | client certificates and channel permissions |
 //! | [`queue`] | the commands queued by `MULTI` |
 //! | `txn`, [`client`], `pubsub`, `commands`, `topology`, `acl` | connection and server commands |
 //! | `watchdog` | detects stuck threads |
-//! | [`page`] | generates `docs/api/resp.md` |
+//! | [`docgen`] | generates `docs/api/resp.md` |
 //!
-//! The data commands are implemented in [`firn_service::data`].
+//! The data commands are implemented in [`firn_service::redis`].
 //!
 //! **Threads.** Connections are assigned round-robin to dedicated threads, one per two CPUs, each with a
 //! single-threaded runtime. A command takes about a microsecond, less than a multi-threaded runtime spends on waking
@@ -28,18 +28,18 @@
 //! acknowledgement of their writes, and sends the replies in one write.
 
 mod acl;
+mod auth;
 pub mod blocked;
-pub mod changed;
+pub mod broker;
 pub mod client;
+pub mod clients;
 pub mod command;
 mod commands;
 pub mod connection;
-mod entry;
+pub mod docgen;
 mod expired;
-pub mod hub;
-pub mod mailbox;
+pub mod invalidation;
 pub mod monitor;
-pub mod page;
 pub mod parse;
 pub mod pause;
 mod pubsub;
@@ -65,9 +65,9 @@ use crate::config::Config;
 use crate::drain::{Phase, reached};
 use crate::metrics::Metrics;
 use crate::net::handshake::{self, Handshake};
-use crate::net::listen::{Gate, Place};
+use crate::net::listen::{ConnectionLimiter, ConnectionSlot};
 use crate::resp::client::drain_all;
-use crate::resp::connection::{Pace, serve_connection};
+use crate::resp::connection::{RespTimeouts, serve_connection};
 use crate::resp::shared::Shared;
 use crate::resp::table::COMMANDS;
 use crate::resp::watchdog::Heartbeat;
@@ -79,14 +79,14 @@ const PLAIN: &str = "-ERR this port speaks TLS only: use redis-cli --tls or a re
 
 /// The RESP listener and the state that its connections share.
 #[derive(Debug)]
-pub struct Door {
+pub struct RespFrontend {
     listener: TcpListener,
     shared: Arc<Shared>,
-    pace: Pace,
+    pace: RespTimeouts,
     handshake: Arc<Handshake>,
 }
 
-impl Door {
+impl RespFrontend {
     /// Creates the front end on a bound listener, with optional TLS.
     pub fn new(
         listener: TcpListener,
@@ -104,15 +104,15 @@ impl Door {
         let behind = Arc::downgrade(&shared);
         shared.core.on_message(move |message| {
             if let Some(shared) = behind.upgrade() {
-                shared.hub.publish(message);
+                shared.broker.publish(message);
             }
         });
         Self {
             listener,
             shared,
-            pace: Pace {
+            pace: RespTimeouts {
                 idle: config.resp_idle_timeout,
-                write: config.pace().write,
+                write: config.timeouts().write,
             },
             handshake: Handshake::new(tls, handshake::RESP, PLAIN.into(), config),
         }
@@ -138,8 +138,8 @@ impl Door {
         let worker =
             |beat: &Heartbeat| start_worker(&shared, pace, &handshake, &phase, beat.clone());
         tokio::spawn(watch_user_changes(Arc::clone(&shared), phase.clone()));
-        tokio::spawn(expired::tell(Arc::clone(&shared), phase.clone()));
-        tokio::spawn(tracking::follow::tell(Arc::clone(&shared), phase.clone()));
+        tokio::spawn(expired::run(Arc::clone(&shared), phase.clone()));
+        tokio::spawn(tracking::follow::run(Arc::clone(&shared), phase.clone()));
         let workers: Vec<_> = heartbeats.iter().map(worker).collect();
         tokio::spawn(watchdog::run(
             shared.core.clone(),
@@ -147,7 +147,7 @@ impl Door {
             phase.clone(),
         ));
         let mut turn = 0;
-        let mut gate = Gate::new(&shared.metrics, shared.max_clients, TOO_MANY);
+        let mut gate = ConnectionLimiter::new(&shared.metrics, shared.max_clients, TOO_MANY);
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -171,7 +171,7 @@ impl Door {
         // A connection that registers after this call checks for shutdown itself.
         drain_all(&shared, false);
         drop(alive);
-        reached(&mut phase, Phase::Cut).await;
+        reached(&mut phase, Phase::Aborting).await;
         drain_all(&shared, true);
     }
 }
@@ -196,12 +196,12 @@ fn worker_count() -> usize {
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
-type Accepted = (std::net::TcpStream, Place, mpsc::Sender<()>);
+type Accepted = (std::net::TcpStream, ConnectionSlot, mpsc::Sender<()>);
 
 /// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
     shared: &Arc<Shared>,
-    pace: Pace,
+    pace: RespTimeouts,
     handshake: &Arc<Handshake>,
     phase: &watch::Receiver<Phase>,
     heartbeat: Heartbeat,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::resp::mailbox::{Client, Mail};
+use crate::resp::clients::{Client, Mail};
 
 /// The clients in `MONITOR` mode.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl Monitors {
     ) {
         let line = bytes::Bytes::from(line(at_ms, db, source, args));
         for client in self.clients.read().values() {
-            client.tell(Mail::Message(line.clone()), line.len());
+            client.push(Mail::Message(line.clone()), line.len());
         }
     }
 

@@ -25,7 +25,7 @@ const MAX_UNAUTHENTICATED_BULK: usize = 16 << 10;
 /// The first bytes of a TLS connection: a handshake record, major version 3.
 const TLS: [u8; 2] = [22, 3];
 
-pub use firn_service::data::args::{Args, Span, integer};
+pub use firn_service::redis::args::{Args, Span, integer};
 
 /// A fatal error in the input. Where Redis has the same error, the message is that of Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl std::fmt::Display for ProtocolError {
 
 /// The result of a parse step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ParseStatus {
     /// A request; its arguments are in [`Parser::args`].
     Request,
     /// More input is needed.
@@ -201,7 +201,7 @@ impl Parser {
     }
 
     /// How many bytes the argument that is being read still lacks, if its length is known.
-    pub fn lacks(&self, buffer: &[u8]) -> usize {
+    pub fn missing_bytes(&self, buffer: &[u8]) -> usize {
         match self.length {
             Some(length) => (self.at + length + 2).saturating_sub(buffer.len()),
             None => 0,
@@ -212,27 +212,27 @@ impl Parser {
     ///
     /// # Errors
     /// A protocol error, from which the stream cannot recover.
-    pub fn next(&mut self, buffer: &[u8]) -> Result<Found, ProtocolError> {
+    pub fn next(&mut self, buffer: &[u8]) -> Result<ParseStatus, ProtocolError> {
         if self.missing.is_none() {
             // Skip empty requests, which get no reply.
             loop {
                 self.is_unquoted = false;
                 self.spans.clear();
                 let Some(&first) = buffer.get(self.start) else {
-                    return Ok(Found::Incomplete);
+                    return Ok(ParseStatus::Incomplete);
                 };
                 if first != b'*' {
                     if buffer[self.start..].starts_with(&TLS) {
                         return Err(ProtocolError::Tls);
                     }
                     match self.inline(buffer)? {
-                        None => return Ok(Found::Incomplete),
-                        Some(true) => return Ok(Found::Request),
+                        None => return Ok(ParseStatus::Incomplete),
+                        Some(true) => return Ok(ParseStatus::Request),
                         Some(false) => continue,
                     }
                 }
                 let Some(line) = self.line(buffer, ProtocolError::BigCount)? else {
-                    return Ok(Found::Incomplete);
+                    return Ok(ParseStatus::Incomplete);
                 };
                 let count = integer(&buffer[line.0..line.1]);
                 let Some(count) = count.filter(|&count| count <= MAX_ARGS) else {
@@ -250,13 +250,13 @@ impl Parser {
         }
         while let Some(missing) = self.missing.filter(|&missing| missing > 0) {
             if !self.argument(buffer)? {
-                return Ok(Found::Incomplete);
+                return Ok(ParseStatus::Incomplete);
             }
             self.missing = Some(missing - 1);
         }
         self.missing = None;
         self.start = self.at;
-        Ok(Found::Request)
+        Ok(ParseStatus::Request)
     }
 
     fn argument(&mut self, buffer: &[u8]) -> Result<bool, ProtocolError> {
@@ -454,10 +454,10 @@ mod tests {
             buffer.extend_from_slice(piece);
             loop {
                 match parser.next(&buffer) {
-                    Ok(Found::Request) => {
+                    Ok(ParseStatus::Request) => {
                         requests.push(parser.args(&buffer).iter().map(<[u8]>::to_vec).collect());
                     }
-                    Ok(Found::Incomplete) => break,
+                    Ok(ParseStatus::Incomplete) => break,
                     Err(error) => return (requests, Some(error)),
                 }
             }

@@ -46,7 +46,7 @@ impl Pause {
     }
 
     /// How long a command must sleep before it checks again, or `None` if it may run.
-    pub fn rest(&self, now: Duration, changes: impl FnOnce() -> bool) -> Option<Duration> {
+    pub fn delay(&self, now: Duration, changes: impl FnOnce() -> bool) -> Option<Duration> {
         let mut until = self.until.lock();
         if until.is_some_and(|until| until.time <= now) {
             *until = None;
@@ -70,14 +70,14 @@ mod tests {
             Some(Until { time, is_for_all })
         };
         pause.set(until(100, false));
-        assert_eq!(pause.rest(at(0), || false), None);
-        assert_eq!(pause.rest(at(95), || true), Some(at(5)));
+        assert_eq!(pause.delay(at(0), || false), None);
+        assert_eq!(pause.delay(at(95), || true), Some(at(5)));
         pause.set(until(50, true));
-        assert_eq!(pause.rest(at(95), || false), Some(at(5)));
-        assert_eq!(pause.rest(at(100), || true), None);
+        assert_eq!(pause.delay(at(95), || false), Some(at(5)));
+        assert_eq!(pause.delay(at(100), || true), None);
         assert!(!pause.is_on());
         pause.set(until(200, true));
         pause.set(None);
-        assert_eq!(pause.rest(at(0), || true), None);
+        assert_eq!(pause.delay(at(0), || true), None);
     }
 }

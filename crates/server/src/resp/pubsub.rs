@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use firn_service::data::glob;
 use firn_service::message::Message;
+use firn_service::redis::glob;
 use parking_lot::RwLock;
 
-use crate::resp::entry::may_use;
-use crate::resp::hub::{Hub, Names, Subscriptions, remove};
-use crate::resp::mailbox::Mail;
+use crate::resp::auth::may_use;
+use crate::resp::broker::{Broker, Names, Subscriptions, remove};
+use crate::resp::clients::Mail;
 use crate::resp::parse::Args;
-use crate::resp::session::{Session, Stop, bad_subcommand, refuse, refuse_with};
+use crate::resp::session::{
+    CommandError, Session, bad_subcommand, command_error, command_error_with,
+};
 use crate::resp::shared::Shared;
 
-type Done = Result<(), Stop>;
+type Done = Result<(), CommandError>;
 
 /// Maximum number of subscriptions of each kind per connection.
 const MAX_SUBSCRIPTIONS: usize = 100_000;
@@ -45,11 +47,11 @@ impl Kind {
         }
     }
 
-    fn of_all(self, hub: &Hub) -> &RwLock<Names> {
+    fn of_all(self, broker: &Broker) -> &RwLock<Names> {
         match self {
-            Self::Channels => &hub.channels,
-            Self::Patterns => &hub.patterns,
-            Self::Shards => &hub.shards,
+            Self::Channels => &broker.channels,
+            Self::Patterns => &broker.patterns,
+            Self::Shards => &broker.shards,
         }
     }
 }
@@ -73,13 +75,13 @@ fn confirm(s: &mut Session, kind: Kind, word: &str, name: Option<&[u8]>) {
 fn join(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     let names = args.from(1);
     if kind.own(&mut s.subscriptions).len() + names.len() > MAX_SUBSCRIPTIONS {
-        return Err(refuse_with(format!(
+        return Err(command_error_with(format!(
             "ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels and as many patterns"
         )));
     }
     for name in names.iter() {
         if kind.own(&mut s.subscriptions).insert(name.to_vec()) {
-            let mut all = kind.of_all(&s.shared.hub).write();
+            let mut all = kind.of_all(&s.shared.broker).write();
             let listeners = all.entry(name.to_vec()).or_default();
             listeners.insert(s.client.id, Arc::clone(&s.client));
         }
@@ -100,7 +102,7 @@ fn part(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     }
     for name in names {
         if kind.own(&mut s.subscriptions).remove(&name) {
-            let mut all = kind.of_all(&s.shared.hub).write();
+            let mut all = kind.of_all(&s.shared.broker).write();
             remove(&mut all, &name, s.client.id);
         }
         confirm(s, kind, word, Some(&name));
@@ -118,7 +120,7 @@ pub(crate) fn psubscribe(s: &mut Session, args: Args<'_>) -> Done {
 
 pub(crate) fn ssubscribe(s: &mut Session, args: Args<'_>) -> Done {
     if s.is_in_exec {
-        return Err(refuse(
+        return Err(command_error(
             "ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client",
         ));
     }
@@ -139,7 +141,7 @@ pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> Done {
 
 /// Removes all subscriptions of the connection.
 pub(crate) fn leave_all(s: &mut Session) {
-    s.shared.hub.leave(&s.client, &s.subscriptions);
+    s.shared.broker.leave(&s.client, &s.subscriptions);
     s.subscriptions = Subscriptions::default();
     s.client.note_subscriptions(0, 0, 0);
 }
@@ -150,8 +152,8 @@ fn publish_as(s: &mut Session, args: Args<'_>, is_sharded: bool) -> Done {
         text: args.get(2),
         is_sharded,
     };
-    let receivers = s.shared.hub.publish(message);
-    s.service().publish_elsewhere(message);
+    let receivers = s.shared.broker.publish(message);
+    s.service().broadcast_message(message);
     s.out.count(receivers);
     Ok(())
 }
@@ -171,7 +173,7 @@ fn names_of(s: &mut Session, args: Args<'_>, kind: Kind) -> Done {
     let pattern = (args.len() > 2).then(|| args.get(2));
     let shared = Arc::clone(&s.shared);
     let (channels, caller) = (
-        kind.of_all(&shared.hub).read(),
+        kind.of_all(&shared.broker).read(),
         s.service().caller().clone(),
     );
     let matching = || {
@@ -198,7 +200,7 @@ pub(crate) fn shardchannels(s: &mut Session, args: Args<'_>) -> Done {
 
 fn count_of(s: &mut Session, args: Args<'_>, kind: Kind) {
     let shared = Arc::clone(&s.shared);
-    let channels = kind.of_all(&shared.hub).read();
+    let channels = kind.of_all(&shared.broker).read();
     let names = args.from(2);
     s.out.array(2 * names.len());
     for name in names.iter() {
@@ -218,7 +220,7 @@ pub(crate) fn shardnumsub(s: &mut Session, args: Args<'_>) -> Done {
 }
 
 pub(crate) fn numpat(s: &mut Session, _: Args<'_>) -> Done {
-    let count = s.shared.hub.patterns.read().len();
+    let count = s.shared.broker.patterns.read().len();
     s.out.count(count);
     Ok(())
 }

@@ -1,9 +1,9 @@
 //! The state of a `MULTI` transaction before and during `EXEC`.
 
 use firn_service::Core;
-use firn_service::data::Program;
-use firn_service::data::args::Args;
-use firn_service::data::stop::{Stop, refuse_with};
+use firn_service::redis::CommandList;
+use firn_service::redis::args::Args;
+use firn_service::redis::error::{CommandError, command_error_with};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// The commands queued since `MULTI`.
@@ -11,7 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 pub struct Queue {
     /// A command was rejected, so `EXEC` will abort.
     pub failed: bool,
-    pub(crate) program: Program,
+    pub(crate) program: CommandList,
     /// The memory reserved beyond [`FREE_BYTES`], in multiples of that size.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -31,10 +31,16 @@ impl Queue {
     }
 
     /// Queues a command. `max` limits the total bytes of the queue.
-    pub fn add(&mut self, core: &Core, row: u16, args: Args<'_>, max: usize) -> Result<(), Stop> {
+    pub fn add(
+        &mut self,
+        core: &Core,
+        row: u16,
+        args: Args<'_>,
+        max: usize,
+    ) -> Result<(), CommandError> {
         let after = self.program.bytes_with(args);
         if after > max {
-            return Err(refuse_with(format!(
+            return Err(command_error_with(format!(
                 "ERR a transaction can hold at most {max} bytes of commands"
             )));
         }
@@ -45,7 +51,8 @@ impl Queue {
         let lacks = after.next_multiple_of(FREE_BYTES) - FREE_BYTES;
         if lacks > has {
             let permit = core.reserve_body(lacks - has);
-            let permit = permit.map_err(|error| refuse_with(format!("OOM {}", error.detail)))?;
+            let permit =
+                permit.map_err(|error| command_error_with(format!("OOM {}", error.detail)))?;
             match &mut self.permit {
                 Some(held) => held.merge(permit),
                 None => self.permit = Some(permit),

@@ -1,19 +1,19 @@
 //! The state of a connection, and command dispatch.
 //!
 //! [`Session::step`] runs one command to completion and writes its reply to [`Context::out`]. It never awaits. If the
-//! command has to wait, `step` returns a [`Hold`] without side effects, and the connection calls it again with the same
+//! command has to wait, `step` returns a [`Wait`] without side effects, and the connection calls it again with the same
 //! command afterwards.
 //!
-//! [`firn_service::data`] implements the data commands, and this module pipelines them. Consecutive plain writes form
+//! [`firn_service::redis`] implements the data commands, and this module pipelines them. Consecutive plain writes form
 //! one batch, which is submitted before any other command runs. Each submission returns a ticket, and the connection
 //! waits for the last ticket before it sends any reply. If that ticket fails, every reply since the first
 //! unacknowledged write becomes an error, and the connection closes.
 //!
-//! **On a cluster node** a read-modify-write command becomes a [`Call`], which the service forwards to the leader. The
-//! connection waits for its result.
+//! **On a cluster node** a read-modify-write command becomes a [`CommandRequest`], which the service forwards to the
+//! leader. The connection waits for its result.
 
-mod around;
 mod caller;
+mod hooks;
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -22,31 +22,34 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_service::access::{Credentials, rate};
-use firn_service::data::ahead::MOST;
-use firn_service::data::command::How;
-use firn_service::data::context::Ran;
-use firn_service::data::event::notify;
-use firn_service::data::reply::Proto;
-use firn_service::data::table::COMMANDS;
-use firn_service::data::{Answer, Call, Context, Program, Verdict, Watched};
+use firn_service::access::{Credentials, rate_limit};
 use firn_service::error::Error;
-use firn_service::locks::stripe_of;
-use firn_service::txn::Placed;
+use firn_service::latch::stripe_of;
+use firn_service::redis::context::CallStats;
+use firn_service::redis::notify::notify;
+use firn_service::redis::prefetch::MAX_KEYS;
+use firn_service::redis::reply::Proto;
+use firn_service::redis::spec::ExecMode;
+use firn_service::redis::table::COMMANDS;
+use firn_service::redis::{
+    CommandList, CommandRequest, CommandResponse, Context, TxnOutcome, Watched,
+};
+use firn_service::txn::WriteOutcome;
 use firn_service::{Caller, INLINE_WRITE_BYTES};
 
 use crate::resp::blocked::{self, Blocked};
-use crate::resp::command::{Allowed, Command, Run, Table};
-use crate::resp::hub::Subscriptions;
-use crate::resp::mailbox::Client;
+use crate::resp::broker::Subscriptions;
+use crate::resp::clients::Client;
+use crate::resp::command::{Allowed, Command, CommandHandler, Table};
 use crate::resp::monitor::redact;
 use crate::resp::parse::{Args, gets_ahead};
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::shared::{Count, Shared};
-use crate::resp::tracking::wish::Wish;
+use crate::resp::tracking::options::TrackingOptions;
 
-pub use firn_service::data::stop::{
-    Done, Hold, NOT_AN_INTEGER, SYNTAX, Stop, TOO_FULL, refuse, refuse_with,
+pub use firn_service::redis::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, Wait, command_error,
+    command_error_with,
 };
 
 /// A batch of plain writes is submitted when it exceeds this many bytes.
@@ -58,8 +61,8 @@ const SHORT_REPLY: usize = 4 << 10;
 /// A request that the service is running for this connection.
 #[derive(Debug)]
 struct PendingCall {
-    call: Option<Arc<Call>>,
-    outcome: Option<Result<Answer, Stop>>,
+    call: Option<Arc<CommandRequest>>,
+    outcome: Option<Result<CommandResponse, CommandError>>,
 }
 
 /// The mode set by `CLIENT REPLY`.
@@ -104,7 +107,7 @@ pub struct Session {
     /// When the last command ended.
     clock: Duration,
     /// The key for the rate limit.
-    rated_as: Option<rate::Client>,
+    rated_as: Option<rate_limit::Client>,
     /// Whether the current command has been counted against the rate limit.
     admitted: bool,
     /// Whether this node has passed a read barrier since the last input arrived.
@@ -132,7 +135,7 @@ pub struct Session {
     /// Set while the current command is blocked.
     pub blocked: Option<Blocked>,
     /// The options of `CLIENT TRACKING`, if it is on.
-    pub tracking: Option<Wish>,
+    pub tracking: Option<TrackingOptions>,
     /// How long the current command must sleep because of `CLIENT PAUSE`.
     pub paused: Option<Duration>,
     /// How long `WAIT` sleeps, and its reply afterwards.
@@ -158,9 +161,11 @@ impl DerefMut for Session {
 impl Session {
     /// Creates the session of a new connection.
     pub fn new(shared: Arc<Shared>, client: Arc<Client>, table: &'static Table) -> Self {
-        let service = shared.core.serve(Caller::stranger());
+        let service = shared.core.serve(Caller::unauthenticated());
         let address = client.address.parse::<SocketAddr>();
-        let rated_as = address.ok().map(|address| rate::Client::at(address.ip()));
+        let rated_as = address
+            .ok()
+            .map(|address| rate_limit::Client::at(address.ip()));
         let mut session = Self {
             clock: service.clock().monotonic(),
             context: Context::new(service, &COMMANDS),
@@ -220,9 +225,9 @@ impl Session {
     ///
     /// # Errors
     /// The event to wait for before this method is called again with the same command.
-    pub fn step(&mut self, args: Args<'_>) -> Result<(), Hold> {
+    pub fn step(&mut self, args: Args<'_>) -> Result<(), Wait> {
         if self.is_login_outdated() {
-            self.flush_run()?;
+            self.flush_plain_writes()?;
             self.look_up_caller();
         }
         // The replies of a committed transaction are still due.
@@ -240,16 +245,16 @@ impl Session {
             && let Some(row) = row
             && let Some(pause) = self.pause_before(row, args)
         {
-            self.flush_run()?;
+            self.flush_plain_writes()?;
             self.paused = Some(pause);
-            return Err(Hold::Door);
+            return Err(Wait::FrontEnd);
         }
-        let blind = command.is_some_and(|c| c.how == How::Blind) && self.queue.is_none();
+        let blind = command.is_some_and(|c| c.how == ExecMode::Blind) && self.queue.is_none();
         if !blind {
-            self.flush_run()?;
+            self.flush_plain_writes()?;
         }
-        if args.size() > INLINE_WRITE_BYTES && !self.on_thread {
-            return Err(Hold::Thread);
+        if args.size() > INLINE_WRITE_BYTES && !self.may_block {
+            return Err(Wait::BlockingPool);
         }
         let mut row = row.unwrap_or(u16::MAX);
         let before = self.out.bytes.len();
@@ -268,8 +273,8 @@ impl Session {
         }
         self.admitted = true;
         let mut outcome = self.dispatch(&mut row, args, false);
-        if matches!(outcome, Err(Stop::Lock)) {
-            self.flush_run()?;
+        if matches!(outcome, Err(CommandError::Lock)) {
+            self.flush_plain_writes()?;
             outcome = self.dispatch(&mut row, args, true);
         }
         // Flushing the plain writes may have truncated the output.
@@ -277,12 +282,12 @@ impl Session {
         let failed = outcome.is_err();
         match outcome {
             Ok(()) => {}
-            Err(Stop::Hold(hold)) => {
+            Err(CommandError::Hold(hold)) => {
                 self.out.bytes.truncate(before);
                 return Err(hold);
             }
             Err(stop) => {
-                if let Stop::Failed(error) = &stop
+                if let CommandError::Failed(error) = &stop
                     && let Some(hold) = self.may_wait(error)
                 {
                     self.out.bytes.truncate(before);
@@ -290,7 +295,7 @@ impl Session {
                 }
                 self.out.bytes.truncate(before);
                 match &stop {
-                    Stop::Failed(error) if self.is_lost(error) => self.lose(error),
+                    CommandError::Failed(error) if self.is_lost(error) => self.lose(error),
                     _ => self.write_stop(stop),
                 }
                 self.end_exec(args);
@@ -302,7 +307,7 @@ impl Session {
             .is_some_and(|bytes| bytes > MAX_BATCH_BYTES)
         {
             // This command already has its reply. If the flush must wait, the next flush reports it.
-            let _ = self.flush_run();
+            let _ = self.flush_plain_writes();
         }
         Ok(())
     }
@@ -322,7 +327,7 @@ impl Session {
     }
 
     /// Returns the backoff for an overload error, unless the command has already waited for `write_delay`.
-    fn may_wait(&mut self, error: &Error) -> Option<Hold> {
+    fn may_wait(&mut self, error: &Error) -> Option<Wait> {
         let (Code::Overloaded, Some(ms)) = (error.code, error.retry_after_ms) else {
             return None;
         };
@@ -334,7 +339,7 @@ impl Session {
             return None;
         }
         self.service().note_stall(pause);
-        Some(Hold::Pause(pause))
+        Some(Wait::Backpressure(pause))
     }
 
     /// Completes a `WAIT` after its delay.
@@ -380,11 +385,11 @@ impl Session {
         self.clock = now;
         if let Some(command) = self.table.rows.get(usize::from(row)) {
             // The duration of a script or of a long reply says nothing about disk latency.
-            if matches!(command.how, How::Read | How::Modify)
+            if matches!(command.how, ExecMode::Read | ExecMode::Modify)
                 && command.group != "scripting"
                 && self.out.bytes.len() < before + SHORT_REPLY
             {
-                let is_one_read = command.how == How::Read || command.group == "string";
+                let is_one_read = command.how == ExecMode::Read || command.group == "string";
                 self.service().note_read(
                     took / if is_one_read {
                         1
@@ -395,7 +400,7 @@ impl Session {
             }
             let (ok, bad) = (u32::from(!failed), u32::from(failed));
             let ns = took.as_nanos() as u64;
-            let ran = Ran {
+            let ran = CallStats {
                 row,
                 ok,
                 bad,
@@ -408,7 +413,7 @@ impl Session {
             // Commands that were refused or only queued are not recorded. Nor are unknown ones, whose secrets cannot be
             // told from their other arguments.
             let is_run = || {
-                command.takes(args.len())
+                command.accepts_arity(args.len())
                     && (self.queue.is_none() || runs_in_multi(command))
                     && self.may_run(row)
             };
@@ -452,15 +457,15 @@ impl Session {
         }
     }
 
-    fn dispatch(&mut self, row: &mut u16, args: Args<'_>, lock: bool) -> Result<(), Stop> {
+    fn dispatch(&mut self, row: &mut u16, args: Args<'_>, lock: bool) -> Result<(), CommandError> {
         let Some(mut command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
             return Err(unknown_command(args, self.shared.core.access().is_on()));
         };
-        if !command.takes(args.len()) {
+        if !command.accepts_arity(args.len()) {
             if command.name == "exec" {
                 self.forget_transaction();
-                return Err(refuse(
+                return Err(command_error(
                     "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command",
                 ));
             }
@@ -468,11 +473,11 @@ impl Session {
             return Err(wrong_arity(command));
         }
         // Dispatch to the subcommand. The container itself handles only `HELP` and calls without a subcommand.
-        if args.len() > 1 && command.how == How::Container {
+        if args.len() > 1 && command.how == ExecMode::Container {
             if let Some(sub) = self.table.find_sub(command.name, args.get(1)) {
                 *row = sub;
                 command = &self.table.rows[usize::from(sub)];
-                if !command.takes(args.len()) {
+                if !command.accepts_arity(args.len()) {
                     self.fail_queue();
                     return Err(wrong_arity(command));
                 }
@@ -494,13 +499,15 @@ impl Session {
             && self.subscriptions.any()
             && !allowed_while_subscribed(command)
         {
-            return Err(refuse_with(format!(
+            return Err(command_error_with(format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
                 command.name
             )));
         }
         if self.client.is_monitor() && self.uses_data(command) {
-            return Err(refuse("ERR Replica can't interact with the keyspace"));
+            return Err(command_error(
+                "ERR Replica can't interact with the keyspace",
+            ));
         }
         if self.shared.core.is_full() {
             self.check_maxmemory(command)?;
@@ -513,11 +520,11 @@ impl Session {
 
     /// Rejects commands that add data while the store exceeds `maxmemory`.
     #[cold]
-    fn check_maxmemory(&mut self, command: &Command) -> Done {
+    fn check_maxmemory(&mut self, command: &Command) -> CommandResult {
         let adds = |command: &Command| command.is("denyoom");
         let Some(queue) = &mut self.queue else {
             return match adds(command) {
-                true => Err(TOO_FULL),
+                true => Err(OUT_OF_MEMORY),
                 false => Ok(()),
             };
         };
@@ -528,7 +535,7 @@ impl Session {
             }
             drop(rows);
             self.forget_transaction();
-            return Err(refuse(
+            return Err(command_error(
                 "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'.",
             ));
         }
@@ -536,11 +543,11 @@ impl Session {
             return Ok(());
         }
         queue.failed = true;
-        Err(TOO_FULL)
+        Err(OUT_OF_MEMORY)
     }
 
     /// Runs a command whose arity has been checked.
-    fn execute(&mut self, row: u16, args: Args<'_>, lock: bool) -> Done {
+    fn execute(&mut self, row: u16, args: Args<'_>, lock: bool) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
         match command.flags.blocks {
             true => blocked::run(self, command, args, |s, args| {
@@ -550,48 +557,48 @@ impl Session {
         }
     }
 
-    fn execute_now(&mut self, row: u16, args: Args<'_>, lock: bool) -> Done {
+    fn execute_now(&mut self, row: u16, args: Args<'_>, lock: bool) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
-        self.wanted = self.shared.notify();
+        self.notify_flags = self.shared.notify();
         if self.shared.monitors.any() {
-            self.wanted |= notify::COMMAND;
+            self.notify_flags |= notify::COMMAND;
         }
         if self.is_on_node() {
             self.look_up_namespace();
-            if matches!(command.how, How::Read | How::Thread) {
-                self.need_fresh()?;
+            if matches!(command.how, ExecMode::Read | ExecMode::BlockingPool) {
+                self.require_barrier()?;
             }
         }
         if self.tracking.is_some() {
             self.note_reads(command, args)?;
         }
         match command.how {
-            How::Direct | How::Container => self.run_row(command, args),
-            How::Blind if !lock => self.run_row(command, args),
-            How::Read => {
-                if !self.on_thread && !self.service().reads_are_cheap() {
-                    return Err(Hold::Thread.into());
+            ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
+            ExecMode::Blind if !lock => self.run_row(command, args),
+            ExecMode::Read => {
+                if !self.may_block && !self.service().reads_are_cheap() {
+                    return Err(Wait::BlockingPool.into());
                 }
                 self.run_row(command, args)
             }
-            How::Thread => {
-                self.need_settled()?;
-                self.need_thread()?;
+            ExecMode::BlockingPool => {
+                self.need_acked()?;
+                self.need_blocking_pool()?;
                 self.run_row(command, args)
             }
-            How::Modify | How::Blind | How::Sweep if self.is_on_node() => self
-                .call(false, |_| (Program::of(row, args), Vec::new()))
+            ExecMode::Modify | ExecMode::Blind | ExecMode::RangeWrite if self.is_on_node() => self
+                .call(false, |_| (CommandList::of(row, args), Vec::new()))
                 .map(|_| ()),
             // A script that took long continues without latches.
-            How::Modify | How::Sweep if self.waiting.is_some() => {
+            ExecMode::Modify | ExecMode::RangeWrite if self.waiting.is_some() => {
                 self.call(false, no_program).map(|_| ())
             }
-            How::Sweep => {
-                self.need_settled()?;
-                self.need_thread()?;
+            ExecMode::RangeWrite => {
+                self.need_acked()?;
+                self.need_blocking_pool()?;
                 self.run_latched(u64::MAX, row, args)
             }
-            How::Modify | How::Blind => {
+            ExecMode::Modify | ExecMode::Blind => {
                 let keys = command.key_positions(args).map(|at| args.get(at));
                 let stripes = keys.clone().fold(0, |all, key| all | stripe_of(key));
                 self.warm(keys)?;
@@ -602,12 +609,12 @@ impl Session {
 
     /// Runs a command that reads and writes while holding latches. Lua code that takes long restarts without them.
     #[inline]
-    fn run_latched(&mut self, stripes: u64, row: u16, args: Args<'_>) -> Done {
+    fn run_latched(&mut self, stripes: u64, row: u16, args: Args<'_>) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
         let run = |context: &mut Context| run_data(context, command, args);
-        match self.decide(stripes, 0, run) {
-            Err(Stop::Hold(Hold::Outcome)) => {
-                let call = |_: &Self| (Program::of(row, args), Vec::new());
+        match self.run_optimistic(stripes, 0, run) {
+            Err(CommandError::Hold(Wait::Outcome)) => {
+                let call = |_: &Self| (CommandList::of(row, args), Vec::new());
                 self.call(false, call).map(|_| ())
             }
             done => done.map(|_| ()),
@@ -616,14 +623,14 @@ impl Session {
 
     /// Calls the handler of a command.
     #[inline]
-    pub fn run_row(&mut self, command: &Command, args: Args<'_>) -> Done {
+    pub fn run_row(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
         match command.run {
-            Run::Door(run) => run(self, args),
-            Run::Channels(_, run) => {
+            CommandHandler::Session(run) => run(self, args),
+            CommandHandler::Channels(_, run) => {
                 self.need_channels(command, args)?;
                 run(self, args)
             }
-            Run::Data(_) => run_data(&mut self.context, command, args),
+            CommandHandler::Data(_) => run_data(&mut self.context, command, args),
         }
     }
 
@@ -634,26 +641,26 @@ impl Session {
     /// # Errors
     /// The batch must wait, and is kept. Other failures become the replies of its commands.
     #[inline]
-    pub fn flush_run(&mut self) -> Result<(), Hold> {
+    pub fn flush_plain_writes(&mut self) -> Result<(), Wait> {
         match self.plain_bytes() {
             None => Ok(()),
             Some(bytes) => self.flush_plain(bytes),
         }
     }
 
-    fn flush_plain(&mut self, bytes: usize) -> Result<(), Hold> {
-        if bytes > INLINE_WRITE_BYTES && !self.on_thread {
-            return Err(Hold::Thread);
+    fn flush_plain(&mut self, bytes: usize) -> Result<(), Wait> {
+        if bytes > INLINE_WRITE_BYTES && !self.may_block {
+            return Err(Wait::BlockingPool);
         }
         // In a cluster two writes in flight can be reordered, so wait for the previous one.
-        if !self.is_settled() && self.is_on_node() {
-            return Err(Hold::Settle);
+        if !self.is_acked() && self.is_on_node() {
+            return Err(Wait::Ack);
         }
         if let Err(error) = self.submit_plain() {
             if let Some(hold) = self.may_wait(&error) {
                 return Err(hold);
             }
-            self.refuse_plain(&error);
+            self.fail_plain(&error);
         }
         self.waiting_since = None;
         Ok(())
@@ -670,7 +677,7 @@ impl Session {
     }
 
     /// Records the outcome of the last ticket.
-    pub fn settled(&mut self, outcome: Result<Placed, Error>) {
+    pub fn settled(&mut self, outcome: Result<WriteOutcome, Error>) {
         let commit = outcome.and_then(|placed| {
             if self.is_on_node() {
                 self.written = self.written.max(Some(placed.index));
@@ -678,7 +685,7 @@ impl Session {
             placed.commit
         });
         if let (Ok(commit), Some(wrote)) = (&commit, &self.wrote) {
-            wrote.note(*commit);
+            wrote.record(*commit);
         }
         if let Err(error) = commit {
             if self.is_lost(&error) {
@@ -725,25 +732,25 @@ impl Session {
     }
 
     /// Records the outcome of a read barrier.
-    pub fn freshened(&mut self, outcome: Result<(), Error>) {
+    pub fn barrier_done(&mut self, outcome: Result<(), Error>) {
         self.fresh = outcome.is_ok();
         self.unreadable = outcome.err();
     }
 
     /// Requires a read barrier, unless this node has passed one and has applied the connection's writes.
-    pub fn need_fresh(&mut self) -> Done {
+    pub fn require_barrier(&mut self) -> CommandResult {
         if !self.is_on_node() {
             return Ok(());
         }
         if let Some(error) = self.unreadable.take() {
             return Err(error.into());
         }
-        self.need_settled()?;
+        self.need_acked()?;
         let has_own = self.written.is_none_or(|at| self.service().has_applied(at));
         if self.fresh && has_own {
             return Ok(());
         }
-        Err(Hold::Fresh.into())
+        Err(Wait::ReadBarrier.into())
     }
 
     /// Runs commands through the service, which may forward them to the leader. The first call starts the request. A
@@ -754,39 +761,39 @@ impl Session {
     pub fn call(
         &mut self,
         is_transaction: bool,
-        make: impl FnOnce(&Self) -> (Program, Vec<Watched>),
-    ) -> Result<(Verdict, Vec<usize>), Stop> {
+        make: impl FnOnce(&Self) -> (CommandList, Vec<Watched>),
+    ) -> Result<(TxnOutcome, Vec<usize>), CommandError> {
         let Some(waiting) = self.waiting.take() else {
-            self.need_settled()?;
+            self.need_acked()?;
             let (program, watched) = make(self);
-            let call = Call {
+            let call = CommandRequest {
                 program,
                 is_transaction,
                 watched,
                 db: self.db,
                 namespace: None,
                 proto: self.out.proto,
-                wanted: self.wanted,
+                wanted: self.notify_flags,
                 at_least: self.written,
                 is_stale: self.stale,
                 is_fresh: self.fresh,
                 once: None,
-                is_repeated: false,
+                is_retry: false,
             };
             let (call, outcome) = (Some(Arc::new(call)), None);
             self.waiting = Some(PendingCall { call, outcome });
-            return Err(Hold::Outcome.into());
+            return Err(Wait::Outcome.into());
         };
         let Some(outcome) = waiting.outcome else {
             self.waiting = Some(waiting);
-            return Err(Hold::Outcome.into());
+            return Err(Wait::Outcome.into());
         };
         let mut answer = outcome?;
-        if answer.verdict == Verdict::Done {
+        if answer.verdict == TxnOutcome::Submitted {
             self.written = self.written.max(answer.index);
             self.out.bytes.append(&mut answer.reply);
             self.add_events(answer.events);
-            if answer.db != self.db && !self.choose(answer.db) {
+            if answer.db != self.db && !self.select(answer.db) {
                 // Close, because later commands would otherwise use the wrong database.
                 self.closing = true;
             }
@@ -807,13 +814,13 @@ impl Session {
         self.waiting.is_some()
     }
 
-    /// Takes the request that [`Hold::Outcome`] waits for.
-    pub fn take_call(&mut self) -> Option<Arc<Call>> {
+    /// Takes the request that [`Wait::Outcome`] waits for.
+    pub fn take_call(&mut self) -> Option<Arc<CommandRequest>> {
         self.waiting.as_mut()?.call.take()
     }
 
     /// Records the result of the request from [`Session::take_call`].
-    pub fn called(&mut self, outcome: Result<Answer, Stop>) {
+    pub fn called(&mut self, outcome: Result<CommandResponse, CommandError>) {
         if let Some(waiting) = &mut self.waiting {
             waiting.outcome = Some(outcome);
         }
@@ -828,28 +835,32 @@ impl Session {
             && !self.is_on_node()
             // Tracking must register a key before it is read.
             && self.tracking.is_none()
-            && self.may_look_ahead();
+            && self.can_prefetch();
         if !is_plain || args.len() != 2 || !self.service().reads_are_cheap() {
             return;
         }
-        let mut keys = Vec::with_capacity(MOST);
+        let mut keys = Vec::with_capacity(MAX_KEYS);
         keys.push(args.get(1));
-        gets_ahead(rest, MOST, &mut keys);
-        self.look_ahead(&keys);
+        gets_ahead(rest, MAX_KEYS, &mut keys);
+        self.prefetch(&keys);
     }
 
     // ---- transactions ---------------------------------------------------------------------------
 
-    fn enqueue(&mut self, row: u16, args: Args<'_>) -> Result<(), Stop> {
+    fn enqueue(&mut self, row: u16, args: Args<'_>) -> Result<(), CommandError> {
         let max = self.shared.max_request;
         let command = &self.table.rows[usize::from(row)];
         if command.flags.is_open && args.len() > 2 && self.shared.core.access().is_on() {
             self.fail_queue();
-            return Err(refuse("ERR cannot authenticate inside a transaction"));
+            return Err(command_error(
+                "ERR cannot authenticate inside a transaction",
+            ));
         }
         if command.name == "save" {
             self.fail_queue();
-            return Err(refuse("ERR Command not allowed inside a transaction"));
+            return Err(command_error(
+                "ERR Command not allowed inside a transaction",
+            ));
         }
         if self.ns.is_limited() {
             let mut uses = command.uses(args);
@@ -877,16 +888,16 @@ impl Session {
 }
 
 /// Placeholder for a request that is already in flight.
-fn no_program(_: &Session) -> (Program, Vec<Watched>) {
-    (Program::default(), Vec::new())
+fn no_program(_: &Session) -> (CommandList, Vec<Watched>) {
+    (CommandList::default(), Vec::new())
 }
 
 /// Runs a data command.
 #[inline]
-fn run_data(context: &mut Context, command: &Command, args: Args<'_>) -> Done {
+fn run_data(context: &mut Context, command: &Command, args: Args<'_>) -> CommandResult {
     match command.run {
-        Run::Data(run) => context.run(run, command, args),
-        Run::Door(_) | Run::Channels(..) => Ok(()),
+        CommandHandler::Data(run) => context.run(run, command, args),
+        CommandHandler::Session(_) | CommandHandler::Channels(..) => Ok(()),
     }
 }
 
@@ -918,14 +929,14 @@ pub(crate) fn is_help(args: Args<'_>) -> bool {
 }
 
 /// The error that some containers return for too many arguments.
-pub(crate) fn bad_subcommand(container: &str, args: Args<'_>) -> Stop {
+pub(crate) fn bad_subcommand(container: &str, args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.get(1)).into_owned();
-    refuse_with(format!(
+    command_error_with(format!(
         "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."
     ))
 }
 
-fn unknown_command(args: Args<'_>, has_users: bool) -> Stop {
+fn unknown_command(args: Args<'_>, has_users: bool) -> CommandError {
     let shown = |bytes: &[u8], max: usize| {
         String::from_utf8_lossy(bytes.get(..max).unwrap_or(bytes)).into_owned()
     };
@@ -937,28 +948,28 @@ fn unknown_command(args: Args<'_>, has_users: bool) -> Stop {
         }
         list.push_str(&format!("'{}' ", shown(arg, 128 - list.len())));
     }
-    refuse_with(format!(
+    command_error_with(format!(
         "ERR unknown command '{}', with args beginning with: {list}",
         shown(name, 128)
     ))
 }
 
-fn unknown_subcommand(command: &Command, name: &[u8]) -> Stop {
+fn unknown_subcommand(command: &Command, name: &[u8]) -> CommandError {
     if name.eq_ignore_ascii_case(b"help") {
-        return refuse_with(format!(
+        return command_error_with(format!(
             "ERR wrong number of arguments for '{}|help' command",
             command.name
         ));
     }
     let shown = String::from_utf8_lossy(name.get(..128).unwrap_or(name)).into_owned();
-    refuse_with(format!(
+    command_error_with(format!(
         "ERR unknown subcommand '{shown}'. Try {} HELP.",
         command.name.to_uppercase()
     ))
 }
 
-fn wrong_arity(command: &Command) -> Stop {
-    refuse_with(format!(
+fn wrong_arity(command: &Command) -> CommandError {
+    command_error_with(format!(
         "ERR wrong number of arguments for '{}' command",
         command.name
     ))

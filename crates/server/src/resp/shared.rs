@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use firn_io::rng::Entropy;
 use firn_service::Core;
-use firn_service::data::args::Joined;
-use firn_service::data::context::{Ran, max_bulk, max_request};
-use firn_service::data::event::{Event, notify};
 use firn_service::message::Message;
+use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::context::{CallStats, max_bulk, max_request};
+use firn_service::redis::notify::{Event, notify};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
-use crate::resp::hub::Hub;
-use crate::resp::mailbox::Client;
+use crate::resp::broker::Broker;
+use crate::resp::clients::Client;
 use crate::resp::monitor::{Monitors, redact};
 use crate::resp::parse::Args;
 use crate::resp::pause::Pause;
@@ -69,7 +69,7 @@ pub struct Shared {
     /// Connected clients, by ID.
     pub clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     /// The pub/sub broker.
-    pub hub: Hub,
+    pub broker: Broker,
     /// The clients in `MONITOR` mode.
     pub monitors: Monitors,
     /// The tracking table for client-side caching.
@@ -99,7 +99,7 @@ pub struct Shared {
     /// The newest version at the last `SAVE`.
     pub saved: AtomicU64,
     /// The values of the parameters that have no effect here.
-    pub kept: Mutex<BTreeMap<&'static str, String>>,
+    pub ignored_parameters: Mutex<BTreeMap<&'static str, String>>,
     /// Total accepted connections.
     pub accepted: AtomicU64,
     /// Total processed commands.
@@ -125,7 +125,7 @@ pub struct Shared {
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
     /// The row, and the number of calls by outcome.
-    pub ran: Ran,
+    pub ran: CallStats,
     /// Total duration, in nanoseconds.
     pub ns: u64,
 }
@@ -203,7 +203,7 @@ impl Shared {
         let limits = core.limits();
         let (max_bulk, max_request) = (max_bulk(limits), max_request(limits));
         let (monotonic, unix_ms) = (core.clock().monotonic(), core.clock().unix_ms());
-        let saved = core.figures().last_seqno.0;
+        let saved = core.engine_stats().last_seqno.0;
         let run_id: String = (0..5)
             .map(|_| format!("{:08x}", entropy.next_u64() as u32))
             .collect();
@@ -214,7 +214,7 @@ impl Shared {
             metrics,
             errors: Mutex::default(),
             clients: Mutex::default(),
-            hub: Hub::default(),
+            broker: Broker::default(),
             monitors: Monitors::default(),
             trackers: Trackers::default(),
             pause: Pause::default(),
@@ -228,7 +228,7 @@ impl Shared {
             run_id,
             last_save: AtomicU64::new(unix_ms / 1_000),
             saved: AtomicU64::new(saved),
-            kept: Mutex::new(
+            ignored_parameters: Mutex::new(
                 IGNORED_PARAMETERS
                     .map(|(name, value)| (name, value.to_owned()))
                     .into(),
@@ -268,10 +268,11 @@ impl Shared {
         times
             .get_or_init(|| self.metrics.durations_of("resp", op))
             .observe(took.as_secs_f64());
-        let sum = |of: fn(&Ran) -> u32| counts.iter().map(|count| u64::from(of(&count.ran))).sum();
+        let sum =
+            |of: fn(&CallStats) -> u32| counts.iter().map(|count| u64::from(of(&count.ran))).sum();
         self.metrics
-            .pulse
-            .note(sum(|ran| ran.ok), sum(|ran| ran.bad), took);
+            .history
+            .record(sum(|ran| ran.ok), sum(|ran| ran.bad), took);
         for Count { ran, ns } in counts.drain(..) {
             let (row, ok, bad) = (usize::from(ran.row), ran.ok, ran.bad);
             self.commands
@@ -332,7 +333,7 @@ impl Shared {
     }
 
     fn all_totals(&self) -> Totals {
-        let engine = self.core.figures().counters;
+        let engine = self.core.engine_stats().counters;
         Totals {
             accepted: self.accepted.load(Ordering::Relaxed),
             refused: self.metrics.refused_connections.get(),
@@ -359,7 +360,7 @@ impl Shared {
     pub fn note_save(&self) {
         let now = self.core.clock().unix_ms() / 1_000;
         self.last_save.store(now, Ordering::Relaxed);
-        let newest = self.core.figures().last_seqno.0;
+        let newest = self.core.engine_stats().last_seqno.0;
         self.saved.store(newest, Ordering::Relaxed);
     }
 
@@ -387,7 +388,7 @@ impl Shared {
             flags = 0;
         }
         if flags & !self.notify() & notify::EXPIRED != 0 {
-            let next = self.core.figures().last_seqno.0 + 1;
+            let next = self.core.engine_stats().last_seqno.0 + 1;
             self.expired_from.store(next, Ordering::Relaxed);
         }
         self.notify.store(flags, Ordering::Relaxed);
@@ -417,19 +418,19 @@ impl Shared {
         let flags = self.notify();
         for event in events {
             if let Some(message) = event.message() {
-                self.hub.publish(message);
-                self.core.publish_elsewhere(message);
+                self.broker.publish(message);
+                self.core.broadcast_message(message);
                 continue;
             }
             if let Some(args) = event.command() {
                 let now = self.core.clock().unix_ms();
-                let args: Joined = args.collect();
+                let args: ArgBuffer = args.collect();
                 self.monitors
                     .show(now, event.db, "lua", redact::of_script(args.args()));
                 continue;
             }
             let tell = |channel: &[u8], text: &[u8]| {
-                self.hub.publish(Message {
+                self.broker.publish(Message {
                     channel,
                     text,
                     is_sharded: false,

@@ -1,14 +1,14 @@
-//! The RESP command table: the data commands ([`firn_service::data::table`]), plus the connection and server commands
+//! The RESP command table: the data commands ([`firn_service::redis::table`]), plus the connection and server commands
 //! defined here. Dispatch, arity and permission checks, `COMMAND` and `docs/api/resp.md` all use it.
 //!
 //! In a row, the execution mode is optionally followed by which arguments are channels ([`Channels`]).
 
 use std::sync::LazyLock;
 
-use firn_service::data;
-use firn_service::data::command::{Flags, How, Table, Tells};
+use firn_service::redis;
+use firn_service::redis::spec::{ExecMode, Flags, KeyAccess, Table};
 
-use crate::resp::command::{Channels, Command, Run};
+use crate::resp::command::{Channels, Command, CommandHandler};
 use crate::resp::commands::{self, command, config, info, persistence, slowlog};
 use crate::resp::{acl, client, pubsub, topology, tracking, txn};
 
@@ -17,17 +17,18 @@ macro_rules! commands {
        ($first:literal $last:literal $step:literal)
        $group:literal $since:literal $syntax:literal $summary:literal $run:path;)*) => {
         const ROWS: &[Command] = &[$(Command {
-            name: $name, arity: $arity, flags: Flags::of($flags), how: How::$how, tells: Tells::Nothing,
+            name: $name, arity: $arity, flags: Flags::of($flags), how: ExecMode::$how, tells: KeyAccess::Nothing,
             keys: ($first, $last, $step), group: $group, since: $since, syntax: $syntax,
-            summary: $summary, run: [$(Run::Channels(Channels::$channels, $run),)? Run::Door($run)][0],
+            summary: $summary,
+            run: [$(CommandHandler::Channels(Channels::$channels, $run),)? CommandHandler::Session($run)][0],
         },)*];
     };
 }
 
 /// All commands. The data commands come first, in the order of their own table.
-pub static COMMANDS: LazyLock<Table<Run>> = LazyLock::new(|| {
-    let data = data::table::COMMANDS.rows.iter();
-    let rows = data.map(|command| command.with(Run::Data(command.run)));
+pub static COMMANDS: LazyLock<Table<CommandHandler>> = LazyLock::new(|| {
+    let data = redis::table::COMMANDS.rows.iter();
+    let rows = data.map(|command| command.with(CommandHandler::Data(command.run)));
     let own = ROWS.iter().map(|command| command.with(command.run));
     Table::new(Vec::leak(rows.chain(own).collect()))
 });
@@ -175,9 +176,9 @@ commands! {
         "Returns the replication role, which is always master because every node accepts writes." topology::role;
     "wait" 3 "noscript" Direct (0 0 0) "generic" "3.0.0" "numreplicas timeout"
         "Waits for replicas to have this connection's writes, or for the timeout, and returns their number." persistence::wait;
-    "waitaof" 4 "noscript" Thread (0 0 0) "generic" "7.2.0" "numlocal numreplicas timeout"
+    "waitaof" 4 "noscript" BlockingPool (0 0 0) "generic" "7.2.0" "numlocal numreplicas timeout"
         "Syncs this server's log to disk, and returns the local and replica counts." persistence::waitaof;
-    "save" 1 "admin noscript" Thread (0 0 0) "server" "1.0.0" ""
+    "save" 1 "admin noscript" BlockingPool (0 0 0) "server" "1.0.0" ""
         "Flushes memtables to disk." persistence::save;
     "bgsave" -1 "admin noscript" Direct (0 0 0) "server" "1.0.0" "[SCHEDULE]"
         "Flushes memtables to disk in the background." persistence::bgsave;
@@ -195,15 +196,15 @@ commands! {
         "Lists the command categories, or the commands in one category." acl::cat;
     "acl|genpass" -2 "noscript loading stale" Direct (0 0 0) "server" "6.0.0" "[bits]"
         "Generates a random password." acl::genpass;
-    "acl|list" 2 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" ""
+    "acl|list" 2 "admin noscript loading stale" BlockingPool (0 0 0) "server" "6.0.0" ""
         "Lists the users and their ACL rules." acl::list;
-    "acl|users" 2 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" ""
+    "acl|users" 2 "admin noscript loading stale" BlockingPool (0 0 0) "server" "6.0.0" ""
         "Lists the user names." acl::users;
-    "acl|getuser" 3 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" "username"
+    "acl|getuser" 3 "admin noscript loading stale" BlockingPool (0 0 0) "server" "6.0.0" "username"
         "Returns the flags, passwords and rules of a user." acl::getuser;
-    "acl|setuser" -3 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" "username [rule [rule ...]]"
+    "acl|setuser" -3 "admin noscript loading stale" BlockingPool (0 0 0) "server" "6.0.0" "username [rule [rule ...]]"
         "Creates or changes a user on every node." acl::setuser;
-    "acl|deluser" -3 "admin noscript loading stale" Thread (0 0 0) "server" "6.0.0" "username [username ...]"
+    "acl|deluser" -3 "admin noscript loading stale" BlockingPool (0 0 0) "server" "6.0.0" "username [username ...]"
         "Deletes the given users." acl::deluser;
     "acl|dryrun" -4 "admin noscript loading stale" Direct (0 0 0) "server" "7.0.0" "username command [arg [arg ...]]"
         "Checks whether a user may run a command, without running it." acl::dryrun;
@@ -265,7 +266,7 @@ commands! {
 mod tests {
     use super::*;
     use crate::resp::parse::Args;
-    use firn_service::data::command::SLOTS;
+    use firn_service::redis::spec::SLOTS;
 
     #[test]
     fn every_row_is_found_and_names_are_unique() {
@@ -283,8 +284,8 @@ mod tests {
                 );
             }
             // Commands that latch or prefetch keys must declare their positions.
-            let decides = matches!(command.how, How::Modify | How::Blind);
-            let walks = matches!(command.how, How::Thread | How::Sweep);
+            let decides = matches!(command.how, ExecMode::Modify | ExecMode::Blind);
+            let walks = matches!(command.how, ExecMode::BlockingPool | ExecMode::RangeWrite);
             // A read-only script is a transaction too: its read set is validated.
             let is_script = command.group == "scripting";
             assert!(decides == (command.flags.writes && !walks) || is_script);

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use crate::resp::parse::Args;
-use crate::resp::session::{Done, Session};
+use crate::resp::session::{CommandResult, Session};
 use crate::resp::shared::Shared;
 
 const SLOTS: i64 = 16_384;
@@ -136,7 +136,7 @@ pub(crate) fn info_replication(shared: &Shared, page: &mut String) {
     }
 }
 
-pub(crate) fn role(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn role(s: &mut Session, _: Args<'_>) -> CommandResult {
     let view = view(&s.shared);
     s.out.array(3);
     s.out.bulk(b"master");
@@ -151,7 +151,7 @@ pub(crate) fn role(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn info(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn info(s: &mut Session, _: Args<'_>) -> CommandResult {
     let view = view(&s.shared);
     let state = if view.is_healthy { "ok" } else { "fail" };
     let page = format!(
@@ -167,7 +167,7 @@ pub(crate) fn info(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn myid(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn myid(s: &mut Session, _: Args<'_>) -> CommandResult {
     let id = view(&s.shared).id;
     s.out.bulk(id.as_bytes());
     Ok(())
@@ -195,7 +195,7 @@ fn slot_of(key: &[u8]) -> i64 {
     i64::from(crc) % SLOTS
 }
 
-pub(crate) fn keyslot(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn keyslot(s: &mut Session, args: Args<'_>) -> CommandResult {
     s.out.int(slot_of(args.get(2)));
     Ok(())
 }
@@ -214,7 +214,7 @@ fn is_reachable(host: &str, here: &str) -> bool {
     }
 }
 
-pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> CommandResult {
     let ((host, port), mut view) = (here(s), view(&s.shared));
     view.replicas.retain(|r| is_reachable(&r.host, &host));
     let replicas = view.replicas.iter().map(|r| (&r.host, r.port, &r.id));
@@ -235,7 +235,7 @@ pub(crate) fn slots(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> CommandResult {
     let ((host, port), view) = (here(s), view(&s.shared));
     s.out.array(1);
     s.out.map(2);
@@ -278,7 +278,7 @@ pub(crate) fn shards(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn nodes(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn nodes(s: &mut Session, _: Args<'_>) -> CommandResult {
     let ((host, port), view) = (here(s), view(&s.shared));
     let (id, term) = (&view.id, view.term);
     let mut page =

@@ -1,7 +1,7 @@
 //! Transactions: `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 //!
 //! `WATCH` records the published version of a key. `EXEC` runs the queued data commands as one transaction
-//! ([`firn_service::data::program`]), and replies null if a watched key has changed. Queued connection and server
+//! ([`firn_service::redis::multi`]), and replies null if a watched key has changed. Queued connection and server
 //! commands run afterwards, and only if the transaction committed.
 //!
 //! Unlike in Redis, a watched key that was absent, then created and deleted by another client, counts as unchanged. The
@@ -9,21 +9,23 @@
 
 use firn_api::code::Code;
 use firn_engine::SeqNo;
-use firn_service::data::command::How;
-use firn_service::data::{Program, Verdict, Watched};
+use firn_service::redis::spec::ExecMode;
+use firn_service::redis::{CommandList, TxnOutcome, Watched};
 
-use crate::resp::command::Run;
+use crate::resp::command::CommandHandler;
 use crate::resp::parse::Args;
 use crate::resp::queue::{Executed, Queue};
-use crate::resp::session::{Done, Hold, Session, Stop, refuse, refuse_with};
+use crate::resp::session::{
+    CommandError, CommandResult, Session, Wait, command_error, command_error_with,
+};
 
 /// Maximum number of watched keys per connection. The connection's commands search the list, and large keys take
 /// memory.
 const MAX_WATCHED: usize = 1_000;
 
-pub(crate) fn multi(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn multi(s: &mut Session, _: Args<'_>) -> CommandResult {
     if s.queue.is_some() {
-        return Err(refuse("ERR MULTI calls can not be nested"));
+        return Err(command_error("ERR MULTI calls can not be nested"));
     }
     s.queue = Some(Queue::default());
     s.client.note_queued(0);
@@ -31,26 +33,26 @@ pub(crate) fn multi(s: &mut Session, _: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn discard(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn discard(s: &mut Session, _: Args<'_>) -> CommandResult {
     if s.queue.is_none() {
-        return Err(refuse("ERR DISCARD without MULTI"));
+        return Err(command_error("ERR DISCARD without MULTI"));
     }
     s.forget_transaction();
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> CommandResult {
     if s.queue.is_some() {
-        return Err(refuse("ERR WATCH inside MULTI is not allowed"));
+        return Err(command_error("ERR WATCH inside MULTI is not allowed"));
     }
     // This connection's earlier writes must precede the watch, and other clients' unpublished writes must follow it.
-    s.need_settled()?;
-    s.need_fresh()?;
+    s.need_acked()?;
+    s.require_barrier()?;
     let id = s.ns.id();
     for key in args.from(1).iter() {
         if s.watched.len() >= MAX_WATCHED {
-            return Err(refuse_with(format!(
+            return Err(command_error_with(format!(
                 "ERR cannot watch more than {MAX_WATCHED} keys"
             )));
         }
@@ -70,22 +72,22 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> Done {
     Ok(())
 }
 
-pub(crate) fn unwatch(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn unwatch(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.watched.clear();
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
     if let Some(executed) = s.executed.take() {
         return finish_exec(s, executed);
     }
     let Some(queue) = &s.queue else {
-        return Err(refuse("ERR EXEC without MULTI"));
+        return Err(command_error("ERR EXEC without MULTI"));
     };
     if queue.failed {
         s.forget_transaction();
-        return Err(refuse(
+        return Err(command_error(
             "EXECABORT Transaction discarded because of previous errors.",
         ));
     }
@@ -120,12 +122,12 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
         s.out.array(commands);
     }
     let outcome = run(s, &mut ends);
-    if !has_own && !matches!(outcome, Ok(Verdict::Done)) {
+    if !has_own && !matches!(outcome, Ok(TxnOutcome::Submitted)) {
         s.out.bytes.truncate(before);
     }
     let may_be_tried_again = match &outcome {
-        Err(Stop::Hold(_)) => true,
-        Err(Stop::Failed(error)) => error.code == Code::Overloaded,
+        Err(CommandError::Hold(_)) => true,
+        Err(CommandError::Failed(error)) => error.code == Code::Overloaded,
         _ => false,
     };
     if may_be_tried_again {
@@ -133,7 +135,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
     }
     let queue = s.queue.take().unwrap_or_default();
     s.forget_transaction();
-    if outcome? == Verdict::Changed {
+    if outcome? == TxnOutcome::Aborted {
         s.out.null_array();
         return Ok(());
     }
@@ -163,20 +165,20 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> Done {
 /// Whether the queue contains connection or server commands.
 fn has_own(s: &Session, queue: &Queue) -> bool {
     let mut rows = queue.program.rows();
-    rows.any(|(row, _)| !matches!(s.table.rows[usize::from(row)].run, Run::Data(_)))
+    rows.any(|(row, _)| !matches!(s.table.rows[usize::from(row)].run, CommandHandler::Data(_)))
 }
 
 /// Runs the queued data commands atomically.
-fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
+fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<TxnOutcome, CommandError> {
     let Some(queue) = s.queue.take() else {
-        return Ok(Verdict::Done);
+        return Ok(TxnOutcome::Submitted);
     };
     let here = match s.is_on_node() || s.is_waiting() {
-        true => Err(Hold::Outcome.into()),
+        true => Err(Wait::Outcome.into()),
         false => run_here(s, &queue.program, ends),
     };
     // The service runs the transaction on a cluster node, or if a script takes long.
-    let outcome = if matches!(here, Err(Stop::Hold(Hold::Outcome))) {
+    let outcome = if matches!(here, Err(CommandError::Hold(Wait::Outcome))) {
         let called = s.call(true, |s| (queue.program.clone(), s.watched.clone()));
         called.map(|(verdict, of)| {
             *ends = of;
@@ -189,11 +191,15 @@ fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
     outcome
 }
 
-fn run_here(s: &mut Session, program: &Program, ends: &mut Vec<usize>) -> Result<Verdict, Stop> {
+fn run_here(
+    s: &mut Session,
+    program: &CommandList,
+    ends: &mut Vec<usize>,
+) -> Result<TxnOutcome, CommandError> {
     // Scans, large requests and reads that may go to disk need the blocking pool.
     if program.is_slow() || !s.service().reads_are_cheap() {
-        s.need_settled()?;
-        s.need_thread()?;
+        s.need_acked()?;
+        s.need_blocking_pool()?;
     }
     // The transaction's own writes must not count as changes of watched keys.
     let watched = std::mem::take(&mut s.watched);
@@ -203,7 +209,7 @@ fn run_here(s: &mut Session, program: &Program, ends: &mut Vec<usize>) -> Result
 }
 
 /// Assembles the reply of `EXEC`, running the connection and server commands in their queued order.
-fn finish_exec(s: &mut Session, executed: Executed) -> Done {
+fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
     let Executed {
         queue,
         replies,
@@ -215,14 +221,14 @@ fn finish_exec(s: &mut Session, executed: Executed) -> Done {
     let mut held = None;
     for (at, (row, args)) in queue.program.rows().enumerate().skip(next) {
         let command = &s.table.rows[usize::from(row)];
-        if matches!(command.run, Run::Data(_)) {
+        if matches!(command.run, CommandHandler::Data(_)) {
             let from = at.checked_sub(1).map_or(0, |before| ends[before]);
             done.extend_from_slice(&replies[from..ends[at]]);
             continue;
         }
         let reply_at = s.out.bytes.len();
         let run = match command.how {
-            How::Thread => s.need_settled().and_then(|()| s.need_thread()),
+            ExecMode::BlockingPool => s.need_acked().and_then(|()| s.need_blocking_pool()),
             _ => Ok(()),
         };
         let run = run.and_then(|()| s.need_command(row));
@@ -232,7 +238,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> Done {
         }
         match run {
             Ok(()) => {}
-            Err(Stop::Hold(hold)) => {
+            Err(CommandError::Hold(hold)) => {
                 held = Some((at, hold));
                 break;
             }

@@ -15,22 +15,22 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::Cluster;
-use crate::config::{Config, Pace};
-use crate::connection::{Activity, Guarded, Protocol};
-use crate::dialect::{Session, Speaker};
+use crate::config::{Config, Timeouts};
+use crate::dialect::{DialectHandler, Session};
 use crate::drain::{Phase, reached};
-use crate::grpc::{self, GrpcDoor};
-use crate::http::{Door, Guest, problem};
-use crate::multiplex::{self, AnyBody, Replies};
+use crate::grpc::{self, GrpcFrontend};
+use crate::http::{HttpFrontend, RequestHandler, problem};
+use crate::http2::{self, AnyBody, Replies};
 use crate::net::handshake::Handshake;
-use crate::net::listen::Place;
+use crate::net::listen::ConnectionSlot;
+use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
 
 /// Which threads serve HTTP connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Home {
+pub enum ConnectionThreads {
     /// Chosen by the machine's number of CPUs.
     #[default]
-    Suited,
+    Auto,
     /// The threads of the server's runtime.
     Runtime,
     /// The cluster node's thread, if its runtime can serve sockets.
@@ -42,7 +42,7 @@ pub enum Home {
 pub(super) struct Site {
     pub(super) listener: TcpListener,
     pub(super) address: SocketAddr,
-    pub(super) speaker: Option<Arc<Speaker>>,
+    pub(super) speaker: Option<Arc<DialectHandler>>,
     pub(super) handshake: Arc<Handshake>,
 }
 
@@ -72,12 +72,12 @@ const FEW_PROCESSORS: usize = 2;
 /// Nearly every request on a cluster node involves the node's thread. With spare CPUs, other threads work in parallel
 /// with it. Without them, a handoff gains nothing and costs two thread wakeups: a fifth of the cost of a read on two
 /// CPUs.
-pub(super) fn connection_runtime(cluster: Option<&Cluster>, home: Home) -> Handle {
+pub(super) fn connection_runtime(cluster: Option<&Cluster>, home: ConnectionThreads) -> Handle {
     let processors = std::thread::available_parallelism().map_or(usize::MAX, NonZero::get);
     let at_node = match home {
-        Home::Suited => processors <= FEW_PROCESSORS,
-        Home::Runtime => false,
-        Home::Node => true,
+        ConnectionThreads::Auto => processors <= FEW_PROCESSORS,
+        ConnectionThreads::Runtime => false,
+        ConnectionThreads::Node => true,
     };
     let sockets = cluster.map(|cluster| cluster.network().sockets());
     let node = sockets.flatten().filter(|_| at_node);
@@ -99,14 +99,18 @@ pub(super) fn move_to(home: &Handle, stream: TcpStream) -> io::Result<TcpStream>
 pub(super) struct Builders {
     pub(super) http1: http1::Builder,
     pub(super) config: Arc<Config>,
-    pub(super) grpc: Arc<GrpcDoor>,
+    pub(super) grpc: Arc<GrpcFrontend>,
 }
 
 pub(super) async fn serve_connection(
     builders: Builders,
-    (stream, peer, _place): (TcpStream, SocketAddr, Place),
-    (door, speaker, handshake): (Arc<Door>, Option<Arc<Speaker>>, Arc<Handshake>),
-    pace: Pace,
+    (stream, peer, _place): (TcpStream, SocketAddr, ConnectionSlot),
+    (frontend, speaker, handshake): (
+        Arc<HttpFrontend>,
+        Option<Arc<DialectHandler>>,
+        Arc<Handshake>,
+    ),
+    pace: Timeouts,
     mut phase: watch::Receiver<Phase>,
     alive: mpsc::Sender<()>,
 ) {
@@ -117,12 +121,16 @@ pub(super) async fn serve_connection(
     };
     let stream = match begun {
         Ok(stream) => stream,
-        Err(error) => return door.metrics.handshake_failed(&error),
+        Err(error) => return frontend.metrics.handshake_failed(&error),
     };
     let user = speaker.as_ref().and_then(|speaker| speaker.user.clone());
-    let guest = Arc::new(Guest::stranger(&door, stream.certified(), user));
+    let guest = Arc::new(RequestHandler::unauthenticated(
+        &frontend,
+        stream.certified(),
+        user,
+    ));
     let activity = Arc::new(Activity::of(peer.ip(), stream.certified()));
-    let mut io = Guarded::new(stream, Arc::clone(&activity), pace, door.core.clone());
+    let mut io = TimeoutStream::new(stream, Arc::clone(&activity), pace, frontend.core.clone());
     let protocol = match &speaker {
         // Dialects support only HTTP/1.
         Some(_) => Ok(Protocol::Http1),
@@ -158,7 +166,7 @@ pub(super) async fn serve_connection(
                     connection.as_mut().graceful_shutdown();
                     tokio::select! {
                         ended = connection.as_mut() => ended,
-                        () = reached(&mut phase, Phase::Cut) => Ok(()),
+                        () = reached(&mut phase, Phase::Aborting) => Ok(()),
                     }
                 }
             }
@@ -174,10 +182,10 @@ pub(super) async fn serve_connection(
 /// Serves an HTTP/2 connection, which multiplexes HTTP and gRPC requests.
 async fn serve_http2(
     builders: Builders,
-    io: Guarded,
-    guest: Arc<Guest>,
+    io: TimeoutStream,
+    guest: Arc<RequestHandler>,
     activity: Arc<Activity>,
-    pace: Pace,
+    pace: Timeouts,
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
     let replies = Arc::new(Replies::default());
@@ -198,24 +206,24 @@ async fn serve_http2(
             Ok::<_, std::convert::Infallible>(replies.adopt(&method, reply))
         }
     });
-    let mut streams = multiplex::Running::default();
-    let builder = multiplex::builder(&builders.config, streams.begun());
+    let mut streams = http2::Running::default();
+    let builder = http2::builder(&builders.config, streams.executor());
     let connection = builder.serve_connection(TokioIo::new(io), service);
     tokio::pin!(connection);
     let mut look = tokio::time::interval(pace.write.max(Duration::from_millis(1)));
     look.reset();
     let rest = tokio::time::sleep(pace.idle);
     tokio::pin!(rest);
-    let mut rested = activity.rest();
+    let mut rested = activity.idle_counter();
     let (mut awaited, mut leaving) = (Phase::Draining, false);
     loop {
         tokio::select! {
-            ended = streams.beside(connection.as_mut()) => return ended,
+            ended = streams.drive(connection.as_mut()) => return ended,
             () = reached(phase, awaited) => {
-                if awaited == Phase::Cut {
+                if awaited == Phase::Aborting {
                     return Ok(());
                 }
-                awaited = Phase::Cut;
+                awaited = Phase::Aborting;
                 leaving = true;
                 connection.as_mut().graceful_shutdown();
             }
@@ -226,7 +234,7 @@ async fn serve_http2(
                 }
             }
             () = rest.as_mut() => {
-                let now = activity.rest();
+                let now = activity.idle_counter();
                 let idle = now.is_some() && now == rested;
                 rested = now;
                 let mut next = pace.idle;

@@ -12,13 +12,13 @@ use firn_peer::Tls;
 use firn_replica::log_store::LogStoreOptions;
 use firn_replica::{Member, NodeOptions};
 
-use crate::bound::Bound;
+use crate::cluster::bootstrap::Bootstrap;
+use crate::cluster::discovery::OwnAddresses;
 use crate::cluster::identity::Identity;
-use crate::cluster::lobby::Lobby;
-use crate::cluster::whereabouts::Here;
-use crate::cluster::{self, Cluster, Wiring};
+use crate::cluster::{self, Cluster, NetworkBuilder};
 use crate::config::Config;
 use crate::logging;
+use crate::net::socket::Socket;
 use crate::serve::BACKGROUND_THREADS;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::start::prepare;
@@ -61,7 +61,7 @@ async fn identify(
     config: &Config,
     engine: &Options,
     member: &Member,
-    lobby: &Lobby,
+    lobby: &Bootstrap,
 ) -> Result<(Identity, bool), ServeError> {
     let dir = &config.data_dir;
     let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
@@ -69,7 +69,7 @@ async fn identify(
     let found = || {
         let (env, dir, engine) = (env.clone(), dir.clone(), engine.clone());
         let (name, member) = (config.cluster_id, member.clone());
-        tokio::task::spawn_blocking(move || cluster::found(&env, &dir, name, &member, &engine))
+        tokio::task::spawn_blocking(move || cluster::bootstrap(&env, &dir, name, &member, &engine))
     };
     let identity = match known {
         // Complete a bootstrap that a crash may have interrupted.
@@ -140,8 +140,8 @@ pub(super) fn engine_options(config: &Config) -> Options {
 
 /// Loads the client-facing TLS certificates, if configured.
 pub(super) fn certificates(env: &Env, config: &Config) -> Result<Option<Arc<Tls>>, ServeError> {
-    let files = config.door_tls();
-    let loaded = files.map(|files| Tls::load_for_doors(env, files));
+    let files = config.client_tls();
+    let loaded = files.map(|files| Tls::load_for_listeners(env, files));
     let loaded = loaded.transpose();
     loaded.map_err(|error| misconfigured("tls_cert", error.to_string()))
 }
@@ -178,7 +178,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         .build()?;
     let engine = engine_options(config);
     let tls = certificates(&env, config)?;
-    let lobby = Lobby::new(&env, config, &member.address, tls);
+    let lobby = Bootstrap::new(&env, config, &member.address, tls);
     let identified = async {
         // Respond to other bootstrapping nodes, unless a server already has the address.
         let listener = match config.join.is_empty() {
@@ -187,7 +187,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         };
         let listener = listener.and_then(|socket| socket.listen().ok());
         let identified = Box::pin(identify(&env, config, &engine, &member, &lobby));
-        lobby.beside(listener.as_ref(), identified).await
+        lobby.serve_during(listener.as_ref(), identified).await
     };
     let (identity, _) = runtime.block_on(identified)?;
     Ok(identity)
@@ -199,10 +199,10 @@ pub(super) async fn start_node(
     env: &Env,
     config: &Config,
     engine: Options,
-    (peer_addr, wiring): (&String, &dyn Wiring),
+    (peer_addr, wiring): (&String, &dyn NetworkBuilder),
     told: impl Fn(&str) -> Member,
-    (http, tls): (Bound, Option<Arc<Tls>>),
-) -> Result<(Cluster, Bound), ServeError> {
+    (http, tls): (Socket, Option<Arc<Tls>>),
+) -> Result<(Cluster, Socket), ServeError> {
     let bound = wiring.bind(peer_addr).map_err(|cause| ServeError::Bind {
         setting: "peer-addr",
         address: peer_addr.clone(),
@@ -211,7 +211,7 @@ pub(super) async fn start_node(
     let member = told(&bound);
     let known = Identity::read(env, &config.data_dir);
     let known = known.map_err(|detail| misconfigured("data_dir", detail))?;
-    let lobby = Lobby::new(env, config, &member.address, tls);
+    let lobby = Bootstrap::new(env, config, &member.address, tls);
     let is_new = known.is_none();
     let starting = start_as(env, config, engine, wiring, member, (&lobby, is_new));
     let starting = Box::pin(starting);
@@ -223,8 +223,8 @@ pub(super) async fn start_node(
         address: config.http.clone(),
         cause,
     })?;
-    let cluster = lobby.beside(Some(&listener), starting).await?;
-    Ok((cluster, Bound::Listens(listener)))
+    let cluster = lobby.serve_during(Some(&listener), starting).await?;
+    Ok((cluster, Socket::Listening(listener)))
 }
 
 /// Upgrades a new cluster to the newest format version once it has three members. It has no data from older builds, and
@@ -233,9 +233,9 @@ pub(super) async fn start_node(
 async fn upgrade_when_complete(node: firn_replica::Node) {
     use firn_replica::Replicator as _;
     const COMPLETE: usize = 3;
-    while node.level() < firn_replica::formats::NEWEST {
+    while node.format_version() < firn_replica::formats::NEWEST {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        if node.leads() && node.status().membership.nodes.len() >= COMPLETE {
+        if node.is_leader() && node.status().membership.nodes.len() >= COMPLETE {
             // Fails while any member runs an older build.
             let _ = node.upgrade().await;
         }
@@ -246,9 +246,9 @@ async fn start_as(
     env: &Env,
     config: &Config,
     engine: Options,
-    wiring: &dyn Wiring,
+    wiring: &dyn NetworkBuilder,
     member: Member,
-    (lobby, is_new): (&Lobby, bool),
+    (lobby, is_new): (&Bootstrap, bool),
 ) -> Result<Cluster, ServeError> {
     let dir = &config.data_dir;
     let (identity, is_first) = identify(env, config, &engine, &member, lobby).await?;
@@ -275,14 +275,14 @@ async fn start_as(
     let env = env.clone();
     let who = (
         identity,
-        Here::new(config, member.clone()),
+        OwnAddresses::new(config, member.clone()),
         lobby.ask().clone(),
     );
     let starting =
         tokio::task::spawn_blocking(move || cluster::start(env, log_env, options, who, network));
     let cluster = starting.await.map_err(io::Error::other)??;
     if is_first {
-        cluster.begin_alone(member).await?;
+        cluster.init_single_node(member).await?;
     }
     // An existing cluster may have been bootstrapped by an older build, and the operator may want to roll back.
     if is_first && is_new {

@@ -14,13 +14,13 @@ use crate::logging;
 /// Reloads the users file and the client and peer certificates on each SIGHUP.
 pub(super) async fn reload_on_sighup(
     mut hangups: Signal,
-    doors: Option<Weak<Tls>>,
+    protocols: Option<Weak<Tls>>,
     nodes: Option<Weak<Cluster>>,
     users: Option<(PathBuf, Core)>,
 ) {
     while hangups.recv().await.is_some() {
         if let Some((path, core)) = &users {
-            match credentials::book(path) {
+            match credentials::load_users(path) {
                 Ok(book) => {
                     core.access().set(book);
                     tracing::info!("reloaded users from {}", path.display());
@@ -30,12 +30,12 @@ pub(super) async fn reload_on_sighup(
                 }
             }
         }
-        if let Some(doors) = doors.as_ref().and_then(Weak::upgrade) {
-            let renew = move || doors.reload().map_err(|error| error.to_string());
+        if let Some(protocols) = protocols.as_ref().and_then(Weak::upgrade) {
+            let renew = move || protocols.reload().map_err(|error| error.to_string());
             renewed("clients", renew).await;
         }
         if let Some(nodes) = nodes.as_ref().and_then(Weak::upgrade) {
-            renewed("other nodes", move || nodes.network().renew()).await;
+            renewed("other nodes", move || nodes.network().reload_tls()).await;
         }
     }
 }

@@ -7,27 +7,27 @@ use std::time::Duration;
 
 use firn_engine::Db;
 use firn_io::Env;
-use firn_io::settled::SettledClock;
+use firn_io::stable_clock::StableClock;
 use firn_service::{Caller, Core, Parts};
 use tokio::net::TcpSocket;
 
 use crate::backup::Backups;
 use crate::blocking::Blocking;
-use crate::bound::Bound;
-use crate::cluster::{self, Wiring, whereabouts};
-use crate::config::listen::Speech;
+use crate::cluster::{self, NetworkBuilder, discovery};
+use crate::config::listen::ListenerApi;
 use crate::config::{Config, ConfigError};
 use crate::credentials;
-use crate::dialect::Speaker;
-use crate::exposure;
-use crate::http::cors::Pages;
-use crate::http::{Door, problem};
+use crate::dialect::DialectHandler;
+use crate::http::cors::AllowedOrigins;
+use crate::http::{HttpFrontend, problem};
 use crate::logging::LogEvents;
 use crate::metrics::Metrics;
+use crate::net::bind_policy;
 use crate::net::handshake::{self, Handshake};
-use crate::net::listen::most_connections;
+use crate::net::listen::max_connections;
+use crate::net::socket::Socket;
 use crate::resp;
-use crate::serve::accept::{Home, Site};
+use crate::serve::accept::{ConnectionThreads, Site};
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::node::{certificates, check_standalone, engine_options, start_node};
 use crate::serve::{BACKGROUND_THREADS, Server};
@@ -47,7 +47,7 @@ impl Server {
     /// # Errors
     /// As [`Server::start`].
     pub async fn start_in(env: Env, config: Config) -> Result<Self, ServeError> {
-        let wiring = cluster::wiring(&config);
+        let wiring = cluster::network_builder(&config);
         Self::start_wired(env, config, &wiring).await
     }
 
@@ -58,16 +58,16 @@ impl Server {
     pub async fn start_wired(
         env: Env,
         config: Config,
-        wiring: &dyn Wiring,
+        wiring: &dyn NetworkBuilder,
     ) -> Result<Self, ServeError> {
         config.validate().map_err(ServeError::Config)?;
         let mut config = config;
-        config.connections = most_connections(config.connections, env.fs.most_open_files());
+        config.connections = max_connections(config.connections, env.fs.most_open_files());
         let mut http_socket = prepare("http", &config.http, &config).await?;
         let mut sockets = Vec::new();
         for listen in &config.dialect {
             let socket = prepare("dialect", &listen.address, &config).await?;
-            let (speech, address) = (listen.speech.clone(), listen.address.clone());
+            let (speech, address) = (listen.api.clone(), listen.address.clone());
             sockets.push(("dialect", socket, speech, address));
         }
         let resp_socket = match &config.resp {
@@ -75,18 +75,18 @@ impl Server {
             None => None,
         };
         let mut bound = vec![http_socket.address()?];
-        bound.extend(resp_socket.as_ref().map(Bound::address).transpose()?);
+        bound.extend(resp_socket.as_ref().map(Socket::address).transpose()?);
         for (_, socket, ..) in &sockets {
             bound.push(socket.address()?);
         }
         let is_exposed = bound.iter().any(|address| !address.ip().is_loopback());
-        let needs_credentials = exposure::needs_credentials(&config, is_exposed);
+        let needs_credentials = bind_policy::needs_credentials(&config, is_exposed);
         let tls = certificates(&env, &config)?;
         let options = engine_options(&config);
         let mut env = env;
         if config.peer_addr.is_none() {
             // Standalone only: cluster nodes agree on their own clock.
-            env.clock = Arc::new(SettledClock::new(env.clock));
+            env.clock = Arc::new(StableClock::new(env.clock));
         }
         let parts = Parts {
             clock: Arc::clone(&env.clock),
@@ -102,19 +102,19 @@ impl Server {
             entropy: Arc::clone(&env.entropy),
         };
         let (core, cluster) = if let Some(peer_addr) = &config.peer_addr {
-            let bound = |socket: &Bound| socket.address().map(|addr| addr.to_string());
+            let bound = |socket: &Socket| socket.address().map(|addr| addr.to_string());
             let http = bound(&http_socket)?;
             let resp = resp_socket.as_ref().map(bound).transpose()?;
             let member = |peer: &str| config.member(peer, &http, resp.as_deref());
             let wiring = (peer_addr, wiring);
-            let door = (http_socket, tls.clone());
-            let starting = start_node(&env, &config, options, wiring, member, door);
+            let frontend = (http_socket, tls.clone());
+            let starting = start_node(&env, &config, options, wiring, member, frontend);
             let (cluster, socket) = starting.await?;
             http_socket = socket;
             let cluster = Arc::new(cluster);
             let node = Arc::new(cluster.node().clone());
             let core = Core::on_node(node, parts);
-            core.serve_calls();
+            core.serve_forwarded();
             (core, Some(cluster))
         } else {
             let (env_of_db, dir) = (env.clone(), config.data_dir.clone());
@@ -130,17 +130,17 @@ impl Server {
         let backups = Backups::new(&env, &config, &core, cluster.as_ref());
         let backups = backups.map_err(ServeError::Config)?;
         let metrics = Metrics::new(core.clone(), cluster.clone(), backups.clone());
-        let events = LogEvents(Arc::clone(&metrics.pulse));
+        let events = LogEvents(Arc::clone(&metrics.history));
         core.engine().set_listener(Arc::new(events));
-        if core.figures().disk_full {
+        if core.engine_stats().disk_full {
             tracing::warn!(
                 "the disk is full: puts are refused until space is freed, but deletes still work"
             );
         }
         if let Some(cluster) = &cluster {
-            cluster.watch_over();
+            cluster.spawn_probe();
             let weak = Arc::downgrade(cluster);
-            tokio::spawn(whereabouts::keep_known(weak, config.join.clone()));
+            tokio::spawn(discovery::run(weak, config.join.clone()));
             if !config.join.is_empty() {
                 let (weak, join) = (Arc::downgrade(cluster), config.join.clone());
                 tokio::spawn(cluster::join::become_voter(weak, join));
@@ -152,14 +152,14 @@ impl Server {
             tracing::debug!(%error, "cannot remove old checkpoint copies");
         }
         load_users(&core, &config.data_dir).await?;
-        let door = Arc::new(Door {
+        let frontend = Arc::new(HttpFrontend {
             core: core.clone(),
             cluster: cluster.clone(),
             metrics,
-            body_timeout: config.body_pace(),
+            body_timeout: config.effective_body_timeout(),
             slow_request: config.slow_request,
-            local: exposure::is_local(&config),
-            pages: Pages::of(&config.cors_origins),
+            local: bind_policy::is_local(&config),
+            pages: AllowedOrigins::of(&config.cors_origins),
             has_open_metrics: config.metrics_open,
             is_encrypted: tls.is_some(),
             started: env.clock.monotonic(),
@@ -168,7 +168,7 @@ impl Server {
         sockets.insert(0, ("http", http_socket, speech, address));
         let mut sites = Vec::with_capacity(sockets.len());
         for (setting, socket, speech, address) in sockets {
-            let speaker = speaker(&config, &door, speech).await?;
+            let speaker = speaker(&config, &frontend, speech).await?;
             let bind_failed = |cause| ServeError::Bind {
                 setting,
                 address: address.clone(),
@@ -195,10 +195,10 @@ impl Server {
                     address: config.resp.clone().unwrap_or_default(),
                     cause,
                 })?;
-                let (metrics, entropy) = (Arc::clone(&door.metrics), Arc::clone(&env.entropy));
+                let (metrics, entropy) = (Arc::clone(&frontend.metrics), Arc::clone(&env.entropy));
                 let behind = (core.clone(), cluster.clone());
                 let tls = tls.clone();
-                Some(resp::Door::new(
+                Some(resp::RespFrontend::new(
                     listener, tls, behind, metrics, entropy, &config,
                 ))
             }
@@ -208,12 +208,12 @@ impl Server {
             config,
             core,
             cluster,
-            door,
+            frontend,
             sites,
             resp,
             tls,
             backups,
-            home: Home::default(),
+            home: ConnectionThreads::default(),
         })
     }
 }
@@ -232,9 +232,9 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
         && !core.is_node()
     {
         tracing::error!("the users cannot be read, so only the administrator can log in: {error}");
-        core.access().close();
+        core.access().fail_closed();
     }
-    if core.access().is_known() && core.access().is_on() && !core.access().has_administrator() {
+    if core.access().is_loaded() && core.access().is_on() && !core.access().has_administrator() {
         let secret = credentials::administrator(dir);
         let secret = secret.map_err(|what| misconfigured("data_dir", what))?;
         core.access().set_administrator(secret);
@@ -245,7 +245,7 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
     let core = core.clone();
     tokio::spawn(async move {
         while !core.is_draining() {
-            if !core.access().is_known() && core.read_point(false, None).await.is_err() {
+            if !core.access().is_loaded() && core.read_barrier(false, None).await.is_err() {
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
                 continue;
             }
@@ -262,13 +262,13 @@ async fn load_users(core: &Core, dir: &Path) -> Result<(), ServeError> {
 /// not exist.
 async fn speaker(
     config: &Config,
-    door: &Arc<Door>,
-    speech: Speech,
-) -> Result<Option<Arc<Speaker>>, ServeError> {
+    frontend: &Arc<HttpFrontend>,
+    speech: ListenerApi,
+) -> Result<Option<Arc<DialectHandler>>, ServeError> {
     let Some(dialect) = speech.dialect else {
         return Ok(None);
     };
-    let (service, namespace) = (door.core.serve(Caller::ANYBODY), speech.namespace);
+    let (service, namespace) = (frontend.core.serve(Caller::UNRESTRICTED), speech.namespace);
     if service.is_node() {
         // Creating the namespace requires a leader, so retry in the background.
         let name = namespace.clone();
@@ -290,7 +290,7 @@ async fn speaker(
         })?;
     }
     let numbers = config.dialects.clone();
-    let speaker = Speaker::new(dialect, namespace, numbers, config.dialect_user.as_deref());
+    let speaker = DialectHandler::new(dialect, namespace, numbers, config.dialect_user.as_deref());
     Ok(Some(Arc::new(speaker)))
 }
 
@@ -317,7 +317,7 @@ pub fn check_addresses(config: &Config) -> Result<Vec<String>, ConfigError> {
             )),
             Ok(found) => {
                 for address in found.take(1) {
-                    exposure::check((setting, wanted), address, config)?;
+                    bind_policy::check((setting, wanted), address, config)?;
                 }
             }
         }
@@ -330,7 +330,7 @@ pub(super) async fn prepare(
     setting: &'static str,
     wanted: &str,
     config: &Config,
-) -> Result<Bound, ServeError> {
+) -> Result<Socket, ServeError> {
     let failed = |cause| ServeError::Bind {
         setting,
         address: wanted.to_owned(),
@@ -343,7 +343,7 @@ pub(super) async fn prepare(
             "the host has no address",
         )));
     };
-    exposure::check((setting, wanted), address, config).map_err(ServeError::Config)?;
+    bind_policy::check((setting, wanted), address, config).map_err(ServeError::Config)?;
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
     } else {
@@ -352,5 +352,5 @@ pub(super) async fn prepare(
     let socket = socket.map_err(failed)?;
     socket.set_reuseaddr(true).map_err(failed)?;
     socket.bind(address).map_err(failed)?;
-    Ok(Bound::Silent(socket))
+    Ok(Socket::Bound(socket))
 }

@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::time::Duration;
 
-use firn_backup::pace::Pace;
+use firn_backup::rate_limit::RateLimiter;
 use firn_backup::restore::restore;
-use firn_backup::{Vault, catalog, place};
+use firn_backup::{Repository, catalog, storage};
 use firn_engine::{Db, Options};
 use firn_io::Env;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::nodes::Cluster;
 
-fn vault(env: &Env, to: &Path) -> Option<Vault> {
-    let place = place::open(env, to.to_str().unwrap(), &[]).unwrap();
-    Vault::open(place, None, false).ok()
+fn repository(env: &Env, to: &Path) -> Option<Repository> {
+    let place = storage::open(env, to.to_str().unwrap(), &[]).unwrap();
+    Repository::open(place, None, false).ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,7 +30,7 @@ async fn a_new_leader_goes_on_with_the_backups() {
     };
     put(&cluster, 0, "first").await;
     let has_base = || {
-        let chains = vault(&env, &to).map(|vault| catalog::chains(&vault).unwrap());
+        let chains = repository(&env, &to).map(|repository| catalog::chains(&repository).unwrap());
         chains.is_some_and(|chains| chains.iter().any(|chain| !chain.bases.is_empty()))
     };
     let waiting = async {
@@ -64,19 +64,19 @@ async fn a_new_leader_goes_on_with_the_backups() {
         }
     };
     timeout(Duration::from_secs(60), shipped).await.unwrap();
-    let vault = vault(&env, &to).unwrap();
-    assert_eq!(catalog::chains(&vault).unwrap().len(), 1);
-    let base = catalog::choose(&vault, None, None).unwrap();
+    let repository = repository(&env, &to).unwrap();
+    assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
+    let base = catalog::choose(&repository, None, None).unwrap();
     let (target, pace) = (
         scratch.path().join("store"),
-        Pace::new(env.clock.clone(), 0, Default::default()),
+        RateLimiter::new(env.clock.clone(), 0, Default::default()),
     );
     let options = Options {
         memory_bytes: 16 << 20,
         ..Options::default()
     };
     restore(
-        &vault,
+        &repository,
         &env,
         (&base, None),
         (&target, &options),

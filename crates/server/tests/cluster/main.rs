@@ -13,13 +13,13 @@
 mod address;
 mod atomicity;
 mod backups;
-#[allow(dead_code, reason = "shared with the `it` tests")]
-#[path = "../it/doors.rs"]
-mod doors;
 mod expiry;
 mod login;
 mod nodes;
 mod permissions;
+#[allow(dead_code, reason = "shared with the `it` tests")]
+#[path = "../it/protocols.rs"]
+mod protocols;
 #[path = "../it/redis.rs"]
 mod redis;
 #[allow(dead_code, reason = "shared with the `it` tests")]

@@ -12,10 +12,10 @@ use firn_io::Env;
 use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use firn_replica::{Node, NodeId, Replicator};
 use firn_server::cluster::identity::Identity;
-use firn_server::cluster::{Cluster as Member, Network, Wiring};
+use firn_server::cluster::{Cluster as Member, Network, NetworkBuilder};
 use firn_server::config::Config;
 use firn_server::config::backup::Backup;
-use firn_server::serve::{Home, ServeError, Server};
+use firn_server::serve::{ConnectionThreads, ServeError, Server};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -25,8 +25,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::address::free_address;
-use crate::doors::Doors;
 use crate::expiry::Skewed;
+use crate::protocols::Protocols;
 use crate::resp_client::{Reply, Resp, bulk, ok};
 use crate::support;
 
@@ -54,13 +54,13 @@ impl Drop for Spare {
 /// One node's connection to the [`Hub`].
 #[derive(Clone, Debug)]
 struct Plug {
-    hub: Arc<Hub>,
+    broker: Arc<Hub>,
     address: String,
     runtime: Arc<Spare>,
     sockets: Option<Handle>,
 }
 
-impl Wiring for Plug {
+impl NetworkBuilder for Plug {
     fn bind(&self, _: &str) -> std::io::Result<String> {
         Ok(self.address.clone())
     }
@@ -92,17 +92,17 @@ impl Network for Plug {
     }
 
     fn attach(&self, node: Node) {
-        self.hub.nodes.lock().insert(self.address.clone(), node);
+        self.broker.nodes.lock().insert(self.address.clone(), node);
     }
 
     fn detach(&self) {
-        self.hub.nodes.lock().remove(&self.address);
+        self.broker.nodes.lock().remove(&self.address);
     }
 }
 
 impl Plug {
     fn reach(&self, to: &Peer) -> Result<Node, TransportError> {
-        let nodes = self.hub.nodes.lock();
+        let nodes = self.broker.nodes.lock();
         let from_here = nodes.contains_key(&self.address);
         let node = nodes.get(&to.address).filter(|_| from_here);
         node.cloned()
@@ -139,8 +139,8 @@ impl Transport for Plug {
         })
     }
 
-    fn speaks(&self, _: NodeId) -> Option<u16> {
-        let seem_old = self.hub.seem_old.load(Ordering::Relaxed);
+    fn negotiated_version(&self, _: NodeId) -> Option<u16> {
+        let seem_old = self.broker.seem_old.load(Ordering::Relaxed);
         (!seem_old).then_some(u16::MAX)
     }
 }
@@ -157,7 +157,7 @@ struct Running {
 }
 
 pub(crate) struct Cluster {
-    hub: Arc<Hub>,
+    broker: Arc<Hub>,
     /// The clock of each node.
     pub(crate) clocks: Vec<Arc<Skewed>>,
     dir: tempfile::TempDir,
@@ -167,7 +167,7 @@ pub(crate) struct Cluster {
     /// Backup destination.
     backups: Option<PathBuf>,
     /// Selects the runtime that serves HTTP connections.
-    home: Home,
+    home: ConnectionThreads,
     /// Changes the configuration of every node.
     configure: fn(&mut Config),
 }
@@ -175,8 +175,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     fn new(nodes: usize) -> Self {
         Self {
-            home: Home::Runtime,
-            hub: Arc::default(),
+            home: ConnectionThreads::Runtime,
+            broker: Arc::default(),
             clocks: (0..nodes).map(|_| Arc::default()).collect(),
             dir: tempfile::tempdir().unwrap(),
             http: (0..nodes).map(|_| free_port()).collect(),
@@ -217,7 +217,7 @@ impl Cluster {
 
     async fn start_as(&mut self, config: Config, at: usize) -> Result<(), ServeError> {
         let plug = Plug {
-            hub: Arc::clone(&self.hub),
+            broker: Arc::clone(&self.broker),
             address: config.peer_addr.clone().unwrap_or_default(),
             runtime: Arc::default(),
             sockets: None,
@@ -227,7 +227,7 @@ impl Cluster {
             ..Env::os(2)
         };
         let server = Server::start_wired(env, config, &plug).await?;
-        let server = server.at_home(self.home);
+        let server = server.with_connection_threads(self.home);
         let (cluster, core) = (server.cluster().cloned(), server.core().clone());
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(server.run(async {
@@ -243,12 +243,12 @@ impl Cluster {
     }
 
     pub(crate) async fn of_three() -> Self {
-        Self::of_three_at(Home::Runtime, None).await
+        Self::of_three_at(ConnectionThreads::Runtime, None).await
     }
 
     /// Starts a three-node cluster that backs up to the directory `to`.
     pub(crate) async fn backed_up(to: &Path) -> Self {
-        Self::of_three_at(Home::Runtime, Some(to.to_owned())).await
+        Self::of_three_at(ConnectionThreads::Runtime, Some(to.to_owned())).await
     }
 
     /// Three nodes with a changed configuration. `prepare` gets the data directory of the first one before it starts.
@@ -259,7 +259,7 @@ impl Cluster {
         cluster.start_three().await
     }
 
-    async fn of_three_at(home: Home, backups: Option<PathBuf>) -> Self {
+    async fn of_three_at(home: ConnectionThreads, backups: Option<PathBuf>) -> Self {
         let mut cluster = Self::new(3);
         cluster.home = home;
         cluster.backups = backups;
@@ -289,7 +289,7 @@ impl Cluster {
             let cluster = self.node(at);
             let is_ready = || {
                 let status = cluster.node().status();
-                status.membership.is_voter(status.node) && cluster.trouble().is_none()
+                status.membership.is_voter(status.node) && cluster.unready_reason().is_none()
             };
             wait_until(is_ready).await;
         }
@@ -298,7 +298,7 @@ impl Cluster {
     /// Waits for a running node to be leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         let leader = || {
-            let leads = |running: &Running| running.cluster.as_ref().unwrap().leads();
+            let leads = |running: &Running| running.cluster.as_ref().unwrap().is_leader();
             self.running
                 .iter()
                 .position(|r| r.as_ref().is_some_and(leads))
@@ -322,12 +322,12 @@ impl Cluster {
     /// Partitions a node from all others, in both directions.
     pub(crate) fn unplug(&self, at: usize) -> Node {
         let address = format!("127.0.0.1:{}", at + 1);
-        self.hub.nodes.lock().remove(&address).unwrap()
+        self.broker.nodes.lock().remove(&address).unwrap()
     }
 
     pub(crate) fn plug(&self, at: usize, node: Node) {
         let address = format!("127.0.0.1:{}", at + 1);
-        self.hub.nodes.lock().insert(address, node);
+        self.broker.nodes.lock().insert(address, node);
     }
 
     pub(crate) async fn send(
@@ -343,8 +343,8 @@ impl Cluster {
         answer.unwrap_or_else(|_| panic!("{method} {target}: no answer"))
     }
 
-    pub(crate) fn doors(&self, at: usize) -> Doors {
-        Doors {
+    pub(crate) fn protocols(&self, at: usize) -> Protocols {
+        Protocols {
             http: self.http[at],
             resp: self.resp[at],
         }
@@ -352,7 +352,7 @@ impl Cluster {
 
     /// Makes each node execute commands itself, as it does when the leader is too old to accept forwarded commands.
     pub(crate) fn decide_everywhere(&self, is_on: bool) {
-        self.hub.seem_old.store(is_on, Ordering::Relaxed);
+        self.broker.seem_old.store(is_on, Ordering::Relaxed);
     }
 
     pub(crate) async fn resp(&self, at: usize) -> Resp {
@@ -373,16 +373,16 @@ async fn wait_until(mut done: impl FnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_one_node_takes_all_have() {
-    what_one_node_takes_all_have_at(Home::Runtime).await;
+    what_one_node_takes_all_have_at(ConnectionThreads::Runtime).await;
 }
 
 /// The node's thread serves the clients, as on a machine with one or two CPUs.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_one_node_takes_all_have_where_its_thread_serves_clients() {
-    what_one_node_takes_all_have_at(Home::Node).await;
+    what_one_node_takes_all_have_at(ConnectionThreads::Node).await;
 }
 
-async fn what_one_node_takes_all_have_at(home: Home) {
+async fn what_one_node_takes_all_have_at(home: ConnectionThreads) {
     let cluster = Cluster::of_three_at(home, None).await;
     for at in 0..3 {
         let key = format!("/v1/keys/k{at}");
@@ -495,7 +495,7 @@ async fn what_one_node_takes_all_have_at(home: Home) {
     }
     let came = tasks.num_alive_tasks().saturating_sub(before);
     match home {
-        Home::Node => assert!(came >= 90, "{came} tasks"),
+        ConnectionThreads::Node => assert!(came >= 90, "{came} tasks"),
         _ => assert!(came < 50, "{came} tasks"),
     }
 }
@@ -629,7 +629,7 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
         .await;
     assert_eq!(&*stale.body, b"1");
     let here = Arc::clone(cluster.node(old));
-    wait_until(|| here.trouble().is_some()).await;
+    wait_until(|| here.unready_reason().is_some()).await;
     let ready = cluster.send(old, "GET", "/readyz?verbose", &[], b"").await;
     assert_eq!(ready.status, 503);
     assert!(
@@ -715,7 +715,7 @@ async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
         .send(leader, "POST", "/v1/cluster/transfer", &[], b"{}")
         .await;
     assert_eq!(moved.status, 200, "{}", moved.text());
-    wait_until(|| !cluster.node(leader).leads()).await;
+    wait_until(|| !cluster.node(leader).is_leader()).await;
     // A node loses its disk. It cannot rejoin under its old ID, but joins as a new node that replaces the old one.
     let leader = cluster.leader().await;
     let lost = (leader + 1) % 3;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use firn_api::text::base64_encode;
 use tokio::time::sleep;
 
-use crate::doors::{OTHER, User, Whom};
 use crate::nodes::Cluster;
+use crate::protocols::{OTHER, User, Whom};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_does_not_lead_refuses_what_the_leader_does() {
@@ -29,7 +29,7 @@ async fn a_node_that_does_not_lead_refuses_what_the_leader_does() {
         cluster.send(leader, "PUT", &path, &head, b"").await.status,
         201
     );
-    let http = cluster.doors(leader).http;
+    let http = cluster.protocols(leader).http;
     let split = ["read:default", "write:default", "write:db7"];
     let split = User::make(http, &admin, "split", &split, &[]).await;
     let mut users = Vec::new();
@@ -43,16 +43,16 @@ async fn a_node_that_does_not_lead_refuses_what_the_leader_does() {
         users.push(User::make(http, &admin, &name, grants, &[]).await);
     }
     // The follower admits every client until it learns of the users, which takes at most a second.
-    let doors = cluster.doors(follower);
+    let protocols = cluster.protocols(follower);
     let knows = async || {
         let by_nobody = cluster.send(follower, "GET", "/v1/ns", &[], b"").await;
-        by_nobody.status == 401 && users[3].send(doors.http, "GET", "/v1/ns").await == 200
+        by_nobody.status == 401 && users[3].send(protocols.http, "GET", "/v1/ns").await == 200
     };
     while !knows().await {
         sleep(Duration::from_millis(10)).await;
     }
-    doors.check(&users, Whom::Refused).await;
-    doors.check_transactions(&users).await;
-    doors.check_rewritten(&split).await;
+    protocols.check(&users, Whom::Refused).await;
+    protocols.check_transactions(&users).await;
+    protocols.check_rewritten(&split).await;
     assert_eq!(cluster.leader().await, leader);
 }

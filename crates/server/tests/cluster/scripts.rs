@@ -32,7 +32,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use firn_server::resp::parse::Parser;
-use firn_service::data::table::COMMANDS;
+use firn_service::redis::table::COMMANDS;
 
 use crate::nodes::Cluster;
 use crate::redis::Redis;

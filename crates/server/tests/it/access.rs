@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use firn_api::text::base64_encode;
 use firn_server::config::Config;
-use firn_server::config::listen::{Listen, Speech};
+use firn_server::config::listen::{Listener, ListenerApi};
 use firn_server::credentials::ADMIN_SECRET;
 use firn_server::grpc::proto::{DeleteRequest, GetRequest, RangeRequest};
 use prost::Message;
@@ -461,8 +461,8 @@ async fn tokens_are_shown_once_and_can_be_taken_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dialect_has_a_user_for_those_who_cannot_say_who_they_are() {
-    let listen = Listen {
-        speech: Speech::parse("kv-json").unwrap(),
+    let listen = Listener {
+        api: ListenerApi::parse("kv-json").unwrap(),
         address: "127.0.0.1:0".into(),
     };
     let (server, admin) = asking(|config| {
@@ -486,8 +486,8 @@ async fn a_dialect_has_a_user_for_those_who_cannot_say_who_they_are() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_that_may_ask_see_that_they_must_log_in() {
-    let listen = Listen {
-        speech: Speech::parse("v1-raw").unwrap(),
+    let listen = Listener {
+        api: ListenerApi::parse("v1-raw").unwrap(),
         address: "127.0.0.1:0".into(),
     };
     let (server, _) = asking(|config| config.dialect = vec![listen]).await;

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use firn_backup::pace::Pace;
+use firn_backup::rate_limit::RateLimiter;
 use firn_backup::restore::restore;
-use firn_backup::{Vault, catalog, place};
+use firn_backup::{Repository, catalog, storage};
 use firn_engine::{Db, Options};
 use firn_io::Env;
 use firn_server::config::Config;
@@ -43,22 +43,22 @@ async fn put_and_wait(server: &Running, path: &str, value: &[u8]) {
 /// The value of a key in the newest backup.
 fn restored(to: &Path, target: &Path, key: &[u8]) -> Option<Vec<u8>> {
     let env = Env::os(2);
-    let place = place::open(&env, to.to_str().unwrap(), &[]).unwrap();
-    let vault = Vault::open(place, None, false).unwrap();
+    let place = storage::open(&env, to.to_str().unwrap(), &[]).unwrap();
+    let repository = Repository::open(place, None, false).unwrap();
     assert_eq!(
-        catalog::chains(&vault).unwrap().len(),
+        catalog::chains(&repository).unwrap().len(),
         1,
         "a restart begins no new one"
     );
-    let base = catalog::choose(&vault, None, None).unwrap();
-    let pace = Pace::new(env.clock.clone(), 0, Default::default());
+    let base = catalog::choose(&repository, None, None).unwrap();
+    let pace = RateLimiter::new(env.clock.clone(), 0, Default::default());
     let options = Options {
         memory_bytes: 16 << 20,
         ..Options::default()
     };
     let to = (target, &options);
     restore(
-        &vault,
+        &repository,
         &env,
         (&base, None),
         to,

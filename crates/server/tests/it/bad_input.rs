@@ -597,8 +597,8 @@ async fn arrays_are_no_objects() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_in_other_codings_are_refused() {
     let server = Running::start_with(|config| {
-        config.dialect = vec![firn_server::config::listen::Listen {
-            speech: firn_server::config::listen::Speech::parse("v1-raw").unwrap(),
+        config.dialect = vec![firn_server::config::listen::Listener {
+            api: firn_server::config::listen::ListenerApi::parse("v1-raw").unwrap(),
             address: "127.0.0.1:0".into(),
         }];
     })

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use firn_io::Env;
 use firn_server::config::Config;
-use firn_server::config::listen::{Listen, Numbers, Speech};
+use firn_server::config::listen::{DialectLimits, Listener, ListenerApi};
 use proptest::prelude::*;
 use serde::Deserialize;
 use serde_json::Value;
@@ -209,15 +209,15 @@ fn check(file: &str, case: &Case, reply: &Reply) {
 }
 
 fn speaking(name: &str) -> impl FnOnce(&mut Config) {
-    let speech = Speech::parse(name).unwrap();
+    let speech = ListenerApi::parse(name).unwrap();
     |config| config.http_dialect = speech
 }
 
 /// Disables the rate limit, which the cases would otherwise count against.
-fn unlimited() -> Numbers {
-    Numbers {
+fn unlimited() -> DialectLimits {
+    DialectLimits {
         rate_requests: 0,
-        ..Numbers::default()
+        ..DialectLimits::default()
     }
 }
 
@@ -350,8 +350,8 @@ async fn send_to(address: SocketAddr, method: &str, target: &str, body: &str) ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_share_a_store_and_keep_to_their_namespace() {
-    let listen = |name: &str| Listen {
-        speech: Speech::parse(name).unwrap(),
+    let listen = |name: &str| Listener {
+        api: ListenerApi::parse(name).unwrap(),
         address: "127.0.0.1:0".into(),
     };
     let server = Running::start_with(|config| {
@@ -755,8 +755,8 @@ fn any_request_is_answered() {
     let names = ["auto", "kv-json", "put-read", "v1-raw", "query", "kv-verbs"];
     let server = runtime.block_on(Running::start_with(|config| {
         config.dialects = unlimited();
-        let listen = |name: &&str| Listen {
-            speech: Speech::parse(name).unwrap(),
+        let listen = |name: &&str| Listener {
+            api: ListenerApi::parse(name).unwrap(),
             address: "127.0.0.1:0".into(),
         };
         config.dialect = names.iter().map(listen).collect();

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use firn_server::grpc::page as methods;
+use firn_server::grpc::docgen as methods;
 use firn_server::grpc::proto::BatchRequest;
 use firn_server::http::openapi;
 use firn_server::resp::command::need;
-use firn_server::resp::page::commands;
-use firn_service::access::Need;
+use firn_server::resp::docgen::commands;
+use firn_service::access::Requirement;
 use tonic::Code;
 
 use crate::access::asking;
-use crate::doors::{Doors, KEY, OTHER, User, Whom, deletes, is_refused};
+use crate::protocols::{KEY, OTHER, Protocols, User, Whom, deletes, is_refused};
 use crate::resp_client::{Reply, bulk, ok};
 use crate::rpc::Rpc;
 use crate::support::{Running, request};
@@ -38,7 +38,12 @@ fn what_needs_no_permission_is_listed() {
         .map(|(method, path, need)| (format!("{} {path}", method.to_uppercase()), need));
     let methods = methods::permissions().map(|(path, need)| (path.to_owned(), need));
     let commands = commands().map(|command| (command.name.to_owned(), need(command)));
-    let is_free = |need: &Need| matches!(need, Need::Open | Need::Metrics | Need::Known);
+    let is_free = |need: &Requirement| {
+        matches!(
+            need,
+            Requirement::Open | Requirement::Metrics | Requirement::Authenticated
+        )
+    };
     let rows = routes.chain(methods).chain(commands);
     let free: BTreeSet<_> = rows
         .filter(|(_, need)| is_free(need))
@@ -52,15 +57,15 @@ fn what_needs_no_permission_is_listed() {
 }
 
 /// Starts a server with access control and a second database.
-async fn with_two() -> (Running, String, Doors) {
+async fn with_two() -> (Running, String, Protocols) {
     let (server, admin) = asking(|_| {}).await;
-    let doors = Doors {
+    let protocols = Protocols {
         http: server.address,
         resp: server.resp.unwrap(),
     };
     let path = format!("/v1/ns/{}", OTHER.0);
-    assert_eq!(send(doors.http, &admin, "PUT", &path, b"").await, 201);
-    (server, admin, doors)
+    assert_eq!(send(protocols.http, &admin, "PUT", &path, b"").await, 201);
+    (server, admin, protocols)
 }
 
 async fn send(to: SocketAddr, who: &str, method: &str, target: &str, body: &[u8]) -> u16 {
@@ -70,8 +75,8 @@ async fn send(to: SocketAddr, who: &str, method: &str, target: &str, body: &[u8]
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tables_say_who_is_refused() {
-    let (server, admin, doors) = with_two().await;
-    let mut users = User::of_all_kinds(doors.http, &admin).await;
+    let (server, admin, protocols) = with_two().await;
+    let mut users = User::of_all_kinds(protocols.http, &admin).await;
     // This prefix covers neither the requested ranges nor the requested keys.
     let part = [
         "read:default/77",
@@ -79,25 +84,32 @@ async fn the_tables_say_who_is_refused() {
         "read:db7/77",
         "write:db7/77",
     ];
-    users.push(User::make(doors.http, &admin, "part", &part, &[]).await);
-    doors.check(&users, Whom::All).await;
+    users.push(User::make(protocols.http, &admin, "part", &part, &[]).await);
+    protocols.check(&users, Whom::All).await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_do_what_their_commands_may() {
-    let (server, admin, doors) = with_two().await;
-    let users = User::of_all_kinds(doors.http, &admin).await;
-    doors.check_transactions(&users).await;
+    let (server, admin, protocols) = with_two().await;
+    let users = User::of_all_kinds(protocols.http, &admin).await;
+    protocols.check_transactions(&users).await;
     let grants = ["read:default", "write:default", "write:db7"];
-    let split = User::make(doors.http, &admin, "split", &grants, &[]).await;
+    let split = User::make(protocols.http, &admin, "split", &grants, &[]).await;
     assert_eq!(
-        send(doors.http, &admin, "PUT", "/v1/ns/db7/keys/7", b"secret").await,
+        send(
+            protocols.http,
+            &admin,
+            "PUT",
+            "/v1/ns/db7/keys/7",
+            b"secret"
+        )
+        .await,
         204
     );
-    doors.check_rewritten(&split).await;
+    protocols.check_rewritten(&split).await;
     // Write permission on the destination database is enough to copy into it.
-    let mut resp = doors.resp(&split).await;
+    let mut resp = protocols.resp(&split).await;
     assert_eq!(resp.line("SET a x").await, ok());
     assert_eq!(resp.line("COPY a b DB 7").await, Reply::Int(1));
     let replies = resp
@@ -114,13 +126,13 @@ async fn transactions_do_what_their_commands_may() {
 /// The permissions of a queued command are checked again at `EXEC`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_ends_with_the_permissions_of_its_user() {
-    let (server, admin, doors) = with_two().await;
-    let boss = User::make(doors.http, &admin, "boss", &["read", "admin"], &[]).await;
-    let mut resp = doors.resp(&boss).await;
+    let (server, admin, protocols) = with_two().await;
+    let boss = User::make(protocols.http, &admin, "boss", &["read", "admin"], &[]).await;
+    let mut resp = protocols.resp(&boss).await;
     resp.pipeline(&["MULTI", "GET a", "CONFIG GET *"]).await;
     let cut = b"{\"grants\":[\"read\"]}";
     assert_eq!(
-        send(doors.http, &admin, "PUT", "/v1/users/boss", cut).await,
+        send(protocols.http, &admin, "PUT", "/v1/users/boss", cut).await,
         204
     );
     let done = resp.line("EXEC").await;
@@ -132,9 +144,9 @@ async fn a_transaction_ends_with_the_permissions_of_its_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_is_refused_for_one_namespace() {
-    let (server, admin, doors) = with_two().await;
+    let (server, admin, protocols) = with_two().await;
     let app = User::make(
-        doors.http,
+        protocols.http,
         &admin,
         "app",
         &["write:default", "read:default"],
@@ -142,7 +154,7 @@ async fn a_batch_is_refused_for_one_namespace() {
     )
     .await;
     assert_eq!(
-        send(doors.http, &admin, "PUT", "/v1/keys/7", b"x").await,
+        send(protocols.http, &admin, "PUT", "/v1/keys/7", b"x").await,
         204
     );
     let ops = vec![deletes(KEY.into(), ""), deletes(KEY.into(), OTHER.0)];
@@ -155,21 +167,28 @@ async fn a_batch_is_refused_for_one_namespace() {
         app.call(&rpc, "/firn.v1.KV/Batch", batch).await,
         Code::PermissionDenied
     );
-    assert_eq!(doors.resp(&app).await.line("GET 7").await, bulk("x"));
+    assert_eq!(protocols.resp(&app).await.line("GET 7").await, bulk("x"));
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_shown_to_those_who_may_use_them() {
-    let (server, admin, doors) = with_two().await;
-    let all = User::make(doors.http, &admin, "all", &["read", "write"], &["*"]).await;
-    let some = User::make(doors.http, &admin, "some", &["write:default"], &["news"]).await;
-    let mut listener = doors.resp(&all).await;
+    let (server, admin, protocols) = with_two().await;
+    let all = User::make(protocols.http, &admin, "all", &["read", "write"], &["*"]).await;
+    let some = User::make(
+        protocols.http,
+        &admin,
+        "some",
+        &["write:default"],
+        &["news"],
+    )
+    .await;
+    let mut listener = protocols.resp(&all).await;
     listener.line("SET a 1").await;
     listener.pipeline(&["SELECT 7", "SET a 1"]).await;
     listener.line("SUBSCRIBE news").await;
     listener.line("SUBSCRIBE secret").await;
-    let mut resp = doors.resp(&some).await;
+    let mut resp = protocols.resp(&some).await;
     let channels = resp.line("PUBSUB CHANNELS").await;
     assert_eq!(channels, Reply::Array(vec![bulk("news")]));
     let keyspace = resp.line("INFO keyspace").await.text();
@@ -186,23 +205,27 @@ async fn names_are_shown_to_those_who_may_use_them() {
             ("GET", "watch"),
         ] {
             let status = some
-                .send(doors.http, method, &format!("/v1/ns/{ns}/{rest}"))
+                .send(protocols.http, method, &format!("/v1/ns/{ns}/{rest}"))
                 .await;
             assert_eq!(status, 403, "{method} {ns} {rest}");
         }
         let compact = format!("/v1/admin/compact?ns={ns}");
-        assert_eq!(some.send(doors.http, "POST", &compact).await, 403, "{ns}");
+        assert_eq!(
+            some.send(protocols.http, "POST", &compact).await,
+            403,
+            "{ns}"
+        );
     }
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_says_what_would_happen() {
-    let (server, admin, doors) = with_two().await;
-    let boss = User::make(doors.http, &admin, "boss", &["admin"], &[]).await;
+    let (server, admin, protocols) = with_two().await;
+    let boss = User::make(protocols.http, &admin, "boss", &["admin"], &[]).await;
     let pen = ["write", "read:default/r"];
-    let pen = User::make(doors.http, &admin, "pen", &pen, &[]).await;
-    let (mut resp, mut pen) = (doors.resp(&boss).await, doors.resp(&pen).await);
+    let pen = User::make(protocols.http, &admin, "pen", &pen, &[]).await;
+    let (mut resp, mut pen) = (protocols.resp(&boss).await, protocols.resp(&pen).await);
     for (line, is_allowed) in [
         ("SET a 1", true),
         ("SET a 1 GET", false),

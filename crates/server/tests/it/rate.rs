@@ -81,7 +81,7 @@ async fn without_a_rate_nothing_is_said_of_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dialects_are_limited_too_and_health_is_not() {
     let server = Running::start_with(|config| {
-        config.http_dialect = firn_server::config::listen::Speech::parse("put-read").unwrap();
+        config.http_dialect = firn_server::config::listen::ListenerApi::parse("put-read").unwrap();
         config.limits.rate = 1;
         config.limits.rate_burst = 2;
     })

@@ -308,9 +308,9 @@ async fn transactions() {
     assert_eq!(results[9], Reply::Int(100));
     assert_eq!(replies[13], Reply::Null);
     // Another client's write to a watched key aborts the transaction, whichever protocol it uses.
-    for other_door in [false, true] {
+    for other_frontend in [false, true] {
         client.line("WATCH a b").await;
-        if other_door {
+        if other_frontend {
             server.put("/v1/keys/b", b"x").await;
         } else {
             other.line("SET b x").await;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use firn_client::{Client, ErrorKind};
 use firn_io::Env;
 use firn_peer::{Tls, TlsFiles};
-use firn_server::config::listen::{Listen, Speech};
+use firn_server::config::listen::{Listener, ListenerApi};
 use firn_server::grpc::proto::*;
 use http::Version;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -73,8 +73,8 @@ pub(crate) async fn tunnel(
 async fn every_door_has_it() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let server = start(&ca, |config| {
-        config.dialect = vec![Listen {
-            speech: Speech::parse("kv-json").unwrap(),
+        config.dialect = vec![Listener {
+            api: ListenerApi::parse("kv-json").unwrap(),
             address: "127.0.0.1:0".into(),
         }];
     })
@@ -170,9 +170,9 @@ async fn who_speaks_tls_to_a_plain_door_is_told() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let (tls, files) = end(dir.path(), &ca, "client");
     let server = Running::start_with(without_timeouts).await;
-    for door in [server.address, server.resp.unwrap()] {
-        let stream = TcpStream::connect(door).await.unwrap();
-        let address = door.to_string();
+    for frontend in [server.address, server.resp.unwrap()] {
+        let stream = TcpStream::connect(frontend).await.unwrap();
+        let address = frontend.to_string();
         let handshake = timeout(TEST_TIMEOUT, tls.connect(&address, HTTP1, stream));
         assert!(handshake.await.unwrap().is_err());
     }
@@ -192,9 +192,9 @@ async fn a_slow_handshake_holds_up_nobody_and_ends() {
     let (tls, _) = end(dir.path(), &ca, "client");
     let begun = Instant::now();
     let mut slow = Vec::new();
-    for door in [server.address, server.resp.unwrap()] {
+    for frontend in [server.address, server.resp.unwrap()] {
         for beginning in [&b""[..], &[22, 3, 1]] {
-            let mut stream = TcpStream::connect(door).await.unwrap();
+            let mut stream = TcpStream::connect(frontend).await.unwrap();
             stream.write_all(beginning).await.unwrap();
             slow.push(stream);
         }

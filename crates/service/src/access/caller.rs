@@ -47,10 +47,10 @@ impl fmt::Debug for Caller {
 
 impl Caller {
     /// The caller when access control is off. It has every permission.
-    pub const ANYBODY: Self = Self(None, None);
+    pub const UNRESTRICTED: Self = Self(None, None);
 
     /// An unauthenticated caller. It has no permissions.
-    pub fn stranger() -> Self {
+    pub fn unauthenticated() -> Self {
         let enabled = false;
         let user = User {
             enabled,
@@ -85,7 +85,7 @@ impl Caller {
     }
 
     /// Whether the client still has to authenticate.
-    pub fn is_stranger(&self) -> bool {
+    pub fn is_unauthenticated(&self) -> bool {
         self.user().is_some_and(|user| !user.enabled)
     }
 
@@ -120,7 +120,7 @@ impl Caller {
     /// Reads what [`Caller::encode`] wrote.
     pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
         if r.u8()? == 0 {
-            return Some(Self::ANYBODY);
+            return Some(Self::UNRESTRICTED);
         }
         let name = std::str::from_utf8(r.bytes()?).ok()?;
         let grants = (0..r.varint_u64()?).map(|_| {
@@ -139,7 +139,7 @@ impl Caller {
     /// Whether commands can depend on something that [`Caller::encode`] leaves out: command rules or channels.
     pub(crate) fn has_rules(&self) -> bool {
         self.user().is_some_and(|user| {
-            !user.commands.is_empty() || !user.channels.is_empty() && !self.is_free()
+            !user.commands.is_empty() || !user.channels.is_empty() && !self.is_unrestricted()
         })
     }
 
@@ -156,7 +156,7 @@ impl Caller {
     }
 
     /// Whether the caller has every permission in every namespace.
-    pub fn is_free(&self) -> bool {
+    pub fn is_unrestricted(&self) -> bool {
         self.0.as_ref().is_none_or(|known| known.is_free)
     }
 
@@ -184,7 +184,7 @@ impl Caller {
     ///
     /// # Errors
     /// Permission denied.
-    pub fn need_everywhere(&self, right: Right) -> Result<()> {
+    pub fn require_global(&self, right: Right) -> Result<()> {
         let Some(known) = &self.0 else {
             return Ok(());
         };
@@ -229,9 +229,9 @@ mod tests {
         let grants = ["read", "write:a/x", "admin:a"];
         let grants = grants.iter().map(|text| Grant::parse(text).unwrap());
         let caller = Caller::of("ada", Arc::default(), grants.collect());
-        assert!(caller.need_everywhere(Right::Read).is_ok());
-        assert!(caller.need_everywhere(Right::Write).is_err());
-        let refused = caller.need_everywhere(Right::Admin).unwrap_err();
+        assert!(caller.require_global(Right::Read).is_ok());
+        assert!(caller.require_global(Right::Write).is_err());
+        let refused = caller.require_global(Right::Admin).unwrap_err();
         assert!(refused.detail.contains("ada may not"), "{refused}");
         // The second iteration uses the cached scopes.
         for _ in 0..2 {
@@ -243,6 +243,6 @@ mod tests {
             caller.scope(&n.to_string());
         }
         assert!(caller.0.unwrap().scopes.read().len() <= MAX_CACHED_SCOPES);
-        assert_eq!(Caller::ANYBODY.scope("a"), Scope::EVERYTHING);
+        assert_eq!(Caller::UNRESTRICTED.scope("a"), Scope::EVERYTHING);
     }
 }

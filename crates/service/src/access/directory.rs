@@ -12,10 +12,10 @@ use crate::access::caller::{Caller, Login};
 use crate::access::credential::{self, Credential, Markers};
 use crate::access::failures::Failures;
 use crate::access::queues::Queues;
-use crate::access::rate::Client;
+use crate::access::rate_limit::Client;
 use crate::access::rights::{Grant, Right};
-use crate::access::secret::{Digest, Verified};
-use crate::access::user::{Book, User};
+use crate::access::secret::{Digest, PasswordCache};
+use crate::access::user::{User, UserSet};
 use crate::error::{Error, Result};
 
 /// Name of the built-in administrator, whose secret is in a file in the data directory.
@@ -38,7 +38,7 @@ pub struct Settings {
     /// Digest of the join token, with which nodes authenticate before they are members of one cluster.
     pub join: Option<Digest>,
     /// Users from the users file. If set, the stored users are ignored.
-    pub file: Option<Book>,
+    pub file: Option<UserSet>,
 }
 
 /// The credentials that a client presents.
@@ -67,7 +67,7 @@ impl std::fmt::Debug for Credentials {
 /// An immutable snapshot of users and roles.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
-    pub(crate) book: Book,
+    pub(crate) book: UserSet,
     callers: BTreeMap<String, Caller>,
     /// Callers for Redis commands, for users whose key patterns add grants there.
     over_resp: BTreeMap<String, Caller>,
@@ -83,7 +83,7 @@ pub(crate) struct Directory {
 
 impl Directory {
     /// The successor of this directory. Credentials that were valid without interruption keep their numbers.
-    fn next(&self, book: Book, markers: &Markers, generation: u64) -> Self {
+    fn next(&self, book: UserSet, markers: &Markers, generation: u64) -> Self {
         let (mut credentials, mut owners) = (HashMap::new(), HashMap::new());
         let mut last_credential = self.last_credential;
         let (mut callers, mut over_resp) = (BTreeMap::new(), BTreeMap::new());
@@ -158,9 +158,9 @@ pub struct Access {
     /// Notified when the generation changes.
     changed: Notify,
     /// Cache of recently verified passwords.
-    pub(crate) verified: Verified,
+    pub(crate) verified: PasswordCache,
     /// Cache of recently rejected passwords.
-    pub(crate) rejected: Verified,
+    pub(crate) rejected: PasswordCache,
     pub(crate) failures: Failures,
     /// Password checks, queued by address and user name.
     pub(crate) name_queues: Queues<(Client, String)>,
@@ -189,8 +189,8 @@ impl Access {
             loaded: AtomicU64::new(UNKNOWN),
             directory: RwLock::default(),
             changed: Notify::new(),
-            verified: Verified::default(),
-            rejected: Verified::default(),
+            verified: PasswordCache::default(),
+            rejected: PasswordCache::default(),
             failures: Failures::default(),
             name_queues: Queues::default(),
             address_queues: Queues::default(),
@@ -221,7 +221,7 @@ impl Access {
     }
 
     /// Fails closed when the stored users cannot be read at startup, so that only the administrator can log in.
-    pub fn close(&self) {
+    pub fn fail_closed(&self) {
         self.is_on.store(true, Ordering::Release);
         self.loaded.store(0, Ordering::Release);
         self.generation.fetch_add(1, Ordering::Release);
@@ -229,12 +229,12 @@ impl Access {
     }
 
     /// Replaces the users and roles.
-    pub fn set(&self, book: Book) {
+    pub fn set(&self, book: UserSet) {
         self.set_with_markers(book, &Markers::new());
     }
 
     /// Replaces the users with those of the store, whose credentials have markers.
-    pub(crate) fn set_with_markers(&self, book: Book, markers: &Markers) {
+    pub(crate) fn set_with_markers(&self, book: UserSet, markers: &Markers) {
         let is_on = self.settings.is_required || self.is_from_file() || !book.user.is_empty();
         let current = self.directory.upgradable_read();
         let next = current.next(book, markers, self.generation() + 1);
@@ -261,7 +261,7 @@ impl Access {
     }
 
     /// Whether the users have been loaded. A new cluster node loads them once it has caught up.
-    pub fn is_known(&self) -> bool {
+    pub fn is_loaded(&self) -> bool {
         self.is_from_file() || self.loaded.load(Ordering::Acquire) != UNKNOWN
     }
 
@@ -279,7 +279,7 @@ impl Access {
     /// has `nopass`. Returns `None` if credentials are required.
     pub fn without_credentials(&self, user: Option<&str>) -> Option<Caller> {
         if !self.is_on() {
-            return Some(Caller::ANYBODY);
+            return Some(Caller::UNRESTRICTED);
         }
         let directory = self.directory();
         user.and_then(|user| directory.log_in(user, Credential::Name))
@@ -287,7 +287,7 @@ impl Access {
     }
 
     /// Logs in a user that was authenticated by other means, such as a client certificate.
-    pub fn known(&self, name: &str) -> Option<Caller> {
+    pub fn log_in_by_name(&self, name: &str) -> Option<Caller> {
         self.directory().log_in(name, Credential::Name)
     }
 
@@ -307,16 +307,16 @@ impl Access {
     }
 
     /// The caller with its current permissions. `None` if its login has ended, or if it never logged in and now has to.
-    pub fn again(&self, caller: &Caller) -> Option<Caller> {
+    pub fn current_caller(&self, caller: &Caller) -> Option<Caller> {
         if !self.is_on() {
-            return Some(Caller::ANYBODY);
+            return Some(Caller::UNRESTRICTED);
         }
         match caller.login() {
             Some(login) => {
                 let directory = self.directory();
                 directory.caller_of(login.credential, &directory.callers)
             }
-            None if caller.user().is_none() || caller.is_stranger() => {
+            None if caller.user().is_none() || caller.is_unauthenticated() => {
                 self.without_credentials(None)
             }
             // The administrator's secret and the join token do not change while the server runs.
@@ -324,7 +324,7 @@ impl Access {
         }
     }
 
-    /// Like [`Access::again`], for a request in progress. `None` if the caller is up to date.
+    /// Like [`Access::current_caller`], for a request in progress. `None` if the caller is up to date.
     ///
     /// # Errors
     /// Unauthenticated: the login has ended.
@@ -339,7 +339,7 @@ impl Access {
         let detail = "the login of this request has ended: its user was deleted or disabled, its password or token \
                       was removed, or the server now requires credentials; log in again";
         let ended = || Error::new(Code::Unauthenticated, detail);
-        self.again(caller).map(Some).ok_or_else(ended)
+        self.current_caller(caller).map(Some).ok_or_else(ended)
     }
 
     /// Logs in the owner of a token, of the administrator secret or of the join token.
@@ -364,13 +364,13 @@ impl Access {
 mod tests {
     use super::*;
 
-    fn book(users: &[(&str, User)]) -> Book {
-        Book {
+    fn book(users: &[(&str, User)]) -> UserSet {
+        UserSet {
             user: users
                 .iter()
                 .map(|(name, user)| ((*name).to_owned(), user.clone()))
                 .collect(),
-            ..Book::default()
+            ..UserSet::default()
         }
     }
 
@@ -378,10 +378,10 @@ mod tests {
     fn nobody_is_asked_until_there_are_users() {
         let access = Access::new(Settings::default());
         assert!(
-            access.is_on() && !access.is_known(),
+            access.is_on() && !access.is_loaded(),
             "users are not loaded yet"
         );
-        access.set(Book::default());
+        access.set(UserSet::default());
         assert!(!access.is_on() && access.without_credentials(None).is_some());
         let before = access.generation();
         access.set(book(&[("ada", User::default())]));
@@ -393,7 +393,7 @@ mod tests {
         );
         assert!(access.without_credentials(Some("bob")).is_none());
         // A client that connected before any user existed must now authenticate.
-        assert!(access.again(&Caller::ANYBODY).is_none());
+        assert!(access.current_caller(&Caller::UNRESTRICTED).is_none());
     }
 
     #[test]
@@ -423,15 +423,18 @@ mod tests {
         let access = Access::new(Settings::default());
         let users = || book(&[("ada", User::default()), ("bob", User::default())]);
         access.set(users());
-        let (ada, bob) = (access.known("ada").unwrap(), access.known("bob").unwrap());
+        let (ada, bob) = (
+            access.log_in_by_name("ada").unwrap(),
+            access.log_in_by_name("bob").unwrap(),
+        );
         // A reloaded users file has no markers.
         access.set(book(&[("bob", User::default())]));
         access.set(users());
-        assert!(access.again(&ada).is_none() && access.again(&bob).is_some());
+        assert!(access.current_caller(&ada).is_none() && access.current_caller(&bob).is_some());
         // A node that missed the deletion sees only the new marker.
-        let ada = access.known("ada").unwrap();
+        let ada = access.log_in_by_name("ada").unwrap();
         access.set_with_markers(users(), &[(Credential::Name.key("ada"), 7)].into());
-        assert!(access.again(&ada).is_none() && access.again(&bob).is_some());
+        assert!(access.current_caller(&ada).is_none() && access.current_caller(&bob).is_some());
     }
 
     #[test]
@@ -452,10 +455,10 @@ mod tests {
         assert_eq!(access.by_token(b"t").unwrap().name(), "ada");
         assert!(access.by_token(b"x").is_none());
         let admin = access.by_token(b"root").unwrap();
-        assert!(admin.need_everywhere(Right::Admin).is_ok());
-        assert!(access.again(&admin).is_some());
-        let ada = access.known("ada").unwrap();
+        assert!(admin.require_global(Right::Admin).is_ok());
+        assert!(access.current_caller(&admin).is_some());
+        let ada = access.log_in_by_name("ada").unwrap();
         access.set(book(&[]));
-        assert!(access.again(&ada).is_none() && access.again(&admin).is_some());
+        assert!(access.current_caller(&ada).is_none() && access.current_caller(&admin).is_some());
     }
 }

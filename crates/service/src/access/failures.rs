@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::access::rate::Client;
+use crate::access::rate_limit::Client;
 
 /// Number of failures before attempts are delayed.
 const FREE_FAILURES: u32 = 5;
@@ -48,7 +48,7 @@ impl State {
 
 impl Failures {
     /// The current delay for the client with the most failures among `who`.
-    pub(crate) fn pause(&self, who: &[&Client], now: Duration) -> Duration {
+    pub(crate) fn backoff(&self, who: &[&Client], now: Duration) -> Duration {
         let mut state = self.0.lock();
         state.rotate(now);
         let worst = who.iter().map(|client| state.count(client)).max();
@@ -64,7 +64,7 @@ impl Failures {
     }
 
     /// Records a failed login for each client in `who`.
-    pub(crate) fn note(&self, who: &[&Client], now: Duration) {
+    pub(crate) fn record(&self, who: &[&Client], now: Duration) {
         let mut state = self.0.lock();
         state.rotate(now);
         for &client in who {
@@ -88,24 +88,24 @@ mod tests {
         let who = [&host, &name];
         let mut now = Duration::from_secs(1);
         for _ in 0..FREE_FAILURES {
-            assert_eq!(failures.pause(&who, now), Duration::ZERO);
-            failures.note(&who, now);
+            assert_eq!(failures.backoff(&who, now), Duration::ZERO);
+            failures.record(&who, now);
         }
         let mut pauses = Vec::new();
         for _ in 0..10 {
-            pauses.push(failures.pause(&who, now).as_millis());
-            failures.note(&who, now);
+            pauses.push(failures.backoff(&who, now).as_millis());
+            failures.record(&who, now);
         }
         assert_eq!(pauses[..6], [100, 200, 400, 800, 1600, 1600]);
         assert_eq!(pauses[9], 1600);
         // The same name is delayed from another address, but that address alone is not.
         let other = Client::at("10.0.0.2".parse().unwrap());
-        assert!(failures.pause(&[&other, &name], now) > Duration::ZERO);
-        assert_eq!(failures.pause(&[&other], now), Duration::ZERO);
+        assert!(failures.backoff(&[&other, &name], now) > Duration::ZERO);
+        assert_eq!(failures.backoff(&[&other], now), Duration::ZERO);
         now += 2 * GENERATION_INTERVAL;
         failures.rotate_for_test(now);
         assert_eq!(
-            failures.pause(&who, now + GENERATION_INTERVAL),
+            failures.backoff(&who, now + GENERATION_INTERVAL),
             Duration::ZERO
         );
     }

@@ -10,18 +10,18 @@ pub mod caller;
 pub(crate) mod credential;
 pub mod directory;
 mod failures;
-pub mod need;
 pub(crate) mod queues;
-pub mod rate;
+pub mod rate_limit;
+pub mod requirement;
 pub mod rights;
 pub mod secret;
 pub mod user;
 
 pub use caller::Caller;
 pub use directory::{ADMIN, Access, Credentials, DEFAULT_USER, Settings};
-pub use need::Need;
+pub use requirement::Requirement;
 pub use rights::{Grant, Right, Scope};
-pub use user::{Book, Role, User};
+pub use user::{Role, User, UserSet};
 
 /// The system namespace that stores users and roles.
 pub(crate) const USERS: &str = "\u{1}access";

@@ -1,7 +1,7 @@
 //! Hashing and verification of passwords and tokens.
 //!
 //! People choose passwords, so only an Argon2id hash is stored. Verifying one takes about 20 ms of CPU time. A
-//! successful check is cached as a digest under a per-process key (`Verified`), so the next request costs only a
+//! successful check is cached as a digest under a per-process key (`PasswordCache`), so the next request costs only a
 //! lookup. A token is 256 random bits and cannot be guessed, so its SHA-256 is stored.
 
 use std::collections::HashSet;
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 
 /// Prefix of all tokens, so that people and secret scanners recognize them.
 const TOKEN_PREFIX: &str = "firn_";
-/// Maximum number of entries in a `Verified` cache.
+/// Maximum number of entries in a `PasswordCache` cache.
 const MAX_VERIFIED: usize = 10_000;
 /// Prefix that marks a stored password hash as plain SHA-256.
 const SHA256: &str = "sha256:";
@@ -136,18 +136,18 @@ pub fn without_value(message: &str) -> String {
 }
 
 /// A bounded set of pairs of a stored hash and a password, kept as keyed digests.
-pub(crate) struct Verified {
+pub(crate) struct PasswordCache {
     key: [u8; 32],
     known: Mutex<HashSet<Digest>>,
 }
 
-impl fmt::Debug for Verified {
+impl fmt::Debug for PasswordCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Verified").finish_non_exhaustive()
+        f.debug_struct("PasswordCache").finish_non_exhaustive()
     }
 }
 
-impl Default for Verified {
+impl Default for PasswordCache {
     fn default() -> Self {
         // Without a random key the cache is disabled; see `note`.
         let key = random().unwrap_or_default();
@@ -156,7 +156,7 @@ impl Default for Verified {
     }
 }
 
-impl Verified {
+impl PasswordCache {
     fn digest(&self, kept: &str, password: &[u8]) -> Digest {
         let mut hasher = Sha256::new();
         hasher.update(self.key);
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn what_was_right_is_remembered() {
-        let verified = Verified::default();
+        let verified = PasswordCache::default();
         verified.note("hash", b"x");
         assert!(verified.has("hash", b"x"));
         assert!(

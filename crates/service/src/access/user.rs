@@ -106,14 +106,14 @@ impl<'de> Deserialize<'de> for Grant {
 /// Users and roles by name. This is also the schema of the users file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Book {
+pub struct UserSet {
     /// `[user.NAME]`
     pub user: BTreeMap<String, User>,
     /// `[role.NAME]`
     pub role: BTreeMap<String, Role>,
 }
 
-impl Book {
+impl UserSet {
     /// Whether at least one user can log in and manage users.
     pub(crate) fn has_admin(&self) -> bool {
         let may_all = Grant::everywhere(Right::Admin);
@@ -231,9 +231,9 @@ mod tests {
 
     #[test]
     fn a_book_names_its_mistakes() {
-        let user = |user: User| Book {
+        let user = |user: User| UserSet {
             user: [("ada".to_owned(), user)].into(),
-            ..Book::default()
+            ..UserSet::default()
         };
         assert_eq!(user(User::default()).check(), Ok(()));
         for (wrong, named) in [

@@ -20,7 +20,7 @@ impl Service {
     /// # Errors
     /// I/O.
     pub async fn flush(&self) -> Result<()> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || Ok(service.engine().flush()?)).await
     }
@@ -30,7 +30,7 @@ impl Service {
     /// # Errors
     /// Permission denied, I/O.
     pub fn flush_now(&self) -> Result<()> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         Ok(self.engine().flush()?)
     }
 
@@ -51,7 +51,7 @@ impl Service {
     /// Namespace not found, I/O.
     pub async fn compact(&self, namespace: &str, range: Range) -> Result<()> {
         self.scope_of(namespace)?.need_admin()?;
-        let (service, place) = (self.clone(), self.place(namespace)?);
+        let (service, place) = (self.clone(), self.scoped_namespace(namespace)?);
         self.blocking(move || {
             let (start, end) = (range.start.as_deref(), range.end.as_deref());
             Ok(service
@@ -66,7 +66,7 @@ impl Service {
     /// # Errors
     /// The name is not a single plain path component, or already exists; I/O.
     pub async fn checkpoint(&self, name: Option<String>) -> Result<String> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let name = name.unwrap_or_else(|| format!("checkpoint-{}", self.clock().unix_ms()));
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
         if name.is_empty() || name.len() > 100 || name.starts_with('.') || !name.bytes().all(plain)
@@ -99,7 +99,7 @@ impl Service {
     /// # Errors
     /// I/O. Corruption is reported in the reply, not as an error.
     pub async fn verify(&self) -> Result<VerifyReply> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || {
             let report = service.engine().verify()?;
@@ -131,7 +131,7 @@ impl Service {
     /// # Errors
     /// Permission denied, or the server is shutting down.
     pub async fn stats(&self) -> Result<StatsReply> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || Ok(service.stats_now())).await
     }
@@ -141,7 +141,7 @@ impl Service {
     /// # Errors
     /// Permission denied, or the server is shutting down.
     pub async fn trees(&self) -> Result<Vec<TreeBody>> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || {
             let db = service.engine();
@@ -161,7 +161,7 @@ impl Service {
     }
 
     fn stats_now(&self) -> StatsReply {
-        let stats = self.figures();
+        let stats = self.engine_stats();
         let named = |pairs: &[(&str, u64)]| -> BTreeMap<String, u64> {
             pairs
                 .iter()

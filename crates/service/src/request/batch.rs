@@ -5,14 +5,14 @@ use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_engine::key::prefix_end;
 
-use crate::data::table::COMMANDS;
 use crate::error::{Error, Result};
 use crate::expiry::Expiry;
 use crate::limits;
 use crate::range::Range;
+use crate::redis::table::COMMANDS;
 use crate::request::kv::Condition;
 use crate::service::Service;
-use crate::store::Place;
+use crate::store::ScopedNamespace;
 use crate::txn::{Batch, OPERATION_BYTES};
 
 /// What an operation does.
@@ -76,8 +76,8 @@ impl Service {
         if ops.is_empty() {
             return Err(Error::invalid("the batch has no operations"));
         }
-        let durability = self.promised(durability);
-        let mut resolved: Vec<(Op, Place)> = Vec::with_capacity(ops.len());
+        let durability = self.effective_durability(durability);
+        let mut resolved: Vec<(Op, ScopedNamespace)> = Vec::with_capacity(ops.len());
         let mut bytes = 0;
         for (index, op) in ops.into_iter().enumerate() {
             let value = match &op.action {
@@ -210,7 +210,7 @@ impl Action {
 }
 
 impl Op {
-    fn add_to(&self, batch: &mut Batch, place: &Place) -> Result<()> {
+    fn add_to(&self, batch: &mut Batch, place: &ScopedNamespace) -> Result<()> {
         if let Some(condition) = self.condition {
             batch.require(place, &self.key, condition.to_engine())?;
         }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use firn_api::checkpoint::{CopyFile, CopyReply};
 use firn_api::code::Code;
-use firn_api::copy::{CopyFile, CopyReply};
 use firn_io::fs::OpenMode;
 use firn_io::fs::scratch::ScratchDir;
 
 use crate::access::Right;
-use crate::copies::{Copied, clear, dir_of};
 use crate::error::{Error, Result};
 use crate::service::{Core, Service};
+use crate::temp_checkpoints::{TempCheckpoint, clear, dir_of};
 
 /// Maximum size of one read, in bytes.
 const MAX_READ_BYTES: u64 = 16 << 20;
@@ -30,7 +30,7 @@ impl Service {
     /// # Errors
     /// Permission denied, I/O.
     pub async fn copy(&self) -> Result<CopyReply> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let service = self.clone();
         self.blocking(move || {
             let parts = &service.inner.parts;
@@ -60,11 +60,11 @@ impl Service {
                 level: db.format_level(),
                 files,
             };
-            service.inner.copies.add(Copied {
+            service.inner.copies.add(TempCheckpoint {
                 dir,
                 scratch: Arc::new(scratch),
                 reply: reply.clone(),
-                asked: service.clock().monotonic(),
+                last_used: service.clock().monotonic(),
             });
             Ok(reply)
         })
@@ -81,7 +81,7 @@ impl Service {
         file: &str,
         (from, bytes): (u64, u64),
     ) -> Result<Vec<u8>> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let copied = self.inner.copies.get(name, self.clock().monotonic());
         let copied = copied.ok_or_else(|| missing(name))?;
         // Accept only listed names, so that no other file can be read.
@@ -111,7 +111,7 @@ impl Service {
     /// # Errors
     /// Permission denied; unknown checkpoint; I/O.
     pub async fn forget_copy(&self, name: &str) -> Result<()> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         let copied = self.inner.copies.take(name).ok_or_else(|| missing(name))?;
         self.blocking(move || copied.scratch.remove().map_err(disk))
             .await

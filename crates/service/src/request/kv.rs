@@ -8,10 +8,10 @@ use firn_engine::{Condition as EngineCondition, Db, Entry, Namespace};
 use firn_replica::{Error as ReplicaError, ReadLevel};
 
 use crate::access::Right;
-use crate::data::collection::type_name;
 use crate::error::{Error, Result};
 use crate::expiry::Expiry;
 use crate::limits;
+use crate::redis::types::type_name;
 use crate::service::{Consistency, Core, Service};
 use crate::store::{Node, read_error};
 use crate::txn::{Batch, OPERATION_BYTES};
@@ -118,7 +118,7 @@ impl Service {
                 .read_replicated(&**node, consistency, namespace, false, work)
                 .await;
         }
-        let (core, place) = (Core::clone(self), self.place(namespace)?);
+        let (core, place) = (Core::clone(self), self.scoped_namespace(namespace)?);
         self.blocking(move || core.multi_get_now(&core.engine(), &place.namespace, keys))
             .await
     }
@@ -184,7 +184,7 @@ impl Service {
         place.need(Right::Write, &write.key)?;
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();
-        let durability = self.promised(write.durability);
+        let durability = self.effective_durability(write.durability);
         let commit = self
             .commit(bytes, has_condition, durability, move || {
                 let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES);

@@ -16,7 +16,7 @@ use firn_api::code::Code;
 
 use crate::access::credential::Credential;
 use crate::access::queues::Turn;
-use crate::access::rate::Client;
+use crate::access::rate_limit::Client;
 use crate::access::user::check_name;
 use crate::access::{ADMIN, Caller, Credentials, DEFAULT_USER, secret};
 use crate::error::{Error, Result};
@@ -93,8 +93,8 @@ impl Core {
             return Ok(caller);
         }
         let (access, now) = (self.access(), self.clock().monotonic());
-        let pause = access.failures.pause(&[from], now);
-        access.failures.note(&[from], now);
+        let pause = access.failures.backoff(&[from], now);
+        access.failures.record(&[from], now);
         // A name that no user has may be a password or a token in the wrong field.
         let user = match &attempt {
             Some(Attempt { user, .. }) if access.has_user(user) => user,
@@ -183,7 +183,7 @@ impl Core {
 
     fn pause_of_name(&self, attempt: &Attempt) -> Duration {
         let now = self.clock().monotonic();
-        self.access().failures.pause(&[&attempt.identity()], now)
+        self.access().failures.backoff(&[&attempt.identity()], now)
     }
 
     async fn wait_for_turn(&self, attempt: &Attempt) -> Result<Turn<(Client, String)>> {
@@ -223,7 +223,7 @@ impl Core {
             let key = attempt.cache_key(&hashes.join(" "));
             access.rejected.note(&key, password);
             let now = self.clock().monotonic();
-            access.failures.note(&[&attempt.identity()], now);
+            access.failures.record(&[&attempt.identity()], now);
             return Ok(None);
         };
         access.verified.note(&hash, password);

@@ -11,7 +11,7 @@ use crate::access::Caller;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::service::{Consistency, DEFAULT_NAMESPACE, Service};
-use crate::store::{Node, Place, is_hidden};
+use crate::store::{Node, ScopedNamespace, is_system};
 
 fn unexpected(outcome: &Outcome) -> Error {
     Error::new(Code::Internal, format!("unexpected outcome: {outcome:?}"))
@@ -23,17 +23,20 @@ impl Service {
     /// # Errors
     /// The server is shutting down, or the cluster has no leader.
     pub async fn namespaces(&self) -> Result<Vec<NamespaceBody>> {
-        self.inner.store.may_scan(Consistency::Linearizable).await?;
+        self.inner
+            .store
+            .scan_barrier(Consistency::Linearizable)
+            .await?;
         let service = self.clone();
         self.blocking(move || Ok(service.namespaces_now())).await
     }
 
     pub(crate) fn namespaces_now(&self) -> Vec<NamespaceBody> {
         let mut list: Vec<_> = self
-            .figures()
+            .engine_stats()
             .namespaces
             .into_iter()
-            .filter(|ns| !is_hidden(&ns.name) && !self.caller().scope(&ns.name).is_empty())
+            .filter(|ns| !is_system(&ns.name) && !self.caller().scope(&ns.name).is_empty())
             .map(|ns| NamespaceBody {
                 name: ns.name,
                 approximate_keys: ns.approximate_keys,
@@ -145,8 +148,8 @@ impl Service {
     ///
     /// # Errors
     /// A write failure, or permission denied if the caller has no permission in the namespace.
-    pub fn place_or_create(&self, name: &str) -> Result<Place> {
-        match self.place(name) {
+    pub fn place_or_create(&self, name: &str) -> Result<ScopedNamespace> {
+        match self.scoped_namespace(name) {
             Err(error) if error.code == Code::NamespaceNotFound => {
                 let scope = self.caller().scope(name);
                 if scope.is_empty() {
@@ -157,9 +160,9 @@ impl Service {
                     return Ok(self.place_of(made));
                 }
                 // This code runs on the blocking pool.
-                let made = self.serve(Caller::ANYBODY);
+                let made = self.serve(Caller::UNRESTRICTED);
                 tokio::runtime::Handle::current().block_on(made.create_namespace(name))?;
-                self.place(name)
+                self.scoped_namespace(name)
             }
             found => found,
         }

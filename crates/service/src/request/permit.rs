@@ -17,7 +17,7 @@ impl Permit {
     /// Refuses unless the caller may read the whole range.
     pub(crate) fn check(&self) -> Result<()> {
         let Some(name) = &self.namespace else {
-            return self.caller.need_everywhere(Right::Read);
+            return self.caller.require_global(Right::Read);
         };
         let (start, end) = (self.range.start.as_deref(), self.range.end.as_deref());
         let scope = self.caller.scope(name);

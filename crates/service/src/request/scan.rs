@@ -1,7 +1,7 @@
 //! Range scans: pages, cursors and streams.
 //!
-//! A [`Walk`] is a scan in progress. It runs on the blocking pool one chunk at a time, and holds no thread while the
-//! front end sends the chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which
+//! A [`RangeScan`] is a scan in progress. It runs on the blocking pool one chunk at a time, and holds no thread while
+//! the front end sends the chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which
 //! encodes them without an intermediate copy.
 //!
 //! Each page reads its own snapshot. A stream reads one snapshot throughout.
@@ -12,14 +12,14 @@ use firn_api::cursor;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
 
-use crate::data::collection::type_name;
-use crate::data::objects::Shown;
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::range::{EntryRef, Range, Steps};
+use crate::range::{EntryRef, Range, RangeIter};
+use crate::redis::objects::SnapshotDumper;
+use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
-use crate::store::Place;
+use crate::store::ScopedNamespace;
 
 /// The parameters of a scan.
 #[derive(Clone, Debug, Default)]
@@ -54,13 +54,13 @@ pub trait Sink: Send + 'static {
 }
 
 /// A scan in progress.
-pub struct Walk<S> {
+pub struct RangeScan<S> {
     /// The receiver of the entries.
     pub sink: S,
     query: RangeQuery,
-    steps: Option<Steps<'static>>,
+    steps: Option<RangeIter<'static>>,
     /// Serializes collections. `None` for a keys-only scan.
-    shown: Option<Shown>,
+    shown: Option<SnapshotDumper>,
     entries_left: u64,
     bytes_left: u64,
     count: u64,
@@ -70,16 +70,16 @@ pub struct Walk<S> {
     permit: Option<(Core, Permit)>,
 }
 
-impl<S> std::fmt::Debug for Walk<S> {
+impl<S> std::fmt::Debug for RangeScan<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Walk")
+        f.debug_struct("RangeScan")
             .field("query", &self.query)
             .field("count", &self.count)
             .finish_non_exhaustive()
     }
 }
 
-impl<S: Sink> Walk<S> {
+impl<S: Sink> RangeScan<S> {
     /// How many entries went to the sink so far.
     pub fn count(&self) -> u64 {
         self.count
@@ -116,7 +116,7 @@ impl<S: Sink> Walk<S> {
                 && let (Some(value), Some(shown)) = (entry.value, &mut self.shown)
             {
                 entry.kind = Some(type_name(value, true));
-                dumped = shown.of(entry.key)?;
+                dumped = shown.dump(entry.key)?;
                 entry.value = Some(&dumped);
             }
             let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
@@ -153,7 +153,7 @@ impl Service {
     ///
     /// # Errors
     /// Limits, a bad cursor, namespace not found, corruption, I/O.
-    pub async fn page<S: Sink>(&self, mut query: RangeQuery, sink: S) -> Result<Walk<S>> {
+    pub async fn page<S: Sink>(&self, mut query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
         let limit = query
             .limit
             .unwrap_or(DEFAULT_PAGE_ENTRIES.min(self.limits().page_entries));
@@ -169,7 +169,7 @@ impl Service {
         )?;
         limits::within(code, "limits.page_bytes", self.limits().page_bytes, bytes)?;
         (query.limit, query.max_bytes) = (Some(limit), Some(bytes));
-        self.inner.store.may_scan(query.consistency).await?;
+        self.inner.store.scan_barrier(query.consistency).await?;
         let service = self.clone();
         self.blocking(move || {
             let mut walk = service.walk(query, sink)?;
@@ -185,8 +185,8 @@ impl Service {
     ///
     /// # Errors
     /// As [`Service::page`].
-    pub async fn stream<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<Walk<S>> {
-        self.inner.store.may_scan(query.consistency).await?;
+    pub async fn stream<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
+        self.inner.store.scan_barrier(query.consistency).await?;
         let permit = self.caller().login().map(|_| {
             let permit = Permit {
                 caller: self.caller().clone(),
@@ -197,13 +197,13 @@ impl Service {
         });
         let service = self.clone();
         let walk = self.blocking(move || service.walk(query, sink)).await?;
-        Ok(Walk { permit, ..walk })
+        Ok(RangeScan { permit, ..walk })
     }
 
-    fn walk<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<Walk<S>> {
+    fn walk<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
         let scope = self.scope_of(&query.namespace)?;
         let namespace = self.inner.store.namespace(&query.namespace)?;
-        let place = Place { namespace, scope };
+        let place = ScopedNamespace { namespace, scope };
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
             limits::key(self.limits(), bound)?;
         }
@@ -226,14 +226,14 @@ impl Service {
             keys_only: query.keys_only,
         };
         let (steps, shown) = match query.keys_only {
-            true => (self.steps(&place, options, Vec::new())?, None),
+            true => (self.iter_range(&place, options, Vec::new())?, None),
             false => {
                 let frozen = self.freeze(&place)?;
-                let steps = self.steps_then(&place, options, &frozen)?;
-                (steps, Some(Shown::then(self, &place, frozen)))
+                let steps = self.iter_snapshot(&place, options, &frozen)?;
+                (steps, Some(SnapshotDumper::new(self, &place, frozen)))
             }
         };
-        Ok(Walk {
+        Ok(RangeScan {
             sink,
             steps: Some(steps),
             shown,

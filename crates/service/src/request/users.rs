@@ -18,10 +18,10 @@ use serde::de::DeserializeOwned;
 
 use crate::access::credential::{self, MARKER_PREFIX, Markers};
 use crate::access::user::{check_name, decode, encode};
-use crate::access::{ADMIN, Book, Right, Role, Scope, USERS, User};
+use crate::access::{ADMIN, Right, Role, Scope, USERS, User, UserSet};
 use crate::error::{Error, Result};
 use crate::service::{Consistency, Core, Service};
-use crate::store::{Place, read_error};
+use crate::store::{ScopedNamespace, read_error};
 use crate::txn::Batch;
 
 const CHANGED: &[u8] = b"changed";
@@ -43,9 +43,9 @@ impl Core {
     ///
     /// # Errors
     /// The wait timed out, or the server is shutting down.
-    pub async fn until_users_are_known(&self) -> Result<()> {
+    pub async fn wait_for_users(&self) -> Result<()> {
         let begun = self.clock().monotonic();
-        while !self.access().is_known() {
+        while !self.access().is_loaded() {
             if self.clock().monotonic().saturating_sub(begun) > LOAD_TIMEOUT || self.is_draining() {
                 let detail = "this node has not loaded its users yet; retry when it has caught up";
                 return Err(Error {
@@ -59,7 +59,7 @@ impl Core {
     }
 
     /// Reads the users from the local store, with the version of `changed` and the credential markers.
-    fn stored_users(&self) -> Result<(u64, Book, Markers)> {
+    fn stored_users(&self) -> Result<(u64, UserSet, Markers)> {
         let db = self.engine();
         let namespace = match db.namespace(USERS) {
             Ok(namespace) => namespace,
@@ -67,7 +67,7 @@ impl Core {
             Err(error) => return Err(read_error(error)),
         };
         let changed = db.get_entry(&namespace, CHANGED).map_err(read_error)?;
-        let (mut book, mut markers) = (Book::default(), Markers::new());
+        let (mut book, mut markers) = (UserSet::default(), Markers::new());
         let mut scan = db
             .scan(&namespace, ScanOptions::default())
             .map_err(read_error)?;
@@ -139,13 +139,16 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, I/O; on a node of a cluster: no leader.
-    pub async fn book(&self) -> Result<Book> {
-        self.caller().need_everywhere(Right::Admin)?;
+    pub async fn users(&self) -> Result<UserSet> {
+        self.caller().require_global(Right::Admin)?;
         let access = self.access();
         if access.is_from_file() {
             return Ok(access.directory().book.clone());
         }
-        self.inner.store.may_scan(Consistency::Linearizable).await?;
+        self.inner
+            .store
+            .scan_barrier(Consistency::Linearizable)
+            .await?;
         let core = Core::clone(self);
         self.blocking(move || Ok(core.stored_users()?.1)).await
     }
@@ -167,7 +170,7 @@ impl Service {
             return Err(Error::invalid(detail));
         }
         let mut change = change;
-        let change = |before: Option<User>, mut book: Book| {
+        let change = |before: Option<User>, mut book: UserSet| {
             let had = before
                 .as_ref()
                 .map_or_else(Vec::new, |user| user.roles.clone());
@@ -203,7 +206,7 @@ impl Service {
     ) -> Result<()> {
         check_name(name).map_err(|what| Error::invalid(format!("role {name:?}: {what}")))?;
         let mut change = change;
-        let change = |before, mut book: Book| {
+        let change = |before, mut book: UserSet| {
             let after = change(before)?;
             match &after {
                 Some(role) => drop(book.role.insert(name.to_owned(), role.clone())),
@@ -217,7 +220,7 @@ impl Service {
     }
 
     /// Rejects a set of users in which none could manage users.
-    fn need_admin_in(&self, book: &Book) -> Result<()> {
+    fn need_admin_in(&self, book: &UserSet) -> Result<()> {
         let access = self.access();
         if book.user.is_empty() || access.has_administrator() || book.has_admin() {
             return Ok(());
@@ -237,16 +240,19 @@ impl Service {
         &self,
         key: &str,
         markers: impl Fn(&T) -> BTreeSet<String>,
-        mut change: impl FnMut(Option<T>, Book) -> Result<Option<T>>,
+        mut change: impl FnMut(Option<T>, UserSet) -> Result<Option<T>>,
     ) -> Result<()> {
-        self.caller().need_everywhere(Right::Admin)?;
+        self.caller().require_global(Right::Admin)?;
         if self.access().is_from_file() {
             let detail = "users are loaded from users_file; edit that file, then send SIGHUP";
             return Err(Error::new(Code::Unsupported, detail));
         }
         let place = self.system().await?;
         for _ in 0..MAX_ATTEMPTS {
-            self.inner.store.may_scan(Consistency::Linearizable).await?;
+            self.inner
+                .store
+                .scan_barrier(Consistency::Linearizable)
+                .await?;
             let (core, at, owned) = (Core::clone(self), place.clone(), key.to_owned());
             let read = move || {
                 let (version, book, _) = core.stored_users()?;
@@ -299,7 +305,7 @@ impl Service {
                 service.commit(0, true, Durability::Sync, build).await?;
                 tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
                 let store = &service.inner.store;
-                store.may_scan(Consistency::Linearizable).await?;
+                store.scan_barrier(Consistency::Linearizable).await?;
                 let core = Core::clone(&service);
                 service.blocking(move || core.refresh_access()).await
             });
@@ -315,7 +321,7 @@ impl Service {
     }
 
     /// The system namespace of users, created if it is missing.
-    async fn system(&self) -> Result<Place> {
+    async fn system(&self) -> Result<ScopedNamespace> {
         let core = Core::clone(self);
         self.blocking(move || {
             Ok(core
@@ -338,6 +344,6 @@ impl Service {
             found => found?,
         };
         let scope = Scope::EVERYTHING;
-        Ok(Place { namespace, scope })
+        Ok(ScopedNamespace { namespace, scope })
     }
 }

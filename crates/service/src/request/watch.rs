@@ -1,31 +1,32 @@
 //! Watches: the engine's changefeed, adapted for the front ends.
 //!
-//! A [`Feed`] is a watch in progress. Like a [`crate::request::scan::Walk`], it reads on the blocking pool one chunk at
-//! a time, and holds no thread while the front end sends the chunk or nothing changes. Changes go to the front end's
-//! [`Sink`], which encodes them in place. Between chunks a feed holds at most one log batch (feeds share large ones),
-//! so a slow client costs no more than a fast one. A client that falls behind the retained log gets `version_too_old`.
+//! A [`Feed`] is a watch in progress. Like a [`crate::request::scan::RangeScan`], it reads on the blocking pool one
+//! chunk at a time, and holds no thread while the front end sends the chunk or nothing changes. Changes go to the front
+//! end's [`Sink`], which encodes them in place. Between chunks a feed holds at most one log batch (feeds share large
+//! ones), so a slow client costs no more than a fast one. A client that falls behind the retained log gets
+//! `version_too_old`.
 //!
-//! [`tell`] is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught up, it
-//! waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`Story`] encodes the
-//! progress, end and error events. At most `limits.watches` feeds are open.
+//! [`stream_changes`] is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
+//! up, it waits for [`Feed::changed`], [`Core::draining`] or the next heartbeat. The front end's [`StreamEncoder`]
+//! encodes the progress, end and error events. At most `limits.watches` feeds are open.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_engine::watch::{Place, Step};
+use firn_engine::watch::{EventCursor, Step};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchOptions};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::access::Scope;
-use crate::data::collection::type_name;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::range::Range;
+use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
-use crate::store::{is_hidden, read_error};
+use crate::store::{is_system, read_error};
 
 /// The parameters of a watch.
 #[derive(Clone, Debug, Default)]
@@ -67,7 +68,7 @@ pub trait Sink: Send + 'static {
 }
 
 /// A sink whose changes become chunks of a stream.
-pub trait Story: Sink {
+pub trait StreamEncoder: Sink {
     /// The unit that is sent to the client.
     type Chunk: Send + 'static;
     /// Reports that all changes up to `version` were delivered.
@@ -112,7 +113,7 @@ pub struct Feed<S> {
     pub sink: S,
     watch: Watch,
     /// The partly delivered batch, and the position in it.
-    batch: Option<(WatchBatch, Place)>,
+    batch: Option<(WatchBatch, EventCursor)>,
     /// All changes up to this version were delivered or filtered out. A watch that starts at the next version continues
     /// without gaps or duplicates.
     progress: u64,
@@ -162,7 +163,7 @@ impl<S: Sink> Feed<S> {
             if let Some((batch, place)) = self.batch.take() {
                 let mut events = batch.events_at(place);
                 while let Some(event) = events.next() {
-                    if is_hidden(event.namespace) {
+                    if is_system(event.namespace) {
                         continue;
                     }
                     let (mut change, mut kind) = (event.change, None);
@@ -172,7 +173,7 @@ impl<S: Sink> Feed<S> {
                         kind = Some(type_name(value, true));
                         *value = b"";
                     }
-                    let more = events.clone().any(|next| !is_hidden(next.namespace));
+                    let more = events.clone().any(|next| !is_system(next.namespace));
                     self.sink.change(ChangeRef {
                         version: event.version.0,
                         commit: batch.version().0,
@@ -218,7 +219,7 @@ impl<S: Sink> Feed<S> {
 }
 
 /// Streams changes to a client until it disconnects, the watch fails or the server shuts down.
-pub async fn tell<S: Story>(
+pub async fn stream_changes<S: StreamEncoder>(
     core: Core,
     mut feed: Feed<S>,
     Heartbeat(heartbeat): Heartbeat,
@@ -232,8 +233,8 @@ pub async fn tell<S: Story>(
     loop {
         let last_poll = Instant::now();
         // The semaphore is never closed.
-        let turn = core.inner.watches.looking.acquire().await;
-        let filling = core.elsewhere(move || {
+        let turn = core.inner.watches.polling.acquire().await;
+        let filling = core.run_blocking(move || {
             let outcome = feed.fill(CHUNK_BYTES);
             (feed, outcome)
         });
@@ -284,7 +285,7 @@ pub async fn tell<S: Story>(
         }
         tokio::select! {
             () = feed.changed() => {
-                let rest = core.inner.watches.rest();
+                let rest = core.inner.watches.backoff();
                 if sent == 0 && rest >= Duration::from_millis(1) {
                     tokio::time::sleep_until(last_poll + rest).await;
                 }
@@ -302,7 +303,10 @@ pub async fn tell<S: Story>(
 }
 
 /// Sends all buffered chunks and returns their number, or `None` if the receiver is gone.
-async fn send<S: Story>(feed: &mut Feed<S>, chunks: &mpsc::Sender<S::Chunk>) -> Option<usize> {
+async fn send<S: StreamEncoder>(
+    feed: &mut Feed<S>,
+    chunks: &mpsc::Sender<S::Chunk>,
+) -> Option<usize> {
     let mut sent = 0;
     while let Some(chunk) = feed.sink.take() {
         let place = match chunks.try_reserve() {
@@ -337,7 +341,7 @@ impl Service {
             range: query.range.clone(),
         };
         permit.check()?;
-        let Ok(place) = Arc::clone(&self.inner.watches.places).try_acquire_owned() else {
+        let Ok(place) = Arc::clone(&self.inner.watches.permits).try_acquire_owned() else {
             let max = self.limits().watches;
             let detail = format!("too many open watches: limits.watches is {max}");
             return Err(Error {
@@ -346,7 +350,10 @@ impl Service {
             });
         };
         // After the barrier this node has every version that another node may have reported.
-        self.inner.store.may_scan(Consistency::Linearizable).await?;
+        self.inner
+            .store
+            .scan_barrier(Consistency::Linearizable)
+            .await?;
         let service = self.clone();
         self.blocking(move || {
             let watch = service.engine().watch(WatchOptions {

@@ -23,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{Commit, DEFAULT_NAMESPACE, Db, Namespace, Outcome};
-use firn_replica::node::ServeCall;
+use firn_replica::node::CallHandler;
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Error as ReplicaError, ReadLevel, Replicator, Written};
 
@@ -87,19 +87,19 @@ pub trait Node: Replicator + fmt::Debug {
     /// I/O.
     fn sync_log(&self) -> firn_replica::Result<()>;
     /// Whether this node is the leader.
-    fn leads(&self) -> bool;
+    fn is_leader(&self) -> bool;
     /// The timeout of requests to the cluster.
-    fn patience(&self) -> Duration;
+    fn request_timeout(&self) -> Duration;
     /// Upgrades the cluster to the latest format version, if this node is the leader and all members support it.
     fn upgrade(&self) -> BoxFuture<'_, firn_replica::Result<u16>>;
     /// Whether another node is the leader and accepts forwarded requests.
-    fn may_call_leader(&self) -> bool;
+    fn can_forward(&self) -> bool;
     /// Forwards a request to the leader. `None` means that it was not delivered, and so not applied.
-    fn call_leader(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
+    fn forward(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
     /// Broadcasts a message to all other nodes. Unreachable nodes miss it.
-    fn tell_all(&self, call: &Bytes);
+    fn broadcast(&self, call: &Bytes);
     /// Registers the handler of requests that other nodes forward.
-    fn take_calls(&self, serve: ServeCall);
+    fn take_calls(&self, serve: CallHandler);
 }
 
 impl Node for firn_replica::Node {
@@ -123,39 +123,39 @@ impl Node for firn_replica::Node {
         self.sync_log()
     }
 
-    fn leads(&self) -> bool {
-        self.leads()
+    fn is_leader(&self) -> bool {
+        self.is_leader()
     }
 
-    fn patience(&self) -> Duration {
-        self.patience()
+    fn request_timeout(&self) -> Duration {
+        self.request_timeout()
     }
 
     fn upgrade(&self) -> BoxFuture<'_, firn_replica::Result<u16>> {
         Box::pin(self.upgrade())
     }
 
-    fn may_call_leader(&self) -> bool {
-        self.may_call_leader()
+    fn can_forward(&self) -> bool {
+        self.can_forward()
     }
 
-    fn tell_all(&self, call: &Bytes) {
-        self.tell_all(call);
+    fn broadcast(&self, call: &Bytes) {
+        self.broadcast(call);
     }
 
-    fn call_leader(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
-        Box::pin(self.call_leader(call))
+    fn forward(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
+        Box::pin(self.forward(call))
     }
 
-    fn take_calls(&self, serve: ServeCall) {
-        self.take_calls(serve);
+    fn take_calls(&self, serve: CallHandler) {
+        self.set_call_handler(serve);
     }
 }
 
 /// The storage backend of a server.
 pub(crate) enum Store {
     /// The database of a standalone server.
-    Own { db: Db, default: Namespace },
+    Local { db: Db, default: Namespace },
     /// A node of a cluster.
     Node(Arc<dyn Node>),
 }
@@ -183,12 +183,12 @@ impl Deref for DbRef<'_> {
 
 /// A namespace together with a caller's permissions in it.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ScopedNamespace {
     pub(crate) namespace: Namespace,
     pub(crate) scope: Scope,
 }
 
-impl Place {
+impl ScopedNamespace {
     /// The ID of the namespace.
     #[inline]
     pub fn id(&self) -> u32 {
@@ -201,8 +201,8 @@ impl Place {
     }
 
     /// Whether this is a system namespace.
-    pub(crate) fn is_hidden(&self) -> bool {
-        is_hidden(self.name())
+    pub(crate) fn is_system(&self) -> bool {
+        is_system(self.name())
     }
 
     /// Whether the caller lacks `read` or `write` on some keys of the namespace.
@@ -222,7 +222,7 @@ impl Place {
 
 /// Whether `name` is that of a system namespace. Clients can neither create nor see one, because their namespace names
 /// cannot contain control characters.
-pub(crate) fn is_hidden(name: &str) -> bool {
+pub(crate) fn is_system(name: &str) -> bool {
     name.starts_with(char::is_control)
 }
 
@@ -230,7 +230,7 @@ impl Store {
     #[inline]
     pub(crate) fn db(&self) -> DbRef<'_> {
         match self {
-            Self::Own { db, .. } => DbRef::Own(db),
+            Self::Local { db, .. } => DbRef::Own(db),
             Self::Node(node) => DbRef::Node(node.db()),
         }
     }
@@ -238,7 +238,7 @@ impl Store {
     #[inline]
     pub(crate) fn node(&self) -> Option<&Arc<dyn Node>> {
         match self {
-            Self::Own { .. } => None,
+            Self::Local { .. } => None,
             Self::Node(node) => Some(node),
         }
     }
@@ -249,7 +249,7 @@ impl Store {
 
     pub(crate) fn namespace_in(&self, db: &DbRef<'_>, name: &str) -> Result<Namespace> {
         match (db, self) {
-            (DbRef::Own(_), Self::Own { default, .. }) if name == DEFAULT_NAMESPACE => {
+            (DbRef::Own(_), Self::Local { default, .. }) if name == DEFAULT_NAMESPACE => {
                 Ok(default.clone())
             }
             (DbRef::Own(db), _) => Ok(db.namespace(name)?),
@@ -271,7 +271,7 @@ impl Store {
     /// Resolves a namespace handle against the current database, which a Raft snapshot may have replaced.
     pub(crate) fn pinned(&self, namespace: &Namespace) -> Result<(DbRef<'_>, Namespace)> {
         match self {
-            Self::Own { db, .. } => Ok((DbRef::Own(db), namespace.clone())),
+            Self::Local { db, .. } => Ok((DbRef::Own(db), namespace.clone())),
             Self::Node(node) => {
                 let db = node.db();
                 let namespace = db.namespace(namespace.name()).map_err(read_error)?;
@@ -281,7 +281,7 @@ impl Store {
     }
 
     /// Waits for the read barrier that a scan requires.
-    pub(crate) async fn may_scan(&self, consistency: Consistency) -> Result<()> {
+    pub(crate) async fn scan_barrier(&self, consistency: Consistency) -> Result<()> {
         if let Self::Node(node) = self
             && consistency != Consistency::Stale
         {

@@ -8,7 +8,7 @@ use firn_io::fs::fault::{Fault, OpKind, Rule};
 use firn_io::rng::Rng;
 use firn_replica::{Error, MemberChange, Replicator, Role};
 use firn_sim::cluster::{delete_range, member, put};
-use firn_sim::trials;
+use firn_sim::recovery_checks;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenarios::{booted, change, fill, finish, follower_of, load, promote, simulate};
@@ -173,7 +173,7 @@ fn s10_full_disks_everywhere() {
     for seed in 0..4 {
         simulate(async {
             let (mut cluster, _) = booted(310 + seed, 3).await;
-            let tried = trials::fill_all_disks(&mut cluster, &mut Rng::new(seed)).await;
+            let tried = recovery_checks::fill_all_disks(&mut cluster, &mut Rng::new(seed)).await;
             assert_eq!(tried, Ok(()), "seed {seed}");
             cluster.settle().await.unwrap();
         });
@@ -188,7 +188,7 @@ fn s04_a_follower_that_lost_the_end_of_its_log_is_brought_up_to_date() {
             let (mut cluster, leader) = booted(40 + seed, 3).await;
             fill(&cluster, leader, 20).await;
             cluster.kill(follower_of(&cluster, leader), None);
-            let tried = trials::shorten_a_log(&mut cluster, &mut Rng::new(seed)).await;
+            let tried = recovery_checks::shorten_a_log(&mut cluster, &mut Rng::new(seed)).await;
             assert_eq!(tried, Ok(true), "seed {seed}");
             cluster.converge().await.unwrap();
         });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use firn_engine::Outcome;
 use firn_replica::{NodeId, ReadLevel, Replicator};
 use firn_sim::cluster::{Cluster, put};
-use firn_sim::locks::take;
+use firn_sim::locks::acquire;
 use tokio::time::sleep;
 
 use crate::scenarios::{booted, follower_of, simulate};
@@ -26,7 +26,7 @@ fn set_wall(cluster: &Cluster, id: NodeId, ahead_ms: i64) {
 /// Tries to acquire a lock through node `id` and returns whether that succeeded.
 async fn gets(cluster: &Cluster, id: NodeId, name: u8, ttl: Duration) -> bool {
     let node = cluster.node(id);
-    let written = node.propose(take(&node, name, ttl)).await.unwrap();
+    let written = node.propose(acquire(&node, name, ttl)).await.unwrap();
     matches!(written.outcome, Outcome::Written { .. })
 }
 

@@ -9,7 +9,7 @@ use firn_io::fs::mem::MemFs;
 use firn_io::rng::Rng;
 use firn_replica::{MemberChange, NodeId, Replicator, Write};
 use firn_sim::cluster::{Cluster, Settings, member, put};
-use firn_sim::net::{CALM, Weather};
+use firn_sim::net::{HEALTHY, NetworkFaults};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -159,9 +159,9 @@ fn a_node_joins_beside_a_load_of_large_entries() {
         }
         // Wait for a snapshot and the log purge that follows it.
         sleep(Duration::from_secs(4)).await;
-        cluster.net.set_weather(Weather {
-            most_ms: 60,
-            ..CALM
+        cluster.net.set_weather(NetworkFaults {
+            max_delay_ms: 60,
+            ..HEALTHY
         });
         let through = node.clone();
         let writer = tokio::spawn(async move {

@@ -3,10 +3,10 @@
 
 mod disks;
 mod expiry;
-mod levels;
+mod format_versions;
 mod log;
 mod moved;
-mod refill;
+mod peer_repair;
 mod scenarios;
 mod seeds;
 mod space;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use firn_io::fs::mem::CrashMode;
-use firn_replica::message::HereAnswer;
+use firn_replica::message::AddressUpdateResponse;
 use firn_replica::{Member, NodeId, Replicator};
 use firn_sim::cluster::Cluster;
 use tokio::time::{Instant, sleep};
@@ -34,11 +34,14 @@ async fn tell_all(cluster: &Cluster, round: u64, moved: &[NodeId]) {
         for &id in moved {
             for other in cluster.alive().into_iter().filter(|&other| other != id) {
                 // Ignore errors, because the leader and its reachability keep changing.
-                let _ = cluster.node(id).tell_where(other, place(id, round)).await;
+                let _ = cluster
+                    .node(id)
+                    .announce_address(other, place(id, round))
+                    .await;
             }
             let node = cluster.node(id);
             if node.status().leader == Some(id) {
-                let moved = firn_replica::MemberChange::Move(id, place(id, round));
+                let moved = firn_replica::MemberChange::UpdateAddresses(id, place(id, round));
                 let _ = node.change_members(moved).await;
             }
         }
@@ -82,9 +85,12 @@ fn s47_nodes_move() {
             let other = follower_of(&cluster, leader);
             let told = cluster
                 .node(other)
-                .tell_where(leader, place(other, 3))
+                .announce_address(leader, place(other, 3))
                 .await;
-            assert!(matches!(told, Ok(Some(HereAnswer::Refused(_)))), "{told:?}");
+            assert!(
+                matches!(told, Ok(Some(AddressUpdateResponse::Refused(_)))),
+                "{told:?}"
+            );
             finish(cluster, load).await;
         });
     }

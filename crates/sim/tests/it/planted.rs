@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use firn_replica::planted::{Bug, plant};
-use firn_sim::stage::perform;
+use firn_sim::runtime::perform;
 use firn_sim::swarm::{Fault, Plan};
 
 /// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `most` seeds do not.

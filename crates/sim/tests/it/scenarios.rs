@@ -14,19 +14,19 @@ use firn_engine::{Change, Outcome, ScanOptions, WriteBatch};
 use firn_io::fs::Fs;
 use firn_io::fs::fault::{Fault, OpKind, Rule};
 use firn_io::fs::mem::{CrashMode, MemFs};
-use firn_replica::message::{Answer, Refusal, Request, VoteRequest};
+use firn_replica::message::{Refusal, Request, Response, VoteRequest};
 use firn_replica::types::Vote;
 use firn_replica::{Error, LogId, MemberChange, NodeId, ReadLevel, Replicator, Role, Write};
 use firn_sim::client::{Load, LoadSettings};
 use firn_sim::clock::EPOCH_MS;
 use firn_sim::cluster::{Cluster, Settings, is_corruption, member, put};
-use firn_sim::damage::{Target, files};
-use firn_sim::stage;
+use firn_sim::corruption::{Target, files};
+use firn_sim::runtime;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Runs a scenario to completion and asserts that no task panicked.
 pub(crate) fn simulate<T>(work: impl Future<Output = T>) -> T {
-    let (result, panics) = stage::simulate(work);
+    let (result, panics) = runtime::simulate(work);
     assert_eq!(panics, Vec::<String>::new());
     result.expect("no panic")
 }
@@ -37,7 +37,7 @@ pub(crate) async fn booted(seed: u64, nodes: u64) -> (Cluster, NodeId) {
 
 pub(crate) async fn booted_with(seed: u64, nodes: u64, settings: Settings) -> (Cluster, NodeId) {
     let mut cluster = Cluster::new(seed, nodes, settings);
-    cluster.boot().await;
+    cluster.bootstrap().await;
     let leader = cluster.wait_for_leader().await.unwrap();
     (cluster, leader)
 }
@@ -405,7 +405,7 @@ fn s16_isolate_leader() {
         let (mut cluster, leader) = booted(21, 3).await;
         let first = cluster.node(leader).propose(put(b"k", b"1", None)).await;
         first.unwrap();
-        cluster.part(&[leader].into());
+        cluster.partition(&[leader].into());
         let alone = cluster.node(leader);
         let write = tokio::spawn({
             let alone = alone.clone();
@@ -434,7 +434,7 @@ fn s16_a_leader_without_a_majority_says_so_and_refuses_at_once() {
         let (mut cluster, leader) = booted(22, 3).await;
         let alone = cluster.node(leader);
         alone.propose(put(b"k", b"1", None)).await.unwrap();
-        cluster.part(&[leader].into());
+        cluster.partition(&[leader].into());
         let proposed = tokio::spawn({
             let alone = alone.clone();
             async move { alone.propose(put(b"k", b"2", None)).await }
@@ -527,8 +527,8 @@ fn s25_who_handed_over_in_vain_leads_again() {
             async move { node.propose(put(b"late", b"1", None)).await }
         });
         sleep(Duration::from_millis(20)).await;
-        assert!(node.transfer(to).await.is_err());
-        cluster.net.mend_all();
+        assert!(node.transfer_leadership(to).await.is_err());
+        cluster.net.unblock_all();
         let leader = cluster.wait_for_leader().await.unwrap();
         let written = cluster.node(leader).propose(put(b"k", b"1", None)).await;
         written.unwrap();
@@ -618,7 +618,7 @@ fn a_leader_that_hands_over_has_no_lease() {
         let next = follower_of(&cluster, leader);
         let handing_over = tokio::spawn({
             let old = old.clone();
-            async move { old.transfer(next).await }
+            async move { old.transfer_leadership(next).await }
         });
         while cluster.node(next).status().role != Role::Leader {
             sleep(Duration::from_millis(1)).await;
@@ -730,7 +730,7 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
         let most = cluster.settings.timing.election_max;
         // Isolate all nodes, so that they receive only this test's requests.
         for id in 1..=3 {
-            cluster.part(&[id].into());
+            cluster.partition(&[id].into());
         }
         let mut term = cluster.node(leader).status().term;
         let mut ask = async |node: firn_replica::Node, real: bool, transfer: bool| {
@@ -749,8 +749,8 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
                 true => Request::Vote(asked),
                 false => Request::PreVote(asked),
             };
-            match Answer::decode(&node.handle(request.encode().into()).await) {
-                Ok(Answer::Vote(answer)) => answer.granted,
+            match Response::decode(&node.handle(request.encode().into()).await) {
+                Ok(Response::Vote(answer)) => answer.granted,
                 other => panic!("{other:?}"),
             }
         };
@@ -879,7 +879,7 @@ fn s26_member_replace() {
         promote(&node, 4).await;
         assert_eq!(node.status().voters(), [1, 2, 3, 4].into());
         // Transfer leadership to the new node and remove the old leader.
-        node.transfer(4).await.unwrap();
+        node.transfer_leadership(4).await.unwrap();
         assert_eq!(cluster.wait_for_leader().await.unwrap(), 4);
         let remove = || MemberChange::Remove([leader].into());
         let not_here = node.change_members(remove()).await;
@@ -1022,7 +1022,7 @@ fn s29_learner_never_counts() {
         }
         sleep(Duration::from_millis(500)).await;
         let voters: BTreeSet<NodeId> = (1..=3).filter(|&id| id != leader).collect();
-        cluster.part(&voters);
+        cluster.partition(&voters);
         let written = cluster.node(leader).propose(put(b"k", b"v", None)).await;
         assert!(written.is_err(), "one voter and two learners: {written:?}");
         // An unreachable learner cannot be promoted.
@@ -1048,9 +1048,9 @@ fn s36_follower_forward_loop() {
         // A peer mistakes the follower for the leader.
         let request = Request::Propose(vec![put(b"k", b"v", None)]).encode();
         let answer = cluster.node(follower).handle(request.into()).await;
-        let answer = Answer::decode(&answer).unwrap();
+        let answer = Response::decode(&answer).unwrap();
         assert!(
-            matches!(answer, Answer::Refused(Refusal::NotLeader(Some(id))) if id == leader),
+            matches!(answer, Response::Refused(Refusal::NotLeader(Some(id))) if id == leader),
             "{answer:?}"
         );
         let answer = cluster
@@ -1058,8 +1058,8 @@ fn s36_follower_forward_loop() {
             .handle(Request::ReadIndex.encode().into())
             .await;
         assert!(matches!(
-            Answer::decode(&answer).unwrap(),
-            Answer::Refused(_)
+            Response::decode(&answer).unwrap(),
+            Response::Refused(_)
         ));
     });
 }

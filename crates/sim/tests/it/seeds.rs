@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use firn_sim::stage::perform;
+use firn_sim::runtime::run_plan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
 fn sound(plan: Plan) -> Report {
     let (seed, nodes) = (plan.seed, plan.nodes);
     let faults: Vec<String> = plan.faults.iter().map(|fault| fault.name()).collect();
-    let report = perform(plan);
+    let report = run_plan(plan);
     assert!(
         report.violations.is_empty(),
         "seed {seed}, {nodes} nodes, faults {}: {:#?}\n\
@@ -78,9 +78,9 @@ fn further_seeds_are_sound() {
 fn a_seed_decides_everything() {
     for seed in [5, 6, 7, 8] {
         let plan = || Plan::new(seed, 3);
-        assert_eq!(perform(plan()), perform(plan()), "seed {seed}");
+        assert_eq!(run_plan(plan()), run_plan(plan()), "seed {seed}");
     }
-    let trace = |seed| perform(Plan::new(seed, 3)).trace;
+    let trace = |seed| run_plan(Plan::new(seed, 3)).trace;
     assert_ne!(trace(5), trace(6));
 }
 
@@ -100,7 +100,7 @@ fn a_seed_decides_everything_in_another_process() {
         trace.expect("a trace").trim_end_matches(',').to_owned()
     };
     for seed in [5, 9] {
-        let here = perform(Plan::new(seed, 5)).trace.to_string();
+        let here = run_plan(Plan::new(seed, 5)).trace.to_string();
         assert_eq!(here, trace(seed));
     }
 }

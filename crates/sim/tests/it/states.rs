@@ -111,7 +111,7 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
         listen(&mut watch, &mut next).unwrap();
         let told = next;
         assert!(told > 20, "{told}");
-        cluster.part(&[away].into());
+        cluster.partition(&[away].into());
         fill(&cluster, leader, 400).await;
         cluster.node(leader).snapshot().await.unwrap();
         sleep(Duration::from_secs(4)).await;

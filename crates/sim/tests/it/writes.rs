@@ -17,7 +17,7 @@ fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
         let (cluster, leader) = booted(count, 3).await;
         let node = cluster.node(leader);
         node.propose(put(b"first", b"v", None)).await.unwrap();
-        let before = node.counts();
+        let before = node.stats();
         let mut writers = Vec::new();
         for id in 0..count {
             let (node, millis) = (Arc::new(node.clone()), millis.clone());
@@ -39,7 +39,7 @@ fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
         for writer in writers {
             longest = longest.max(writer.await.unwrap());
         }
-        let after = node.counts();
+        let after = node.stats();
         assert_eq!(after.writes - before.writes, count * 200);
         let entries = (after.entries - before.entries) as f64;
         ((count * 200) as f64 / entries, longest)
@@ -70,8 +70,8 @@ fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
         let (mut cluster, old) = booted(7, 3).await;
         let node = cluster.node(old);
         node.propose(put(b"first", b"v", None)).await.unwrap();
-        cluster.part(&[old].into());
-        let entries = node.counts().entries;
+        cluster.partition(&[old].into());
+        let entries = node.stats().entries;
         let mut waiting = Vec::new();
         for n in 0..64_u8 {
             let node = node.clone();
@@ -93,7 +93,7 @@ fn what_queued_up_while_a_leader_was_cut_off_is_not_proposed_by_it() {
                 Err(error) => panic!("{error}"),
             }
         }
-        let proposed = node.counts().entries - entries;
+        let proposed = node.stats().entries - entries;
         assert!(proposed <= 2, "{proposed} entries");
         cluster.settle().await.unwrap();
         assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
@@ -107,7 +107,7 @@ fn what_nobody_waits_for_any_more_is_not_written() {
         let (mut cluster, old) = booted(8, 3).await;
         let node = cluster.node(old);
         node.propose(put(b"first", b"v", None)).await.unwrap();
-        cluster.part(&[old].into());
+        cluster.partition(&[old].into());
         let mut waiting = Vec::new();
         for n in 0..16_u8 {
             let node = node.clone();

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use proptest::prelude::*;
 
 use super::*;
-use crate::table::sstable::Expiry;
+use crate::table::sstable::ExpiryHistogram;
 use crate::tree::version::tests::{build, meta};
 use crate::tree::version::{BlobMeta, BlobRef, VersionBuilder};
 
@@ -601,7 +601,7 @@ impl World {
             min_seqno: seqnos().min().unwrap(),
             max_seqno: seqnos().max().unwrap(),
             blob_refs: Vec::new(),
-            expiry: Some(Expiry::default()),
+            expiry: Some(ExpiryHistogram::default()),
         };
         self.contents.insert(id, entries);
         meta
@@ -765,7 +765,7 @@ impl World {
         for level in 0..LAST {
             assert!(version.levels()[level].bytes() <= picker.targets[level]);
         }
-        let settled = |f: &FileMeta| picker.is_dense_and_settled(f);
+        let settled = |f: &FileMeta| picker.has_droppable_tombstones(f);
         assert!(
             !version
                 .all_files()

@@ -49,11 +49,11 @@ use firn_io::codec::{Reader, get_u32, put_u32, put_u64, put_varint_u32, put_vari
 use firn_io::fs::{Advice, File};
 
 use crate::base::error::{Error, Result};
+use crate::base::filenames::{BLOB_MAGIC, FORMAT_VERSION};
 use crate::base::key::FileId;
-use crate::base::names::{BLOB_MAGIC, FORMAT_VERSION};
 use crate::base::options::{Compression, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::table::file_writer::FileWriter;
-use crate::table::sstable::stored::{Bad, Compressor, decompress};
+use crate::table::sstable::envelope::{BlockError, Compressor, decompress};
 
 #[cfg(test)]
 mod tests;
@@ -277,7 +277,7 @@ impl BlobWriter {
         summary.count += 1;
         summary.record_bytes += (out.len() - start) as u64;
         summary.value_bytes += u64::from(value_len);
-        writer.write_pieces()?;
+        writer.write_chunks()?;
         Ok(BlobPointer {
             file: id,
             offset,
@@ -458,10 +458,10 @@ impl BlobFile {
         Error::corruption(self.file.path(), offset, detail)
     }
 
-    fn unusable(&self, offset: u64, why: Bad) -> Error {
+    fn unusable(&self, offset: u64, why: BlockError) -> Error {
         match why {
-            Bad::Damaged(detail) => self.damaged(offset, detail),
-            Bad::Unsupported(detail) => Error::UnsupportedFormat(format!(
+            BlockError::Corrupt(detail) => self.damaged(offset, detail),
+            BlockError::Unsupported(detail) => Error::UnsupportedFormat(format!(
                 "{} at offset {offset}: {detail}",
                 self.file.path().display()
             )),

@@ -45,7 +45,7 @@ use std::sync::Arc;
 use firn_io::pages::{PAGE_BYTES, Pages};
 
 use crate::base::key::{SeqNo, Trailer};
-use crate::base::sync::{AtomicPtr, Ordering, Written};
+use crate::base::sync::{AtomicPtr, Ordering, WriteMarker};
 use crate::table::memtable::pool::{ChunkPool, POOLED_BYTES};
 
 /// Alignment of tree nodes: the low eight bits of their addresses are free for tags.
@@ -75,7 +75,7 @@ pub(super) struct Header {
     key_len: u32,
     value_len: u32,
     /// Zero-sized; lets the loom tests check that the entry was written before it is read.
-    written: Written,
+    written: WriteMarker,
 }
 
 #[repr(C)]
@@ -202,7 +202,7 @@ impl Arena {
     }
 
     /// Allocates the first version of a key, without links.
-    pub(super) fn first(
+    pub(super) fn alloc_unlinked(
         &mut self,
         key: &[u8],
         trailer: Trailer,
@@ -218,7 +218,7 @@ impl Arena {
                 trailer: trailer.0,
                 key_len,
                 value_len,
-                written: Written::now(),
+                written: WriteMarker::now(),
             });
             copy(copy(copy(header.add(1).cast(), key), value[0]), value[1]);
             header
@@ -226,7 +226,7 @@ impl Arena {
     }
 
     /// Allocates a version with links, to go on top of `next`, an entry of the same key.
-    pub(super) fn over(
+    pub(super) fn alloc_linked(
         &mut self,
         next: Entry<'_>,
         trailer: Trailer,
@@ -255,7 +255,7 @@ impl Arena {
                 trailer: trailer.0 | flags,
                 key_len,
                 value_len,
-                written: Written::now(),
+                written: WriteMarker::now(),
             });
             let rest = header.add(1);
             let rest = if elsewhere {
@@ -283,7 +283,7 @@ impl Arena {
                 trailer,
                 key_len: old.key_len,
                 value_len: old.value_len,
-                written: Written::now(),
+                written: WriteMarker::now(),
             });
             let addresses = header.add(1).cast::<*const u8>();
             addresses.write(of.key().as_ptr());
@@ -337,7 +337,7 @@ impl Drop for Chunks {
         if let Some(pool) = &self.pool
             && !pooled.is_empty()
         {
-            pool.give(pooled);
+            pool.release(pooled);
         }
     }
 }

@@ -34,7 +34,7 @@
     reason = "nodes are shared with readers that take no lock"
 )]
 
-pub(crate) mod many;
+pub(crate) mod batch;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -546,7 +546,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
     ) -> NonNull<Header> {
         let trailer = Trailer::new(seqno, kind);
         let mut writer = self.writer.lock();
-        writer.arena.first(key, trailer, [value, &[]])
+        writer.arena.alloc_unlinked(key, trailer, [value, &[]])
     }
 
     /// Bulk-loads entries. The tree must receive no other writes meanwhile. Among entries with the same key and
@@ -657,7 +657,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             let leaf = unsafe { leaf.as_ref() };
             let order = leaf.order.load(Ordering::Relaxed);
             if order_len(order) < L {
-                let entry = writer.arena.first(key, trailer, value);
+                let entry = writer.arena.alloc_unlinked(key, trailer, value);
                 leaf.push(order, order_len(order), key, entry);
                 writer.last = Some((NonNull::from(leaf), entry));
                 self.count_key();
@@ -667,7 +667,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         // The writer lock is held, so no node changes or is recycled during the descent.
         let mut link = self.root.load(Ordering::Relaxed);
         if link.is_null() {
-            let entry = writer.arena.first(key, trailer, value);
+            let entry = writer.arena.alloc_unlinked(key, trailer, value);
             let leaf = self.new_leaf(writer, 0, &[entry]);
             writer.last = Some((NonNull::from(leaf), entry));
             self.root.store(link_to_leaf(leaf), Ordering::Release);
@@ -692,7 +692,7 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         if let Some((slot, head)) = place.found {
             return self.insert_version(writer, &leaf.entry[slot], head, trailer, value);
         }
-        let entry = writer.arena.first(key, trailer, value);
+        let entry = writer.arena.alloc_unlinked(key, trailer, value);
         if order_len(order) < L {
             leaf.push(order, place.rank, key, entry);
         } else {
@@ -728,8 +728,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             return false;
         }
         let new = match below {
-            Some(below) => writer.arena.over(below, trailer, value),
-            None => writer.arena.first(head.key(), trailer, value),
+            Some(below) => writer.arena.alloc_linked(below, trailer, value),
+            None => writer.arena.alloc_unlinked(head.key(), trailer, value),
         };
         let new = self.entry(new);
         match above {

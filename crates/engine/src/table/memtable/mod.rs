@@ -31,7 +31,7 @@ use crate::base::key::{Kind, SeqNo, Trailer};
 use crate::table::iterator::InternalIterator;
 use crate::table::memtable::btree::{Cursor, Tree};
 
-pub(crate) use crate::table::memtable::btree::many::Way;
+pub(crate) use crate::table::memtable::btree::batch::Descent;
 use crate::table::memtable::ranges::Ranges;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 
@@ -108,7 +108,7 @@ impl Memtable {
         &'a self,
         keys: &[&[u8]],
         snapshot: SeqNo,
-        ways: &mut Vec<Way>,
+        ways: &mut Vec<Descent>,
         mut found: impl FnMut(usize, Option<(Trailer, &'a [u8])>),
     ) {
         self.tree.heads(keys, ways, |at, head| {

@@ -64,7 +64,7 @@ impl ChunkPool {
     }
 
     /// Adds chunks up to the pool's limit and frees the rest.
-    pub(super) fn give(self: &Arc<Self>, mut chunks: Vec<Pages>) {
+    pub(super) fn release(self: &Arc<Self>, mut chunks: Vec<Pages>) {
         let arm = {
             let mut state = self.state.lock();
             let room = self.max_chunks.saturating_sub(state.chunks.len());
@@ -132,7 +132,7 @@ mod tests {
         let exec = Arc::new(Stepper::new(1, clock.clone()));
         let pool = ChunkPool::new(4 * POOLED_BYTES, exec.clone());
         assert!(pool.take().is_none());
-        pool.give(chunks(6));
+        pool.release(chunks(6));
         let held = |pool: &ChunkPool| pool.state.lock().chunks.len();
         assert_eq!(held(&pool), 4);
         let taken = pool.take().unwrap();
@@ -146,14 +146,14 @@ mod tests {
         assert_eq!(held(&pool), 3);
         // One of the three was needed.
         let other = pool.take().unwrap();
-        pool.give(vec![other]);
+        pool.release(vec![other]);
         pass();
         assert_eq!(held(&pool), 1);
         pass();
         assert_eq!(held(&pool), 0);
-        // An empty pool stops its timer, and `give` restarts it.
+        // An empty pool stops its timer, and `release` restarts it.
         assert!(!pool.state.lock().armed);
-        pool.give(vec![taken]);
+        pool.release(vec![taken]);
         pass();
         pass();
         assert_eq!(held(&pool), 0);

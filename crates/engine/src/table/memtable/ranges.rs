@@ -163,7 +163,7 @@ impl Ranges {
             Some(at) => all.past.remove(at),
             None => {
                 let seen = all.list.iter().filter(|t| t.seqno <= snapshot);
-                let set = RangeTombstones::seen_at(seen, &[snapshot]);
+                let set = RangeTombstones::visible_at(seen, &[snapshot]);
                 (snapshot, Arc::new(set))
             }
         };
@@ -177,7 +177,7 @@ impl Ranges {
 
     /// Builds one set of the tombstones visible at the ascending snapshots `numbers` or at any later sequence number.
     pub(super) fn seen_at(&self, numbers: &[SeqNo]) -> RangeTombstones {
-        RangeTombstones::seen_at(&self.all.lock().list, numbers)
+        RangeTombstones::visible_at(&self.all.lock().list, numbers)
     }
 
     /// The smallest and the greatest sequence number.

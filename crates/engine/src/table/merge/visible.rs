@@ -51,7 +51,7 @@ impl View {
 
 /// The result of [`VisibleIter::next_allowed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moved {
+pub enum StepResult {
     /// The iterator is at a visible entry.
     Found,
     /// The budget ran out. All keys before [`VisibleIter::key`] have been processed, but not that key itself.
@@ -416,21 +416,21 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     ///
     /// # Errors
     /// As for `next`.
-    pub fn next_allowed(&mut self) -> Result<Moved> {
+    pub fn next_allowed(&mut self) -> Result<StepResult> {
         let moved = self.move_allowed();
         self.state = match moved {
-            Ok(Moved::Found) => State::Returned,
+            Ok(StepResult::Found) => State::Returned,
             _ => State::Ended,
         };
         moved
     }
 
-    fn move_allowed(&mut self) -> Result<Moved> {
+    fn move_allowed(&mut self) -> Result<StepResult> {
         match self.state {
             State::Returned => self.iter.next_key()?,
             State::Positioned => {}
             State::New => self.start_forward()?,
-            State::Ended => return Ok(Moved::Ended),
+            State::Ended => return Ok(StepResult::Ended),
         }
         while self.iter.valid() {
             let key = self.iter.key();
@@ -443,7 +443,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
                     Bound::Unbounded => key.is_empty(),
                 };
                 if !is_first {
-                    return Ok(Moved::Spent);
+                    return Ok(StepResult::Spent);
                 }
                 self.iter.allow(1)?;
                 continue;
@@ -457,11 +457,11 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
             self.trailer = trailer;
             let decoded = self.is_value(trailer, self.iter.value(), self.iter.key())?;
             if decoded.keep(self) {
-                return Ok(Moved::Found);
+                return Ok(StepResult::Found);
             }
             self.iter.next_key()?;
         }
-        Ok(Moved::Ended)
+        Ok(StepResult::Ended)
     }
 }
 
@@ -521,6 +521,10 @@ fn seek_at_or_before(
     buffer.push(0);
     iter.seek_before(buffer)
 }
+
+// Former name, kept for compatibility.
+#[doc(hidden)]
+pub use self::StepResult as Moved;
 
 #[cfg(test)]
 mod tests {
@@ -607,7 +611,7 @@ mod tests {
             let merge = MergingIter::with_tombstones(vec![source], sets, SeqNo::MAX);
             let mut iter = VisibleIter::new(merge, View::all(SeqNo::MAX, 0));
             iter.allow(10).unwrap();
-            assert_eq!(iter.next_allowed().unwrap(), Moved::Spent);
+            assert_eq!(iter.next_allowed().unwrap(), StepResult::Spent);
             assert_eq!(iter.key(), b"0010");
             assert_eq!(steps.load(Relaxed), 10);
         }
@@ -632,11 +636,11 @@ mod tests {
                 iter.allow(steps).unwrap();
                 let moved = loop {
                     match iter.next_allowed().unwrap() {
-                        Moved::Found => seen.push(current(&iter)),
+                        StepResult::Found => seen.push(current(&iter)),
                         moved => break moved,
                     }
                 };
-                if moved == Moved::Ended {
+                if moved == StepResult::Ended {
                     break;
                 }
                 let next = iter.key().to_vec();

@@ -36,9 +36,9 @@
 //! ```
 //!
 //! [`BlockBuf`] builds images in a reusable buffer, and [`View`] reads them. A block that is searched only once gets no
-//! image: see `skim`.
+//! image: see `partial`.
 
-mod skim;
+mod partial;
 
 use std::cmp::Ordering;
 
@@ -49,7 +49,7 @@ use firn_io::codec::{
 use crate::base::key::{SeqNo, window};
 use crate::base::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::base::prefetch::prefetch_span;
-use crate::table::sstable::stored::{self, Bad};
+use crate::table::sstable::envelope::{self, BlockError};
 
 /// Minimum size of an entry: three lengths and a kind.
 const MIN_ENTRY_BYTES: usize = 4;
@@ -504,7 +504,7 @@ fn first_window(bytes: &[u8], skip: usize) -> u32 {
 
 /// The result of searching a block for one key.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum BlockSearch {
     /// The newest visible version of the key.
     Entry(Entry),
     /// Neither this block nor a later one has a visible version of the key.
@@ -539,16 +539,16 @@ impl BlockBuf {
 
     /// Decompresses the payload of a stored block and decodes it. After an error the buffer holds no
     /// block.
-    pub(crate) fn unpack(&mut self, payload: &[u8], compression: u8) -> Result<(), Bad> {
+    pub(crate) fn decompress(&mut self, payload: &[u8], compression: u8) -> Result<(), BlockError> {
         self.len = 0;
-        let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
-        stored::unpack_into(payload, compression, self.room_for(len))?;
-        self.build(len).map_err(Bad::Damaged)
+        let len = envelope::uncompressed_len(payload, compression, MAX_BLOCK_BYTES)?;
+        envelope::decode_payload_into(payload, compression, self.reserve_block(len))?;
+        self.build(len).map_err(BlockError::Corrupt)
     }
 
     /// Discards the current block and returns the space for the next one, of `len` bytes.
     #[inline]
-    fn room_for(&mut self, len: usize) -> &mut [u8] {
+    fn reserve_block(&mut self, len: usize) -> &mut [u8] {
         self.len = 0;
         if self.bytes.len() > MAX_RETAINED_BYTES {
             self.bytes = Vec::new();
@@ -843,7 +843,7 @@ impl<'a> View<'a> {
 
     /// The newest entry of `key` whose trailer is at most `trailer`.
     #[inline]
-    pub(crate) fn get(&self, key: &[u8], trailer: u64) -> Found {
+    pub(crate) fn get(&self, key: &[u8], trailer: u64) -> BlockSearch {
         self.get_among(self.candidates(key), key, trailer)
     }
 
@@ -887,12 +887,12 @@ impl<'a> View<'a> {
     /// The common prefix is compared last, against the restart point of the entry found instead of the block's first
     /// key. That saves a cache line.
     #[inline]
-    pub(crate) fn get_among(&self, range: (usize, usize), key: &[u8], trailer: u64) -> Found {
+    pub(crate) fn get_among(&self, range: (usize, usize), key: &[u8], trailer: u64) -> BlockSearch {
         let Some((head, tail)) = key.split_at_checked(self.layout.common as usize) else {
-            return Found::Nothing;
+            return BlockSearch::Nothing;
         };
         if range.0 == range.1 {
-            return Found::Nothing;
+            return BlockSearch::Nothing;
         }
         match self.binary_search(range, tail, trailer) {
             (i, Some((entry, true))) => {
@@ -902,13 +902,13 @@ impl<'a> View<'a> {
                     self.restart_key(i)
                 };
                 if whole.starts_with(head) {
-                    Found::Entry(entry)
+                    BlockSearch::Entry(entry)
                 } else {
-                    Found::Nothing
+                    BlockSearch::Nothing
                 }
             }
-            (i, None) if i == self.count() => Found::PastEnd,
-            _ => Found::Nothing,
+            (i, None) if i == self.count() => BlockSearch::PastEnd,
+            _ => BlockSearch::Nothing,
         }
     }
 }
@@ -957,14 +957,16 @@ mod tests {
         let bytes = build(&entries, 16);
         let [_, (payload, lz4)] = payloads(&bytes);
         let mut buf = BlockBuf::default();
-        let (found, read) = buf.skim((&payload, lz4), &[10], u64::MAX).unwrap();
-        assert!(matches!(found, Found::Entry(e) if read[e.value..e.end] == [10; 100]));
+        let (found, read) = buf
+            .search_partial((&payload, lz4), &[10], u64::MAX)
+            .unwrap();
+        assert!(matches!(found, BlockSearch::Entry(e) if read[e.value..e.end] == [10; 100]));
         assert!(read.len() < bytes.len() / 2, "{}", read.len());
         // Leftover bytes of an earlier block must not hide that this block is truncated.
-        buf.unpack(&payload, lz4).unwrap();
+        buf.decompress(&payload, lz4).unwrap();
         let mut short = payload[..4].to_vec();
         short.extend(lz4_flex::block::compress(&bytes[..bytes.len() - 50]));
-        assert!(buf.skim((&short, lz4), &[39], u64::MAX).is_err());
+        assert!(buf.search_partial((&short, lz4), &[39], u64::MAX).is_err());
     }
 
     #[test]
@@ -1085,11 +1087,11 @@ mod tests {
                 let before = entries.partition_point(|(k, t, _)| (k, std::cmp::Reverse(t)) < wanted);
                 prop_assert_eq!(block.lower_bound(&key, trailer), before);
                 for (payload, compression) in &payloads {
-                    let (found, bytes) = other.skim((payload, *compression), &key, trailer).unwrap();
+                    let (found, bytes) = other.search_partial((payload, *compression), &key, trailer).unwrap();
                     match (found, entries.get(before)) {
-                        (Found::PastEnd, None) => {}
-                        (Found::Nothing, Some((k, ..))) => prop_assert_ne!(k, &key),
-                        (Found::Entry(e), Some((k, t, value))) => {
+                        (BlockSearch::PastEnd, None) => {}
+                        (BlockSearch::Nothing, Some((k, ..))) => prop_assert_ne!(k, &key),
+                        (BlockSearch::Entry(e), Some((k, t, value))) => {
                             prop_assert_eq!((&key, e.trailer, &bytes[e.value..e.end]), (k, *t, &value[..]));
                         }
                         wrong => prop_assert!(false, "{:?}", wrong),
@@ -1099,13 +1101,14 @@ mod tests {
                 match entries.get(before) {
                     None => {
                         let is_last = entries.last().unwrap().0 == key;
-                        prop_assert!(matches!(found, Found::PastEnd) || !is_last && matches!(found, Found::Nothing));
+                        prop_assert!(matches!(found, BlockSearch::PastEnd)
+                            || !is_last && matches!(found, BlockSearch::Nothing));
                     }
                     Some((k, t, _)) if *k == key => match found {
-                        Found::Entry(entry) => prop_assert_eq!(entry.trailer, *t),
+                        BlockSearch::Entry(entry) => prop_assert_eq!(entry.trailer, *t),
                         other => prop_assert!(false, "{:?}", other),
                     },
-                    Some(_) => prop_assert!(!matches!(found, Found::Entry(_))),
+                    Some(_) => prop_assert!(!matches!(found, BlockSearch::Entry(_))),
                 }
             }
         }
@@ -1132,7 +1135,9 @@ mod tests {
         for (payload, compression) in payloads(&bytes) {
             for key in [&b""[..], b"ab", b"abc", b"b", b"\xff"] {
                 let mut buf = BlockBuf::default();
-                if let Ok((Found::Entry(entry), read)) = buf.skim((&payload, compression), key, 8) {
+                if let Ok((BlockSearch::Entry(entry), read)) =
+                    buf.search_partial((&payload, compression), key, 8)
+                {
                     assert_eq!(read[entry.value..entry.end], bytes[entry.value..entry.end]);
                 }
             }

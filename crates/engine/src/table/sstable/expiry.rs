@@ -17,14 +17,14 @@ const STEPS: usize = 8;
 
 /// Histogram of the expiry times of a table's entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Expiry {
+pub struct ExpiryHistogram {
     /// Number of entries that have an expiry time.
     pub count: u64,
     /// Pairs of (time, bytes that expire after the previous step and by this time), in ascending order.
     pub steps: Vec<(u64, u64)>,
 }
 
-impl Expiry {
+impl ExpiryHistogram {
     /// Records `bytes` that expire at `at_ms`.
     pub(crate) fn add(&mut self, at_ms: u64, bytes: u64) {
         let at_ms = at_ms | (UNIT_MS - 1);
@@ -104,16 +104,19 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let expiry = Expiry {
+        let expiry = ExpiryHistogram {
             count: 300,
             steps: vec![(1023, 7), (3071, 200)],
         };
         let mut bytes = Vec::new();
         expiry.encode(&mut bytes);
         assert_eq!(bytes, [0xac, 2, 0xff, 7, 7, 0x80, 16, 0xc8, 1]);
-        assert_eq!(Expiry::decode(&bytes), Some(expiry));
-        assert_eq!(Expiry::decode(&bytes[..3]), None);
-        assert_eq!(Expiry::decode(&[0]), Some(Expiry::default()));
+        assert_eq!(ExpiryHistogram::decode(&bytes), Some(expiry));
+        assert_eq!(ExpiryHistogram::decode(&bytes[..3]), None);
+        assert_eq!(
+            ExpiryHistogram::decode(&[0]),
+            Some(ExpiryHistogram::default())
+        );
     }
 
     proptest! {
@@ -122,7 +125,7 @@ mod tests {
             entries in proptest::collection::vec((0u64..100_000, 1u64..100), 0..200),
             now_ms in 0u64..120_000,
         ) {
-            let mut expiry = Expiry::default();
+            let mut expiry = ExpiryHistogram::default();
             for &(at, bytes) in &entries {
                 expiry.add(at, bytes);
             }

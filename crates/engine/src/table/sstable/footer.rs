@@ -16,8 +16,8 @@
 use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::{Reader, put_u32, put_u64};
 
-use crate::base::names::{FORMAT_VERSION, SSTABLE_MAGIC};
-use crate::table::sstable::stored::ENVELOPE_BYTES;
+use crate::base::filenames::{FORMAT_VERSION, SSTABLE_MAGIC};
+use crate::table::sstable::envelope::ENVELOPE_BYTES;
 
 /// Length of the footer.
 pub(crate) const FOOTER_BYTES: usize = 80;

@@ -21,7 +21,7 @@ use crate::base::key::window;
 use crate::base::prefetch::prefetch_lines;
 use crate::table::cache::Hint;
 use crate::table::sstable::block::common_prefix;
-use crate::table::sstable::stored::ENVELOPE_BYTES;
+use crate::table::sstable::envelope::ENVELOPE_BYTES;
 
 /// Blocks per group, and the fanout of the pyramid.
 const FANOUT: usize = 8;
@@ -321,12 +321,12 @@ impl Index {
     /// before it. The number of blocks if there is none.
     #[inline]
     pub(crate) fn find(&self, key: &[u8]) -> usize {
-        self.find_on(self.descend(key), key)
+        self.finish_find(self.descend(key), key)
     }
 
     /// Completes [`find`](Self::find), given the result of [`descend`](Self::descend).
     #[inline]
-    pub(crate) fn find_on(&self, way: Result<usize, usize>, key: &[u8]) -> usize {
+    pub(crate) fn finish_find(&self, way: Result<usize, usize>, key: &[u8]) -> usize {
         match way {
             Ok(from) => self.find_from(from, key),
             Err(block) => block,

@@ -29,12 +29,12 @@ const SMALL_CHUNK: usize = 8;
 /// Decompresses `bytes` to the front of `out` and returns the output length. Returns `None` if the input is not a valid
 /// LZ4 block or the output does not fit.
 pub(super) fn decompress(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
-    decompress_on(bytes, out, Reached::default(), usize::MAX).map(|reached| reached.end)
+    decompress_until(bytes, out, Progress::default(), usize::MAX).map(|reached| reached.end)
 }
 
 /// Progress of a partial decompression.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Reached {
+pub(super) struct Progress {
     /// Input bytes consumed.
     at: usize,
     /// Output bytes produced. The rest of the output buffer is arbitrary.
@@ -43,12 +43,12 @@ pub(super) struct Reached {
 
 /// Continues decompressing until at least `wanted` bytes are produced or the input ends.
 #[inline(always)]
-pub(super) fn decompress_on(
+pub(super) fn decompress_until(
     bytes: &[u8],
     out: &mut [u8],
-    Reached { mut at, mut end }: Reached,
+    Progress { mut at, mut end }: Progress,
     wanted: usize,
-) -> Option<Reached> {
+) -> Option<Progress> {
     // Below these limits the fast loop has room to read a token, `SHORT` literals and an offset, and to write `SHORT`
     // literals and a `SHORT`-byte match in whole chunks.
     let roomy_in = bytes.len().saturating_sub(SHORT + CHUNK);
@@ -66,7 +66,7 @@ pub(super) fn decompress_on(
                 copy_all(bytes, at, literals, out, end)?;
                 if at + literals == bytes.len() {
                     let (at, end) = (at + literals, end + literals);
-                    return Some(Reached { at, end });
+                    return Some(Progress { at, end });
                 }
             }
         }
@@ -97,7 +97,7 @@ pub(super) fn decompress_on(
         copy_match(out, start, end, repeated)?;
         end += repeated;
     }
-    Some(Reached { at, end })
+    Some(Progress { at, end })
 }
 
 /// A token with this literal or match length is followed by extra length bytes.
@@ -283,10 +283,10 @@ mod tests {
         #[test]
         fn it_stops_early_and_goes_on(bytes in repetitive(), step in 1..300_usize) {
             let compressed = lz4_flex::block::compress(&bytes);
-            let (mut out, mut reached) = (vec![0xee; bytes.len()], Reached::default());
+            let (mut out, mut reached) = (vec![0xee; bytes.len()], Progress::default());
             while reached.end < bytes.len() {
                 let wanted = bytes.len().min(reached.end + step);
-                reached = decompress_on(&compressed, &mut out, reached, wanted).unwrap();
+                reached = decompress_until(&compressed, &mut out, reached, wanted).unwrap();
                 prop_assert!(reached.end >= wanted);
                 prop_assert_eq!(&out[..reached.end], &bytes[..reached.end]);
             }

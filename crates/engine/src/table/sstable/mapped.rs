@@ -45,12 +45,7 @@ impl Mapped {
 
     /// Like [`File::read_at_once`], except that it may occasionally block.
     #[inline]
-    pub(crate) fn read_at_once(
-        &self,
-        file: &dyn File,
-        buf: &mut [u8],
-        offset: u64,
-    ) -> Result<bool> {
+    pub(crate) fn try_read(&self, file: &dyn File, buf: &mut [u8], offset: u64) -> Result<bool> {
         let found = self.found.load(Ordering::Relaxed);
         if found >= MIN_CONSECUTIVE_HITS && buf.len() <= MAX_MAPPED_READ_BYTES {
             let left = LEFT.get();

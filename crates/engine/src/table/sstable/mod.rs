@@ -17,8 +17,8 @@
 //!  └────────────────────┘ end of file
 //! ```
 //!
-//! Every block is stored in an envelope with its compression type and a checksum (`stored`). Every byte of the file is
-//! covered by a checksum.
+//! Every block is stored in an envelope with its compression type and a checksum (`envelope`). Every byte of the file
+//! is covered by a checksum.
 //!
 //! # Lifecycle
 //!
@@ -32,6 +32,7 @@
 //! memory than the file's length and the block size limit allow.
 
 pub(crate) mod block;
+pub(crate) mod envelope;
 pub(crate) mod expiry;
 pub(crate) mod filter;
 pub(crate) mod footer;
@@ -43,17 +44,18 @@ pub(crate) mod multi;
 pub(crate) mod properties;
 pub(crate) mod reader;
 pub(crate) mod salvage;
-pub(crate) mod stored;
 pub(crate) mod writer;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use crate::table::sstable::expiry::Expiry;
+pub use crate::table::sstable::expiry::ExpiryHistogram;
 pub use crate::table::sstable::filter::key_hash;
 pub use crate::table::sstable::iter::{ReadOptions, TableIter};
-pub(crate) use crate::table::sstable::multi::Wanted;
+pub(crate) use crate::table::sstable::multi::KeyLookup;
 pub use crate::table::sstable::properties::Properties;
-pub(crate) use crate::table::sstable::reader::Way;
+pub(crate) use crate::table::sstable::reader::IndexSearch;
 pub use crate::table::sstable::reader::{Table, TableCheck, TableEntry, TableValue};
 pub use crate::table::sstable::writer::{TableOptions, TableSummary, TableWriter};
+#[doc(hidden)]
+pub use expiry::ExpiryHistogram as Expiry;

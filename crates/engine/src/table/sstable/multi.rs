@@ -15,7 +15,7 @@ use crate::table::sstable::reader::{Search, Table, TableEntry, newest_trailer};
 
 /// The state of one key's lookup.
 #[derive(Debug)]
-pub(crate) struct Wanted<'k> {
+pub(crate) struct KeyLookup<'k> {
     pub(crate) key: &'k [u8],
     /// Its [`key_hash`](crate::table::sstable::filter::key_hash).
     pub(crate) hash: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Wanted<'k> {
 /// Block number that means that no block has the key.
 const NONE: usize = usize::MAX;
 
-impl<'k> Wanted<'k> {
+impl<'k> KeyLookup<'k> {
     pub(crate) fn new(key: &'k [u8], hash: u64) -> Self {
         Self {
             key,
@@ -51,7 +51,7 @@ impl<'k> Wanted<'k> {
 impl Table {
     /// Batched [`Table::get`]: finds each key's newest entry at `snapshot`. The keys must be sorted. Ignores range
     /// tombstones.
-    pub(crate) fn get_many(&self, wanted: &mut [Wanted<'_>], snapshot: SeqNo) -> Result<()> {
+    pub(crate) fn get_many(&self, wanted: &mut [KeyLookup<'_>], snapshot: SeqNo) -> Result<()> {
         let newest = newest_trailer(snapshot);
         let index = self.index();
         for w in wanted.iter() {
@@ -66,7 +66,7 @@ impl Table {
         let mut asked = Vec::with_capacity(wanted.len());
         let mut blocks = Vec::with_capacity(wanted.len());
         for (i, w) in wanted.iter_mut().enumerate() {
-            w.block = index.find_on(w.way, w.key);
+            w.block = index.finish_find(w.way, w.key);
             if w.block < index.len() {
                 asked.push(i);
                 blocks.push((index.block(w.block).0, index.hint(w.block)));
@@ -104,7 +104,7 @@ impl Table {
     }
 
     /// Stores the result of a block search in `w`, continuing into later blocks if needed.
-    fn finish_lookup(&self, w: &mut Wanted<'_>, found: Search, snapshot: SeqNo) -> Result<()> {
+    fn finish_lookup(&self, w: &mut KeyLookup<'_>, found: Search, snapshot: SeqNo) -> Result<()> {
         w.found = match found {
             Search::Entry(entry) => Some(entry),
             // There are more versions in the next block.
@@ -120,7 +120,7 @@ impl Table {
     /// returns the pairs whose block is not in the page cache.
     fn read_missing(
         &self,
-        wanted: &mut [Wanted<'_>],
+        wanted: &mut [KeyLookup<'_>],
         missing: &[(usize, usize)],
         snapshot: SeqNo,
         wait: bool,

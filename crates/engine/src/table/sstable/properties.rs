@@ -18,13 +18,13 @@
 //! 15  filter bits per key   16  name and version of the writer, as text
 //! 17  distinct user keys
 //! 18  number of the namespace   19  its name           (for repair; missing if not known)
-//! 20  expiry histogram, see [`Expiry`] (missing if no entry expires, and in tables of older builds)
+//! 20  expiry histogram, see [`ExpiryHistogram`] (missing if no entry expires, and in tables of older builds)
 //! ```
 
 use firn_io::codec::{Reader, put_bytes, put_varint_u64};
 
 use crate::base::key::{FileId, Kind, NamespaceId, SeqNo};
-use crate::table::sstable::expiry::Expiry;
+use crate::table::sstable::expiry::ExpiryHistogram;
 
 /// The number of kinds that are counted.
 pub(crate) const KINDS: usize = 8;
@@ -67,7 +67,7 @@ pub struct Properties {
     /// ID and name of the namespace that the table was written for.
     pub namespace: Option<(NamespaceId, String)>,
     /// The expiry histogram, if the table has one.
-    pub expiry: Option<Expiry>,
+    pub expiry: Option<ExpiryHistogram>,
 }
 
 impl Properties {
@@ -82,7 +82,7 @@ impl Properties {
     }
 
     /// Returns the expiry histogram, or `None` if the table has expiring entries but no histogram.
-    pub fn known_expiry(&self) -> Option<Expiry> {
+    pub fn known_expiry(&self) -> Option<ExpiryHistogram> {
         let expiring = [
             Kind::PutExpiring,
             Kind::BlobPutExpiring,
@@ -90,7 +90,7 @@ impl Properties {
         ];
         let has_none = expiring.iter().all(|&kind| self.kinds[kind as usize] == 0);
         match has_none {
-            true => Some(Expiry::default()),
+            true => Some(ExpiryHistogram::default()),
             false => self.expiry.clone(),
         }
     }
@@ -211,7 +211,7 @@ impl Properties {
                     namespace = Some(NamespaceId(id));
                 }
                 19 => name = String::from_utf8_lossy(value).into_owned(),
-                20 => properties.expiry = Some(Expiry::decode(value).ok_or(BAD)?),
+                20 => properties.expiry = Some(ExpiryHistogram::decode(value).ok_or(BAD)?),
                 _ => {}
             }
         }
@@ -250,7 +250,7 @@ mod tests {
             writer: "w".into(),
             key_count: 5,
             namespace: Some((NamespaceId(3), "ns".into())),
-            expiry: Some(Expiry {
+            expiry: Some(ExpiryHistogram {
                 count: 303,
                 steps: vec![(1023, 5)],
             }),

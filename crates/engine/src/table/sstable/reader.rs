@@ -20,18 +20,20 @@ use crate::base::key::{FileId, SeqNo, Trailer};
 use crate::base::options::MAX_KEY_BYTES;
 use crate::table::cache::{Block, BlockCache, BlockSlice};
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
-use crate::table::sstable::block::{BlockBuf, Found, MAX_BLOCK_BYTES, View, block_bytes, in_image};
+use crate::table::sstable::block::{
+    BlockBuf, BlockSearch, MAX_BLOCK_BYTES, View, block_bytes, in_image,
+};
+use crate::table::sstable::envelope::{self, BlockError};
 use crate::table::sstable::filter::Filter;
 use crate::table::sstable::footer::{BadFooter, FOOTER_BYTES, Footer, Handle};
 use crate::table::sstable::index::Index;
 use crate::table::sstable::iter::{ReadOptions, TableIter};
 use crate::table::sstable::mapped::Mapped;
 use crate::table::sstable::properties::Properties;
-use crate::table::sstable::salvage::{Parts, Walk};
-use crate::table::sstable::stored::{self, Bad};
+use crate::table::sstable::salvage::{SalvageIter, SalvagedTable};
 use crate::table::sstable::writer::bounds;
 
-/// The result of searching a block for one key; see [`Found`].
+/// The result of searching a block for one key; see [`BlockSearch`].
 pub(crate) enum Search {
     Entry(TableEntry),
     Nothing,
@@ -64,31 +66,31 @@ impl Block {
     }
 
     #[inline]
-    fn into_search(self, found: Found) -> Search {
+    fn into_search(self, found: BlockSearch) -> Search {
         match found {
-            Found::Entry(entry) => {
+            BlockSearch::Entry(entry) => {
                 let (start, end) = in_image(&entry);
                 Search::Entry(TableEntry {
                     trailer: Trailer(entry.trailer),
                     value: TableValue::Slice(BlockSlice::new(self, start, end)),
                 })
             }
-            Found::Nothing => Search::Nothing,
-            Found::PastEnd => Search::PastEnd,
+            BlockSearch::Nothing => Search::Nothing,
+            BlockSearch::PastEnd => Search::PastEnd,
         }
     }
 }
 
 /// Converts the result of searching an uncached block, copying the value.
 #[inline]
-fn copied(found: Found, bytes: &[u8]) -> Search {
+fn copied(found: BlockSearch, bytes: &[u8]) -> Search {
     match found {
-        Found::Entry(entry) => Search::Entry(TableEntry {
+        BlockSearch::Entry(entry) => Search::Entry(TableEntry {
             trailer: Trailer(entry.trailer),
             value: TableValue::Copy(bytes[entry.value..entry.end].into()),
         }),
-        Found::Nothing => Search::Nothing,
-        Found::PastEnd => Search::PastEnd,
+        BlockSearch::Nothing => Search::Nothing,
+        BlockSearch::PastEnd => Search::PastEnd,
     }
 }
 
@@ -101,9 +103,9 @@ pub(crate) const fn newest_trailer(snapshot: SeqNo) -> u64 {
 /// A read buffer larger than this is freed instead of reused.
 const MAX_SCRATCH_BYTES: usize = 1 << 20;
 
-/// A partly completed index search; see [`Table::way`].
+/// A partly completed index search; see [`Table::start_search`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Way(std::result::Result<usize, usize>);
+pub(crate) struct IndexSearch(std::result::Result<usize, usize>);
 
 /// Per-thread buffers for reading and decoding blocks.
 #[derive(Default)]
@@ -179,10 +181,10 @@ impl fmt::Debug for Table {
     }
 }
 
-pub(crate) fn bad(file: &dyn File, offset: u64, why: Bad) -> Error {
+pub(crate) fn block_error(file: &dyn File, offset: u64, why: BlockError) -> Error {
     match why {
-        Bad::Damaged(detail) => Error::corruption(file.path(), offset, detail),
-        Bad::Unsupported(detail) => Error::UnsupportedFormat(format!(
+        BlockError::Corrupt(detail) => Error::corruption(file.path(), offset, detail),
+        BlockError::Unsupported(detail) => Error::UnsupportedFormat(format!(
             "{} at offset {offset}: {detail}",
             file.path().display()
         )),
@@ -221,16 +223,16 @@ pub(crate) fn read_meta(file: &dyn File, handle: Handle) -> Result<Vec<u8>> {
     // The footer was checked against the length of the file.
     let mut bytes = vec![0; handle.len as usize];
     read_exact(file, &mut bytes, handle.offset)?;
-    let (payload, compression) =
-        stored::open(&bytes, handle.offset).map_err(|why| bad(file, handle.offset, why))?;
+    let (payload, compression) = envelope::open(&bytes, handle.offset)
+        .map_err(|why| block_error(file, handle.offset, why))?;
     if compression == 0 {
         let len = payload.len();
         bytes.truncate(len);
         return Ok(bytes);
     }
     let mut out = Vec::new();
-    stored::unpack(payload, compression, MAX_BLOCK_BYTES, &mut out)
-        .map_err(|why| bad(file, handle.offset, why))?;
+    envelope::decode_payload(payload, compression, MAX_BLOCK_BYTES, &mut out)
+        .map_err(|why| block_error(file, handle.offset, why))?;
     Ok(out)
 }
 
@@ -397,24 +399,25 @@ impl Table {
     /// First phase of a lookup: descends the upper levels of the index and prefetches what the second phase reads
     /// first.
     #[inline]
-    pub(crate) fn way(&self, key: &[u8]) -> Way {
-        Way(self.index.descend(key))
+    pub(crate) fn start_search(&self, key: &[u8]) -> IndexSearch {
+        IndexSearch(self.index.descend(key))
     }
 
     /// Like [`get`](Self::get), for a key that has already passed [`may_contain`](Self::may_contain).
     pub fn get_unfiltered(&self, key: &[u8], snapshot: SeqNo) -> Result<Option<TableEntry>> {
-        self.get_on(self.way(key), key, snapshot)
+        self.finish_get(self.start_search(key), key, snapshot)
     }
 
-    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`way`](Self::way) for the same key.
-    pub(crate) fn get_on(
+    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`way`](Self::start_search) for the same
+    /// key.
+    pub(crate) fn finish_get(
         &self,
-        Way(way): Way,
+        IndexSearch(way): IndexSearch,
         key: &[u8],
         snapshot: SeqNo,
     ) -> Result<Option<TableEntry>> {
         let newest = newest_trailer(snapshot);
-        let mut i = self.index.find_on(way, key);
+        let mut i = self.index.finish_find(way, key);
         while i < self.index.len() {
             let found = match self.cached(i) {
                 Some(block) => block.search(key, newest),
@@ -502,7 +505,9 @@ impl Table {
     /// on the disk.
     pub(crate) fn warm(&self, i: usize) -> Result<()> {
         let ((offset, stored), hint) = (self.index.block(i), self.index.hint(i));
-        if self.cache.has(self.id, offset, hint) || !self.cache.has_room(self.id, offset, stored) {
+        if self.cache.contains(self.id, offset, hint)
+            || !self.cache.has_room(self.id, offset, stored)
+        {
             return Ok(());
         }
         self.with_block(i, false, |image| {
@@ -526,20 +531,20 @@ impl Table {
     ) -> Result<bool> {
         let offset = self.index.block(i).0;
         let done = self.with_payload(i, wait, |(payload, compression), buf| {
-            let len = stored::unpacked_len(payload, compression, MAX_BLOCK_BYTES)?;
+            let len = envelope::uncompressed_len(payload, compression, MAX_BLOCK_BYTES)?;
             // The index of a typical block adds less than an eighth to its size.
             if self.cache.admits(self.id, offset, len + len / 8) {
-                buf.unpack(payload, compression)?;
+                buf.decompress(payload, compression)?;
                 let block = Block::new(buf.image());
                 self.cache
                     .insert(self.id, offset, self.index.hint(i), block.clone());
                 keys.for_each(|key| found(block.clone().search(key, newest)));
             } else if keys.len() > 1 {
-                buf.unpack(payload, compression)?;
+                buf.decompress(payload, compression)?;
                 let (view, bytes) = (buf.view(), block_bytes(buf.image()));
                 keys.for_each(|key| found(copied(view.get(key, newest), bytes)));
             } else if let Some(key) = keys.next() {
-                let (entry, bytes) = buf.skim((payload, compression), key, newest)?;
+                let (entry, bytes) = buf.search_partial((payload, compression), key, newest)?;
                 found(copied(entry, bytes));
             }
             Ok(())
@@ -550,7 +555,7 @@ impl Table {
     /// Like [`with_payload`](Self::with_payload), but decodes the block and passes its image to `f`.
     fn with_block<T>(&self, i: usize, wait: bool, f: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
         self.with_payload(i, wait, |(payload, compression), buf| {
-            buf.unpack(payload, compression)?;
+            buf.decompress(payload, compression)?;
             Ok(f(buf.image()))
         })
     }
@@ -561,7 +566,7 @@ impl Table {
         &self,
         i: usize,
         wait: bool,
-        f: impl FnOnce((&[u8], u8), &mut BlockBuf) -> std::result::Result<T, Bad>,
+        f: impl FnOnce((&[u8], u8), &mut BlockBuf) -> std::result::Result<T, BlockError>,
     ) -> Result<Option<T>> {
         let (offset, len) = self.index.block(i);
         SCRATCH.with_borrow_mut(|Scratch { stored, buf }| {
@@ -579,17 +584,18 @@ impl Table {
             } else {
                 return Ok(None);
             }
-            let done = stored::open(bytes, offset).and_then(|payload| f(payload, buf));
-            done.map(Some).map_err(|why| bad(&*self.file, offset, why))
+            let done = envelope::open(bytes, offset).and_then(|payload| f(payload, buf));
+            done.map(Some)
+                .map_err(|why| block_error(&*self.file, offset, why))
         })
     }
 
     /// Checks and decodes the stored bytes of the block at `offset`.
     pub(crate) fn decode_block(&self, bytes: &[u8], offset: u64, buf: &mut BlockBuf) -> Result<()> {
         buf.clear();
-        stored::open(bytes, offset)
-            .and_then(|(payload, compression)| buf.unpack(payload, compression))
-            .map_err(|why| bad(&*self.file, offset, why))
+        envelope::open(bytes, offset)
+            .and_then(|(payload, compression)| buf.decompress(payload, compression))
+            .map_err(|why| block_error(&*self.file, offset, why))
     }
 
     /// Reads a range of the data blocks.
@@ -605,7 +611,7 @@ impl Table {
     #[inline]
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> Result<bool> {
         match self.mapped.get() {
-            Some(mapped) => mapped.read_at_once(&*self.file, buf, offset),
+            Some(mapped) => mapped.try_read(&*self.file, buf, offset),
             None => Ok(self.file.read_at_once(buf, offset)?),
         }
     }
@@ -613,11 +619,11 @@ impl Table {
     /// Reads the whole table, bypassing the block cache, and runs all checks of `table::sstable::salvage`. Returns the
     /// first corruption found as the error. Calls `progress` with the bytes read since its last call.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<TableCheck> {
-        let mut parts = Parts::read(Arc::clone(&self.file), self.id)?;
-        if !parts.damage.is_empty() {
-            return Err(parts.damage.swap_remove(0));
+        let mut parts = SalvagedTable::read(Arc::clone(&self.file), self.id)?;
+        if !parts.errors.is_empty() {
+            return Err(parts.errors.swap_remove(0));
         }
-        let mut walk = Walk::new(parts);
+        let mut walk = SalvageIter::new(parts);
         let mut error = None;
         let mut told = 0;
         while error.is_none()

@@ -1,12 +1,12 @@
 //! Reads a possibly corrupt SSTable: recovers everything readable and reports the damage.
 //!
-//! [`Parts::read`] reads the metadata and never fails because of corruption. It locates the data blocks from the index
-//! or, without one, by scanning. Blocks are contiguous from the start of the file, and each ends with a checksum over
-//! its offset and bytes. So a block ends where the next four bytes match the checksum of the bytes so far. The scan
-//! costs one CRC step per byte and finds all blocks up to the first corrupt one. After the data it finds the filter,
-//! range tombstones, index and properties, which it identifies by their format.
+//! [`SalvagedTable::read`] reads the metadata and never fails because of corruption. It locates the data blocks from
+//! the index or, without one, by scanning. Blocks are contiguous from the start of the file, and each ends with a
+//! checksum over its offset and bytes. So a block ends where the next four bytes match the checksum of the bytes so
+//! far. The scan costs one CRC step per byte and finds all blocks up to the first corrupt one. After the data it finds
+//! the filter, range tombstones, index and properties, which it identifies by their format.
 //!
-//! [`Walk`] iterates over the entries block by block, bypassing the block cache. It checks checksums, key order,
+//! [`SalvageIter`] iterates over the entries block by block, bypassing the block cache. It checks checksums, key order,
 //! separators, that the filter matches every key, and the counts in the properties. An unreadable block is reported
 //! with its possible key range and skipped. An out-of-order entry is also reported and skipped. The entries returned
 //! are in order and have known kinds.
@@ -23,20 +23,20 @@ use crate::base::key::{FileId, Kind, SeqNo, Trailer};
 use crate::base::options::MAX_KEY_BYTES;
 use crate::table::range_del::RangeTombstones;
 use crate::table::sstable::block::{BlockBuf, Entry, MAX_BLOCK_BYTES};
+use crate::table::sstable::envelope::{self, ENVELOPE_BYTES};
 use crate::table::sstable::filter::{Filter, key_hash};
 use crate::table::sstable::footer::{Footer, Handle};
 use crate::table::sstable::index::Index;
 use crate::table::sstable::properties::{KINDS, Properties};
 use crate::table::sstable::reader::{
-    bad, decode_range_tombstones, read_exact, read_footer, read_meta,
+    block_error, decode_range_tombstones, read_exact, read_footer, read_meta,
 };
-use crate::table::sstable::stored::{self, ENVELOPE_BYTES};
 
 /// Bytes of data blocks read at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The readable parts of an SSTable.
-pub(crate) struct Parts {
+pub(crate) struct SalvagedTable {
     pub(crate) file: Arc<dyn File>,
     pub(crate) id: FileId,
     pub(crate) file_bytes: u64,
@@ -49,16 +49,21 @@ pub(crate) struct Parts {
     /// Offset and stored length of every data block that was found.
     pub(crate) blocks: Vec<(u64, usize)>,
     /// The errors found, in order of discovery.
-    pub(crate) damage: Vec<Error>,
+    pub(crate) errors: Vec<Error>,
 }
 
-impl fmt::Debug for Parts {
+impl fmt::Debug for SalvagedTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Parts({}, {} blocks)", self.id, self.blocks.len())
+        write!(
+            f,
+            "SalvagedTable({}, {} blocks)",
+            self.id,
+            self.blocks.len()
+        )
     }
 }
 
-impl Parts {
+impl SalvagedTable {
     /// Reads the metadata and locates the data blocks. Fails only if the file's length cannot be determined.
     pub(crate) fn read(file: Arc<dyn File>, id: FileId) -> Result<Self> {
         let file_bytes = file.len()?;
@@ -73,12 +78,12 @@ impl Parts {
             range_tombstones: None,
             properties: None,
             blocks: Vec::new(),
-            damage: Vec::new(),
+            errors: Vec::new(),
         };
         match read_footer(&*parts.file, file_bytes) {
             Ok(footer) => parts.read_from_footer(footer),
             Err(error) => {
-                parts.damage.push(error);
+                parts.errors.push(error);
                 let end = parts.find_blocks(file_bytes);
                 parts.find_meta(end, file_bytes);
             }
@@ -108,7 +113,7 @@ impl Parts {
             }
         }
         if let Some(detail) = self.contradiction(&footer) {
-            self.damage
+            self.errors
                 .push(self.damaged(footer.properties.offset, detail));
         }
     }
@@ -133,7 +138,7 @@ impl Parts {
         match read {
             Ok(part) => Some(part),
             Err(error) => {
-                self.damage.push(error);
+                self.errors.push(error);
                 None
             }
         }
@@ -226,8 +231,8 @@ pub(crate) fn show_key(key: &[u8]) -> String {
 }
 
 fn is_data_block(bytes: &[u8], offset: u64) -> bool {
-    stored::open(bytes, offset)
-        .and_then(|(payload, compression)| BlockBuf::default().unpack(payload, compression))
+    envelope::open(bytes, offset)
+        .and_then(|(payload, compression)| BlockBuf::default().decompress(payload, compression))
         .is_ok()
 }
 
@@ -269,8 +274,8 @@ fn find_block(
 }
 
 /// Iterates over the readable entries of an SSTable, verifying them and reporting corruption.
-pub(crate) struct Walk {
-    parts: Parts,
+pub(crate) struct SalvageIter {
+    parts: SalvagedTable,
     next_block: usize,
     /// Read buffer with the stored bytes of several blocks, and its file offset.
     chunk: Vec<u8>,
@@ -295,15 +300,19 @@ pub(crate) struct Walk {
     ended: bool,
 }
 
-impl fmt::Debug for Walk {
+impl fmt::Debug for SalvageIter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Walk({:?}, block {})", self.parts, self.next_block)
+        write!(
+            f,
+            "SalvageIter({:?}, block {})",
+            self.parts, self.next_block
+        )
     }
 }
 
-impl Walk {
-    /// Starts before the first entry. Errors already in [`Parts::damage`] are not reported again.
-    pub(crate) fn new(parts: Parts) -> Self {
+impl SalvageIter {
+    /// Starts before the first entry. Errors already in [`SalvagedTable::errors`] are not reported again.
+    pub(crate) fn new(parts: SalvagedTable) -> Self {
         let data_end = parts
             .blocks
             .last()
@@ -331,7 +340,7 @@ impl Walk {
         }
     }
 
-    pub(crate) fn parts(&self) -> &Parts {
+    pub(crate) fn parts(&self) -> &SalvagedTable {
         &self.parts
     }
 
@@ -440,9 +449,9 @@ impl Walk {
         }
         let from = (offset - self.chunk_offset) as usize;
         let file = &*self.parts.file;
-        stored::open(&self.chunk[from..from + len], offset)
-            .and_then(|(payload, compression)| self.block.unpack(payload, compression))
-            .map_err(|why| bad(file, offset, why))
+        envelope::open(&self.chunk[from..from + len], offset)
+            .and_then(|(payload, compression)| self.block.decompress(payload, compression))
+            .map_err(|why| block_error(file, offset, why))
     }
 
     fn read(&mut self, offset: u64, len: usize) -> Result<()> {
@@ -646,14 +655,14 @@ mod tests {
     }
 
     fn read(bytes: Vec<u8>) -> Read {
-        let mut parts = Parts::read(file_of(bytes), FileId(7)).unwrap();
-        let mut problems = std::mem::take(&mut parts.damage).len();
+        let mut parts = SalvagedTable::read(file_of(bytes), FileId(7)).unwrap();
+        let mut problems = std::mem::take(&mut parts.errors).len();
         let tombstones = parts.range_tombstones.as_ref().map(|set| set.len());
         let data_bytes = parts
             .blocks
             .last()
             .map_or(0, |&(offset, len)| offset + len as u64);
-        let mut walk = Walk::new(parts);
+        let mut walk = SalvageIter::new(parts);
         let mut items = Vec::new();
         while walk.next(&mut |_| problems += 1) {
             items.push((walk.key().to_vec(), walk.trailer(), walk.value().to_vec()));
@@ -725,7 +734,7 @@ mod tests {
     #[test]
     fn without_footer_and_index_everything_is_found() {
         let (bytes, items) = table();
-        let parts = Parts::read(file_of(bytes.clone()), FileId(7)).unwrap();
+        let parts = SalvagedTable::read(file_of(bytes.clone()), FileId(7)).unwrap();
         let index = parts.footer.unwrap().index;
         let mut damaged = bytes.clone();
         let last = bytes.len() - 1;

@@ -15,7 +15,7 @@ use crate::table::cache::BlockCache;
 use crate::table::iterator::InternalIterator;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 use crate::table::sstable::{
-    ReadOptions, Table, TableIter, TableOptions, TableSummary, TableWriter, Wanted, key_hash,
+    KeyLookup, ReadOptions, Table, TableIter, TableOptions, TableSummary, TableWriter, key_hash,
 };
 
 /// An in-memory file backed by a vector.
@@ -133,7 +133,7 @@ fn check_many(table: &Table, keys: &[&[u8]], snapshots: &[u64]) {
     keys.sort_unstable();
     for _ in 0..2 {
         for &snapshot in snapshots {
-            let wanted = keys.iter().map(|key| Wanted::new(key, key_hash(key)));
+            let wanted = keys.iter().map(|key| KeyLookup::new(key, key_hash(key)));
             let mut wanted: Vec<_> = wanted.collect();
             table.get_many(&mut wanted, SeqNo(snapshot)).unwrap();
             for w in wanted {
@@ -334,7 +334,7 @@ proptest! {
     fn random_files_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..300), magic: bool) {
         let mut bytes = bytes;
         if magic {
-            bytes.extend(crate::base::names::SSTABLE_MAGIC);
+            bytes.extend(crate::base::filenames::SSTABLE_MAGIC);
         }
         prop_assert!(open(&bytes, 0).is_err());
     }

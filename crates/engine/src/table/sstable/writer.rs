@@ -19,12 +19,12 @@ use crate::base::options::{Compression, MAX_KEY_BYTES, MAX_VALUE_BYTES, Options}
 use crate::table::file_writer::FileWriter;
 use crate::table::range_del::RangeTombstone;
 use crate::table::sstable::block::{BlockBuilder, common_prefix};
-use crate::table::sstable::expiry::Expiry;
+use crate::table::sstable::envelope::{Compressor, seal_raw};
+use crate::table::sstable::expiry::ExpiryHistogram;
 use crate::table::sstable::filter::{Filter, Hashes, key_hash};
 use crate::table::sstable::footer::{Footer, Handle};
 use crate::table::sstable::index::{IndexBuilder, separator};
 use crate::table::sstable::properties::Properties;
-use crate::table::sstable::stored::{Compressor, seal_raw};
 
 /// Size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 256 << 10;
@@ -100,7 +100,7 @@ pub struct TableSummary {
     /// Referenced blob files, as (file, number of pointers, bytes).
     pub blob_refs: Vec<(FileId, u64, u64)>,
     /// Histogram of the entries' expiry times.
-    pub expiry: Expiry,
+    pub expiry: ExpiryHistogram,
 }
 
 /// Builds an SSTable from entries added in internal order.
@@ -119,7 +119,7 @@ pub struct TableWriter {
     room: Vec<u8>,
     tombstones: Vec<RangeTombstone>,
     blob_refs: BTreeMap<FileId, (u64, u64)>,
-    expiry: Expiry,
+    expiry: ExpiryHistogram,
     /// Expiry time of the last entry, if any.
     last_expires_at_ms: Option<u64>,
     properties: Properties,
@@ -165,7 +165,7 @@ impl TableWriter {
             room: Vec::new(),
             tombstones: Vec::new(),
             blob_refs: BTreeMap::new(),
-            expiry: Expiry::default(),
+            expiry: ExpiryHistogram::default(),
             last_expires_at_ms: None,
             properties: Properties::default(),
             entry_count: 0,
@@ -306,7 +306,7 @@ impl TableWriter {
         let bytes = self.block.finish(&self.last_key);
         self.pending_len = self.compressor.store(bytes, position, &mut self.out.buf) as u64;
         self.block.clear();
-        self.out.write_pieces()
+        self.out.write_chunks()
     }
 
     /// Appends an uncompressed block. A large block is not copied, because filters can be many megabytes.

@@ -26,7 +26,7 @@
 //!           | min seqno, max seqno varint | n varint, n times: blob number, count, bytes varint
 //!           | field* (same rule for unknown tags)
 //! field of a file
-//!         128 expiry histogram, see [`Expiry`]; may be missing for tables from older builds
+//!         128 expiry histogram, see [`ExpiryHistogram`]; may be missing for tables from older builds
 //! ```
 //!
 //! An unknown tag below 128 changes the meaning of other fields, so the reader must refuse to open the database. An
@@ -40,7 +40,7 @@ use firn_io::codec::{Reader, put_bytes, put_u8, put_varint_u32, put_varint_u64};
 use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::LEVELS;
-use crate::table::sstable::Expiry;
+use crate::table::sstable::ExpiryHistogram;
 use crate::tree::version::{BlobMeta, BlobRef, FileMeta};
 
 const FORMAT: u8 = 1;
@@ -242,7 +242,7 @@ fn get_file(r: &mut Reader<'_>) -> Option<Result<FileMeta, DecodeError>> {
         }
         let body = r.bytes()?;
         if tag == tag::FILE_EXPIRY {
-            meta.expiry = Some(Expiry::decode(body)?);
+            meta.expiry = Some(ExpiryHistogram::decode(body)?);
         }
     }
     Some(Ok(meta))
@@ -493,7 +493,7 @@ pub(crate) mod tests {
                 count: 3,
                 bytes: 200,
             }],
-            expiry: Some(Expiry {
+            expiry: Some(ExpiryHistogram {
                 count: 9,
                 steps: vec![(1023, 100)],
             }),
@@ -656,7 +656,7 @@ pub(crate) mod tests {
                             bytes,
                         })
                         .collect(),
-                    expiry: (min % 2 == 0).then(|| Expiry {
+                    expiry: (min % 2 == 0).then(|| ExpiryHistogram {
                         count: max,
                         steps: vec![(1023, min), (2047, max)],
                     }),

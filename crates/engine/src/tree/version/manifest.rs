@@ -38,8 +38,8 @@ use firn_io::codec::{get_u32, get_u64, put_u32, put_u64};
 use firn_io::fs::{File, Fs, OpenMode};
 
 use crate::base::error::{Error, Result};
+use crate::base::filenames::{self, FileKind};
 use crate::base::key::FileId;
-use crate::base::names::{self, FileKind};
 use crate::tree::version::edit::{DecodeError, VersionEdit};
 
 /// Length of the header, in bytes.
@@ -50,8 +50,8 @@ const OPS_PER_EDIT: usize = 256;
 
 fn header(id: FileId) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES as usize);
-    out.extend_from_slice(&names::MANIFEST_MAGIC);
-    put_u32(&mut out, names::FORMAT_VERSION);
+    out.extend_from_slice(&filenames::MANIFEST_MAGIC);
+    put_u32(&mut out, filenames::FORMAT_VERSION);
     put_u64(&mut out, id.0);
     let crc = checksum::mask(checksum::crc32c(&out));
     put_u32(&mut out, crc);
@@ -105,7 +105,7 @@ impl ManifestWriter {
     /// Writes manifest `id` with a snapshot of the whole state, split into several edits if it is large. On return the
     /// contents are durable but the directory entry is not, and the manifest is not yet active (see [`set_current`]).
     pub fn create(fs: &dyn Fs, dir: &Path, id: FileId, mut state: VersionEdit) -> Result<Self> {
-        let path = dir.join(names::manifest_name(id));
+        let path = dir.join(filenames::manifest_name(id));
         let file = fs.open(&path, OpenMode::Create)?;
         let mut bytes = header(id);
         let mut ops = std::mem::take(&mut state.ops).into_iter().peekable();
@@ -163,20 +163,20 @@ impl ManifestWriter {
 pub fn set_current(fs: &dyn Fs, dir: &Path, id: FileId) -> Result<()> {
     // The manifest's directory entry must be durable before CURRENT refers to it.
     fs.sync_dir(dir)?;
-    let line = format!("{}\n", names::manifest_name(id));
-    Ok(fs.write_whole(&dir.join(names::CURRENT), line.as_bytes())?)
+    let line = format!("{}\n", filenames::manifest_name(id));
+    Ok(fs.write_whole(&dir.join(filenames::CURRENT), line.as_bytes())?)
 }
 
 /// Returns the number of the active manifest. Fails if CURRENT is corrupt.
 pub fn read_current(fs: &dyn Fs, dir: &Path) -> Result<FileId> {
-    let path = dir.join(names::CURRENT);
+    let path = dir.join(filenames::CURRENT);
     let file = fs.open(&path, OpenMode::Read)?;
     let mut bytes = vec![0; 64];
     let len = file.read_at(&mut bytes, 0)?;
     let name = std::str::from_utf8(&bytes[..len])
         .ok()
         .and_then(|line| line.strip_suffix('\n'));
-    match name.and_then(names::parse) {
+    match name.and_then(filenames::parse) {
         Some(FileKind::Manifest(id)) => Ok(id),
         _ => Err(Error::corruption(path, 0, "it does not name a manifest")),
     }
@@ -202,7 +202,7 @@ pub fn read(
     id: FileId,
     mut each: impl FnMut(u64, VersionEdit) -> Result<()>,
 ) -> Result<ReadReport> {
-    let path = dir.join(names::manifest_name(id));
+    let path = dir.join(filenames::manifest_name(id));
     let damaged = |offset: usize, detail: &str| Error::corruption(&path, offset as u64, detail);
     let file = fs.open(&path, OpenMode::Read).map_err(|error| {
         if error.is_not_found() {
@@ -261,7 +261,7 @@ fn check_header(bytes: &[u8], id: FileId, path: &Path) -> Result<()> {
     let Some(head) = bytes.get(..HEADER_BYTES as usize) else {
         return damaged(bytes.len() as u64, "the header is truncated");
     };
-    if head[..8] != names::MANIFEST_MAGIC {
+    if head[..8] != filenames::MANIFEST_MAGIC {
         return damaged(0, "not a manifest (wrong magic number)");
     }
     let (summed, stored) = head.split_at(20);
@@ -269,13 +269,13 @@ fn check_header(bytes: &[u8], id: FileId, path: &Path) -> Result<()> {
         return damaged(20, "header checksum mismatch");
     }
     match get_u32(head, 8) {
-        Some(names::FORMAT_VERSION) => {}
+        Some(filenames::FORMAT_VERSION) => {}
         version => {
             return Err(Error::UnsupportedFormat(format!(
                 "{} has format version {}, but this build supports {}",
                 path.display(),
                 version.unwrap_or_default(),
-                names::FORMAT_VERSION
+                filenames::FORMAT_VERSION
             )));
         }
     }
@@ -333,7 +333,7 @@ mod tests {
 
     fn bytes_of(fs: &MemFs, dir: &Path) -> Vec<u8> {
         let file = fs
-            .open(&dir.join(names::manifest_name(ID)), OpenMode::Read)
+            .open(&dir.join(filenames::manifest_name(ID)), OpenMode::Read)
             .unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_exact_at(&mut bytes, 0).unwrap();
@@ -342,7 +342,7 @@ mod tests {
 
     fn store(fs: &MemFs, dir: &Path, bytes: &[u8]) {
         let file = fs
-            .open(&dir.join(names::manifest_name(ID)), OpenMode::Create)
+            .open(&dir.join(filenames::manifest_name(ID)), OpenMode::Create)
             .unwrap();
         file.write_at(bytes, 0).unwrap();
     }
@@ -383,10 +383,10 @@ mod tests {
     fn golden_current() {
         let (fs, dir) = world();
         set_current(&fs, &dir, ID).unwrap();
-        let bytes = fs.read_file(dir.join(names::CURRENT)).unwrap();
+        let bytes = fs.read_file(dir.join(filenames::CURRENT)).unwrap();
         assert_eq!(bytes, b"MANIFEST-000007\n");
         assert_eq!(read_current(&fs, &dir).unwrap(), ID);
-        assert!(!fs.exists(&dir.join(names::CURRENT_TMP)).unwrap());
+        assert!(!fs.exists(&dir.join(filenames::CURRENT_TMP)).unwrap());
     }
 
     const GOLDEN_HEADER_CRC: u32 = 0x9ee7_5708;
@@ -492,7 +492,7 @@ mod tests {
             "\u{1F4A5}\n",
         ] {
             let file = fs
-                .open(&dir.join(names::CURRENT), OpenMode::Create)
+                .open(&dir.join(filenames::CURRENT), OpenMode::Create)
                 .unwrap();
             file.write_at(content.as_bytes(), 0).unwrap();
             assert!(

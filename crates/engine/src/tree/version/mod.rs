@@ -32,7 +32,7 @@ use std::sync::{Arc, OnceLock};
 use crate::base::key::{FileId, SeqNo, window};
 use crate::base::options::LEVELS;
 use crate::table::range_del::RangeTombstones;
-use crate::table::sstable::{self, Expiry, Properties};
+use crate::table::sstable::{self, ExpiryHistogram, Properties};
 
 pub mod edit;
 pub mod manifest;
@@ -90,7 +90,7 @@ pub struct FileMeta {
     /// References to blob files, by ascending file number.
     pub blob_refs: Vec<BlobRef>,
     /// Expiry histogram of the entries, if known; see [`LevelFile::expiry`].
-    pub expiry: Option<Expiry>,
+    pub expiry: Option<ExpiryHistogram>,
 }
 
 impl FileMeta {
@@ -322,7 +322,7 @@ pub struct LevelFile<T = ()> {
     pub being_compacted: AtomicBool,
     table: OnceLock<T>,
     /// Expiry histogram computed later, if the manifest has none.
-    expiry: OnceLock<Expiry>,
+    expiry: OnceLock<ExpiryHistogram>,
     /// The file's range tombstones, cached once the table has been opened, unless there are too many.
     range_tombstones: OnceLock<Arc<RangeTombstones>>,
     /// See [`LevelFile::covered_bytes`].
@@ -363,12 +363,12 @@ impl<T> LevelFile<T> {
     }
 
     /// Returns the expiry histogram. `None` for a table from an older build that has not been examined yet.
-    pub fn expiry(&self) -> Option<&Expiry> {
+    pub fn expiry(&self) -> Option<&ExpiryHistogram> {
         self.meta.expiry.as_ref().or_else(|| self.expiry.get())
     }
 
     /// Sets the expiry histogram if it is not known yet.
-    pub fn set_expiry(&self, expiry: Expiry) {
+    pub fn set_expiry(&self, expiry: ExpiryHistogram) {
         // If another thread was first, it computed the same value.
         let _ = self.expiry.set(expiry);
     }
@@ -383,7 +383,7 @@ impl<T> LevelFile<T> {
 
     /// Whether the file has only tombstones and expired entries at time `now_ms`.
     pub fn is_gone_at(&self, now_ms: u64) -> bool {
-        let dead = |expiry: &Expiry| {
+        let dead = |expiry: &ExpiryHistogram| {
             expiry.last_ms() <= now_ms
                 && expiry.count.saturating_add(self.meta.tombstone_count) >= self.meta.entry_count
         };
@@ -1114,7 +1114,7 @@ pub(crate) mod tests {
             min_seqno: SeqNo(seqnos.0),
             max_seqno: SeqNo(seqnos.1),
             blob_refs: Vec::new(),
-            expiry: Some(Expiry::default()),
+            expiry: Some(ExpiryHistogram::default()),
         }
     }
 

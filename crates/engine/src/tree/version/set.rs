@@ -26,9 +26,9 @@ use firn_io::wal::Lsn;
 use parking_lot::Mutex;
 
 use crate::base::error::{Error, Result};
+use crate::base::filenames::{self, FileKind};
 use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
-use crate::base::names::{self, FileKind};
 use crate::tree::version::edit::{Applied, Op, VersionEdit};
 use crate::tree::version::manifest::{self, ManifestWriter};
 use crate::tree::version::{BlobFile, FileClass, LevelFile, Purger, Version, VersionBuilder};
@@ -63,11 +63,11 @@ struct GlobalState {
     next_namespace: NamespaceId,
     last_seqno: SeqNo,
     log_start: Option<u64>,
-    log_whole_from: Option<u64>,
+    log_contiguous_from: Option<u64>,
     applied: Option<Applied>,
     applied_state: Option<Arc<[u8]>>,
     /// `None` means the oldest format version, which the manifest does not record.
-    format_level: Option<u16>,
+    format_version: Option<u16>,
 }
 
 /// Everything that edits change.
@@ -138,9 +138,9 @@ impl<T, B> State<T, B> {
             .max(edit.next_namespace.unwrap_or_default());
         numbers.last_seqno = numbers.last_seqno.max(edit.last_seqno.unwrap_or_default());
         numbers.log_start = numbers.log_start.max(edit.log_start);
-        numbers.log_whole_from = numbers.log_whole_from.max(edit.log_whole_from);
+        numbers.log_contiguous_from = numbers.log_contiguous_from.max(edit.log_whole_from);
         numbers.applied = numbers.applied.max(edit.applied);
-        numbers.format_level = numbers.format_level.max(edit.format_level);
+        numbers.format_version = numbers.format_version.max(edit.format_level);
         if edit.applied_state.is_some() {
             numbers.applied_state.clone_from(&edit.applied_state);
         }
@@ -196,10 +196,10 @@ impl<T, B> State<T, B> {
             next_namespace: Some(numbers.next_namespace),
             last_seqno: Some(numbers.last_seqno),
             log_start: numbers.log_start,
-            log_whole_from: numbers.log_whole_from,
+            log_whole_from: numbers.log_contiguous_from,
             applied: numbers.applied,
             applied_state: numbers.applied_state,
-            format_level: numbers.format_level,
+            format_level: numbers.format_version,
             snapshot_end: false,
         }
     }
@@ -333,7 +333,7 @@ pub struct VersionSet<T = (), B = ()> {
     read_only: bool,
     next_file: AtomicU64,
     /// Copy of the state's format version that can be read without the lock.
-    format_level: AtomicU16,
+    format_version: AtomicU16,
     inner: Mutex<Inner<T, B>>,
 }
 
@@ -358,7 +358,7 @@ impl<T, B> VersionSet<T, B> {
 
     /// Like [`open`](Self::open), but if the disk has no space for the new manifest, the next edit starts it.
     pub fn open_on_full_disk(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
-        let has_one = env.fs.exists(&dir.join(names::CURRENT))?;
+        let has_one = env.fs.exists(&dir.join(filenames::CURRENT))?;
         let set = Self::open_without_manifest(env, dir, purger)?;
         let begun = set.begin_manifest(&mut set.inner.lock());
         match begun {
@@ -368,7 +368,7 @@ impl<T, B> VersionSet<T, B> {
     }
 
     fn open_without_manifest(env: Env, dir: &Path, purger: Purger) -> Result<Self> {
-        let exists = env.fs.exists(&dir.join(names::CURRENT))?;
+        let exists = env.fs.exists(&dir.join(filenames::CURRENT))?;
         Ok(if exists {
             Self::recover(env, dir, purger, false)?
         } else {
@@ -400,7 +400,7 @@ impl<T, B> VersionSet<T, B> {
         next_file: FileId,
         manifest_id: FileId,
     ) -> Self {
-        let format_level = AtomicU16::new(state.numbers.format_level.unwrap_or(formats::OLDEST));
+        let format_level = AtomicU16::new(state.numbers.format_version.unwrap_or(formats::OLDEST));
         let inner = Inner {
             state,
             manifest: None,
@@ -414,7 +414,7 @@ impl<T, B> VersionSet<T, B> {
             purger,
             read_only,
             next_file: AtomicU64::new(next_file.0),
-            format_level,
+            format_version: format_level,
             inner: Mutex::new(inner),
         }
     }
@@ -436,7 +436,7 @@ impl<T, B> VersionSet<T, B> {
         purger: Purger,
         read_only: bool,
     ) -> Result<Self> {
-        let path = dir.join(names::manifest_name(id));
+        let path = dir.join(filenames::manifest_name(id));
         let mut state: State<T, B> = State::default();
         let mut next_file = id.next_counted();
         // The initial snapshot may span several edits, and is consistent only as a whole.
@@ -501,8 +501,8 @@ impl<T, B> VersionSet<T, B> {
                 if !live.contains(&file) {
                     // Delete now: no manifest reserves the number, so after the next open it may name another file.
                     let path = match class {
-                        FileClass::Sstable => names::sstable_path(&self.dir, file),
-                        FileClass::Blob => names::blob_path(&self.dir, file),
+                        FileClass::Sstable => filenames::sstable_path(&self.dir, file),
+                        FileClass::Blob => filenames::blob_path(&self.dir, file),
                     };
                     // If this fails, the next open removes the file as an orphan.
                     let _ = self.env.fs.remove_file(&path);
@@ -541,8 +541,12 @@ impl<T, B> VersionSet<T, B> {
             return Err(error);
         }
         let (files, blobs) = inner.state.commit(change);
-        let level = inner.state.numbers.format_level.unwrap_or(formats::OLDEST);
-        self.format_level.store(level, Ordering::Release);
+        let level = inner
+            .state
+            .numbers
+            .format_version
+            .unwrap_or(formats::OLDEST);
+        self.format_version.store(level, Ordering::Release);
         files.iter().for_each(|file| file.mark_obsolete());
         blobs.iter().for_each(|file| file.mark_obsolete());
         Ok(())
@@ -561,7 +565,7 @@ impl<T, B> VersionSet<T, B> {
             Ok(writer) => writer,
             Err(error) => {
                 // CURRENT does not name the new manifest yet.
-                let _ = fs.remove_file(&self.dir.join(names::manifest_name(id)));
+                let _ = fs.remove_file(&self.dir.join(filenames::manifest_name(id)));
                 return Err(error);
             }
         };
@@ -575,7 +579,7 @@ impl<T, B> VersionSet<T, B> {
         inner.manifest = Some(writer);
         for old in inner.old_manifests.drain(..) {
             // A leftover manifest is harmless; the next open tries again.
-            let _ = fs.remove_file(&self.dir.join(names::manifest_name(old)));
+            let _ = fs.remove_file(&self.dir.join(filenames::manifest_name(old)));
         }
         for (file, class) in inner.in_doubt.drain(..) {
             (self.purger)(file, class);
@@ -692,13 +696,13 @@ impl<T, B> VersionSet<T, B> {
         for tree in inner.state.namespaces.values() {
             for (_, file) in tree.version.all_files() {
                 check(
-                    names::sstable_path(&self.dir, file.meta.id),
+                    filenames::sstable_path(&self.dir, file.meta.id),
                     file.meta.file_bytes,
                 )?;
             }
             for blob in tree.version.blobs() {
                 let meta = &blob.file.meta;
-                check(names::blob_path(&self.dir, meta.id), meta.file_bytes)?;
+                check(filenames::blob_path(&self.dir, meta.id), meta.file_bytes)?;
             }
         }
         Ok(())
@@ -737,7 +741,7 @@ impl<T, B> VersionSet<T, B> {
 
     /// The WAL may have gaps before this position. The SSTables contain that data.
     pub fn log_whole_from(&self) -> Option<Lsn> {
-        self.inner.lock().state.numbers.log_whole_from.map(Lsn)
+        self.inner.lock().state.numbers.log_contiguous_from.map(Lsn)
     }
 
     /// The next unused namespace ID.
@@ -757,7 +761,7 @@ impl<T, B> VersionSet<T, B> {
 
     /// The format version; see [`crate::base::formats`].
     pub fn format_level(&self) -> u16 {
-        self.format_level.load(Ordering::Acquire)
+        self.format_version.load(Ordering::Acquire)
     }
 
     /// Raises the format version to at least `level`; durable on return.
@@ -781,7 +785,7 @@ impl<T, B> VersionSet<T, B> {
             let inner = self.inner.lock();
             edit.next_namespace
                 .get_or_insert(inner.state.numbers.next_namespace);
-            edit.format_level = inner.state.numbers.format_level;
+            edit.format_level = inner.state.numbers.format_version;
         }
         ManifestWriter::create(&*self.env.fs, dir, id, edit)?;
         manifest::set_current(&*self.env.fs, dir, id)
@@ -818,14 +822,16 @@ fn new_files(edit: &VersionEdit) -> Vec<(FileId, FileClass)> {
 fn check_empty(env: &Env, dir: &Path) -> Result<()> {
     let missing = |what: &str| {
         let detail = format!("it is missing, but the directory contains {what}: run repair");
-        Err(Error::corruption(dir.join(names::CURRENT), 0, detail))
+        Err(Error::corruption(dir.join(filenames::CURRENT), 0, detail))
     };
     for entry in env.fs.list(dir)? {
-        if let Some(FileKind::Sstable(_) | FileKind::Blob(_)) = names::parse(&entry.name) {
+        if let Some(FileKind::Sstable(_) | FileKind::Blob(_)) = filenames::parse(&entry.name) {
             return missing(&entry.name);
         }
         // The WAL is created only after CURRENT is durable.
-        if entry.name == names::WAL_DIR && !env.fs.list(&dir.join(names::WAL_DIR))?.is_empty() {
+        if entry.name == filenames::WAL_DIR
+            && !env.fs.list(&dir.join(filenames::WAL_DIR))?.is_empty()
+        {
             return missing("a log");
         }
     }
@@ -909,7 +915,7 @@ mod tests {
         let purged = Arc::clone(&later);
         let purger: Purger = Arc::new(move |id, _| purged.lock().push(id));
         let set: VersionSet<(), ()> = VersionSet::open(env, Path::new("/db"), purger).unwrap();
-        let path = |id| names::sstable_path(Path::new("/db"), id);
+        let path = |id| filenames::sstable_path(Path::new("/db"), id);
         let next = || {
             let id = set.next_file_id();
             fs.open(&path(id), OpenMode::CreateNew).unwrap();

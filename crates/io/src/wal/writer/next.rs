@@ -5,7 +5,7 @@
 //! segment and switches to it early (*renewal*).
 //!
 //! Making a segment durable takes two syncs, which during a memtable flush can take longer than filling a segment. So
-//! when segments fill quickly, two are prepared ahead ([`Second`]).
+//! when segments fill quickly, two are prepared ahead ([`AfterNext`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::exec::Priority;
 use crate::wal::record::KIND_END;
 use crate::wal::segment::{
     END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, GROWTH, SEGMENT_HEADER_BYTES, Segment, SegmentHeader,
-    Usage,
+    Workload,
 };
 use crate::wal::writer::{Inner, Shared};
 
@@ -40,7 +40,7 @@ const FAST_FILL_TIME: Duration = Duration::from_millis(250);
 
 /// State of the segment after the next one. It is prepared once the next one is ready, and replaces it at a switch.
 #[derive(Debug)]
-pub(super) enum Second {
+pub(super) enum AfterNext {
     None,
     /// A preparation job is queued.
     Queued,
@@ -64,7 +64,7 @@ pub(super) enum Next {
 
 /// Whether the log should switch early to a segment whose blocks are already written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Renewal {
+pub(super) enum EarlySwitch {
     /// The current segment is already written, or was current at open. The latter is excluded because a short-lived
     /// process would otherwise zero-fill a segment on every run.
     No,
@@ -78,7 +78,7 @@ impl Inner {
     /// Clears the `Preparing` state of whichever segment was being prepared.
     fn end_preparing(&mut self) {
         match self.second {
-            Second::Preparing => self.second = Second::None,
+            AfterNext::Preparing => self.second = AfterNext::None,
             _ => self.next = Next::Failed,
         }
     }
@@ -88,8 +88,8 @@ impl Inner {
         let has_begun = self.position * PREPARE_DIVISOR > self.current.header.capacity;
         match (&self.next, &self.second) {
             (Next::None, _) if has_begun && !self.can_postpone(log) => self.next = Next::Queued,
-            (Next::Ready(_), Second::None) if has_begun && self.fills_fast => {
-                self.second = Second::Queued;
+            (Next::Ready(_), AfterNext::None) if has_begun && self.fills_fast => {
+                self.second = AfterNext::Queued;
             }
             _ => return false,
         }
@@ -116,10 +116,10 @@ impl Inner {
     }
 
     /// Returns the segments to retire when `next` is unusable: `next` and its prepared successor, if any.
-    pub(super) fn give_up_second(&mut self, next: Segment) -> Vec<Segment> {
-        match std::mem::replace(&mut self.second, Second::None) {
+    pub(super) fn discard_prepared(&mut self, next: Segment) -> Vec<Segment> {
+        match std::mem::replace(&mut self.second, AfterNext::None) {
             // Retire the higher number first, so that a crash leaves an unbroken chain.
-            Second::Ready(second) => vec![second, next],
+            AfterNext::Ready(second) => vec![second, next],
             _ => vec![next],
         }
     }
@@ -144,7 +144,7 @@ impl Shared {
                 }
                 _ => false,
             };
-            let renew = inner.renewal == Renewal::Wanted && is_better(&inner.next);
+            let renew = inner.renewal == EarlySwitch::Wanted && is_better(&inner.next);
             if total <= inner.room() && is_usable(&inner.current) && !renew {
                 return Ok(inner);
             }
@@ -153,7 +153,7 @@ impl Shared {
                 _ => false,
             };
             // The second segment is chained to the next one, so wait for it before discarding both.
-            let is_busy = matches!(inner.second, Second::Preparing) && !is_ready;
+            let is_busy = matches!(inner.second, AfterNext::Preparing) && !is_ready;
             if matches!(inner.next, Next::Preparing) || is_busy {
                 self.prepared.wait(&mut inner);
                 continue;
@@ -168,7 +168,7 @@ impl Shared {
                     *switched = true;
                     continue;
                 }
-                Next::Ready(next) => unfit = inner.give_up_second(next),
+                Next::Ready(next) => unfit = inner.discard_prepared(next),
                 _ => {}
             }
             let previous = inner.current.header.number;
@@ -209,7 +209,7 @@ impl Shared {
         let _end = EndPrepare(self);
         let usage = {
             let inner = self.inner.lock();
-            Usage::new(self.counts_as_synced_often(&inner), inner.appends_long)
+            Workload::new(self.counts_as_synced_often(&inner), inner.appends_long)
         };
         let mut pool = self.pool.lock();
         pool.set_usage(usage);
@@ -264,9 +264,9 @@ impl Shared {
                     inner.next = Next::Preparing;
                     current
                 }
-                (Next::Ready(next), Second::Queued) => {
+                (Next::Ready(next), AfterNext::Queued) => {
                     let next = next.header;
-                    inner.second = Second::Preparing;
+                    inner.second = AfterNext::Preparing;
                     next
                 }
                 _ => return,
@@ -280,12 +280,12 @@ impl Shared {
     /// was prepared for rare syncs. Returns `true` once per segment: if the renewal fails, syncs are merely slower.
     pub(super) fn should_renew(&self, inner: &mut Inner) -> bool {
         let syncs = self.syncs.load(Ordering::Relaxed) - inner.segment_began.1;
-        let should = inner.renewal == Renewal::Possible
+        let should = inner.renewal == EarlySwitch::Possible
             && !inner.closed
             && syncs >= EARLY_SWITCH_SYNCS
             && self.counts_as_synced_often(inner);
         if should {
-            inner.renewal = Renewal::Wanted;
+            inner.renewal = EarlySwitch::Wanted;
         }
         should
     }
@@ -296,12 +296,12 @@ impl Shared {
         };
         shared.submit(Priority::High, |shared| {
             let mut inner = shared.inner.lock();
-            if inner.renewal != Renewal::Wanted || inner.closed || inner.poison.is_some() {
+            if inner.renewal != EarlySwitch::Wanted || inner.closed || inner.poison.is_some() {
                 return;
             }
-            if matches!(inner.second, Second::Preparing) {
+            if matches!(inner.second, AfterNext::Preparing) {
                 // Let a later sync request the renewal again.
-                inner.renewal = Renewal::Possible;
+                inner.renewal = EarlySwitch::Possible;
                 return;
             }
             let unfit = match std::mem::replace(&mut inner.next, Next::Preparing) {
@@ -313,7 +313,7 @@ impl Shared {
                     inner.next = Next::Ready(next);
                     return;
                 }
-                Next::Ready(next) => inner.give_up_second(next),
+                Next::Ready(next) => inner.discard_prepared(next),
                 Next::None | Next::Queued | Next::Failed => Vec::new(),
             };
             let current = inner.current.header;
@@ -327,16 +327,16 @@ impl Shared {
         });
     }
 
-    /// Creates the segment after `previous`. The caller has set `Next::Preparing` or `Second::Preparing`.
+    /// Creates the segment after `previous`. The caller has set `Next::Preparing` or `AfterNext::Preparing`.
     fn prepare_in_background(&self, previous: SegmentHeader, unfit: Vec<Segment>) {
         let result = self.prepare(previous.number, previous.capacity, 0, false, unfit);
         let mut inner = self.inner.lock();
         // If the log switched segments meanwhile, a segment begun as the second one is now the next one.
-        let is_second = matches!(inner.second, Second::Preparing);
+        let is_second = matches!(inner.second, AfterNext::Preparing);
         inner.end_preparing();
         let mut failed = false;
         match result {
-            Ok(segment) if is_second => inner.second = Second::Ready(segment),
+            Ok(segment) if is_second => inner.second = AfterNext::Ready(segment),
             Ok(segment) => inner.next = Next::Ready(segment),
             Err((error, true)) => {
                 self.fail(&mut inner, error);
@@ -365,25 +365,25 @@ impl Shared {
             return Err(error);
         }
         let old = std::mem::replace(&mut inner.current, next);
-        inner.next = match std::mem::replace(&mut inner.second, Second::None) {
+        inner.next = match std::mem::replace(&mut inner.second, AfterNext::None) {
             // Cancel a queued job, so that the next preparation is based on the workload in the new segment.
-            Second::None | Second::Queued => Next::None,
-            Second::Preparing => Next::Preparing,
-            Second::Ready(second) => Next::Ready(second),
+            AfterNext::None | AfterNext::Queued => Next::None,
+            AfterNext::Preparing => Next::Preparing,
+            AfterNext::Ready(second) => Next::Ready(second),
         };
         let now = self.env.clock.monotonic();
         // A segment left by renewal was filled before syncs became frequent, so its fill rate is outdated.
         let is_filled = old.header.capacity >= self.options.segment_bytes
             && inner.position * 2 > old.header.capacity
-            && inner.renewal != Renewal::Wanted;
+            && inner.renewal != EarlySwitch::Wanted;
         inner.fills_fast = is_filled && now.saturating_sub(inner.segment_began_at) < FAST_FILL_TIME;
         inner.segment_began_at = now;
         inner.older.push_back(old.kept(inner.position));
         inner.position = SEGMENT_HEADER_BYTES;
         inner.renewal = if inner.current.is_written {
-            Renewal::No
+            EarlySwitch::No
         } else {
-            Renewal::Possible
+            EarlySwitch::Possible
         };
         inner.unsynced.push_back(old);
         inner.segment_began = (inner.appended_bytes, self.syncs.load(Ordering::Relaxed));

@@ -71,7 +71,7 @@ impl Rewrites {
         let (fs, dir) = (&*self.fs, &self.dir);
         *self
             .unsynced
-            .get_or_insert_with(|| reader::stated_segment(fs, dir))
+            .get_or_insert_with(|| reader::last_synced_segment(fs, dir))
     }
 
     /// Rewrites and syncs the frames of a segment up to `end` that are not recorded as synced.

@@ -1,12 +1,12 @@
 //! `COMMAND` and its subcommands.
 
-use firn_service::data::command::{CATEGORIES, How, Tells};
-use firn_service::data::glob;
+use firn_service::redis::glob;
+use firn_service::redis::spec::{CATEGORIES, ExecMode, KeyAccess};
 
 use crate::resp::command::Command;
 use crate::resp::commands::{Done, container};
 use crate::resp::parse::Args;
-use crate::resp::session::{SYNTAX, Session, Stop, is_help, refuse};
+use crate::resp::session::{CommandError, SYNTAX, Session, command_error, is_help};
 
 fn top(s: &Session) -> impl Iterator<Item = &'static Command> + Clone + use<> {
     s.table.rows.iter().filter(|c| c.container().is_none())
@@ -136,7 +136,7 @@ pub(crate) fn command_list(s: &mut Session, args: Args<'_>) -> Done {
     let rows = s.table.rows.iter();
     let names: Vec<_> = rows.filter(|c| wanted(c)).map(|c| c.name).collect();
     // Every container answers HELP.
-    let containers = s.table.rows.iter().filter(|c| c.how == How::Container);
+    let containers = s.table.rows.iter().filter(|c| c.how == ExecMode::Container);
     let help = containers.map(|c| format!("{}|help", c.name));
     let help: Vec<_> = match (args.len(), pattern) {
         (2, _) => help.collect(),
@@ -228,19 +228,22 @@ pub(crate) fn command_docs(s: &mut Session, args: Args<'_>) -> Done {
 }
 
 /// Validates and returns the command and arguments that `COMMAND GETKEYS` asks about.
-fn keys_asked<'a>(s: &Session, args: Args<'a>) -> Result<(&'static Command, Args<'a>), Stop> {
+fn keys_asked<'a>(
+    s: &Session,
+    args: Args<'a>,
+) -> Result<(&'static Command, Args<'a>), CommandError> {
     let inner = args.from(2);
     let Some(mut command) = named(s, inner.get(0)) else {
-        return Err(refuse("ERR Invalid command specified"));
+        return Err(command_error("ERR Invalid command specified"));
     };
     if let Some(sub) = s.table.find_sub(command.name, inner.get(1)) {
         command = &s.table.rows[usize::from(sub)];
     }
     if command.keys.0 == 0 {
-        return Err(refuse("ERR The command has no key arguments"));
+        return Err(command_error("ERR The command has no key arguments"));
     }
-    if !command.takes(inner.len()) {
-        return Err(refuse(
+    if !command.accepts_arity(inner.len()) {
+        return Err(command_error(
             "ERR Invalid number of arguments specified for command",
         ));
     }
@@ -261,14 +264,15 @@ pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> Done {
 fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
     match (command.tells, is_first) {
         _ if !command.flags.writes => &["RO", "access"],
-        (Tells::Moves, true) => &["RW", "access", "delete"],
-        (Tells::Moves, false) => &["RW", "insert"],
-        (Tells::Copies, true) | (Tells::Gathers, false) => &["RO", "access"],
-        (Tells::Copies, false) | (Tells::Gathers, true) => &["OW", "update"],
-        (Tells::Values, _) => &["RW", "access", "update"],
-        (Tells::Nothing | Tells::Asked, _) => match (command.name, command.how) {
+        (KeyAccess::Moves, true) => &["RW", "access", "delete"],
+        (KeyAccess::Moves, false) => &["RW", "insert"],
+        (KeyAccess::Copies, true) | (KeyAccess::Gathers, false) => &["RO", "access"],
+        (KeyAccess::Copies, false) | (KeyAccess::Gathers, true) => &["OW", "update"],
+        (KeyAccess::Values, _) => &["RW", "access", "update"],
+        (KeyAccess::Nothing | KeyAccess::ValuesIfRequested, _) => match (command.name, command.how)
+        {
             ("del" | "unlink", _) => &["RM", "delete"],
-            (_, How::Blind) => &["OW", "update"],
+            (_, ExecMode::Blind) => &["OW", "update"],
             _ => &["RW", "update"],
         },
     }

@@ -1,16 +1,16 @@
 //! `CONFIG` and its subcommands.
 
-use firn_service::data::{DATABASES, glob};
+use firn_service::redis::{DATABASES, glob};
 
 use crate::resp::commands::Done;
 use crate::resp::parse::{Args, integer};
-use crate::resp::session::{Session, refuse, refuse_with};
+use crate::resp::session::{Session, command_error, command_error_with};
 
 /// The parameters that `CONFIG GET` knows, with Redis's names.
 fn parameters(s: &Session) -> Vec<(&'static str, String)> {
     let shared = &s.shared;
-    let budget = || shared.core.figures().memory.budget;
-    let max = shared.core.ceiling().bytes().unwrap_or_else(budget);
+    let budget = || shared.core.engine_stats().memory.budget;
+    let max = shared.core.maxmemory().bytes().unwrap_or_else(budget);
     vec![
         (
             "appendfsync",
@@ -65,7 +65,7 @@ pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> Done {
         .map(<[u8]>::to_ascii_lowercase)
         .collect();
     let mut found = parameters(s);
-    let kept = s.shared.kept.lock().clone();
+    let kept = s.shared.ignored_parameters.lock().clone();
     found.extend(kept);
     let limits = s.service().encodings().all();
     found.extend(limits.map(|(name, value)| (name, value.to_string())));
@@ -85,12 +85,12 @@ pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> Done {
 pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
     let pairs = args.from(2);
     if pairs.len() % 2 == 1 {
-        return Err(refuse(
+        return Err(command_error(
             "ERR wrong number of arguments for 'config|set' command",
         ));
     }
     let failed = |name: &str, why: &str| {
-        refuse_with(format!(
+        command_error_with(format!(
             "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
         ))
     };
@@ -127,9 +127,9 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                         .ok_or_else(|| failed(&name, "argument must be a memory value"))?;
                     if !check_only {
                         // `CONFIG GET` reports the memory budget if there is no limit, so that value removes the limit.
-                        let budget = s.shared.core.figures().memory.budget;
+                        let budget = s.shared.core.engine_stats().memory.budget;
                         let bytes = if bytes == budget { 0 } else { bytes };
-                        s.shared.core.ceiling().set(bytes);
+                        s.shared.core.maxmemory().set(bytes);
                     }
                 }
                 "slowlog-log-slower-than" => {
@@ -155,9 +155,17 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                         s.shared.slow_log.set_max_len(len);
                     }
                 }
-                _ if s.shared.kept.lock().contains_key(name.as_str()) => {
+                _ if s
+                    .shared
+                    .ignored_parameters
+                    .lock()
+                    .contains_key(name.as_str()) =>
+                {
                     let value = kept_value(&name, value).map_err(|why| failed(&name, why))?;
-                    if !check_only && let Some(kept) = s.shared.kept.lock().get_mut(name.as_str()) {
+                    if !check_only
+                        && let Some(kept) =
+                            s.shared.ignored_parameters.lock().get_mut(name.as_str())
+                    {
                         *kept = value;
                     }
                 }
@@ -177,7 +185,7 @@ pub(crate) fn config_set(s: &mut Session, args: Args<'_>) -> Done {
                     }
                 }
                 _ => {
-                    return Err(refuse_with(format!(
+                    return Err(command_error_with(format!(
                         "ERR Unknown option or number of arguments for CONFIG SET - '{name}'"
                     )));
                 }
@@ -222,7 +230,9 @@ fn kept_value(name: &str, value: &[u8]) -> Result<String, &'static str> {
 }
 
 pub(crate) fn config_rewrite(_: &mut Session, _: Args<'_>) -> Done {
-    Err(refuse("ERR The server is running without a config file"))
+    Err(command_error(
+        "ERR The server is running without a config file",
+    ))
 }
 
 pub(crate) fn config_resetstat(s: &mut Session, _: Args<'_>) -> Done {

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_service::Caller;
-use firn_service::data::command::REDIS_VERSION;
-use firn_service::data::{DATABASES, database_name};
+use firn_service::redis::spec::REDIS_VERSION;
+use firn_service::redis::{DATABASES, database_name};
 
 use crate::process;
 use crate::resp::commands::Done;
@@ -99,9 +99,9 @@ fn info_clients(shared: &Shared, page: &mut String) {
 }
 
 fn info_memory(shared: &Shared, page: &mut String) {
-    let memory = shared.core.figures().memory;
+    let memory = shared.core.engine_stats().memory;
     let used = memory.memtables + memory.block_cache + memory.tables;
-    let max = shared.core.ceiling().bytes().unwrap_or(memory.budget);
+    let max = shared.core.maxmemory().bytes().unwrap_or(memory.budget);
     lines! { page,
         "used_memory": used,
         "used_memory_human": human(used),
@@ -123,7 +123,7 @@ fn human(bytes: u64) -> String {
 }
 
 fn info_persistence(shared: &Shared, page: &mut String) {
-    let stats = shared.core.figures();
+    let stats = shared.core.engine_stats();
     let ok = stats.poisoned.is_none();
     let saved = shared.saved.load(Ordering::Relaxed);
     lines! { page,
@@ -153,8 +153,8 @@ fn info_stats(shared: &Shared, page: &mut String) {
         "evicted_keys": 0,
         "keyspace_hits": totals.hits,
         "keyspace_misses": totals.misses,
-        "pubsub_channels": shared.hub.len().0,
-        "pubsub_patterns": shared.hub.len().1,
+        "pubsub_channels": shared.broker.len().0,
+        "pubsub_patterns": shared.broker.len().1,
         "latest_fork_usec": 0,
         "migrate_cached_sockets": 0,
         "total_error_replies": shared.errors.lock().values().sum::<u64>(),
@@ -162,7 +162,7 @@ fn info_stats(shared: &Shared, page: &mut String) {
 }
 
 fn info_cpu(page: &mut String) {
-    if let Some(used) = process::figures() {
+    if let Some(used) = process::stats() {
         lines! { page,
             "used_cpu_sys": format_args!("{:.6}", used.system.as_secs_f64()),
             "used_cpu_user": format_args!("{:.6}", used.user.as_secs_f64()),

@@ -2,11 +2,11 @@
 //!
 //! This file has the handlers that several commands share, and those too small for a file of their own.
 
-use firn_service::data::databases::database_of;
+use firn_service::redis::databases::database_of;
 
 use crate::resp::commands::command::named;
 use crate::resp::parse::Args;
-use crate::resp::session::{SYNTAX, Session, Stop, refuse};
+use crate::resp::session::{CommandError, SYNTAX, Session, command_error};
 
 pub(crate) mod command;
 pub(crate) mod config;
@@ -14,7 +14,7 @@ pub(crate) mod info;
 pub(crate) mod persistence;
 pub(crate) mod slowlog;
 
-type Done = Result<(), Stop>;
+type Done = Result<(), CommandError>;
 
 /// Replies to `HELP` of a container command. Other subcommands have their own handlers.
 pub(crate) fn container(s: &mut Session, args: Args<'_>) -> Done {
@@ -54,7 +54,7 @@ pub(crate) fn accept(s: &mut Session, _: Args<'_>) -> Done {
 }
 
 pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> Done {
-    let figures = s.shared.core.figures();
+    let figures = s.shared.core.engine_stats();
     let memory = figures.memory;
     let databases = figures
         .namespaces
@@ -84,7 +84,7 @@ pub(crate) fn empty_array(s: &mut Session, _: Args<'_>) -> Done {
 }
 
 pub(crate) fn debug(_: &mut Session, _: Args<'_>) -> Done {
-    Err(refuse(
+    Err(command_error(
         "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local connection, otherwise you need to set this option in the configuration file, and then restart the server.",
     ))
 }

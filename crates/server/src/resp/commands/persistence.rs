@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::http::MemberReply;
-use firn_service::data::int;
+use firn_service::redis::int;
 
 use crate::cluster::Cluster;
 use crate::resp::commands::Done;
 use crate::resp::parse::{Args, integer};
-use crate::resp::session::{Hold, SYNTAX, Session, Stop, refuse};
+use crate::resp::session::{CommandError, SYNTAX, Session, Wait, command_error};
 
 pub(crate) fn readonly(s: &mut Session, _: Args<'_>) -> Done {
     s.stale = true;
@@ -37,9 +37,11 @@ fn copies(s: &Session, cluster: &Cluster) -> i64 {
 }
 
 /// Parses a timeout in milliseconds.
-pub(crate) fn timeout(text: &[u8]) -> Result<u64, Stop> {
-    let ms = integer(text).ok_or(refuse("ERR timeout is not an integer or out of range"))?;
-    u64::try_from(ms).map_err(|_| refuse("ERR timeout is negative"))
+pub(crate) fn timeout(text: &[u8]) -> Result<u64, CommandError> {
+    let ms = integer(text).ok_or(command_error(
+        "ERR timeout is not an integer or out of range",
+    ))?;
+    u64::try_from(ms).map_err(|_| command_error("ERR timeout is negative"))
 }
 
 pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
@@ -56,8 +58,8 @@ pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
     let ms = if ms == 0 { HOUR_MS } else { ms.min(HOUR_MS) };
     let mut have = 0;
     if let Some(cluster) = s.shared.cluster.clone() {
-        if !s.is_settled() {
-            return Err(Hold::Settle.into());
+        if !s.is_acked() {
+            return Err(Wait::Ack.into());
         }
         have = copies(s, &cluster);
         if have >= replicas {
@@ -66,14 +68,14 @@ pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> Done {
         }
     }
     s.delay = Some((Duration::from_millis(ms), have));
-    Err(Hold::Door.into())
+    Err(Wait::FrontEnd.into())
 }
 
 pub(crate) fn waitaof(s: &mut Session, args: Args<'_>) -> Done {
     let (local, replicas) = (int(args.get(1))?, int(args.get(2))?);
     timeout(args.get(3))?;
     if !(0..=1).contains(&local) || replicas < 0 {
-        return Err(refuse(
+        return Err(command_error(
             "ERR value is out of range, must be 0 or 1 for numlocal",
         ));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::resp::commands::Done;
 use crate::resp::parse::{Args, integer};
-use crate::resp::session::{Session, bad_subcommand, refuse};
+use crate::resp::session::{Session, bad_subcommand, command_error};
 
 pub(crate) fn slowlog_get(s: &mut Session, args: Args<'_>) -> Done {
     let count = match args.len() {
@@ -12,7 +12,11 @@ pub(crate) fn slowlog_get(s: &mut Session, args: Args<'_>) -> Done {
         3 => match integer(args.get(2)) {
             Some(-1) => i64::MAX,
             Some(count) if count >= 0 => count,
-            _ => return Err(refuse("ERR count should be greater than or equal to -1")),
+            _ => {
+                return Err(command_error(
+                    "ERR count should be greater than or equal to -1",
+                ));
+            }
         },
         _ => return Err(bad_subcommand("SLOWLOG", args)),
     };

@@ -1,7 +1,7 @@
 //! Hides passwords and tokens in the commands that `MONITOR`, `SLOWLOG` and error messages repeat.
 
 use firn_service::access::secret::is_token;
-use firn_service::data::table::COMMANDS;
+use firn_service::redis::table::COMMANDS;
 
 use crate::resp::parse::Args;
 

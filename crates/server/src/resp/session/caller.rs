@@ -2,14 +2,14 @@
 
 use firn_api::code::Code;
 use firn_service::Caller;
-use firn_service::access::{Credentials, Right, rate};
+use firn_service::access::{Credentials, Right, rate_limit};
 use firn_service::error::Error;
 
+use crate::resp::auth::{certified, may_use, may_use_all};
 use crate::resp::command::{Command, allowed_for};
-use crate::resp::entry::{certified, may_use, may_use_all};
 use crate::resp::parse::Args;
-use crate::resp::session::{Hold, Session, Stop, refuse, refuse_with};
-use crate::resp::tracking::wish::Keys;
+use crate::resp::session::{CommandError, Session, Wait, command_error, command_error_with};
+use crate::resp::tracking::options::TrackingMode;
 
 const LOGIN_ENDED: &str = "NOAUTH The login of this connection has ended: its user was deleted or disabled, or its \
                            credential was removed. Connect and authenticate again.";
@@ -21,10 +21,10 @@ impl Session {
     ///
     /// # Errors
     /// A hold while the check is pending, or wrong credentials.
-    pub fn log_in(&mut self, credentials: Credentials) -> Result<(), Stop> {
+    pub fn log_in(&mut self, credentials: Credentials) -> Result<(), CommandError> {
         let Some(outcome) = self.logged_in.take() else {
             self.login = Some(credentials);
-            return Err(Hold::Door.into());
+            return Err(Wait::FrontEnd.into());
         };
         match outcome {
             Ok(caller) => {
@@ -35,11 +35,11 @@ impl Session {
                 self.look_up_caller();
                 if let Some(reason) = self.revoked {
                     self.closing = true;
-                    return Err(refuse(reason));
+                    return Err(command_error(reason));
                 }
             }
             Err(error) if error.code == Code::Unauthenticated => {
-                return Err(refuse(
+                return Err(command_error(
                     "WRONGPASS invalid username-password pair or user is disabled.",
                 ));
             }
@@ -48,11 +48,11 @@ impl Session {
         Ok(())
     }
 
-    /// Takes the credentials that [`Hold::Door`] waits for, with the client's address.
-    pub fn take_login(&mut self) -> Option<(Credentials, rate::Client)> {
+    /// Takes the credentials that [`Wait::FrontEnd`] waits for, with the client's address.
+    pub fn take_login(&mut self) -> Option<(Credentials, rate_limit::Client)> {
         let from = self.rated_as.clone();
-        let from =
-            from.unwrap_or_else(|| rate::Client::Identity(self.client.address.as_str().into()));
+        let from = from
+            .unwrap_or_else(|| rate_limit::Client::Identity(self.client.address.as_str().into()));
         Some((self.login.take()?, from))
     }
 
@@ -68,7 +68,7 @@ impl Session {
         let certified = certified(&self.shared, &self.client);
         self.is_anonymous = certified.is_none();
         let caller = certified.or_else(|| access.without_credentials(None));
-        self.become_caller(caller.unwrap_or_else(Caller::stranger));
+        self.become_caller(caller.unwrap_or_else(Caller::unauthenticated));
     }
 
     /// Sets the connection's caller.
@@ -100,9 +100,9 @@ impl Session {
     #[inline]
     pub fn is_unauthenticated(&mut self) -> bool {
         // An unauthenticated client has no pending writes.
-        self.service().caller().is_stranger() && {
+        self.service().caller().is_unauthenticated() && {
             self.check_login();
-            self.service().caller().is_stranger()
+            self.service().caller().is_unauthenticated()
         }
     }
 
@@ -111,14 +111,14 @@ impl Session {
     pub(super) fn look_up_caller(&mut self) {
         let (access, before) = (self.shared.core.access(), self.context.service().caller());
         self.generation = access.generation();
-        let now = access.again(before);
-        let has_ended = now.is_none() && !before.is_stranger();
+        let now = access.current_caller(before);
+        let has_ended = now.is_none() && !before.is_unauthenticated();
         // An anonymous client can continue like a new connection, unless it has work in progress.
         let has_state = self.queue.is_some() || self.blocked.is_some() || self.is_listening();
         match now {
             None if has_ended && (has_state || !self.is_anonymous) => {
                 self.revoked = Some(LOGIN_ENDED);
-                return self.become_caller(Caller::stranger());
+                return self.become_caller(Caller::unauthenticated());
             }
             Some(caller) if !self.is_anonymous && caller.user().is_some() => {
                 self.become_caller(caller)
@@ -143,7 +143,7 @@ impl Session {
                 .is_some_and(|row| self.may_run(row))
         };
         let tracked = self.tracking.as_ref().map(|tracking| &tracking.keys);
-        let is_broadcast = matches!(tracked, Some(Keys::Prefixes(_)));
+        let is_broadcast = matches!(tracked, Some(TrackingMode::Broadcast(_)));
         own.channels
             .iter()
             .chain(&own.shards)
@@ -153,7 +153,7 @@ impl Session {
                 .iter()
                 .all(|pattern| may_use(caller, pattern, true))
             && (!self.client.is_monitor() || may_monitor())
-            && (!is_broadcast || caller.need_everywhere(Right::Read).is_ok())
+            && (!is_broadcast || caller.require_global(Right::Read).is_ok())
     }
 
     /// Whether the client may run a command, apart from its keys and channels.
@@ -166,7 +166,7 @@ impl Session {
 
     /// Refuses a command that the client may not run.
     #[inline]
-    pub fn need_command(&self, row: u16) -> Result<(), Stop> {
+    pub fn need_command(&self, row: u16) -> Result<(), CommandError> {
         match self.may_run(row) {
             true => Ok(()),
             false => Err(self.refuse_command(row)),
@@ -174,10 +174,10 @@ impl Session {
     }
 
     #[cold]
-    fn refuse_command(&self, row: u16) -> Stop {
+    fn refuse_command(&self, row: u16) -> CommandError {
         let (command, caller) = (&self.table.rows[usize::from(row)], self.service().caller());
-        if caller.is_stranger() {
-            return refuse("NOAUTH Authentication required.");
+        if caller.is_unauthenticated() {
+            return command_error("NOAUTH Authentication required.");
         }
         let lacks_admin = command.is("admin") && !caller.is_admin();
         let hint = if lacks_admin {
@@ -187,19 +187,23 @@ impl Session {
         };
         let name = caller.name();
         tracing::warn!(target: "audit", user = name, command = command.name, "refused");
-        refuse_with(format!(
+        command_error_with(format!(
             "NOPERM User {name} has no permissions to run the '{}' command{hint}",
             command.name
         ))
     }
 
     /// Refuses channels that the client may not use.
-    pub(super) fn need_channels(&self, command: &Command, args: Args<'_>) -> Result<(), Stop> {
+    pub(super) fn need_channels(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Result<(), CommandError> {
         let caller = self.service().caller();
         if may_use_all(caller, command, args) {
             return Ok(());
         }
         tracing::warn!(target: "audit", user = caller.name(), command = command.name, "refused");
-        Err(refuse("NOPERM No permissions to access a channel"))
+        Err(command_error("NOPERM No permissions to access a channel"))
     }
 }

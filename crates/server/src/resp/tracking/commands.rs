@@ -3,34 +3,36 @@
 use std::sync::Arc;
 
 use firn_service::access::Right;
-use firn_service::data::wrote::Wrote;
+use firn_service::redis::recent_writes::RecentWrites;
 
 use crate::resp::parse::{Args, integer};
-use crate::resp::session::{Done, NOT_AN_INTEGER, SYNTAX, Session, Stop, refuse, refuse_with};
+use crate::resp::session::{
+    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, Session, command_error, command_error_with,
+};
+use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
 use crate::resp::tracking::table::Tracker;
-use crate::resp::tracking::wish::{Keys, Wish};
 
-const NO_CACHING: Stop = refuse(
+const NO_CACHING: CommandError = command_error(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
 
-fn id_of(s: &Session, text: &[u8]) -> Result<u64, Stop> {
+fn id_of(s: &Session, text: &[u8]) -> Result<u64, CommandError> {
     let id = integer(text).ok_or(NOT_AN_INTEGER)?;
     let id = u64::try_from(id).ok();
     let id = id.filter(|id| s.shared.clients.lock().contains_key(id));
-    id.ok_or(refuse(
+    id.ok_or(command_error(
         "ERR The client ID you want redirect to does not exist",
     ))
 }
 
 /// Rejects overlapping prefixes, which would cause duplicate invalidations.
-fn check_prefixes(prefixes: &[Vec<u8>], new: &[Vec<u8>]) -> Done {
+fn check_prefixes(prefixes: &[Vec<u8>], new: &[Vec<u8>]) -> CommandResult {
     let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();
     let others = |at: usize| prefixes.iter().chain(&new[..at]);
     for (at, prefix) in new.iter().enumerate() {
         let overlaps = |other: &&Vec<u8>| other.starts_with(prefix) || prefix.starts_with(other);
         if let Some(other) = others(at).find(overlaps) {
-            return Err(refuse_with(format!(
+            return Err(command_error_with(format!(
                 "ERR Prefix '{}' overlaps with an existing prefix '{}'. Prefixes for a single client must not overlap.",
                 text(prefix),
                 text(other)
@@ -43,28 +45,28 @@ fn check_prefixes(prefixes: &[Vec<u8>], new: &[Vec<u8>]) -> Done {
 /// The parsed arguments of `CLIENT TRACKING`.
 #[derive(Debug, Default)]
 struct Options {
-    wish: Wish,
+    opts: TrackingOptions,
     prefixes: Vec<Vec<u8>>,
     is_broadcast: bool,
     opts_in: bool,
     opts_out: bool,
 }
 
-fn read(s: &Session, args: Args<'_>) -> Result<Options, Stop> {
+fn read(s: &Session, args: Args<'_>) -> Result<Options, CommandError> {
     let mut options = Options::default();
-    let wish = &mut options.wish;
+    let opts = &mut options.opts;
     let mut at = 3;
     while at < args.len() {
         let has_more = at + 1 < args.len();
         match args.get(at).to_ascii_lowercase().as_slice() {
             b"redirect" if has_more => {
                 at += 1;
-                if wish.redirect.is_some() {
-                    return Err(refuse(
+                if opts.redirect.is_some() {
+                    return Err(command_error(
                         "ERR A client can only redirect to a single other client",
                     ));
                 }
-                wish.redirect = Some(id_of(s, args.get(at))?);
+                opts.redirect = Some(id_of(s, args.get(at))?);
             }
             b"prefix" if has_more => {
                 at += 1;
@@ -73,7 +75,7 @@ fn read(s: &Session, args: Args<'_>) -> Result<Options, Stop> {
             b"bcast" => options.is_broadcast = true,
             b"optin" => options.opts_in = true,
             b"optout" => options.opts_out = true,
-            b"noloop" => wish.no_loop = true,
+            b"noloop" => opts.no_loop = true,
             _ => return Err(SYNTAX),
         }
         at += 1;
@@ -82,32 +84,34 @@ fn read(s: &Session, args: Args<'_>) -> Result<Options, Stop> {
 }
 
 /// Validates the options and merges them with the client's current tracking state.
-fn wish_of(s: &Session, options: Options) -> Result<Wish, Stop> {
+fn options_of(s: &Session, options: Options) -> Result<TrackingOptions, CommandError> {
     let Options {
-        mut wish,
+        mut opts,
         mut prefixes,
         is_broadcast,
         opts_in,
         opts_out,
     } = options;
     if !is_broadcast && !prefixes.is_empty() {
-        return Err(refuse(
+        return Err(command_error(
             "ERR PREFIX option requires BCAST mode to be enabled",
         ));
     }
     if is_broadcast && (opts_in || opts_out) {
-        return Err(refuse("ERR OPTIN and OPTOUT are not compatible with BCAST"));
+        return Err(command_error(
+            "ERR OPTIN and OPTOUT are not compatible with BCAST",
+        ));
     }
     if opts_in && opts_out {
-        return Err(refuse(
+        return Err(command_error(
             "ERR You can't specify both OPTIN mode and OPTOUT mode",
         ));
     }
-    let old = s.tracking.as_ref().map(|wish| &wish.keys);
-    wish.keys = match (is_broadcast, opts_in, opts_out) {
+    let old = s.tracking.as_ref().map(|opts| &opts.keys);
+    opts.keys = match (is_broadcast, opts_in, opts_out) {
         (true, ..) => {
             let mut all = match old {
-                Some(Keys::Prefixes(old)) => old.clone(),
+                Some(TrackingMode::Broadcast(old)) => old.clone(),
                 _ => Vec::new(),
             };
             if prefixes.is_empty() && all.is_empty() {
@@ -115,31 +119,32 @@ fn wish_of(s: &Session, options: Options) -> Result<Wish, Stop> {
             }
             check_prefixes(&all, &prefixes)?;
             all.append(&mut prefixes);
-            Keys::Prefixes(all)
+            TrackingMode::Broadcast(all)
         }
-        (_, true, _) => Keys::Chosen,
-        (_, _, true) => Keys::NotRefused,
-        _ => Keys::Read,
+        (_, true, _) => TrackingMode::OptIn,
+        (_, _, true) => TrackingMode::OptOut,
+        _ => TrackingMode::Read,
     };
-    let was_broadcast = old.map(|old| matches!(old, Keys::Prefixes(_)));
+    let was_broadcast = old.map(|old| matches!(old, TrackingMode::Broadcast(_)));
     if was_broadcast.is_some_and(|was| was != is_broadcast) {
-        return Err(refuse(
+        return Err(command_error(
             "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode.",
         ));
     }
     let switches = matches!(
-        (old, &wish.keys),
-        (Some(Keys::Chosen), Keys::NotRefused) | (Some(Keys::NotRefused), Keys::Chosen)
+        (old, &opts.keys),
+        (Some(TrackingMode::OptIn), TrackingMode::OptOut)
+            | (Some(TrackingMode::OptOut), TrackingMode::OptIn)
     );
     if switches {
-        return Err(refuse(
+        return Err(command_error(
             "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a different mode.",
         ));
     }
-    Ok(wish)
+    Ok(opts)
 }
 
-pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> Done {
+pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
     let options = read(s, args)?;
     match args.get(2).to_ascii_lowercase().as_slice() {
         b"on" => {}
@@ -150,44 +155,44 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> Done {
         }
         _ => return Err(SYNTAX),
     }
-    let wish = wish_of(s, options)?;
-    if matches!(wish.keys, Keys::Prefixes(_)) {
+    let opts = options_of(s, options)?;
+    if matches!(opts.keys, TrackingMode::Broadcast(_)) {
         // `BCAST` reveals the names of all keys.
-        s.service().caller().need_everywhere(Right::Read)?;
+        s.service().caller().require_global(Right::Read)?;
     }
-    let target = wish.redirect.and_then(|id| {
+    let target = opts.redirect.and_then(|id| {
         let clients = s.shared.clients.lock();
         clients.get(&id).cloned()
     });
-    if wish.no_loop && s.wrote.is_none() {
-        s.wrote = Some(Arc::new(Wrote::default()));
+    if opts.no_loop && s.wrote.is_none() {
+        s.wrote = Some(Arc::new(RecentWrites::default()));
     }
     let tracker = Tracker {
         client: Arc::clone(&s.client),
         target: target.unwrap_or_else(|| Arc::clone(&s.client)),
-        wish: wish.clone(),
-        wrote: s.wrote.clone().filter(|_| wish.no_loop),
+        opts: opts.clone(),
+        wrote: s.wrote.clone().filter(|_| opts.no_loop),
     };
-    let version = s.shared.core.figures().last_seqno;
+    let version = s.shared.core.engine_stats().last_seqno;
     s.shared.trackers.join(tracker, version.0);
-    s.client.note_tracking(Some(wish.redirect.unwrap_or(0)));
-    s.tracking = Some(wish);
+    s.client.note_tracking(Some(opts.redirect.unwrap_or(0)));
+    s.tracking = Some(opts);
     s.out.ok();
     Ok(())
 }
 
-pub(crate) fn caching(s: &mut Session, args: Args<'_>) -> Done {
-    let wish = s.tracking.as_mut().ok_or(NO_CACHING)?;
-    match (args.get(2).to_ascii_lowercase().as_slice(), &wish.keys) {
-        (_, Keys::Read | Keys::Prefixes(_)) => return Err(NO_CACHING),
-        (b"yes", Keys::Chosen) | (b"no", Keys::NotRefused) => wish.is_exception = true,
+pub(crate) fn caching(s: &mut Session, args: Args<'_>) -> CommandResult {
+    let opts = s.tracking.as_mut().ok_or(NO_CACHING)?;
+    match (args.get(2).to_ascii_lowercase().as_slice(), &opts.keys) {
+        (_, TrackingMode::Read | TrackingMode::Broadcast(_)) => return Err(NO_CACHING),
+        (b"yes", TrackingMode::OptIn) | (b"no", TrackingMode::OptOut) => opts.is_exception = true,
         (b"yes", _) => {
-            return Err(refuse(
+            return Err(command_error(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
             ));
         }
         (b"no", _) => {
-            return Err(refuse(
+            return Err(command_error(
                 "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.",
             ));
         }
@@ -198,37 +203,37 @@ pub(crate) fn caching(s: &mut Session, args: Args<'_>) -> Done {
 }
 
 fn redirect(s: &Session) -> i64 {
-    let redirect = s.tracking.as_ref().map(|wish| wish.redirect.unwrap_or(0));
+    let redirect = s.tracking.as_ref().map(|opts| opts.redirect.unwrap_or(0));
     redirect.map_or(-1, |id| i64::try_from(id).unwrap_or(i64::MAX))
 }
 
-pub(crate) fn getredir(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn getredir(s: &mut Session, _: Args<'_>) -> CommandResult {
     let redirect = redirect(s);
     s.out.int(redirect);
     Ok(())
 }
 
-pub(crate) fn trackinginfo(s: &mut Session, _: Args<'_>) -> Done {
+pub(crate) fn trackinginfo(s: &mut Session, _: Args<'_>) -> CommandResult {
     let (mut flags, mut prefixes) = (vec!["on"], Vec::new());
     match &s.tracking {
         None => flags = vec!["off"],
-        Some(wish) => {
-            match (&wish.keys, wish.is_exception) {
-                (Keys::Read, _) => {}
-                (Keys::Chosen, true) => flags.extend(["optin", "caching-yes"]),
-                (Keys::Chosen, false) => flags.push("optin"),
-                (Keys::NotRefused, true) => flags.extend(["optout", "caching-no"]),
-                (Keys::NotRefused, false) => flags.push("optout"),
-                (Keys::Prefixes(all), _) => {
+        Some(opts) => {
+            match (&opts.keys, opts.is_exception) {
+                (TrackingMode::Read, _) => {}
+                (TrackingMode::OptIn, true) => flags.extend(["optin", "caching-yes"]),
+                (TrackingMode::OptIn, false) => flags.push("optin"),
+                (TrackingMode::OptOut, true) => flags.extend(["optout", "caching-no"]),
+                (TrackingMode::OptOut, false) => flags.push("optout"),
+                (TrackingMode::Broadcast(all), _) => {
                     flags.push("bcast");
                     prefixes.clone_from(all);
                 }
             }
-            if wish.no_loop {
+            if opts.no_loop {
                 flags.push("noloop");
             }
             let clients = s.shared.clients.lock();
-            if wish.redirect.is_some_and(|id| !clients.contains_key(&id)) {
+            if opts.redirect.is_some_and(|id| !clients.contains_key(&id)) {
                 flags.push("broken_redirect");
             }
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use firn_engine::Change;
 use firn_service::Caller;
-use firn_service::data::databases::database_of;
 use firn_service::error::Result;
+use firn_service::redis::databases::database_of;
 use firn_service::request::watch::{ChangeRef, Sink, WatchQuery};
 use tokio::sync::watch::Receiver;
 
@@ -49,7 +49,7 @@ impl Sink for Changes {
 
 /// Follows the changefeed and sends invalidations until no client is tracking.
 async fn follow(shared: &Shared, from: u64) -> Result<()> {
-    let service = shared.core.serve(Caller::ANYBODY);
+    let service = shared.core.serve(Caller::UNRESTRICTED);
     let query = WatchQuery {
         from: Some(from),
         ..WatchQuery::default()
@@ -80,7 +80,7 @@ async fn follow(shared: &Shared, from: u64) -> Result<()> {
 }
 
 /// The background task that sends invalidations until shutdown.
-pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
+pub(crate) async fn run(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
     let work = async {
         loop {
             let Some(from) = shared.trackers.from() else {
@@ -90,7 +90,7 @@ pub(crate) async fn tell(shared: Arc<Shared>, mut phase: Receiver<Phase>) {
             if let Err(error) = follow(&shared, from).await {
                 tracing::debug!(%error.detail, "changefeed failed; invalidating all client caches");
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let next = shared.core.figures().last_seqno.0 + 1;
+                let next = shared.core.engine_stats().last_seqno.0 + 1;
                 shared.trackers.all_changed(Some(next));
             }
         }

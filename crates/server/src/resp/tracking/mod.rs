@@ -9,12 +9,12 @@
 //!
 //! | Module | Owns |
 //! |---|---|
-//! | [`wish`] | a client's tracking options |
+//! | [`options`] | a client's tracking options |
 //! | [`table`] | the readers of each key |
 //! | `follow` | the changefeed task |
 //! | `commands` | `CLIENT TRACKING` and related commands |
 
 pub(crate) mod commands;
 pub(crate) mod follow;
+pub mod options;
 pub mod table;
-pub mod wish;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use firn_service::data::wrote::Wrote;
+use firn_service::redis::recent_writes::RecentWrites;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::resp::changed::{Changed, News};
-use crate::resp::mailbox::{Client, Mail};
-use crate::resp::tracking::wish::{Keys, Wish};
+use crate::resp::clients::{Client, Mail};
+use crate::resp::invalidation::{Invalidation, InvalidationKind};
+use crate::resp::tracking::options::{TrackingMode, TrackingOptions};
 
 /// Maximum number of tracked keys, as in Redis. Adding another key invalidates an arbitrary one.
 const MAX_KEYS: usize = 1_000_000;
@@ -43,24 +43,27 @@ pub(super) struct Tracker {
     pub(super) client: Arc<Client>,
     /// The receiver of the invalidations: the client itself, or its redirect target.
     pub(super) target: Arc<Client>,
-    pub(super) wish: Wish,
-    pub(super) wrote: Option<Arc<Wrote>>,
+    pub(super) opts: TrackingOptions,
+    pub(super) wrote: Option<Arc<RecentWrites>>,
 }
 
 impl Tracker {
-    fn tell(&self, news: News) {
-        let is_redirected = self.wish.redirect.is_some();
+    fn tell(&self, news: InvalidationKind) {
+        let is_redirected = self.opts.redirect.is_some();
         let (target, news) = match is_redirected && self.target.is_gone() {
-            true => (&self.client, News::Lost(self.target.id)),
+            true => (
+                &self.client,
+                InvalidationKind::RedirectBroken(self.target.id),
+            ),
             false => (&self.target, news),
         };
-        let changed = Changed {
+        let changed = Invalidation {
             news,
             wrote: self.wrote.clone(),
             is_redirected,
         };
         let size = changed.size();
-        target.tell(Mail::Changed(changed), size);
+        target.push(Mail::Changed(changed), size);
     }
 }
 
@@ -117,7 +120,7 @@ impl State {
 
     fn change_prefix(&self, key: &[u8], version: u64, told: &mut Invalidations) {
         for (id, tracker) in &self.trackers {
-            if let Keys::Prefixes(prefixes) = &tracker.wish.keys
+            if let TrackingMode::Broadcast(prefixes) = &tracker.opts.keys
                 && prefixes.iter().any(|prefix| key.starts_with(prefix))
             {
                 told.entry(*id).or_default().push((key.to_vec(), version));
@@ -134,7 +137,7 @@ impl Trackers {
 
     fn count_prefixes(&self, state: &State) {
         let mut trackers = state.trackers.values();
-        let has = trackers.any(|tracker| matches!(tracker.wish.keys, Keys::Prefixes(_)));
+        let has = trackers.any(|tracker| matches!(tracker.opts.keys, TrackingMode::Broadcast(_)));
         self.has_prefixes.store(has, Ordering::Relaxed);
     }
 
@@ -277,7 +280,7 @@ impl Trackers {
             state.from = version;
         }
         for tracker in state.trackers.values() {
-            tracker.tell(News::All);
+            tracker.tell(InvalidationKind::All);
         }
     }
 }
@@ -286,7 +289,7 @@ fn tell(state: &State, told: Invalidations) {
     for (id, keys) in told {
         // A client that has left may still be listed as a reader.
         if let Some(tracker) = state.trackers.get(&id) {
-            tracker.tell(News::Keys(keys));
+            tracker.tell(InvalidationKind::Keys(keys));
         }
     }
 }
@@ -299,13 +302,13 @@ mod tests {
 
     use super::*;
 
-    fn tracker(id: u64, keys: Keys) -> (Tracker, UnboundedReceiver<Mail>) {
+    fn tracker(id: u64, keys: TrackingMode) -> (Tracker, UnboundedReceiver<Mail>) {
         let (mailbox, mail) = unbounded_channel();
         let client = Client::new(id, Default::default(), None, Duration::ZERO, mailbox);
         let client = Arc::new(client);
-        let wish = Wish {
+        let opts = TrackingOptions {
             keys,
-            ..Wish::default()
+            ..TrackingOptions::default()
         };
         let target = Arc::clone(&client);
         let wrote = None;
@@ -313,7 +316,7 @@ mod tests {
             Tracker {
                 client,
                 target,
-                wish,
+                opts,
                 wrote,
             },
             mail,
@@ -324,7 +327,7 @@ mod tests {
         let mut told = Vec::new();
         while let Ok(Mail::Changed(changed)) = mail.try_recv() {
             match changed.news {
-                News::Keys(keys) => {
+                InvalidationKind::Keys(keys) => {
                     let names = keys.iter().map(|(key, _)| String::from_utf8_lossy(key));
                     told.extend(names.map(String::from));
                 }
@@ -337,9 +340,9 @@ mod tests {
     #[test]
     fn each_reader_is_told_once_of_what_it_has_not_seen() {
         let trackers = Trackers::default();
-        let (one, mut hears_one) = tracker(1, Keys::Read);
-        let (two, mut hears_two) = tracker(2, Keys::Read);
-        let (three, mut hears_three) = tracker(3, Keys::Prefixes(vec![b"a".to_vec()]));
+        let (one, mut hears_one) = tracker(1, TrackingMode::Read);
+        let (two, mut hears_two) = tracker(2, TrackingMode::Read);
+        let (three, mut hears_three) = tracker(3, TrackingMode::Broadcast(vec![b"a".to_vec()]));
         for tracker in [one, two, three] {
             trackers.join(tracker, 9);
         }
@@ -379,7 +382,7 @@ mod tests {
     #[test]
     fn keys_that_expire_are_told_of_unless_they_have_another_time() {
         let trackers = Trackers::default();
-        let (one, mut hears) = tracker(1, Keys::Read);
+        let (one, mut hears) = tracker(1, TrackingMode::Read);
         trackers.join(one, 0);
         for (key, at) in [(b"a", 10), (b"b", 20)] {
             trackers.note(0, key, 1);

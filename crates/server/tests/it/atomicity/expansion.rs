@@ -1,6 +1,6 @@
 //! A short request cannot make the server allocate or compute without bound.
 
-use firn_service::data::dump::seal;
+use firn_service::redis::dump::append_footer;
 
 use super::checks::{Words, is_error, run, texts, words};
 use super::start;
@@ -19,7 +19,7 @@ fn length(len: usize) -> Vec<u8> {
 }
 
 fn restore(body: Vec<u8>) -> Words {
-    [words("RESTORE k 0"), vec![seal(body)]].concat()
+    [words("RESTORE k 0"), vec![append_footer(body)]].concat()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use firn_io::rng::Rng;
-use firn_service::data::args::Joined;
-use firn_service::data::dump::seal;
-use firn_service::data::table::COMMANDS;
+use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::dump::append_footer;
+use firn_service::redis::table::COMMANDS;
 
 use super::checks::samples::{self, KEYS, WRITES};
 use super::checks::{Words, is_error, multi, run, words};
@@ -228,7 +228,7 @@ async fn probe_all(lines: &[&str]) {
         let open: Vec<usize> = (1..valid.len())
             .filter(|at| !is_fixed(&valid[*at]))
             .collect();
-        let joined: Joined = valid.iter().collect();
+        let joined: ArgBuffer = valid.iter().collect();
         let row = COMMANDS.row_of(joined.args()).unwrap();
         let writes = COMMANDS.rows[usize::from(row)].flags.writes;
         for &at in &open {
@@ -322,7 +322,12 @@ async fn damaged_payloads_are_refused_or_usable() {
             .flat_map(|at| lies.map(|lie| [&body[..at], lie, &body[at + 1..]].concat()));
         let as_each_type = (0..=26).map(|kind| [&[kind], &body[1..]].concat());
         for body in at_each.chain(as_each_type) {
-            let restore = [words("RESTORE k 0"), vec![seal(body)], words("REPLACE")].concat();
+            let restore = [
+                words("RESTORE k 0"),
+                vec![append_footer(body)],
+                words("REPLACE"),
+            ]
+            .concat();
             if !is_error(&probe(&mut client, &restore).await) {
                 accepted += 1;
                 for line in uses {

@@ -2,10 +2,10 @@
 
 use firn_engine::{WriteBatch, WriteOptions};
 use firn_service::Caller;
-use firn_service::data::args::Joined;
-use firn_service::data::context::Overlay;
-use firn_service::data::table::COMMANDS;
-use firn_service::data::{Context, Verdict};
+use firn_service::redis::args::ArgBuffer;
+use firn_service::redis::context::WriteSet;
+use firn_service::redis::table::COMMANDS;
+use firn_service::redis::{Context, TxnOutcome};
 
 use super::start;
 use crate::resp_client::bulk;
@@ -15,11 +15,11 @@ async fn a_transaction_runs_again_if_the_cause_of_an_error_has_changed() {
     let (server, mut client) = start().await;
     for in_transaction in [false, true] {
         client.line("SET counter text").await;
-        let mut context = Context::new(server.service.serve(Caller::ANYBODY), &COMMANDS);
-        let words: Joined = ["incr", "counter"].iter().collect();
+        let mut context = Context::new(server.service.serve(Caller::UNRESTRICTED), &COMMANDS);
+        let words: ArgBuffer = ["incr", "counter"].iter().collect();
         let incr = &COMMANDS.rows[usize::from(COMMANDS.row_of(words.args()).unwrap())];
-        let verdict = context.decide(0, 0, |context| {
-            context.overlay = in_transaction.then(Overlay::default);
+        let verdict = context.run_optimistic(0, 0, |context| {
+            context.overlay = in_transaction.then(WriteSet::default);
             let failed = context.run(incr.run, incr, words.args()).is_err();
             context.overlay = None;
             if failed {
@@ -32,7 +32,7 @@ async fn a_transaction_runs_again_if_the_cause_of_an_error_has_changed() {
             }
             context.put(b"failed", failed.to_string().as_bytes(), None)
         });
-        assert_eq!(verdict.unwrap(), Verdict::Done);
+        assert_eq!(verdict.unwrap(), TxnOutcome::Submitted);
         if let Some(ticket) = context.take_ticket() {
             ticket.acked().await.unwrap();
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use firn_engine::ScanOptions;
 use firn_io::rng::Rng;
 use firn_server::grpc::proto::{CommandRequest, CommandResponse};
-use firn_service::data::table::COMMANDS;
+use firn_service::redis::table::COMMANDS;
 
 use super::checks::failures::{Mode, dumps, padding, prepare, sweep};
 use super::checks::samples::{self, KEYS, WRITES};
@@ -62,7 +62,7 @@ async fn sweep_all(mode: Mode) {
         .filter(|line| mode == Mode::Multi || !blocks(line))
     {
         // Otherwise garbage collection could remove the rows of an overwritten key between two checksums.
-        tokio::task::block_in_place(|| server.service.sweep()).unwrap();
+        tokio::task::block_in_place(|| server.service.collect_garbage()).unwrap();
         let failures = sweep(&mut client, mode, line, async |_| stored(&server)).await;
         // The size limit does not apply to a command that only deletes keys.
         let deletes = [

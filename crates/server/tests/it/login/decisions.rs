@@ -2,13 +2,13 @@
 
 use firn_server::grpc::proto::{CommandRequest, DeleteRangeRequest};
 use firn_server::resp::command::need;
-use firn_server::resp::page::commands;
-use firn_service::access::Need;
+use firn_server::resp::docgen::commands;
+use firn_service::access::Requirement;
 use prost::Message;
 use serde_json::json;
 
 use super::Secured;
-use crate::doors::is_refused;
+use crate::protocols::is_refused;
 use crate::resp_client::{bulk, ok};
 use crate::rpc::Rpc;
 
@@ -28,7 +28,7 @@ async fn administrative_commands_need_admin_besides_a_rule() {
     s.ok("ACL SETUSER app on nopass ~app:* +@all").await;
     let mut app = s.log_in("app", "any").await;
     let mut count = 0;
-    for command in commands().filter(|command| need(command) == Need::Admin) {
+    for command in commands().filter(|command| need(command) == Requirement::Admin) {
         let mut words: Vec<_> = command.name.split('|').collect();
         words.resize(words.len().max(command.arity.unsigned_abs() as usize), "1");
         let reply = app.run(&words).await;

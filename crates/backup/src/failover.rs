@@ -1,0 +1,72 @@
+//! Decides which nodes upload the log during a leader change.
+//!
+//! A node retains only recent changes, and after a restart only those since its last flush. So a new leader may lack
+//! the next changes that the destination needs while a follower has them. Two rules keep the chain unbroken where
+//! possible:
+//!
+//! * After a leader change every node uploads what it has, and keeps trying until it has reached the destination.
+//! * A new leader that lacks the next changes waits for the other nodes, then starts a new chain. Only time in which
+//!   the destination is reachable counts toward the wait, and further elections do not restart it.
+
+use std::time::Duration;
+
+/// How long a leader counts as new, and how long it waits for other nodes to upload the changes that it lacks.
+pub const HANDOVER_PERIOD: Duration = Duration::from_secs(15);
+/// Maximum time between two attempts that counts toward the wait. The rest of a longer gap was an outage.
+const MAX_COUNTED_GAP: Duration = Duration::from_secs(5);
+
+/// A server's current role in backing up its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// This server uploads the backups.
+    Uploader {
+        /// This node was elected recently, so other nodes may have changes that it lacks.
+        is_new: bool,
+    },
+    /// Another node was elected recently. This node uploads the changes that it still has.
+    Helper,
+    /// Another node uploads the backups.
+    Idle,
+}
+
+/// State that a node keeps from a leader change until it has resumed the log.
+#[derive(Debug, Default)]
+pub(crate) struct Handover {
+    is_open: bool,
+    /// The last attempt reached the destination, but this node lacked the next changes.
+    has_lacked: bool,
+    /// Monotonic time of the last attempt that lacked the next changes.
+    lacked_at: Option<Duration>,
+    waited: Duration,
+}
+
+impl Handover {
+    /// Starts an attempt and returns the effective duty. `by_role` is the duty that follows from the cluster role
+    /// alone.
+    pub(crate) fn role(&mut self, by_role: Duty) -> Duty {
+        self.is_open |= matches!(by_role, Duty::Helper | Duty::Uploader { is_new: true });
+        let has_lacked = std::mem::take(&mut self.has_lacked);
+        match by_role {
+            Duty::Uploader { .. } => Duty::Uploader {
+                is_new: self.is_open && self.waited < HANDOVER_PERIOD,
+            },
+            Duty::Idle if !self.is_open || has_lacked => {
+                self.end();
+                Duty::Idle
+            }
+            Duty::Idle | Duty::Helper => Duty::Helper,
+        }
+    }
+
+    /// Records that the node reached the destination but lacks the next changes.
+    pub(crate) fn record_gap(&mut self, now: Duration) {
+        let before = self.lacked_at.replace(now).unwrap_or(now);
+        self.waited += now.saturating_sub(before).min(MAX_COUNTED_GAP);
+        self.has_lacked = true;
+    }
+
+    /// Ends the handover.
+    pub(crate) fn end(&mut self) {
+        *self = Self::default();
+    }
+}

@@ -1,0 +1,181 @@
+//! Turns object store failures into errors that an operator can act on.
+
+use std::error::Error as StdError;
+
+use super::http_client::TransportError;
+use crate::error::Error;
+
+/// An error response from the server.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ErrorResponse {
+    /// HTTP status, or 0 if there is none, as for one object in a bulk request.
+    pub(super) status: u16,
+    /// Error code such as `NoSuchBucket`, or empty.
+    pub(super) code: String,
+    message: String,
+}
+
+/// Context for error messages.
+#[derive(Clone, Debug)]
+pub(super) struct ErrorContext {
+    /// The destination's address as the operator wrote it.
+    pub(super) address: String,
+    /// Names of the environment variables that hold the credentials.
+    pub(super) variables: &'static str,
+}
+
+fn between<'a>(text: &'a str, tag: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(&format!("<{tag}>"))?;
+    Some(rest.split_once(&format!("</{tag}>"))?.0)
+}
+
+/// Parses the text of an error, because the library does not expose the status and body.
+fn read(text: &str) -> Option<ErrorResponse> {
+    let (status, body) =
+        if let Some(rest) = text.strip_prefix("Server returned non-2xx status code: ") {
+            let (status, body) = rest.split_once(": ").unwrap_or((rest, ""));
+            (status.split(' ').next()?.parse().ok()?, body)
+        } else if let Some(body) = text.strip_prefix("Server returned error response: ") {
+            (500, body)
+        } else if text.starts_with("Received redirect without LOCATION") {
+            (301, "")
+        } else {
+            let (_, code) = text.rsplit_once(" (code: ")?;
+            // S3 returns a code name, Azure a status.
+            let code = code.trim_end_matches(')');
+            return Some(match code.parse() {
+                Ok(status) => ErrorResponse {
+                    status,
+                    ..ErrorResponse::default()
+                },
+                Err(_) => ErrorResponse {
+                    code: code.to_owned(),
+                    ..ErrorResponse::default()
+                },
+            });
+        };
+    let code = between(body, "Code").unwrap_or_default();
+    let message = match between(body, "Message") {
+        Some(message) => message.lines().next().unwrap_or_default(),
+        // A proxy's HTML page is not useful, but a line of JSON is.
+        None if body.trim_start().starts_with('<') => "",
+        None => body.trim(),
+    };
+    Some(ErrorResponse {
+        status,
+        code: code.to_owned(),
+        message: message.chars().take(300).collect(),
+    })
+}
+
+fn chain(error: &object_store::Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(Some(error as &(dyn StdError + 'static)), |&error| {
+        error.source()
+    })
+}
+
+impl ErrorResponse {
+    /// Extracts the server's response. `None` if there was none or it cannot be parsed.
+    pub(super) fn of(error: &object_store::Error) -> Option<Self> {
+        chain(error).find_map(|error| read(&error.to_string()))
+    }
+
+    /// Whether the object is missing, as opposed to the bucket.
+    pub(super) fn is_not_found(&self) -> bool {
+        let named = matches!(self.code.as_str(), "NoSuchKey" | "BlobNotFound");
+        named || self.status == 404 && !self.is_bucket_missing()
+    }
+
+    fn is_bucket_missing(&self) -> bool {
+        matches!(self.code.as_str(), "NoSuchBucket" | "ContainerNotFound")
+    }
+
+    /// Whether the server may not support this kind of request.
+    pub(super) fn is_unsupported(&self) -> bool {
+        matches!(self.status, 400 | 404 | 405 | 411 | 501) && !self.is_bucket_missing()
+    }
+
+    /// Whether the server rejected the credentials.
+    fn is_credentials(&self) -> bool {
+        const CODES: &[&str] = &[
+            "AccessDenied",
+            "AuthorizationHeaderMalformed",
+            "ExpiredToken",
+            "InvalidAccessKeyId",
+            "InvalidToken",
+            "TokenRefreshRequired",
+        ];
+        matches!(self.status, 401 | 403) || CODES.contains(&self.code.as_str())
+    }
+
+    /// Joins the status, code and message, omitting missing parts.
+    fn summary(&self) -> String {
+        let status = match self.status {
+            0 => String::new(),
+            status => status.to_string(),
+        };
+        let parts = [&status, &self.code, &self.message];
+        let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        let parts: Vec<_> = parts.into_iter().map(String::as_str).collect();
+        parts.join(", ")
+    }
+}
+
+impl ErrorContext {
+    /// Converts a library error into one that names the cause and the fix.
+    pub(super) fn explain(&self, error: &object_store::Error) -> Error {
+        let address = &self.address;
+        if let Some(answer) = ErrorResponse::of(error) {
+            let summary = answer.summary();
+            return match answer.status {
+                _ if answer.is_bucket_missing() => Error::Usage(format!(
+                    "{address}: there is no such bucket: create it, or correct the address ({summary})"
+                )),
+                _ if answer.is_credentials() => Error::Usage(format!(
+                    "{address}: the server rejected the credentials ({summary}): check {}, and that they may read, \
+                     write, list and delete there",
+                    self.variables
+                )),
+                300..=399 => Error::Usage(format!(
+                    "{address}: the bucket is in another region: set AWS_REGION ({summary})"
+                )),
+                0 | 408 | 409 | 429 | 500.. => {
+                    Error::Storage(format!("{address}: the server failed ({summary})"))
+                }
+                _ => Error::Usage(format!(
+                    "{address}: the server rejected the request ({summary})"
+                )),
+            };
+        }
+        match chain(error).find_map(|error| error.downcast_ref::<TransportError>()) {
+            Some(failure) if failure.is_trust => Error::Usage(format!(
+                "{address}: {failure}: if the server's certificate is from a private CA, set SSL_CERT_FILE to the \
+                 CA's certificate; a server without TLS needs http:// in its endpoint"
+            )),
+            Some(failure) => Error::Storage(format!("{address} cannot be reached: {failure}")),
+            None => Error::Storage(format!("{address}: {error}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_are_read() {
+        let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchBucket</Code><Message>The bucket: none</Message></Error>";
+        let text = format!("Server returned non-2xx status code: 404 Not Found: {body}");
+        let answer = read(&text).unwrap();
+        assert_eq!(answer.summary(), "404, NoSuchBucket, The bucket: none");
+        assert!(answer.is_bucket_missing() && !answer.is_not_found());
+        let answer = read("Server returned non-2xx status code: 404 Not Found: ").unwrap();
+        assert_eq!(answer.summary(), "404");
+        assert!(answer.is_not_found());
+        for code in ["NoSuchKey", "404"] {
+            let answer = read(&format!("request failed for key k: gone (code: {code})"));
+            assert!(answer.unwrap().is_not_found());
+        }
+        assert_eq!(read("anything else"), None);
+    }
+}

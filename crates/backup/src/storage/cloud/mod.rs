@@ -1,0 +1,333 @@
+//! Object stores: S3 and compatible servers, Google Cloud Storage and Azure Blob Storage.
+//!
+//! The `object_store` crate implements their protocols. This module supplies the HTTP connections and TLS below it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::path::Path;
+use object_store::{
+    Error as StoreError, Extensions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
+    PutOptions,
+};
+use tokio::runtime::{Builder, Runtime};
+
+use super::{ObjectInfo, Storage};
+use crate::error::{Error, Result};
+
+mod connection;
+mod errors;
+mod http_client;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use errors::ErrorResponse;
+use http_client::Attempts;
+use settings::StoreClient;
+
+/// Maximum number of listed objects fetched per call into the runtime.
+const LIST_BATCH_SIZE: usize = 1000;
+
+/// How many requests for the first bytes of objects are in flight at once.
+const CONCURRENT_READS: usize = 16;
+
+/// Maximum attempts at a conditional write that conflicts with a concurrent write or delete.
+const MAX_CONFLICTS: u32 = 10;
+
+/// Opens a bucket or a prefix in it, such as `s3://bucket/path`, `gs://bucket/path` or `az://container/path`.
+/// `variables` are environment variables. Those that the provider's own tools read supply the credentials, region and
+/// endpoint. No request is sent yet.
+///
+/// # Errors
+/// [`Error::Usage`]: the address or a variable is invalid, or credentials are missing.
+pub fn open(address: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
+    let opened = settings::open(address, variables)?;
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("firn-cloud")
+        .enable_all()
+        .build()
+        .map_err(|error| Error::Storage(format!("cannot start a thread for {address}: {error}")))?;
+    Ok(Arc::new(Cloud {
+        opened,
+        lacks_bulk_delete: AtomicBool::new(false),
+        runtime: Background(Some(runtime)),
+    }))
+}
+
+/// A runtime that is safe to drop anywhere, even inside another runtime.
+#[derive(Debug)]
+struct Background(Option<Runtime>);
+
+impl Background {
+    fn wait<F: Future>(&self, future: F) -> Result<F::Output> {
+        match &self.0 {
+            Some(runtime) => Ok(runtime.block_on(future)),
+            None => Err(Error::Cancelled),
+        }
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// A destination in an object store.
+struct Cloud {
+    opened: StoreClient,
+    /// The server does not support bulk deletes.
+    lacks_bulk_delete: AtomicBool,
+    runtime: Background,
+}
+
+/// Omits the credentials, which the library's `Debug` output would show.
+impl fmt::Debug for Cloud {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = &self.opened.place.address;
+        f.debug_tuple("Cloud").field(address).finish()
+    }
+}
+
+impl Cloud {
+    /// The path in the bucket of an object or folder.
+    fn path(&self, name: &str) -> Result<Path> {
+        let base = self.opened.base.as_ref();
+        let whole = match (base, name) {
+            ("", name) => name.to_owned(),
+            (base, "") => base.to_owned(),
+            (base, name) => format!("{base}/{name}"),
+        };
+        Path::parse(&whole).map_err(|error| Error::Usage(format!("`{name}`: {error}")))
+    }
+
+    /// The reverse of [`path`](Self::path).
+    fn name<'a>(&self, path: &'a Path) -> Option<&'a str> {
+        match self.opened.base.as_ref() {
+            "" => Some(path.as_ref()),
+            base => path.as_ref().strip_prefix(base)?.strip_prefix('/'),
+        }
+    }
+
+    fn explain(&self, error: &StoreError) -> Error {
+        self.opened.place.explain(error)
+    }
+
+    /// Whether an error means only that the object does not exist.
+    fn is_absence(error: &StoreError) -> bool {
+        match ErrorResponse::of(error) {
+            Some(answer) => answer.is_not_found(),
+            None => matches!(error, StoreError::NotFound { .. }),
+        }
+    }
+
+    async fn read(&self, path: &Path) -> Result<Option<Bytes>> {
+        let read = async { self.opened.store.get(path).await?.bytes().await };
+        match read.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if Self::is_absence(&error) => Ok(None),
+            Err(error) => Err(self.explain(&error)),
+        }
+    }
+
+    async fn read_prefix(&self, name: &str, len: usize) -> Result<Vec<u8>> {
+        let path = self.path(name)?;
+        match self.opened.store.get_range(&path, 0..len as u64).await {
+            Ok(bytes) => Ok(bytes.into()),
+            Err(error) if Self::is_absence(&error) => Ok(Vec::new()),
+            Err(error) => Err(self.explain(&error)),
+        }
+    }
+
+    async fn write(&self, path: &Path, bytes: Bytes) -> Result<()> {
+        let written = self.opened.store.put(path, bytes.into()).await;
+        written.map(drop).map_err(|error| self.explain(&error))
+    }
+
+    async fn create_at(&self, path: &Path, bytes: Bytes) -> Result<bool> {
+        // Some servers ignore the condition below, and would replace the object.
+        match self.opened.store.head(path).await {
+            Ok(_) => return Ok(false),
+            Err(error) if Self::is_absence(&error) => {}
+            Err(error) => return Err(self.explain(&error)),
+        }
+        for conflicts in 1.. {
+            let attempts = Attempts::default();
+            let mut extensions = Extensions::new();
+            extensions.insert(attempts.clone());
+            let options = PutOptions {
+                mode: PutMode::Create,
+                extensions,
+                ..PutOptions::default()
+            };
+            let store = &self.opened.store;
+            let Err(error) = store.put_opts(path, bytes.clone().into(), options).await else {
+                return Ok(true);
+            };
+            let answer = ErrorResponse::of(&error).unwrap_or_default();
+            match error {
+                StoreError::AlreadyExists { .. } if answer.code == "ConditionalRequestConflict" => {
+                    if conflicts == MAX_CONFLICTS {
+                        return Err(self.explain(&error));
+                    }
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                // An earlier attempt may have written the object and lost the response.
+                StoreError::AlreadyExists { .. } if attempts.count() > 1 => {
+                    return Ok(self.read(path).await? == Some(bytes));
+                }
+                StoreError::AlreadyExists { .. } => return Ok(false),
+                StoreError::NotImplemented { .. } => break,
+                _ if answer.status == 501 => break,
+                error => return Err(self.explain(&error)),
+            }
+        }
+        self.write(path, bytes).await?;
+        Ok(true)
+    }
+
+    async fn remove_by(&self, store: &dyn ObjectStore, paths: &[Path]) -> Result<(), StoreError> {
+        let paths: Vec<_> = paths.iter().cloned().map(Ok).collect();
+        let mut removed = store.delete_stream(stream::iter(paths).boxed());
+        while let Some(outcome) = removed.next().await {
+            match outcome {
+                Err(error) if !Self::is_absence(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_at(&self, paths: &[Path]) -> Result<(), StoreError> {
+        let StoreClient { store, single, .. } = &self.opened;
+        let Some(single) = single else {
+            return self.remove_by(store, paths).await;
+        };
+        if !self.lacks_bulk_delete.load(Ordering::Relaxed) {
+            match self.remove_by(store, paths).await {
+                Err(error)
+                    if ErrorResponse::of(&error).is_some_and(|answer| answer.is_unsupported()) => {}
+                outcome => return outcome,
+            }
+        }
+        self.remove_by(single, paths).await?;
+        self.lacks_bulk_delete.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Storage for Cloud {
+    fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+        let path = self.path(name)?;
+        self.runtime.wait(self.write(&path, bytes.into()))?
+    }
+
+    fn create(&self, name: &str, bytes: Vec<u8>) -> Result<bool> {
+        let path = self.path(name)?;
+        self.runtime.wait(self.create_at(&path, bytes.into()))?
+    }
+
+    fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let path = self.path(name)?;
+        let read = self.runtime.wait(self.read(&path))??;
+        Ok(read.map(Vec::from))
+    }
+
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
+        let reads = stream::iter(names).map(|name| self.read_prefix(name, len));
+        self.runtime
+            .wait(reads.buffered(CONCURRENT_READS).try_collect())?
+    }
+
+    fn list(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
+    ) -> Result<()> {
+        let (prefix, store) = (self.path(folder)?, &self.opened.store);
+        let objects = match after {
+            None => store.list(Some(&prefix)),
+            Some(after) => store.list_with_offset(Some(&prefix), &self.path(after)?),
+        };
+        let mut objects = objects.ready_chunks(LIST_BATCH_SIZE);
+        let mut last = String::new();
+        // Call `each` outside the runtime, because it may use this destination too.
+        while let Some(some) = self.runtime.wait(objects.next())? {
+            for object in some {
+                let object = object.map_err(|error| self.explain(&error))?;
+                let Some(name) = self
+                    .name(&object.location)
+                    .filter(|name| is_below(name, folder))
+                else {
+                    continue;
+                };
+                if name <= last.as_str() {
+                    let address = &self.opened.place.address;
+                    return Err(Error::Usage(format!(
+                        "{address}: the server lists objects out of order (`{name}` after `{last}`), as S3 directory \
+                         buckets do: use a general purpose bucket"
+                    )));
+                }
+                last = name.to_owned();
+                // Some servers include the offset itself, or ignore it.
+                if after.is_some_and(|after| name <= after) {
+                    continue;
+                }
+                if !each(listed(name, &object))? {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn folders(&self, folder: &str) -> Result<Vec<String>> {
+        let prefix = self.path(folder)?;
+        let list = self.opened.store.list_with_delimiter(Some(&prefix));
+        let found = self
+            .runtime
+            .wait(list)?
+            .map_err(|error| self.explain(&error))?;
+        let names = found
+            .common_prefixes
+            .iter()
+            .filter_map(|path| self.name(path));
+        let mut names: Vec<_> = names.map(str::to_owned).collect();
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn remove(&self, names: &[String]) -> Result<()> {
+        let paths: Result<Vec<_>> = names.iter().map(|name| self.path(name)).collect();
+        let removed = self.runtime.wait(self.remove_at(&paths?))?;
+        removed.map_err(|error| self.explain(&error))
+    }
+}
+
+/// Whether `name` is inside `folder`. Cloud consoles create a placeholder object with the folder's own name.
+fn is_below(name: &str, folder: &str) -> bool {
+    match folder {
+        "" => true,
+        folder => name
+            .strip_prefix(folder)
+            .is_some_and(|rest| rest.starts_with('/')),
+    }
+}
+
+fn listed(name: &str, object: &ObjectMeta) -> ObjectInfo {
+    ObjectInfo {
+        name: name.to_owned(),
+        len: object.size,
+        modified_ms: object.last_modified.timestamp_millis().unsigned_abs(),
+    }
+}

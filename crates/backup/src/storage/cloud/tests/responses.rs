@@ -1,0 +1,228 @@
+//! Tests of how the client handles server responses.
+
+use std::io::{Read as _, Write as _};
+use std::sync::Arc;
+use std::thread::{Builder, JoinHandle};
+
+use firn_io::clock::{Clock as _, SystemClock};
+
+use super::{listen, receive, refusing, variables};
+use crate::error::{Error, Result};
+use crate::storage::Storage;
+use crate::storage::cloud::open;
+
+/// Request, status, headers, body.
+type Exchange = (&'static str, &'static str, &'static str, &'static str);
+
+/// Starts a server that expects these requests, each on its own connection. An empty status closes the connection
+/// without a response. Returns the address, and a thread that yields the request headers.
+fn server(exchanges: Vec<Exchange>) -> (String, JoinHandle<Vec<String>>) {
+    let (listener, port) = listen();
+    let serve = move || {
+        let mut heads = Vec::new();
+        for (request, status, headers, body) in exchanges {
+            let mut stream = listener.accept().unwrap().0;
+            let head = receive(&mut stream);
+            assert!(head.starts_with(request), "{head}");
+            let sent = head
+                .lines()
+                .find_map(|line| line.strip_prefix("content-length: "));
+            let sent = sent.map_or(0, |len| len.parse().unwrap());
+            stream.read_exact(&mut vec![0; sent]).unwrap();
+            heads.push(head);
+            if status.is_empty() {
+                continue;
+            }
+            let len = body.len();
+            let answer = format!(
+                "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len}\r\n{headers}\r\n{body}"
+            );
+            stream.write_all(answer.as_bytes()).unwrap();
+        }
+        heads
+    };
+    let server = Builder::new().spawn(serve).unwrap();
+    (format!("http://127.0.0.1:{port}"), server)
+}
+
+fn s3(endpoint: &str) -> Arc<dyn Storage> {
+    let pairs = [
+        ("AWS_ACCESS_KEY_ID", "a"),
+        ("AWS_SECRET_ACCESS_KEY", "s"),
+        ("AWS_ENDPOINT_URL", endpoint),
+    ];
+    open("s3://b/p", &variables(&pairs)).unwrap()
+}
+
+/// An S3 bucket on a scripted server.
+fn bucket(exchanges: impl Into<Vec<Exchange>>) -> (Arc<dyn Storage>, JoinHandle<Vec<String>>) {
+    let (endpoint, server) = server(exchanges.into());
+    (s3(&endpoint), server)
+}
+
+fn usage<T: std::fmt::Debug>(outcome: Result<T>) -> String {
+    match outcome {
+        Err(Error::Usage(detail)) => detail,
+        other => panic!("{other:?}"),
+    }
+}
+
+const OBJECT: &str = "ETag: \"e\"\r\nLast-Modified: Mon, 21 Dec 2026 22:00:00 GMT\r\n";
+
+#[test]
+fn a_missing_object_is_no_missing_bucket() {
+    let (place, server) = bucket([
+        (
+            "GET /b/p/x ",
+            "404 Not Found",
+            "",
+            "<Error><Code>NoSuchKey</Code></Error>",
+        ),
+        (
+            "GET /b/p/x ",
+            "404 Not Found",
+            "",
+            "<Error><Code>NoSuchBucket</Code></Error>",
+        ),
+    ]);
+    assert_eq!(place.get("x").unwrap(), None);
+    let detail = usage(place.get("x"));
+    assert!(
+        detail.starts_with("s3://b/p: there is no such bucket"),
+        "{detail}"
+    );
+    server.join().unwrap();
+}
+
+#[test]
+fn refused_credentials_are_not_tried_again() {
+    let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>It differs.</Message></Error>";
+    let (place, server) = bucket(Box::leak(Box::new([(
+        "PUT /b/p/x ",
+        "403 Forbidden",
+        "",
+        body,
+    )])));
+    let detail = usage(place.put("x", vec![1]));
+    let expected = "rejected the credentials (403, SignatureDoesNotMatch, It differs.): check AWS_ACCESS_KEY_ID";
+    assert!(detail.contains(expected), "{detail}");
+    server.join().unwrap();
+}
+
+#[test]
+fn what_may_pass_is_tried_again() {
+    let (place, server) = bucket([
+        ("PUT /b/p/x ", "503 Slow Down", "", ""),
+        ("PUT /b/p/x ", "", "", ""),
+        ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
+    ]);
+    place.put("x", vec![1]).unwrap();
+    server.join().unwrap();
+}
+
+#[test]
+fn a_lost_answer_does_not_hide_who_created() {
+    // The retry finds the object, written either by this client or by another one.
+    for (found, is_ours) in [("mine", true), ("his", false)] {
+        let exchanges = [
+            ("HEAD /b/p/x ", "404 Not Found", "", ""),
+            ("PUT /b/p/x ", "", "", ""),
+            ("PUT /b/p/x ", "412 Precondition Failed", "", ""),
+            ("GET /b/p/x ", "200 OK", OBJECT, found),
+        ];
+        let (place, server) = bucket(exchanges);
+        assert_eq!(place.create("x", b"mine".to_vec()).unwrap(), is_ours);
+        server.join().unwrap();
+    }
+}
+
+#[test]
+fn a_conflict_is_no_loss() {
+    let conflict = "<Error><Code>ConditionalRequestConflict</Code></Error>";
+    let (place, server) = bucket([
+        ("HEAD /b/p/x ", "404 Not Found", "", ""),
+        ("PUT /b/p/x ", "409 Conflict", "", conflict),
+        ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
+    ]);
+    assert!(place.create("x", vec![1]).unwrap());
+    server.join().unwrap();
+}
+
+#[test]
+fn servers_without_conditions_or_bulk_deletes_do() {
+    let (place, server) = bucket([
+        ("HEAD /b/p/x ", "404 Not Found", "", ""),
+        ("PUT /b/p/x ", "501 Not Implemented", "", ""),
+        ("PUT /b/p/x ", "501 Not Implemented", "", ""),
+        ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
+        ("POST /b?delete ", "405 Method Not Allowed", "", ""),
+        ("DELETE /b/p/x ", "204 No Content", "", ""),
+        ("DELETE /b/p/y ", "404 Not Found", "", ""),
+    ]);
+    assert!(place.create("x", vec![1]).unwrap());
+    place.remove(&["x".into()]).unwrap();
+    place.remove(&["y".into()]).unwrap();
+    server.join().unwrap();
+}
+
+#[test]
+fn google_gets_a_signed_token() {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    let pem = key.serialize_pem().replace('\n', "\\n");
+    let text = format!(
+        r#"{{"type":"service_account","private_key_id":"1","client_email":"firn@firn","private_key":"{pem}"}}"#
+    );
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    let (endpoint, server) = server(vec![("GET /b/p%2Fx ", "200 OK", OBJECT, "object")]);
+    let pairs = [
+        (
+            "GOOGLE_APPLICATION_CREDENTIALS",
+            file.path().to_str().unwrap(),
+        ),
+        ("GOOGLE_BASE_URL", &endpoint),
+    ];
+    let place = open("gs://b/p", &variables(&pairs)).unwrap();
+    assert_eq!(place.get("x").unwrap(), Some(b"object".to_vec()));
+    let head = server.join().unwrap().remove(0);
+    let token = head
+        .split_once("Bearer ")
+        .unwrap()
+        .1
+        .lines()
+        .next()
+        .unwrap();
+    // Header, claims and signature: 256 bytes in base64.
+    let parts: Vec<_> = token.split('.').collect();
+    assert_eq!((parts.len(), parts[2].len()), (3, 342), "{token}");
+}
+
+#[test]
+fn threads_of_a_runtime_may_use_and_drop_it() {
+    let (place, server) = bucket([("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", "")]);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    runtime.block_on(async {
+        let other = place.clone();
+        let put = tokio::task::spawn_blocking(move || other.put("x", vec![1]));
+        put.await.unwrap().unwrap();
+        drop(place);
+    });
+    server.join().unwrap();
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn a_server_that_is_gone_is_given_up_in_time() {
+    let (_held, port) = refusing();
+    let clock = SystemClock::new();
+    let place = s3(&format!("http://127.0.0.1:{port}"));
+    let Err(Error::Storage(detail)) = place.put("x", vec![1]) else {
+        panic!("it is there");
+    };
+    assert!(detail.contains("cannot be reached: "), "{detail}");
+    assert!(detail.contains("Connection refused"), "{detail}");
+    let took = clock.monotonic();
+    assert!((15..35).contains(&took.as_secs()), "{took:?}");
+}

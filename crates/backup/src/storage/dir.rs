@@ -1,0 +1,313 @@
+//! Backups in a directory.
+//!
+//! An object is written to a new file with a random name in `tmp/`, synced, and renamed. A crash leaves that file.
+//! Writers remove it once it is a day old, if its name and its first bytes show that FirnDB wrote it. Opening the
+//! directory and reading from it change nothing.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use firn_io::Env;
+use firn_io::fs::owner::read_prefix;
+use firn_io::fs::{Advice, DirEntry, Fs, OpenMode, parent_of};
+
+use crate::error::{Error, Result};
+use crate::storage::{HEADER_MAGIC, OBJECT_MAGIC, ObjectInfo, Storage, is_system_entry};
+
+const TMP: &str = "tmp";
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// A backup destination in a directory.
+pub struct Directory {
+    env: Env,
+    root: PathBuf,
+    /// When `tmp/` is next searched for leftovers, in Unix milliseconds.
+    next_cleanup_ms: AtomicU64,
+}
+
+impl fmt::Debug for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.root.display())
+    }
+}
+
+fn failed(error: impl fmt::Display) -> Error {
+    Error::Storage(error.to_string())
+}
+
+/// Whether an error means that the file does not exist.
+fn is_missing(error: &firn_io::error::Error) -> bool {
+    error.is_not_found()
+}
+
+/// Whether an object's name is that of a temporary file.
+pub(crate) fn is_temporary(name: &str) -> bool {
+    let number = name
+        .rsplit('/')
+        .next()
+        .and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    number.is_some_and(|number| temporary_name(number) == name)
+}
+
+fn temporary_name(number: u64) -> String {
+    format!("{TMP}/{number:016x}")
+}
+
+impl Directory {
+    /// Opens the destination at `root`, which need not exist.
+    pub fn at(env: &Env, root: &Path) -> Arc<dyn Storage> {
+        Arc::new(Self {
+            env: env.clone(),
+            root: root.to_owned(),
+            next_cleanup_ms: AtomicU64::new(0),
+        })
+    }
+
+    fn fs(&self) -> &dyn Fs {
+        &*self.env.fs
+    }
+
+    /// Removes old temporary files of FirnDB, at most once a day.
+    fn clear_tmp(&self) -> Result<()> {
+        let now_ms = self.env.clock.unix_ms();
+        if now_ms < self.next_cleanup_ms.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.next_cleanup_ms
+            .store(now_ms + DAY_MS, Ordering::Relaxed);
+        for entry in self.entries(TMP)? {
+            let name = format!("{TMP}/{}", entry.name);
+            let path = self.root.join(&name);
+            if !is_temporary(&name) || self.modified_ms(&path) + DAY_MS >= now_ms {
+                continue;
+            }
+            let magic = read_prefix(self.fs(), &path, OBJECT_MAGIC.len());
+            if magic.is_ok_and(|magic| magic == OBJECT_MAGIC || magic == HEADER_MAGIC) {
+                self.fs().remove_file(&path).map_err(failed)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn modified_ms(&self, path: &Path) -> u64 {
+        let found = self.fs().modified_ns(path).ok().flatten();
+        found.map_or_else(|| self.env.clock.unix_ms(), |ns| ns / 1_000_000)
+    }
+
+    /// Writes `bytes` to a new temporary file, syncs it and returns its path.
+    fn write_aside(&self, bytes: &[u8]) -> Result<PathBuf> {
+        let tmp = self.root.join(TMP);
+        self.fs().create_dir_all(&tmp).map_err(failed)?;
+        // Leftovers cost only space.
+        let _ = self.clear_tmp();
+        let path = self.root.join(temporary_name(self.env.entropy.next_u64()));
+        let file = self.fs().open(&path, OpenMode::CreateNew).map_err(failed)?;
+        let write = || -> firn_io::error::Result<()> {
+            // The store may be on the same disk.
+            file.write_gently(bytes, 0)?;
+            file.sync_data()?;
+            // The file will not be read soon, and would evict pages that clients read.
+            file.advise(0, 0, Advice::DontNeed);
+            Ok(())
+        };
+        if let Err(error) = write() {
+            let _ = self.fs().remove_file(&path);
+            return Err(failed(error));
+        }
+        Ok(path)
+    }
+
+    /// Returns the path of an object, and creates its parent directory.
+    fn target(&self, name: &str) -> Result<PathBuf> {
+        let path = self.root.join(name);
+        if let Some(parent) = parent_of(&path)
+            && !self.fs().exists(parent).map_err(failed)?
+        {
+            self.fs().create_dir_durable(parent).map_err(failed)?;
+        }
+        Ok(path)
+    }
+
+    fn sync_parent(&self, path: &Path) -> Result<()> {
+        match parent_of(path) {
+            Some(parent) => self.fs().sync_dir(parent).map_err(failed),
+            None => Ok(()),
+        }
+    }
+
+    /// The entries of a folder. Empty if the folder does not exist.
+    fn entries(&self, folder: &str) -> Result<Vec<DirEntry>> {
+        match self.fs().list(&self.root.join(folder)) {
+            Err(error) if is_missing(&error) => Ok(Vec::new()),
+            found => found.map_err(failed),
+        }
+    }
+}
+
+impl Storage for Directory {
+    fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+        let path = self.target(name)?;
+        let aside = self.write_aside(&bytes)?;
+        self.fs().rename(&aside, &path).map_err(failed)?;
+        self.sync_parent(&path)
+    }
+
+    fn create(&self, name: &str, bytes: Vec<u8>) -> Result<bool> {
+        let path = self.target(name)?;
+        if self.fs().exists(&path).map_err(failed)? {
+            return Ok(false);
+        }
+        let aside = self.write_aside(&bytes)?;
+        let linked = self.fs().hard_link(&aside, &path);
+        let is_new = match linked {
+            Ok(()) => {
+                self.fs().remove_file(&aside).map_err(failed)?;
+                true
+            }
+            Err(error) if error.source.kind() == std::io::ErrorKind::AlreadyExists => {
+                self.fs().remove_file(&aside).map_err(failed)?;
+                false
+            }
+            // The file system has no hard links, so a concurrent writer of the same name goes undetected.
+            Err(_) => {
+                self.fs().rename(&aside, &path).map_err(failed)?;
+                true
+            }
+        };
+        self.sync_parent(&path)?;
+        Ok(is_new)
+    }
+
+    fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let file = match self.fs().open(&self.root.join(name), OpenMode::Read) {
+            Err(error) if is_missing(&error) => return Ok(None),
+            opened => opened.map_err(failed)?,
+        };
+        let mut bytes = vec![0; usize::try_from(file.len().map_err(failed)?).map_err(failed)?];
+        file.read_exact_at(&mut bytes, 0).map_err(failed)?;
+        Ok(Some(bytes))
+    }
+
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>> {
+        let read = |name: &String| match read_prefix(self.fs(), &self.root.join(name), len) {
+            // A file that cannot be read, such as one of another user, is not recognized and so not removed.
+            Err(error)
+                if is_missing(&error)
+                    || error.source.kind() == std::io::ErrorKind::PermissionDenied =>
+            {
+                Ok(Vec::new())
+            }
+            read => read.map_err(failed),
+        };
+        names.iter().map(read).collect()
+    }
+
+    fn list(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
+    ) -> Result<()> {
+        // Stack of entries still to visit.
+        let mut left = vec![(folder.to_owned(), true, 0)];
+        while let Some((name, is_dir, len)) = left.pop() {
+            if is_dir {
+                let entries = self.entries(&name)?.into_iter().rev();
+                left.extend(entries.filter_map(|entry| {
+                    let inner = match name.is_empty() {
+                        // These are often readable only by root.
+                        true if is_system_entry(&entry.name) => return None,
+                        true => entry.name,
+                        false => format!("{name}/{}", entry.name),
+                    };
+                    Some((inner, entry.is_dir, entry.len))
+                }));
+            } else if after.is_none_or(|after| name.as_str() > after) {
+                let modified_ms = self.modified_ms(&self.root.join(&name));
+                let listed = ObjectInfo {
+                    name,
+                    len,
+                    modified_ms,
+                };
+                if !each(listed)? {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn folders(&self, folder: &str) -> Result<Vec<String>> {
+        let entries = self.entries(folder)?.into_iter();
+        let folders = entries.filter(|entry| entry.is_dir);
+        Ok(folders
+            .map(|entry| format!("{folder}/{}", entry.name))
+            .collect())
+    }
+
+    fn remove(&self, names: &[String]) -> Result<()> {
+        for name in names {
+            let path = self.root.join(name);
+            match self.fs().remove_file(&path) {
+                Err(error) if is_missing(&error) => {}
+                removed => removed.map_err(failed)?,
+            }
+            // Remove folders that became empty, except the root.
+            let mut above = parent_of(&path);
+            while let Some(folder) = above.filter(|folder| *folder != self.root) {
+                if self.fs().remove_dir(folder).is_err() {
+                    break;
+                }
+                above = parent_of(folder);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_a_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Directory::at(&Env::os(1), &dir.path().join("a/b"));
+        assert_eq!(place.get("x/1").unwrap(), None);
+        assert_eq!(place.folders("x").unwrap(), Vec::<String>::new());
+        place.put("x/1", b"one".to_vec()).unwrap();
+        place.put("x/1", b"uno".to_vec()).unwrap();
+        assert!(!place.create("x/1", b"two".to_vec()).unwrap());
+        assert!(place.create("x/y/2", b"two".to_vec()).unwrap());
+        assert!(place.create("x/y/3", Vec::new()).unwrap());
+        assert_eq!(place.get("x/1").unwrap().unwrap(), b"uno");
+        let long: Vec<u8> = (0..1_300_000).map(|at| (at % 251) as u8).collect();
+        place.put("long", long.clone()).unwrap();
+        assert!(place.get("long").unwrap() == Some(long));
+        let names = |after: Option<&str>| {
+            let mut names = Vec::new();
+            let mut each = |listed: ObjectInfo| {
+                assert!(listed.modified_ms > 1_700_000_000_000);
+                names.push((listed.name, listed.len));
+                Ok(names.len() < 3)
+            };
+            place.list("x", after, &mut each).unwrap();
+            names
+        };
+        let all = [
+            ("x/1".to_owned(), 3),
+            ("x/y/2".to_owned(), 3),
+            ("x/y/3".to_owned(), 0),
+        ];
+        assert_eq!(names(None), all);
+        assert_eq!(names(Some("x/y/2")), all[2..]);
+        assert_eq!(place.folders("x").unwrap(), ["x/y"]);
+        place
+            .remove(&["x/y/2".into(), "x/y/3".into(), "none".into()])
+            .unwrap();
+        assert_eq!(place.folders("x").unwrap(), Vec::<String>::new());
+        assert_eq!(names(None), all[..1]);
+    }
+}

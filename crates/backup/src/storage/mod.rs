@@ -1,0 +1,102 @@
+//! Backup destinations: a directory or an object store.
+//!
+//! All calls block until they complete, and writes are durable when the call returns. An object name consists of parts
+//! separated by `/`. Each part has letters, digits, `-`, `_` and `.`.
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
+
+use firn_io::Env;
+
+use crate::error::Result;
+
+pub mod cloud;
+pub mod dir;
+
+/// First bytes of the object `firn-backups`.
+pub(crate) const HEADER_MAGIC: &[u8; 8] = b"FIRNBACK";
+/// First bytes of every other object.
+pub(crate) const OBJECT_MAGIC: &[u8; 8] = b"FIRNOBJ\0";
+
+/// Opens a directory, or an object store such as `s3://bucket/path`. `variables` are the environment variables that
+/// supply its credentials.
+///
+/// # Errors
+/// The address is invalid, or credentials are missing.
+pub fn open(env: &Env, place: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
+    match place.contains("://") {
+        true => cloud::open(place, variables),
+        false => Ok(dir::Directory::at(env, Path::new(place))),
+    }
+}
+
+/// Whether `name` is, or is inside, something that file systems and desktops put at the top of an otherwise empty
+/// volume: `lost+found` and names that start with a dot.
+pub fn is_system_entry(name: &str) -> bool {
+    name.starts_with('.') || name.split('/').next() == Some("lost+found")
+}
+
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ObjectInfo {
+    /// Full object name.
+    pub name: String,
+    /// Length in bytes.
+    pub len: u64,
+    /// Modification time in Unix milliseconds, by the destination's clock.
+    pub modified_ms: u64,
+}
+
+/// Storage for backup objects.
+pub trait Storage: Send + Sync + Debug {
+    /// Writes an object atomically, replacing any object with the same name.
+    ///
+    /// # Errors
+    /// The destination is unreachable or rejects the request, after any retries.
+    fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()>;
+
+    /// Writes an object unless the name is taken. Returns whether it wrote the object.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn create(&self, name: &str, bytes: Vec<u8>) -> Result<bool>;
+
+    /// Reads an object. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn get(&self, name: &str) -> Result<Option<Vec<u8>>>;
+
+    /// Reads the first `len` bytes of each object, in the order of `names`. The result is empty for a missing object.
+    /// No object may be empty, because object stores refuse a range of one.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn prefixes(&self, names: &[String], len: usize) -> Result<Vec<Vec<u8>>>;
+
+    /// Calls `each` for the objects below `folder`, at any depth and in name order, until it returns `false`. With
+    /// `after`, lists only names greater than that one. Results are streamed, so a long listing needs little memory. An
+    /// empty `folder` lists the whole destination, possibly without the entries that [`is_system_entry`] matches.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put), and any error from `each`.
+    fn list(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
+    ) -> Result<()>;
+
+    /// Lists the full names of the folders directly below `folder`, in name order.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn folders(&self, folder: &str) -> Result<Vec<String>>;
+
+    /// Removes objects. A missing object is not an error.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    fn remove(&self, names: &[String]) -> Result<()>;
+}

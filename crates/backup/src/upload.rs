@@ -1,0 +1,261 @@
+//! Uploads a base backup: first the chunks that the destination lacks, then the file list.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::time::Duration;
+
+use firn_io::Env;
+use firn_io::fs::OpenMode;
+
+use crate::base::{Base, CHUNK_BYTES, File, FileId, Uploaded};
+use crate::catalog;
+use crate::error::{Error, Result};
+use crate::names::{self, BaseName};
+use crate::rate_limit::RateLimiter;
+use crate::repository::{OBJECT_HEADER_BYTES, Repository};
+use crate::storage::ObjectInfo;
+
+/// Interval between writes of the partial file list, which lets a retry skip the uploaded chunks.
+const PART_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a partial file list can be reused. Unreferenced chunks are pruned after a day.
+const PART_MAX_AGE_MS: u64 = 12 * 3_600_000;
+/// Number of recent chains whose newest base is searched for already uploaded files.
+const MAX_REUSED_CHAINS: usize = 3;
+
+/// The files of a checkpoint.
+pub trait Files: Sync {
+    /// Lists the files, which must not change afterwards.
+    ///
+    /// # Errors
+    /// The files cannot be listed.
+    fn list(&self) -> Result<Vec<FileId>>;
+    /// Appends `len` bytes of `file`, starting at `offset`, to `into`.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    fn read(&self, file: &FileId, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()>;
+}
+
+fn disk(error: firn_io::error::Error) -> Error {
+    Error::Engine(error.into())
+}
+
+/// The files in a local directory.
+#[derive(Debug)]
+pub struct LocalFiles<'a> {
+    /// Provides the file system.
+    pub env: &'a Env,
+    /// Path of the directory.
+    pub dir: &'a Path,
+}
+
+impl Files for LocalFiles<'_> {
+    fn list(&self) -> Result<Vec<FileId>> {
+        let fs = &self.env.fs;
+        let entries = fs.list(self.dir).map_err(disk)?;
+        let files = entries.into_iter().filter(|entry| !entry.is_dir);
+        let files = files.map(|entry| {
+            let path = self.dir.join(&entry.name);
+            let modified = fs.modified_ns(&path).map_err(disk)?;
+            Ok(FileId {
+                name: entry.name,
+                len: entry.len,
+                modified_ns: modified.unwrap_or_default(),
+            })
+        });
+        files.collect()
+    }
+
+    fn read(&self, file: &FileId, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<()> {
+        let path = self.dir.join(&file.name);
+        let file = self.env.fs.open(&path, OpenMode::Read).map_err(disk)?;
+        let begin = into.len();
+        into.resize(begin + len, 0);
+        // Do not evict these pages from the page cache: the file is a hard link to one that clients read.
+        file.read_exact_at(&mut into[begin..], offset).map_err(disk)
+    }
+}
+
+/// Progress of a transfer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Bytes of files that are done, including skipped ones.
+    pub done: u64,
+    /// Total bytes of all files.
+    pub total: u64,
+    /// Bytes actually transferred.
+    pub sent: u64,
+}
+
+/// Finds the files and chunks that an upload can reuse: those in the newest base and the partial file list of `chain`
+/// and of the newest chains. Chunks that are missing from the destination are left out, so that they are uploaded
+/// again.
+///
+/// # Errors
+/// The destination failed.
+pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Result<Uploaded> {
+    let mut known = Uploaded::default();
+    let chains = catalog::chains(repository)?;
+    let newest = chains.iter().rev().take(MAX_REUSED_CHAINS);
+    let own = chains.iter().filter(|own| own.name == chain);
+    for chain in own.chain(newest) {
+        let newest = chain.bases.last().map(BaseName::object);
+        for name in newest.into_iter().chain([names::part(&chain.name)]) {
+            let is_part = name.ends_with("/part");
+            let bytes = match repository.get(&name) {
+                // Files that only a damaged list references are uploaded again.
+                Err(Error::Damaged(_)) => continue,
+                read => read?,
+            };
+            if let Some(Ok(base)) = bytes.as_deref().map(Base::decode)
+                && (!is_part || base.time_ms + PART_MAX_AGE_MS > now_ms)
+            {
+                known.add(&base);
+            }
+        }
+    }
+    let mut there = HashMap::new();
+    repository
+        .storage()
+        .list(names::DATA, None, &mut |listed| {
+            there.extend(names::parse_chunk(&listed.name).map(|piece| (piece, listed.len)));
+            Ok(true)
+        })?;
+    known.keep_only(there);
+    Ok(known)
+}
+
+/// Refuses to replace an object of `len` bytes that has a chunk's name but was not written by FirnDB.
+fn check_replaceable(repository: &Repository, name: String, len: u64) -> Result<()> {
+    let object = ObjectInfo {
+        name: name.clone(),
+        len,
+        modified_ms: 0,
+    };
+    // A concurrent prune may have removed it.
+    if !repository.retain_own(vec![object])?.is_empty()
+        || repository.storage().get(&name)?.is_none()
+    {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "{name} in {:?} is damaged or was not written by FirnDB, and this backup needs its name: move it elsewhere",
+        repository.storage()
+    )))
+}
+
+/// Uploads `files` as the base `name`. `level` is the format version of the database.
+///
+/// # Errors
+/// A file cannot be read, the destination failed, or the upload was cancelled.
+pub fn upload_base(
+    repository: &Repository,
+    env: &Env,
+    files: &dyn Files,
+    (name, level): (&BaseName, u16),
+    pace: &RateLimiter,
+    on_progress: &dyn Fn(Progress),
+) -> Result<()> {
+    let chain = &name.chain;
+    let mut base = Base {
+        version: name.version,
+        time_ms: name.time_ms,
+        format_version: level,
+        files: Vec::new(),
+    };
+    let mut known = find_uploaded(repository, chain, env.clock.unix_ms())?;
+    let list = files.list()?;
+    let mut progress = Progress {
+        total: list.iter().map(|file| file.len).sum(),
+        ..Progress::default()
+    };
+    let save_part = |base: &Base| {
+        let part = Base {
+            time_ms: env.clock.unix_ms(),
+            ..base.clone()
+        };
+        repository
+            .put(&names::part(chain), &part.encode())
+            .map(drop)
+    };
+    let (fresh, old): (Vec<_>, Vec<_>) = list
+        .into_iter()
+        .partition(|file| known.file(file).is_none());
+    for file in old {
+        progress.done += file.len;
+        let pieces = known.file(&file).cloned().unwrap_or_default();
+        base.files.push(File {
+            file,
+            chunks: pieces,
+        });
+    }
+    // The partial file list protects the reused chunks from pruning.
+    save_part(&base)?;
+    on_progress(progress);
+    let mut send_file = |file: &FileId| -> Result<Vec<_>> {
+        let mut pieces = Vec::new();
+        let mut offset = 0;
+        while offset < file.len {
+            let len = CHUNK_BYTES.min(file.len - offset);
+            let mut object = Vec::with_capacity(OBJECT_HEADER_BYTES + len as usize + 16);
+            object.resize(OBJECT_HEADER_BYTES, 0);
+            files.read(file, offset, len as usize, &mut object)?;
+            let piece = repository.chunk_id(&object[OBJECT_HEADER_BYTES..]);
+            if known.insert_chunk(piece) {
+                if let Some(len) = known.replaced_len(piece) {
+                    check_replaceable(repository, names::chunk(piece), len)?;
+                }
+                pace.acquire(len)?;
+                progress.sent += repository.put_raw(&names::chunk(piece), object)?;
+            } else {
+                pace.check()?;
+            }
+            pieces.push(piece);
+            offset += len;
+            progress.done += len;
+            on_progress(progress);
+        }
+        Ok(pieces)
+    };
+    let mut saved_at = env.clock.monotonic();
+    for file in fresh {
+        let pieces = send_file(&file).inspect_err(|error| {
+            // Save progress, except at shutdown. If that fails too, the retry uses the previous partial list.
+            if !matches!(error, Error::Cancelled) {
+                let _ = save_part(&base);
+            }
+        })?;
+        base.files.push(File {
+            file,
+            chunks: pieces,
+        });
+        if env.clock.monotonic().saturating_sub(saved_at) > PART_INTERVAL {
+            save_part(&base)?;
+            saved_at = env.clock.monotonic();
+        }
+    }
+    base.files.sort_by(|a, b| a.file.name.cmp(&b.file.name));
+    repository.put(&name.object(), &base.encode())?;
+    repository.storage().remove(&[names::part(chain)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_leaves_a_file_in_the_page_cache() {
+        let (env, dir) = (&Env::os(1), tempfile::tempdir().unwrap());
+        let (path, mut bytes) = (dir.path().join("000001.sst"), vec![7; 4 << 20]);
+        env.fs.write_whole(&path, &bytes).unwrap();
+        let live = env.fs.open(&path, OpenMode::Read).unwrap();
+        // Some file systems cannot report whether a page is cached.
+        let was_cached = live.read_at_once(&mut bytes, 0).unwrap();
+        let dir = dir.path();
+        let (files, mut read) = (LocalFiles { env, dir }, Vec::new());
+        let file = &files.list().unwrap()[0];
+        files.read(file, 0, bytes.len(), &mut read).unwrap();
+        assert!(read == bytes);
+        assert_eq!(live.read_at_once(&mut bytes, 0).unwrap(), was_cached);
+    }
+}

@@ -1,0 +1,152 @@
+//! Any point in time can be restored, despite server crashes and destination failures.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_backup::Error;
+use firn_engine::{Db, SeqNo, WriteBatch, WriteOptions};
+use firn_io::fs::mem::CrashMode;
+use firn_io::rng::Rng;
+
+use crate::harness::{Harness, SECRET, State, state, version};
+
+const SPACES: [&str; 4] = ["default", "shop", "logs", "\u{1}rows/2"];
+
+/// Writes a random batch, or creates or drops a namespace.
+fn write(db: &Db, rng: &mut Rng, now_ms: u64) {
+    match rng.below(40) {
+        0 => {
+            let name = SPACES[1 + rng.index(3)];
+            let _ = db.drop_namespace(name);
+            return;
+        }
+        1 => {
+            let _ = db.create_namespace(SPACES[1 + rng.index(3)]);
+            return;
+        }
+        _ => {}
+    }
+    let mut batch = WriteBatch::new();
+    for _ in 0..rng.between(1, 6) {
+        let space = db.namespace_or_create(SPACES[rng.index(4)]).unwrap();
+        let key = format!("key{:03}", rng.below(300)).into_bytes();
+        let len = if rng.below(12) == 0 {
+            3_000
+        } else {
+            rng.below(60)
+        };
+        let value: Vec<u8> = (0..len).map(|_| rng.next_u64() as u8).collect();
+        let lives = now_ms + rng.between(1, 60_000);
+        match rng.below(10) {
+            0 => batch.delete(&space, &key),
+            1 => {
+                let end = format!("key{:03}", rng.below(300)).into_bytes();
+                if key >= end {
+                    continue;
+                }
+                batch.delete_range(&space, &key, &end)
+            }
+            2 | 3 => batch.put_expiring(&space, &key, &value, lives),
+            4 => {
+                db.need_format_level(3).unwrap();
+                let expiry = (rng.below(2) == 0).then_some((None, lives));
+                batch.put_typed(&space, &key, &value, expiry)
+            }
+            _ => batch.put(&space, &key, &value),
+        }
+        .unwrap();
+    }
+    let options = match rng.below(3) {
+        0 => WriteOptions::sync(),
+        _ => WriteOptions::buffered(),
+    };
+    db.write(batch, &options).unwrap();
+}
+
+/// Returns the number of recorded states, and how many were restored. The others precede the first base.
+fn check(seed: u64) -> (usize, usize) {
+    let secret = seed.is_multiple_of(2).then_some(SECRET);
+    let mut world = Harness::new(seed, secret);
+    let mut rng = Rng::new(seed);
+    let mut moments: Vec<(u64, SeqNo, State)> = Vec::new();
+    world.place.failures.store(seed % 3 * 10, Ordering::Relaxed);
+    for step in 0..600 {
+        let db = world.db();
+        write(&db, &mut rng, world.now_ms());
+        world.sender.sample_time();
+        if rng.below(12) == 0 {
+            moments.push((world.now_ms(), version(&db), state(&db, world.now_ms())));
+        }
+        world
+            .clock
+            .advance(Duration::from_millis(rng.between(1, 400)));
+        if rng.below(4) == 0 {
+            // Failures are temporary: the next call resumes.
+            let _ = world.sender.send_log(false);
+        }
+        if rng.below(60) == 0 {
+            let mut attempts = 0..20;
+            attempts.any(|_| matches!(world.sender.send_base(true), Ok(true)));
+        }
+        drop(db);
+        if step > 100 && rng.below(80) == 0 {
+            let mode = match rng.below(2) {
+                0 => CrashMode::KeepAll,
+                _ => CrashMode::DropUnsynced,
+            };
+            world.clock.advance(Duration::from_millis(150));
+            if mode == CrashMode::DropUnsynced {
+                // A power loss may take the writes that were not backed up, or their timestamps.
+                let safe_ms = world.sender.status().safe_ms;
+                moments.retain(|moment| moment.0 < safe_ms);
+                // Machines take longer to start than processes.
+                let later = world.now_ms() + 100_000;
+                world.clock.set_unix_ms(later);
+            }
+            world = world.crash(mode, secret);
+            world.place.failures.store(seed % 3 * 10, Ordering::Relaxed);
+            world.clock.advance(Duration::from_millis(150));
+            world.sender.sample_time();
+        }
+    }
+    world.place.failures.store(0, Ordering::Relaxed);
+    world.db().sync().unwrap();
+    world.sender.send_log(true).unwrap();
+    world.sender.send_base(true).unwrap();
+    let repository = world.repository(secret.map(|secret| secret as _));
+    let mut restored = 0;
+    for (at_ms, version, state) in &moments {
+        let (found, moment) = match world.at(&repository, *at_ms) {
+            // This state precedes the first base.
+            Err(Error::Usage(why)) if why.contains("no backup is that old") => continue,
+            done => done.unwrap(),
+        };
+        restored += 1;
+        let what = format!("seed {seed}, version {}, {moment:?}", version.0);
+        for (key, entry) in state {
+            // An empty namespace is recorded only with the next log segment.
+            if key.1.is_empty() && !found.contains_key(key) {
+                continue;
+            }
+            assert_eq!(found.get(key), Some(entry), "{what}: {key:?}");
+        }
+        let more = found.keys().find(|key| !state.contains_key(key));
+        assert_eq!(more, None, "{what}");
+    }
+    // Restore the latest state too.
+    let base = firn_backup::catalog::choose(&repository, None, None).unwrap();
+    let (found, moment) = world.restored(&repository, &base, None).unwrap();
+    assert_eq!(moment.version, version(&world.db()));
+    assert!(!found.is_empty());
+    (moments.len(), restored)
+}
+
+#[test]
+fn every_moment_is_as_it_was() {
+    let (mut all, mut restored) = (0, 0);
+    for seed in 0..9 {
+        let found = check(seed);
+        (all, restored) = (all + found.0, restored + found.1);
+    }
+    assert!(restored > 100 && restored * 2 > all, "{restored} of {all}");
+}

@@ -1,0 +1,96 @@
+//! Which chunks a backup uploads.
+
+use std::cell::Cell;
+
+use firn_backup::base::FileId;
+use firn_backup::names::{self, BaseName};
+use firn_backup::upload::{Files, upload_base};
+use firn_backup::verify::verify;
+use firn_backup::{Error, Repository, Result};
+use firn_engine::SeqNo;
+
+use crate::harness::{Harness, env, pace};
+
+const FILE_BYTES: usize = 10_000;
+
+/// Five files, each filled with its number, which is also its modification time.
+struct Five {
+    unreadable: Option<u64>,
+}
+
+impl Files for Five {
+    fn list(&self) -> Result<Vec<FileId>> {
+        let file = |number| FileId {
+            name: format!("{number}.sst"),
+            len: FILE_BYTES as u64,
+            modified_ns: number,
+        };
+        Ok((1..=5).map(file).collect())
+    }
+
+    fn read(&self, file: &FileId, _: u64, len: usize, into: &mut Vec<u8>) -> Result<()> {
+        if self.unreadable == Some(file.modified_ns) {
+            return Err(Error::Storage("the connection broke".into()));
+        }
+        into.resize(into.len() + len, file.modified_ns as u8);
+        Ok(())
+    }
+}
+
+/// Backs up the five files in a new chain, as `firn backup` does. Returns how many were uploaded.
+fn back_up(world: &Harness, repository: &Repository, unreadable: Option<u64>) -> Result<u64> {
+    world.clock.advance(std::time::Duration::from_secs(1));
+    let name = BaseName {
+        chain: names::chain(world.now_ms(), 1),
+        version: SeqNo(1),
+        time_ms: world.now_ms(),
+        log_from: SeqNo(1),
+    };
+    let (env, pace) = (env(&world.disk, &world.clock, 1), pace(&world.clock));
+    let (files, sent) = (Five { unreadable }, Cell::new(0));
+    upload_base(repository, &env, &files, (&name, 1), &pace, &|now| {
+        sent.set(now.sent);
+    })?;
+    Ok(sent.get() / FILE_BYTES as u64)
+}
+
+#[test]
+fn a_backup_that_failed_goes_on_where_it_was() {
+    let world = Harness::new(1, None);
+    let repository = world.sender.repository().unwrap();
+    assert!(back_up(&world, &repository, Some(4)).is_err());
+    assert_eq!(back_up(&world, &repository, None).unwrap(), 2);
+}
+
+#[test]
+fn a_piece_that_the_place_lost_is_sent_again() {
+    let world = Harness::new(2, None);
+    let repository = world.sender.repository().unwrap();
+    assert_eq!(back_up(&world, &repository, None).unwrap(), 5);
+    assert_eq!(back_up(&world, &repository, None).unwrap(), 0);
+    let lost = names::chunk(repository.chunk_id(&[3; FILE_BYTES]));
+    repository.storage().remove(&[lost]).unwrap();
+    let check = || verify(&repository, &pace(&world.clock), &|_| {}).unwrap();
+    assert!(!check().problems.is_empty());
+    assert_eq!(back_up(&world, &repository, None).unwrap(), 1);
+    // The upload repairs the older backups too.
+    assert_eq!(check().problems, Vec::<String>::new());
+}
+
+#[test]
+fn a_foreign_object_with_the_name_of_a_piece_is_not_replaced() {
+    let world = Harness::new(3, None);
+    let repository = world.sender.repository().unwrap();
+    // As in a content-addressed store that holds the same file.
+    let (name, content) = (
+        names::chunk(repository.chunk_id(&[3; FILE_BYTES])),
+        vec![3; FILE_BYTES],
+    );
+    repository.storage().put(&name, content.clone()).unwrap();
+    let error = back_up(&world, &repository, None).unwrap_err().to_string();
+    assert!(error.contains(&name), "{error}");
+    assert_eq!(repository.storage().get(&name).unwrap(), Some(content));
+    // A chunk left by an interrupted backup is replaced.
+    repository.put(&name, b"").unwrap();
+    assert_eq!(back_up(&world, &repository, None).unwrap(), 3);
+}

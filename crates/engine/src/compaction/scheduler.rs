@@ -1,0 +1,520 @@
+//! Schedules flushes and compactions, and handles their failures.
+//!
+//! [`schedule`] is called whenever work may have become due: a memtable was rotated, a job ended or a retry timer
+//! fired. It submits at most one flush per tree, and as many compactions as there are spare threads. Jobs never call
+//! each other. Each one calls the scheduler when it ends.
+//!
+//! A failed job leaves the database unchanged, is reported to the listener, and is retried with exponential backoff of
+//! up to 30 s. Flushes and compactions back off independently, so a damaged SSTable that blocks compaction does not
+//! delay flushes. A failure does not block writes directly: writers stall only when memtables cannot be flushed. On a
+//! full disk the ballast is released and puts are rejected. While jobs are retried, a timer polls for free space and
+//! forces new deletes to be flushed and compacted, since only that frees space.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_io::exec::Priority;
+
+use crate::base::error::Result;
+use crate::base::event::Event;
+use crate::base::filenames;
+use crate::compaction::flush;
+use crate::compaction::reclaim;
+use crate::compaction::run::{self, Job};
+use crate::core::{Core, RetryState, WorkState};
+use crate::state_machine::flush::flush_oldest;
+use crate::state_machine::state::External;
+use crate::tree::Tree;
+
+/// Initial backoff before a failed job is retried.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum backoff.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Interval between polls of a full disk, and the retry delay of a job that ran out of space or file descriptors.
+const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
+
+/// Starts whatever is due.
+pub fn schedule(core: &Arc<Core>) {
+    let mut work = core.work.lock();
+    if core.closed.load(Ordering::Acquire) {
+        return;
+    }
+    // During a backoff, the retry timer calls the scheduler again.
+    if !work.flush.must_rest() {
+        match &core.external {
+            Some(external) => submit_cut(core, &mut work, external),
+            None => {
+                let mut due = core.overview.take_due();
+                due.retain(|tree| !submit_flush(core, &mut work, tree));
+                core.overview.give_back_due(due);
+            }
+        }
+    }
+    let most = core.env.exec.threads().saturating_sub(1).max(1);
+    while work.compactions < most && work.compaction_paused == 0 && !work.compaction.must_rest() {
+        let Some(job) = run::pick(core, work.flushes > 0) else {
+            break;
+        };
+        work.compactions += 1;
+        let core = Arc::clone(core);
+        let exec = Arc::clone(&core.env.exec);
+        let priority = match job.spares_reads() {
+            true => Priority::Medium,
+            false => Priority::Low,
+        };
+        work.prompt_compactions += usize::from(job.spares_reads());
+        exec.submit(priority, Box::new(move || run_compaction(&core, job)));
+    }
+    core.note_jobs(&work);
+    update_pacing(core);
+    drop(work);
+    reclaim::set_alarm(core);
+}
+
+/// Submits a flush of the tree's oldest immutable memtable. Returns `false` if a checkpoint holds it back.
+fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> bool {
+    let state = tree.state();
+    let Some(oldest) = state.immutables.last() else {
+        return true;
+    };
+    if work
+        .flush_only_up_to
+        .is_some_and(|most| oldest.last_seqno > most)
+    {
+        return false;
+    }
+    if tree.flushing.swap(true, Ordering::AcqRel) {
+        // The running flush schedules the next one when it ends.
+        return true;
+    }
+    work.flushes += 1;
+    let (core, tree) = (Arc::clone(core), Arc::clone(tree));
+    let exec = Arc::clone(&core.env.exec);
+    exec.submit(Priority::High, Box::new(move || run_flush(&core, &tree)));
+    true
+}
+
+fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
+    let result = match core.closed.load(Ordering::Acquire) {
+        // The data is safe in the WAL.
+        true => Ok(()),
+        false => flush::flush_oldest(core, tree),
+    };
+    core.trim_after_job();
+    let mut work = core.work.lock();
+    work.flushes -= 1;
+    tree.flushing.store(false, Ordering::Release);
+    core.overview.note_retired(tree);
+    finish(core, work, Task::Flush, result);
+}
+
+/// Submits a flush of the oldest cut of the replicated log, if there is one.
+fn submit_cut(core: &Arc<Core>, work: &mut WorkState, external: &External) {
+    if !external.begin_flush() {
+        return;
+    }
+    work.flushes += 1;
+    let core = Arc::clone(core);
+    let exec = Arc::clone(&core.env.exec);
+    exec.submit(Priority::High, Box::new(move || run_cut(&core)));
+}
+
+fn run_cut(core: &Arc<Core>) {
+    let result = flush_oldest(core);
+    core.trim_after_job();
+    let mut work = core.work.lock();
+    work.flushes -= 1;
+    if let Some(external) = &core.external {
+        external.end_flush();
+    }
+    finish(core, work, Task::Flush, result);
+}
+
+fn run_compaction(core: &Arc<Core>, job: Job) {
+    let result = match run::run(core, &job) {
+        // The namespace was dropped concurrently.
+        Err(_) if job.is_obsolete() => Ok(()),
+        result => result,
+    };
+    core.trim_after_job();
+    let mut work = core.work.lock();
+    // Release the inputs under the lock. Otherwise the picker could read the old levels, then see the inputs as free.
+    job.release();
+    core.overview.look_at(job.tree_id());
+    work.prompt_compactions -= usize::from(job.spares_reads());
+    drop(job);
+    work.compactions -= 1;
+    finish(core, work, Task::Compaction, result);
+    // The job held its inputs until here.
+    core.shrink_tables();
+}
+
+/// The type of a background job.
+#[derive(Clone, Copy)]
+enum Task {
+    Flush,
+    Compaction,
+}
+
+impl Task {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Flush => "flush",
+            Self::Compaction => "compaction",
+        }
+    }
+
+    const fn attempts(self, work: &mut WorkState) -> &mut RetryState {
+        match self {
+            Self::Flush => &mut work.flush,
+            Self::Compaction => &mut work.compaction,
+        }
+    }
+
+    const fn running(self, work: &WorkState) -> usize {
+        match self {
+            Self::Flush => work.flushes,
+            Self::Compaction => work.compactions,
+        }
+    }
+}
+
+/// Records a job's result, wakes waiters, and schedules the next job or a retry.
+fn finish(
+    core: &Arc<Core>,
+    mut work: parking_lot::MutexGuard<'_, WorkState>,
+    task: Task,
+    result: Result<()>,
+) {
+    match result {
+        Ok(()) => {
+            let attempts = task.attempts(&mut work);
+            attempts.failures = 0;
+            attempts.last_error = None;
+            core.work_done.notify_all();
+            drop(work);
+            if core.disk_full.load(Ordering::Acquire) {
+                poll_free_space(core);
+            }
+            schedule(core);
+        }
+        Err(_) if core.closed.load(Ordering::Acquire) => {
+            core.work_done.notify_all();
+        }
+        Err(error) => {
+            core.observer.counters.background_failures.add(1);
+            let full = error.is_out_of_space();
+            let is_transient = full || error.is_out_of_files();
+            core.note_jobs(&work);
+            let attempts = task.attempts(&mut work);
+            let delay = if is_transient {
+                DISK_FULL_RETRY
+            } else {
+                let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(attempts.failures.min(16));
+                doubled.min(MAX_BACKOFF)
+            };
+            attempts.failures = attempts.failures.saturating_add(1);
+            attempts.last_error = Some(error.duplicate());
+            let armed = std::mem::replace(&mut attempts.retry_armed, true);
+            core.work_done.notify_all();
+            drop(work);
+            core.note_error(&error);
+            core.observer.emit(Event::BackgroundError {
+                task: task.name(),
+                error: error.to_string(),
+                retry_ms: delay.as_millis() as u64,
+            });
+            if full {
+                disk_full(core, &error.to_string());
+            }
+            if error.is_out_of_files() {
+                core.close_files();
+            }
+            if !armed {
+                retry_after(core, task, delay);
+            }
+        }
+    }
+}
+
+fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
+    let weak = Arc::downgrade(core);
+    core.env.exec.submit_after(
+        delay,
+        Priority::High,
+        Box::new(move || {
+            let Some(core) = weak.upgrade() else { return };
+            task.attempts(&mut core.work.lock()).retry_armed = false;
+            schedule(&core);
+            let mut work = core.work.lock();
+            if task.running(&work) == 0 {
+                // The failed work is no longer due, for example because its namespace was dropped.
+                *task.attempts(&mut work) = RetryState::default();
+                core.work_done.notify_all();
+            }
+        }),
+    );
+}
+
+/// Starts the timer that polls for free space, unless it is already running.
+fn schedule_space_poll(core: &Arc<Core>) {
+    if std::mem::replace(&mut core.work.lock().room_armed, true) {
+        return;
+    }
+    let weak = Arc::downgrade(core);
+    core.env.exec.submit_after(
+        DISK_FULL_RETRY,
+        Priority::High,
+        Box::new(move || {
+            let Some(core) = weak.upgrade() else { return };
+            core.work.lock().room_armed = false;
+            if core.closed.load(Ordering::Acquire) {
+                return;
+            }
+            if !complete_drops(&core) {
+                schedule_space_poll(&core);
+            }
+            if core.disk_full.load(Ordering::Acquire) {
+                poll_free_space(&core);
+            }
+            if core.disk_full.load(Ordering::Acquire) {
+                rotate_to_free_space(&core);
+            }
+            schedule(&core);
+        }),
+    );
+}
+
+/// Completes namespace drops that are in the WAL but whose manifest edit ran out of space. Returns `false` if any
+/// remain.
+fn complete_drops(core: &Arc<Core>) -> bool {
+    if core.leaving.lock().is_empty() || core.poisoned.lock().is_some() {
+        return true;
+    }
+    // The holder of this lock may be dropping one of these namespaces.
+    let Some(_no_change) = core.namespace_change.try_lock() else {
+        return false;
+    };
+    if core.closed.load(Ordering::Acquire) {
+        return true;
+    }
+    let Some(_no_compaction) = CompactionPause::now(core) else {
+        return false;
+    };
+    let last = core.lock_commit().last_seqno;
+    let leaving = core.leaving.lock().clone();
+    let is_left = |tree: &Arc<Tree>| {
+        let is_left = tree.flushing.load(Ordering::Acquire)
+            || core.versions.drop_namespace(tree.id, last).is_err();
+        if !is_left {
+            core.overview.forget_needs(tree, &tree.needs_log_from());
+        }
+        is_left
+    };
+    let left: Vec<_> = leaving.into_iter().filter(is_left).collect();
+    let is_done = left.is_empty();
+    *core.leaving.lock() = left;
+    is_done
+}
+
+/// Rotates the memtables while the disk is full. They hold mostly deletes, which free space only after a flush and a
+/// compaction, and without puts they would never fill up.
+fn rotate_to_free_space(core: &Core) {
+    let work = core.work.lock();
+    if work.flush.last_error.is_some() || work.flushes > 0 {
+        return;
+    }
+    drop(work);
+    let commit = core.lock_commit();
+    for tree in core.trees.load().iter() {
+        // Rotation fails only without a WAL, when nothing was written. The next poll retries.
+        let _ = core.rotate(&commit, tree);
+    }
+}
+
+/// Enters the disk-full state, in which puts are rejected. Releases the ballast, so that deletes can be logged and
+/// memtables flushed, and starts polling for free space.
+pub fn disk_full(core: &Arc<Core>, detail: &str) {
+    if core.disk_full.swap(true, Ordering::AcqRel) {
+        return;
+    }
+    core.observer.emit(Event::DiskFull {
+        detail: detail.to_string(),
+    });
+    // On a full disk, compaction picks work that it would otherwise skip.
+    for tree in core.trees.load().iter() {
+        core.overview.look_at(tree.id);
+    }
+    // The ballast may not exist.
+    let _ = core.env.fs.remove_file(&core.dir.join(filenames::BALLAST));
+    // Also drop WAL segments that are kept only for watches. A failure here recurs and is reported after the next
+    // flush.
+    let _ = core.trim_log();
+    core.work_done.notify_all();
+    schedule_space_poll(core);
+}
+
+/// Leaves the disk-full state if there is room for the ballast and a memtable's flush.
+fn poll_free_space(core: &Arc<Core>) {
+    match try_restore_ballast(core) {
+        Ok(true) => {
+            core.disk_full.store(false, Ordering::Release);
+            let mut work = core.work.lock();
+            work.flush.last_error = None;
+            work.compaction.last_error = None;
+            drop(work);
+            core.observer.emit(Event::DiskRecovered);
+        }
+        Ok(false) | Err(_) => schedule_space_poll(core),
+    }
+}
+
+/// Checks whether there is enough free space for writes, and restores the ballast if so.
+fn try_restore_ballast(core: &Core) -> Result<bool> {
+    let space = core.env.fs.space(&core.dir)?;
+    let ballast = ballast_bytes(core, space.total);
+    let owner = core.external.as_ref();
+    let owner = owner.map_or(0, |owner| owner.kept_free.load(Ordering::Relaxed));
+    let flush = (core.settings.memtable_bytes as u64)
+        .saturating_add(core.settings.log_segment_bytes)
+        .saturating_add(ballast)
+        .saturating_add(owner);
+    if space.available < flush {
+        return Ok(false);
+    }
+    place_ballast(core)?;
+    Ok(true)
+}
+
+/// The ballast size in bytes: the configured size, capped at 1% of the disk or the space for a flush, whichever is
+/// larger, and at an eighth of the disk.
+fn ballast_bytes(core: &Core, total: u64) -> u64 {
+    let given = core.settings.given.ballast_bytes;
+    if given == 0 {
+        return 0;
+    }
+    // The released space must suffice to log deletes and flush a memtable, or a small disk would stay full.
+    let log = core.settings.log_segment_bytes.saturating_mul(2);
+    let flush = (core.settings.memtable_bytes as u64 * 5 / 4).saturating_add(log);
+    given.min((total / 100).max(flush)).min(total / 8)
+}
+
+/// Allocates the ballast if it is missing. Errors: there is not enough space.
+pub fn place_ballast(core: &Core) -> Result<()> {
+    let bytes = ballast_bytes(core, core.env.fs.space(&core.dir)?.total);
+    let path = core.dir.join(filenames::BALLAST);
+    if bytes == 0 || core.env.fs.exists(&path)? {
+        return Ok(());
+    }
+    let file = core.env.fs.open(&path, firn_io::fs::OpenMode::Create)?;
+    if let Err(error) = file.allocate(bytes) {
+        crate::core::remove_quietly(&core.env, &path);
+        return Err(error.into());
+    }
+    Ok(())
+}
+
+/// Updates the write pacer with the current flush and compaction backlog.
+pub fn update_pacing(core: &Core) {
+    core.pacer.update(run::load(core));
+}
+
+/// Waits until no flush is due or running, and fails if a flush fails. Earlier errors are cleared first, so the result
+/// reflects the current state, not a disk that was full a moment ago.
+pub fn wait_for_flushes(core: &Arc<Core>) -> Result<()> {
+    wait_for_flushes_until(core, None)
+}
+
+/// Like [`wait_for_flushes`], but returns `Ok` once the monotonic clock reaches `until`.
+pub fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Result<()> {
+    core.work.lock().flush.last_error = None;
+    schedule(core);
+    core.wait_for(|work| {
+        if let Some(error) = &work.flush.last_error {
+            return Some(Err(error.duplicate()));
+        }
+        let due = core.external.as_ref().is_some_and(External::has_due);
+        let due = due
+            || core.external.is_none()
+                && core.overview.any_retired(|tree| {
+                    let state = tree.state();
+                    state.immutables.last().is_some_and(|oldest| {
+                        work.flush_only_up_to
+                            .is_none_or(|most| oldest.last_seqno <= most)
+                    })
+                });
+        if until.is_some_and(|until| core.env.clock.monotonic() >= until) {
+            return Some(Ok(()));
+        }
+        if due && work.flushes == 0 && core.closed.load(Ordering::Acquire) {
+            return Some(Err(crate::core::closing()));
+        }
+        (work.flushes == 0 && !due).then_some(Ok(()))
+    })
+}
+
+/// Waits until no job is due or running and all obsolete files are removed. Fails if a job fails.
+pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
+    loop {
+        wait_for_flushes(core)?;
+        core.wait_for(|work| {
+            if let Some(error) = &work.compaction.last_error {
+                return Some(Err(error.duplicate()));
+            }
+            (work.compactions == 0 && work.flushes == 0).then_some(Ok(()))
+        })?;
+        core.removals.finish();
+        schedule(core);
+        let work = core.work.lock();
+        if work.compactions == 0 && work.flushes == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Waits for running jobs during close. No new job starts once `closed` is set.
+pub fn wait_stopped(core: &Core) {
+    core.wait_for(|work| (work.compactions == 0 && work.flushes == 0).then_some(()));
+}
+
+/// A guard that keeps background compactions from starting.
+#[derive(Debug)]
+pub struct CompactionPause {
+    core: Arc<Core>,
+}
+
+impl CompactionPause {
+    /// Pauses compaction and waits for running compactions to end.
+    pub fn new(core: &Arc<Core>) -> Self {
+        // The pause is exclusive: two manual compactions would not see each other's inputs.
+        core.wait_for(|work| (work.compaction_paused == 0).then(|| work.compaction_paused += 1));
+        let pause = Self {
+            core: Arc::clone(core),
+        };
+        core.wait_for(|work| (work.compactions == 0).then_some(()));
+        pause
+    }
+}
+
+impl CompactionPause {
+    /// Pauses without blocking. Returns `None` if a compaction is running or another pause is held.
+    pub fn now(core: &Arc<Core>) -> Option<Self> {
+        let mut work = core.work.lock();
+        if work.compactions > 0 || work.compaction_paused > 0 {
+            return None;
+        }
+        work.compaction_paused += 1;
+        Some(Self {
+            core: Arc::clone(core),
+        })
+    }
+}
+
+impl Drop for CompactionPause {
+    fn drop(&mut self) {
+        self.core.work.lock().compaction_paused -= 1;
+        self.core.work_done.notify_all();
+        schedule(&self.core);
+    }
+}

@@ -1,0 +1,234 @@
+//! Lets scans skip long runs of deleted keys. A scan either seeks past a range that is already known to be empty, or
+//! finds the extent of the range and records it (see [`voids`](crate::tree::deleted_ranges)).
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::{Scan, ScanOptions};
+use crate::base::error::Result;
+use crate::base::key::SeqNo;
+use crate::table::merge::visible::View;
+use crate::tree::TreeState;
+use crate::tree::deleted_ranges::{Discovery, Range, SkipTarget, after};
+
+/// Number of consecutive deleted keys after which a scan pauses and tries to skip ahead.
+pub(super) const PAUSE_INTERVAL: u64 = 128;
+/// Upper limit of the pause interval, in keys. The interval grows while no skip is possible.
+const MAX_PAUSE_INTERVAL: u64 = 1 << 16;
+
+/// State that a scan keeps between its pauses.
+#[derive(Debug)]
+pub(super) struct SkipState {
+    /// Number of entries that the scan had returned at its last pause.
+    entries: u64,
+    /// Target of the last skip, if no entry has been returned since.
+    skipped_to: Option<Vec<u8>>,
+    pause_interval: u64,
+}
+
+impl Default for SkipState {
+    fn default() -> Self {
+        Self {
+            entries: 0,
+            skipped_to: None,
+            pause_interval: PAUSE_INTERVAL,
+        }
+    }
+}
+
+/// A deleted range that is being discovered, with the tree state, sequence number and time at which it is probed.
+struct RangeProbe<'a> {
+    learning: Discovery<'a>,
+    state: Arc<TreeState>,
+    seqno: SeqNo,
+    now_ms: u64,
+}
+
+impl Scan {
+    /// Resumes a paused scan and advances to the next entry. Returns `false` at the end.
+    #[cold]
+    pub(super) fn resume(&mut self) -> Result<bool> {
+        loop {
+            let counters = &self.core.observer.counters;
+            counters.scan_skipped.add(self.pauses.pause_interval);
+            let is_in_row = self.pauses.entries == self.entries;
+            if !is_in_row {
+                self.pauses = SkipState {
+                    entries: self.entries,
+                    ..SkipState::default()
+                };
+            }
+            let leap = if is_in_row { self.find_skip() } else { None };
+            let more = match leap {
+                Some(SkipTarget::End) => return Ok(false),
+                Some(SkipTarget::To(key)) => {
+                    self.pauses.pause_interval = PAUSE_INTERVAL;
+                    self.inner.pause_after(PAUSE_INTERVAL);
+                    self.inner.seek(&key)?;
+                    self.pauses.skipped_to = Some(key);
+                    self.inner.next()?
+                }
+                None => {
+                    if is_in_row {
+                        self.pauses.pause_interval =
+                            (4 * self.pauses.pause_interval).min(MAX_PAUSE_INTERVAL);
+                    }
+                    self.inner.resume(self.pauses.pause_interval)?
+                }
+            };
+            if more || !self.inner.is_paused() {
+                return Ok(more);
+            }
+        }
+    }
+
+    fn find_skip(&self) -> Option<SkipTarget> {
+        let View {
+            snapshot,
+            now_ms,
+            reverse,
+            ..
+        } = *self.inner.view();
+        let at = self.inner.position();
+        let leap = || self.tree.voids.leap(at, reverse, snapshot, now_ms);
+        // A scan that ignores expiry (`now_ms == 0`) sees keys that the probe would not. For a scan at an old snapshot,
+        // probing the newest state is not worth the cost.
+        let may_learn = now_ms > 0 && self.pin.is_none() && self.core.schedule.is_some();
+        leap().or_else(|| {
+            if !may_learn || !self.discover_range(self.pauses.skipped_to.as_deref().unwrap_or(at)) {
+                return None;
+            }
+            leap()
+        })
+    }
+
+    /// Discovers and records the deleted range that begins at `start`. Returns `false` without doing so if another
+    /// discovery is running, or if a range is already recorded here: this scan could not use that range, and would only
+    /// find the same one again.
+    fn discover_range(&self, start: &[u8]) -> bool {
+        let now_ms = self.core.env.clock.unix_ms();
+        if self.tree.voids.is_known(self.inner.position(), now_ms) {
+            return false;
+        }
+        let Some(probe) = self.begin_probe(start) else {
+            return false;
+        };
+        self.finish_probe(start, probe);
+        true
+    }
+
+    fn begin_probe(&self, start: &[u8]) -> Option<RangeProbe<'_>> {
+        let reverse = self.inner.view().reverse;
+        let commit = self.core.lock_commit();
+        let seqno = commit.last_seqno;
+        // Pin the current state under the commit lock, so that it holds every earlier put. Any key missing from it
+        // either expired before the clock is read below, or was deleted at or before `seqno`.
+        let state = self.tree.pin_state();
+        let now_ms = self.core.env.clock.unix_ms();
+        let learning = self.tree.voids.begin(start, reverse, seqno, now_ms)?;
+        Some(RangeProbe {
+            learning,
+            state,
+            seqno,
+            now_ms,
+        })
+    }
+
+    fn finish_probe(&self, start: &[u8], probe: RangeProbe<'_>) {
+        let walked = self.probe_range(start, &probe);
+        // Ignore errors: a read that needs the unreadable data reports them.
+        probe.learning.end(walked.ok());
+    }
+
+    /// Returns the range from `start` that has no live key as of `probe`, counting unpublished operations too.
+    fn probe_range(&self, start: &[u8], probe: &RangeProbe<'_>) -> Result<Range> {
+        let view = self.inner.view();
+        let from = Bound::Included(start.to_vec());
+        let options = ScanOptions {
+            start: if view.reverse {
+                view.start.clone()
+            } else {
+                from.clone()
+            },
+            end: if view.reverse { from } else { view.end.clone() },
+            reverse: view.reverse,
+            keys_only: true,
+        };
+        let (state, seqno) = (Arc::clone(&probe.state), probe.seqno);
+        let (core, tree) = (&self.core, &self.tree);
+        let mut scan = core.scan_at_time(tree, state, seqno, None, options, probe.now_ms)?;
+        scan.inner.pause_after(u64::MAX);
+        let found = scan.next()?;
+        Ok(if view.reverse {
+            let first = match &view.start {
+                _ if found => after(scan.key()),
+                Bound::Included(start) => start.clone(),
+                Bound::Excluded(start) => after(start),
+                Bound::Unbounded => Vec::new(),
+            };
+            (first, Some(after(start)))
+        } else {
+            let end = match &view.end {
+                _ if found => Some(scan.key().to_vec()),
+                Bound::Included(end) => Some(after(end)),
+                Bound::Excluded(end) => Some(end.clone()),
+                Bound::Unbounded => None,
+            };
+            (start.to_vec(), end)
+        })
+    }
+}
+
+#[cfg(test)]
+#[cfg(not(loom))]
+mod tests {
+    use firn_io::Env;
+    use firn_io::clock::ManualClock;
+    use firn_io::exec::Stepper;
+    use firn_io::fs::mem::MemFs;
+    use firn_io::rng::SeededEntropy;
+
+    use super::*;
+    use crate::{Db, Options};
+
+    /// A scan still sees a key that is deleted after the scan began, while a deleted range is being discovered.
+    #[test]
+    fn what_is_deleted_during_a_lesson_is_seen_by_older_scans() {
+        for reverse in [false, true] {
+            let clock = Arc::new(ManualClock::new(1_800_000_000_000));
+            let env = Env {
+                fs: Arc::new(MemFs::new()),
+                exec: Arc::new(Stepper::new(1, clock.clone())),
+                entropy: Arc::new(SeededEntropy::new(1)),
+                clock,
+            };
+            let options = Options {
+                memory_bytes: 16 << 20,
+                ..Options::default()
+            };
+            let db = Db::open_with(env, "/db", options).unwrap();
+            let key = |n: u32| format!("{n:04}").into_bytes();
+            for n in 0..1000 {
+                db.put(&key(n), b"").unwrap();
+            }
+            for n in (0..1000).filter(|n| *n != 500) {
+                db.delete(&key(n)).unwrap();
+            }
+            let space = db.default_namespace();
+            let options = ScanOptions {
+                reverse,
+                ..ScanOptions::all()
+            };
+            let scan = || db.scan(&space, options.clone()).unwrap();
+            let mut before = scan();
+            let start = key(if reverse { 999 } else { 0 });
+            let probe = before.begin_probe(&start).unwrap();
+            db.delete(&key(500)).unwrap();
+            before.finish_probe(&start, probe);
+            assert!(before.next().unwrap(), "reverse: {reverse}");
+            assert_eq!(before.key(), key(500));
+            assert!(!before.next().unwrap());
+            assert!(!scan().next().unwrap());
+        }
+    }
+}

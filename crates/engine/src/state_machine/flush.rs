@@ -1,0 +1,105 @@
+//! Flushes a cut: writes all its memtables to SSTables and commits them in one manifest edit. [`crate::state_machine`]
+//! lists the steps.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::base::error::Result;
+use crate::base::event::Event;
+use crate::base::filenames;
+use crate::compaction::flush;
+use crate::compaction::reclaim;
+use crate::core::{Core, remove_quietly};
+use crate::state_machine::state::{Cut, External};
+use crate::tree::version::edit::{Op, VersionEdit};
+
+/// Flushes the oldest cut, if one is due.
+pub fn flush_oldest(core: &Arc<Core>) -> Result<()> {
+    let Some(external) = &core.external else {
+        return Ok(());
+    };
+    let Some(cut) = external.due() else {
+        return Ok(());
+    };
+    external.log.sync_to(cut.applied.index)?;
+    let mut made = Vec::new();
+    let ops = match write(core, &cut, &mut made) {
+        Ok(ops) => ops,
+        Err(error) => {
+            // Delete the unreferenced files now, since the disk may be full. The retry writes them again.
+            made.iter().for_each(|path| remove_quietly(&core.env, path));
+            return Err(error);
+        }
+    };
+    let mut edit = VersionEdit::of(ops);
+    edit.last_seqno = Some(cut.last_seqno);
+    edit.next_namespace = Some(cut.next_namespace);
+    edit.applied = Some(cut.applied);
+    edit.applied_state = Some(cut.state.encode());
+    core.versions.apply(edit)?;
+    finish(core, external, &cut);
+    Ok(())
+}
+
+/// Writes the files of a cut and adds their paths to `made`. Returns the operations for the manifest edit.
+fn write(core: &Arc<Core>, cut: &Cut, made: &mut Vec<PathBuf>) -> Result<Vec<Op>> {
+    // Drops come first, because a new namespace may reuse the name of a dropped one.
+    let dropped = cut.dropped.iter();
+    let mut ops: Vec<Op> = dropped.map(|&id| Op::DropNamespace { id }).collect();
+    ops.extend(cut.created.iter().map(|(id, name)| Op::CreateNamespace {
+        id: *id,
+        name: name.clone(),
+    }));
+    for (tree, immutable) in &cut.memtables {
+        let started = core.env.clock.monotonic();
+        core.observer.emit(Event::FlushBegin {
+            namespace: tree.id,
+            memtable_bytes: immutable.memtable.memory_bytes() as u64,
+        });
+        let written = flush::write(core, tree, immutable)?;
+        let bytes = written.bytes;
+        let namespace = tree.id;
+        for meta in written.blobs {
+            made.push(filenames::blob_path(&core.dir, meta.id));
+            ops.push(Op::AddBlob { namespace, meta });
+        }
+        for meta in written.tables {
+            made.push(filenames::sstable_path(&core.dir, meta.id));
+            ops.push(Op::AddFile {
+                namespace,
+                level: 0,
+                meta,
+            });
+        }
+        ops.push(Op::Flushed {
+            namespace,
+            seqno: cut.last_seqno,
+        });
+        core.observer.counters.flushes.add(1);
+        core.observer.counters.flush_bytes.add(bytes);
+        let now = core.env.clock.monotonic();
+        core.observer.emit(Event::FlushEnd {
+            namespace,
+            bytes,
+            micros: now.saturating_sub(started).as_micros() as u64,
+        });
+    }
+    Ok(ops)
+}
+
+/// After the manifest edit is durable, installs the new files and notifies the log's owner.
+fn finish(core: &Arc<Core>, external: &External, cut: &Arc<Cut>) {
+    for (tree, flushed) in &cut.memtables {
+        // The newest L0 file is the one just written. Ignore errors in opening it: readers will report them.
+        let written = core.versions.current(tree.id).files(0).first().cloned();
+        let _ = core.open_ahead(&written);
+        if let Some(written) = written.filter(|_| flushed.memtable.has_range_tombstones()) {
+            reclaim::note_covered(core, &tree.state().levels, &flushed.memtable, &written);
+        }
+        let bytes_gone = tree.finish_flush(flushed, || core.versions.current(tree.id));
+        core.uncount_memtables(bytes_gone);
+        core.reshaped(tree);
+    }
+    external.finish_cut(cut);
+    external.log.flushed(cut.applied);
+}

@@ -1,0 +1,123 @@
+//! Batched B+-tree lookups.
+
+use std::cmp::Ordering as Order;
+use std::ptr;
+
+use crate::base::key::window;
+use crate::base::prefetch::{prefetch_lines, prefetch_span};
+use crate::base::sync::Ordering;
+use crate::table::memtable::arena::Entry;
+use crate::table::memtable::btree::{ENTRY_BYTES, Leaf, Link, Tree, is_leaf, order_len};
+
+/// State of one search: the current node and the index of the next child. A null link means that the search must
+/// restart.
+#[derive(Clone, Copy)]
+pub(crate) struct Descent {
+    link: Link,
+    index: usize,
+}
+
+impl Descent {
+    #[inline]
+    fn is_at_inner(&self) -> bool {
+        !self.link.is_null() && !is_leaf(self.link)
+    }
+}
+
+impl<const L: usize, const I: usize> Tree<L, I> {
+    /// Batched [`Tree::head`]. Runs each step of the descent for all keys before the next step, so that the CPU cache
+    /// misses on nodes, and then on entries, overlap.
+    pub(in crate::table::memtable) fn heads<'a>(
+        &'a self,
+        keys: &[&[u8]],
+        ways: &mut Vec<Descent>,
+        mut found: impl FnMut(usize, Option<Entry<'a>>),
+    ) {
+        ways.clear();
+        let link = self.root.load(Ordering::Acquire);
+        ways.resize(keys.len(), Descent { link, index: 0 });
+        let mut on_the_way = true;
+        while on_the_way {
+            on_the_way = false;
+            for (way, key) in ways.iter_mut().zip(keys) {
+                if way.is_at_inner() {
+                    let inner = self.inner(way.link);
+                    way.index = inner.find(key);
+                    if let Some(child) = inner.child.get(way.index) {
+                        prefetch_lines(child, 1);
+                    }
+                }
+            }
+            for way in ways.iter_mut().filter(|way| way.is_at_inner()) {
+                // If the node was recycled, the search restarts from the root in the loop below.
+                way.link = self.child(way.link, way.index).unwrap_or(ptr::null_mut());
+                if way.is_at_inner() {
+                    // Prefetch the inner node: the search reads all cache lines of its windows.
+                    prefetch_lines(self.inner(way.link), 1);
+                    on_the_way = true;
+                } else if !way.link.is_null() {
+                    prefetch_lines(self.leaf(way.link), 1);
+                }
+            }
+        }
+        let mut first = 0;
+        for (ways, keys) in ways
+            .chunks(PREFETCH_BATCH_SIZE)
+            .zip(keys.chunks(PREFETCH_BATCH_SIZE))
+        {
+            let mut seen = [WindowMatch::Unsure; PREFETCH_BATCH_SIZE];
+            for ((way, key), seen) in ways.iter().zip(keys).zip(&mut seen) {
+                if !way.link.is_null() {
+                    *seen = self.leaf(way.link).match_window(key);
+                }
+                if let WindowMatch::One(entry) = seen {
+                    prefetch_span(entry.raw().as_ptr().cast(), ENTRY_BYTES);
+                }
+            }
+            for (at, ((way, key), seen)) in ways.iter().zip(keys).zip(seen).enumerate() {
+                let head = match seen {
+                    WindowMatch::None if self.leaf_unchanged(way.link) => None,
+                    WindowMatch::One(entry) if self.leaf_unchanged(way.link) => {
+                        (entry.cmp_key(key) == Order::Equal).then_some(entry)
+                    }
+                    _ => self.head(key),
+                };
+                found(first + at, head);
+            }
+            first += PREFETCH_BATCH_SIZE;
+        }
+    }
+}
+
+/// Number of keys whose entries are prefetched together: few enough to stay in the L1 cache until they are read.
+const PREFETCH_BATCH_SIZE: usize = 32;
+
+/// The result of matching a key's window against a leaf.
+#[derive(Clone, Copy)]
+enum WindowMatch<'a> {
+    None,
+    /// Exactly one entry matches. It may still belong to another key.
+    One(Entry<'a>),
+    Unsure,
+}
+
+impl<const L: usize> Leaf<L> {
+    /// Matches `key` by window only. The result is valid only if the leaf's generation is unchanged afterwards.
+    #[inline]
+    fn match_window(&self, key: &[u8]) -> WindowMatch<'_> {
+        let len = order_len(self.order.load(Ordering::Acquire)).min(L);
+        let wanted = window(key, self.skip.load(Ordering::Relaxed) as usize);
+        let mut equal = 0_u32;
+        for (slot, window) in self.window[..len].iter().enumerate() {
+            equal |= u32::from(window.load(Ordering::Relaxed) == wanted) << slot;
+        }
+        match equal.count_ones() {
+            0 => WindowMatch::None,
+            1 => match self.entry(equal.trailing_zeros() as usize) {
+                Some(entry) => WindowMatch::One(entry),
+                None => WindowMatch::Unsure,
+            },
+            _ => WindowMatch::Unsure,
+        }
+    }
+}

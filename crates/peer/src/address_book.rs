@@ -1,0 +1,102 @@
+//! Address book: candidate addresses for each peer.
+//!
+//! The membership holds one address per node, which is stale once the node has moved. Addresses that the node announces
+//! or that other nodes report are therefore tried too. The handshake verifies the peer's identity (see
+//! [`crate::handshake`]), so a wrong address only costs a connection attempt.
+
+use std::collections::BTreeMap;
+
+use firn_replica::NodeId;
+use parking_lot::Mutex;
+
+/// Maximum number of addresses kept per node.
+const MAX_ADDRESSES: usize = 6;
+
+/// A candidate address of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PeerAddress {
+    /// Host and port.
+    pub(crate) address: String,
+    /// Whether the address is, or once was, in the membership.
+    pub(crate) in_membership: bool,
+    /// Insertion number. A higher number means that the address was learned later.
+    pub(crate) order: u64,
+}
+
+/// The last insertion number, and each node's addresses in the order in which they are tried.
+#[derive(Debug, Default)]
+pub(crate) struct AddressBook(Mutex<(u64, BTreeMap<NodeId, Vec<PeerAddress>>)>);
+
+impl AddressBook {
+    /// Records an address and returns its insertion number. A new address is tried first.
+    fn insert(&self, node: NodeId, address: &str, is_official: bool) -> u64 {
+        let (count, places) = &mut *self.0.lock();
+        let places = places.entry(node).or_default();
+        if let Some(known) = places.iter_mut().find(|place| place.address == address) {
+            known.in_membership |= is_official;
+            return known.order;
+        }
+        *count += 1;
+        let place = PeerAddress {
+            address: address.to_owned(),
+            in_membership: is_official,
+            order: *count,
+        };
+        places.insert(0, place);
+        places.truncate(MAX_ADDRESSES);
+        *count
+    }
+
+    /// Records an address from the membership and returns its insertion number.
+    pub(crate) fn add_from_membership(&self, node: NodeId, address: &str) -> u64 {
+        self.insert(node, address, true)
+    }
+
+    /// Records an unconfirmed address from discovery.
+    pub(crate) fn add_discovered(&self, node: NodeId, address: &str) {
+        self.insert(node, address, false);
+    }
+
+    /// Returns the address to try after `failures` consecutive failures (round robin).
+    pub(crate) fn pick(&self, node: NodeId, failures: usize) -> Option<PeerAddress> {
+        let places = self.0.lock();
+        let places = places.1.get(&node).filter(|places| !places.is_empty())?;
+        places.get(failures % places.len()).cloned()
+    }
+
+    /// Moves an address to the front after a successful connection.
+    pub(crate) fn move_to_front(&self, node: NodeId, address: &str) {
+        let places = &mut self.0.lock().1;
+        if let Some(places) = places.get_mut(&node)
+            && let Some(at) = places.iter().position(|place| place.address == address)
+        {
+            places[..=at].rotate_right(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_addresses_of_a_node_are_tried_in_turn() {
+        let places = AddressBook::default();
+        assert_eq!(places.pick(2, 0), None);
+        let old = places.add_from_membership(2, "a:1");
+        places.add_discovered(2, "b:1");
+        let at = |failures| places.pick(2, failures).unwrap().address;
+        assert_eq!([at(0), at(1), at(2)], ["b:1", "a:1", "b:1"]);
+        places.move_to_front(2, "a:1");
+        assert_eq!([at(0), at(1)], ["a:1", "b:1"]);
+        assert!(!places.pick(2, 1).unwrap().in_membership);
+        assert!(places.add_from_membership(2, "b:1") > old);
+        assert!(places.pick(2, 1).unwrap().in_membership);
+        assert_eq!(places.add_from_membership(2, "a:1"), old, "it is no news");
+        for port in 0..20 {
+            places.add_discovered(2, &format!("c:{port}"));
+        }
+        assert_eq!(places.pick(2, 0).unwrap().address, "c:19");
+        assert_eq!(places.pick(2, MAX_ADDRESSES), places.pick(2, 0));
+    }
+}

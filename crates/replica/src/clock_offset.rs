@@ -1,0 +1,139 @@
+//! Persists how far cluster time is behind this node's wall clock.
+//!
+//! After all nodes were stopped, cluster time restarts from their wall clocks. If it was behind those clocks before,
+//! for example because it started from a slow clock, jumping forward would expire keys early. A restarted node
+//! therefore reports its wall clock minus the saved offset.
+//!
+//! ```text
+//! LAG   magic 8 bytes "FIRN-LAG" | version u32 (1) | lag u64, milliseconds | crc u32 (masked CRC-32C of the rest)
+//! ```
+//!
+//! The file is created only once the two clocks differ. If it is missing, corrupt or from a newer build, the offset is
+//! zero and the wall clock is used, as in builds that predate the file.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use firn_io::checksum;
+use firn_io::codec::{Reader, put_u32, put_u64};
+use firn_io::fs::{Fs, OpenMode};
+use parking_lot::Mutex;
+
+const FILE: &str = "LAG";
+const MAGIC: &[u8; 8] = b"FIRN-LAG";
+const VERSION: u32 = 1;
+/// The file is rewritten when the offset grows by more than `MIN_CHANGE_MS`, or shrinks by more than both
+/// `MIN_CHANGE_MS` and 1/`SHRINK_DIVISOR` of its value.
+const MIN_CHANGE_MS: u64 = 100;
+const SHRINK_DIVISOR: u64 = 64;
+
+/// The saved offset between the wall clock and cluster time.
+#[derive(Debug)]
+pub(crate) struct ClockOffset {
+    fs: Arc<dyn Fs>,
+    path: PathBuf,
+    kept_ms: AtomicU64,
+    /// Serializes writes of the file.
+    writing: Mutex<()>,
+}
+
+impl ClockOffset {
+    /// Loads the offset from the node directory `root`.
+    pub(crate) fn open(fs: Arc<dyn Fs>, root: &Path) -> Self {
+        let path = root.join(FILE);
+        let kept_ms = AtomicU64::new(read(&*fs, &path).unwrap_or(0));
+        Self {
+            fs,
+            path,
+            kept_ms,
+            writing: Mutex::default(),
+        }
+    }
+
+    /// Estimates cluster time from a wall clock reading, in Unix milliseconds.
+    pub(crate) fn estimate_time(&self, wall_ms: u64) -> u64 {
+        wall_ms.saturating_sub(self.kept_ms.load(Ordering::Relaxed))
+    }
+
+    /// Whether the current offset differs enough from the saved one to rewrite the file.
+    pub(crate) fn has_changed(&self, wall_ms: u64, time_ms: u64) -> bool {
+        let lag = wall_ms.saturating_sub(time_ms);
+        let kept = self.kept_ms.load(Ordering::Relaxed);
+        lag > kept + MIN_CHANGE_MS || lag + MIN_CHANGE_MS.max(kept / SHRINK_DIVISOR) < kept
+    }
+
+    /// Saves the current offset durably. On error the previous offset stays in effect.
+    pub(crate) fn save(&self, wall_ms: u64, time_ms: u64) -> firn_io::Result<()> {
+        let lag = wall_ms.saturating_sub(time_ms);
+        let _writing = self.writing.lock();
+        let mut out = MAGIC.to_vec();
+        put_u32(&mut out, VERSION);
+        put_u64(&mut out, lag);
+        let crc = checksum::mask(checksum::crc32c(&out));
+        put_u32(&mut out, crc);
+        self.fs.write_whole(&self.path, &out)?;
+        self.kept_ms.store(lag, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+fn read(fs: &dyn Fs, path: &Path) -> Option<u64> {
+    let file = fs.open(path, OpenMode::Read).ok()?;
+    let mut bytes = vec![0; 64];
+    let len = file.read_at(&mut bytes, 0).ok()?;
+    let (body, crc) = bytes.get(..len)?.split_last_chunk::<4>()?;
+    let mut r = Reader::new(body);
+    let is_known = checksum::mask(checksum::crc32c(body)) == u32::from_le_bytes(*crc)
+        && r.array::<8>()? == *MAGIC
+        && r.u32()? == VERSION;
+    let lag = r.u64()?;
+    (is_known && r.is_empty()).then_some(lag)
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_io::fs::mem::{CrashMode, MemFs};
+
+    use super::*;
+
+    const ROOT: &str = "/node";
+
+    fn open(disk: &MemFs) -> ClockOffset {
+        disk.create_dir_durable(Path::new(ROOT)).unwrap();
+        ClockOffset::open(Arc::new(disk.clone()), Path::new(ROOT))
+    }
+
+    #[test]
+    fn a_node_knows_after_a_power_cut_how_far_its_clock_was_ahead() {
+        let disk = MemFs::new();
+        let lag = open(&disk);
+        assert_eq!(lag.estimate_time(90_000), 90_000);
+        assert!(!lag.has_changed(90_000, 90_000));
+        assert!(!lag.has_changed(90_000, 5_000_000), "behind is no matter");
+        assert!(lag.has_changed(90_000, 30_000));
+        lag.save(90_000, 30_000).unwrap();
+        let lag = open(&disk.crash(1, CrashMode::DropUnsynced));
+        assert_eq!(lag.estimate_time(95_000), 35_000);
+        assert_eq!(lag.estimate_time(5), 0);
+        assert!(!lag.has_changed(90_000, 30_500), "shrinks slowly");
+        assert!(lag.has_changed(90_000, 31_000));
+        assert!(lag.has_changed(90_000, 29_899));
+        let disk = lag.fs;
+        let bytes = b"FIRN-LAG\x01\0\0\0\x60\xea\0\0\0\0\0\0";
+        let file = disk.open(&lag.path, OpenMode::Read).unwrap();
+        let mut found = [0; 24];
+        assert_eq!(file.read_at(&mut found, 0).unwrap(), 24);
+        assert_eq!(&found[..20], bytes);
+    }
+
+    #[test]
+    fn a_damaged_file_says_nothing() {
+        let disk = MemFs::new();
+        open(&disk).save(90_000, 30_000).unwrap();
+        disk.flip_bit("/node/LAG", 14, 0).unwrap();
+        assert_eq!(open(&disk).estimate_time(90_000), 90_000);
+        disk.write_file("/node/LAG", b"x").unwrap();
+        assert_eq!(open(&disk).estimate_time(90_000), 90_000);
+    }
+}

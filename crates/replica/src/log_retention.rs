@@ -1,0 +1,213 @@
+//! Log retention policy: when to take a snapshot, and which entries to purge afterwards.
+//!
+//! The budget counts the bytes of entries, not spare segments that await reuse. Between two snapshots the log must grow
+//! by a fraction of the budget. Otherwise a node that cannot purge yet would flush its memtables on every check.
+//!
+//! A snapshot uses the last memtable cut if possible, which may be some way back. Less is purged then, and the next
+//! snapshot follows once the log has grown by that fraction again.
+//!
+//! A fixed number of entries is retained behind the snapshot, so that a follower that was briefly down does not need a
+//! snapshot. If the log exceeds its budget, only as many are retained as fit in half of it.
+//!
+//! Entries that a catching-up follower needs are retained in any case. Otherwise, under load, the entries after each
+//! snapshot would be purged before the follower had installed it, and it would receive snapshots forever. This
+//! protection ends when the follower stops making progress or the log reaches several times its budget. Independently
+//! of this, openraft retains the entries that it is sending to a responsive follower, however slow.
+
+use std::collections::BTreeMap;
+
+use firn_io::wal::LogStats;
+
+use crate::types::NodeId;
+
+/// Between two snapshots the log must grow by 1/`MIN_GROWTH_DIVISOR` of the budget.
+const MIN_GROWTH_DIVISOR: u64 = 8;
+
+/// Default number of entries retained behind the snapshot.
+const RETAINED_ENTRIES: u64 = 10_000;
+
+/// A follower is considered stalled after more than this many checks without progress.
+const MAX_STALLED_CHECKS: u32 = 1;
+
+/// Followers no longer hold back a purge once the log exceeds this multiple of its budget.
+const HARD_LIMIT_FACTOR: u64 = 4;
+
+/// A follower's replication progress.
+#[derive(Debug, Default)]
+struct Progress {
+    matched: u64,
+    /// Consecutive checks in which `matched` did not change.
+    stalled_checks: u32,
+}
+
+/// The log's size budget, and the state needed to enforce it.
+#[derive(Debug)]
+pub(crate) struct LogRetention {
+    bytes: u64,
+    kept_entries: u64,
+    /// The log's total of appended bytes at which the next snapshot is allowed.
+    next: u64,
+    followers: BTreeMap<NodeId, Progress>,
+}
+
+impl LogRetention {
+    pub(crate) fn new(bytes: u64, kept_entries: Option<u64>) -> Self {
+        Self {
+            bytes,
+            kept_entries: kept_entries.unwrap_or(RETAINED_ENTRIES),
+            next: 0,
+            followers: BTreeMap::new(),
+        }
+    }
+
+    /// Whether a snapshot is due. If this returns true, the caller must take one.
+    pub(crate) fn snapshot_due(&mut self, log: &LogStats) -> bool {
+        let is_exceeded = log.used_bytes > self.bytes && log.appended_bytes >= self.next;
+        if is_exceeded {
+            self.next = log
+                .appended_bytes
+                .saturating_add(self.bytes / MIN_GROWTH_DIVISOR);
+        }
+        is_exceeded
+    }
+
+    /// Updates follower progress and returns the index after which progressing followers still need the log, or
+    /// `u64::MAX` if there are none. Call this on every check.
+    ///
+    /// `progress` holds each follower's matched index, `sent` the last index of each snapshot in transfer, and `purged`
+    /// the last purged index.
+    pub(crate) fn needed_after(
+        &mut self,
+        progress: &BTreeMap<NodeId, Option<u64>>,
+        sent: &BTreeMap<NodeId, u64>,
+        purged: u64,
+    ) -> u64 {
+        self.followers.retain(|id, _| progress.contains_key(id));
+        let mut needed_after = u64::MAX;
+        for (id, matched) in progress {
+            let matched = matched.unwrap_or(0);
+            let follower = self.followers.entry(*id).or_default();
+            let sent = sent.get(id).copied();
+            if sent.is_some() || matched != follower.matched {
+                follower.stalled_checks = 0;
+            } else {
+                follower.stalled_checks = follower.stalled_checks.saturating_add(1);
+            }
+            follower.matched = matched;
+            let has = matched.max(sent.unwrap_or(0));
+            // A snapshot older than the purge point is useless: the follower will need another one.
+            let is_too_late = sent.is_some() && has < purged;
+            if follower.stalled_checks <= MAX_STALLED_CHECKS && !is_too_late {
+                needed_after = needed_after.min(has);
+            }
+        }
+        needed_after
+    }
+
+    /// Returns the last index to purge. `snapshot` is the last index that the snapshot covers, and followers need the
+    /// entries after `needed_after`. `last_beyond(bytes, after)` must behave like `LogStore::retention_boundary`.
+    pub(crate) fn purge_upto(
+        &self,
+        log: &LogStats,
+        snapshot: u64,
+        needed_after: u64,
+        last_beyond: impl FnOnce(u64, u64) -> Option<u64>,
+    ) -> u64 {
+        let mut upto = snapshot.saturating_sub(self.kept_entries);
+        if log.used_bytes > self.bytes
+            && let Some(beyond) = last_beyond(self.bytes / 2, upto)
+        {
+            upto = upto.max(beyond.min(snapshot));
+        }
+        match log.used_bytes > self.bytes.saturating_mul(HARD_LIMIT_FACTOR) {
+            true => upto,
+            false => upto.min(needed_after),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn followers_that_move_are_waited_for() {
+        let mut budget = LogRetention::new(800, None);
+        let mut look = |matched: Option<u64>, sent: &[(NodeId, u64)]| {
+            let progress = [(1, Some(50)), (2, matched)].into();
+            budget.needed_after(&progress, &sent.iter().copied().collect(), 30)
+        };
+        assert_eq!(look(None, &[]), 0);
+        // A snapshot transfer counts as progress for as long as it lasts.
+        for _ in 0..3 * MAX_STALLED_CHECKS {
+            assert_eq!(look(None, &[(2, 40)]), 40);
+        }
+        assert_eq!(look(None, &[(2, 30)]), 30);
+        assert_eq!(look(None, &[(2, 29)]), u64::MAX);
+        // The transfer has finished, but the matched index is not updated yet.
+        assert_eq!(look(None, &[]), 0);
+        assert_eq!(look(Some(40), &[]), 40);
+        assert_eq!(look(Some(45), &[]), 45);
+        for _ in 0..MAX_STALLED_CHECKS {
+            assert_eq!(look(Some(45), &[]), 45);
+        }
+        assert_eq!(look(Some(45), &[]), u64::MAX);
+        assert_eq!(look(Some(46), &[]), 46);
+        // This node is not the leader.
+        assert_eq!(
+            budget.needed_after(&BTreeMap::new(), &BTreeMap::new(), 0),
+            u64::MAX
+        );
+    }
+
+    #[test]
+    fn a_snapshot_is_due_when_entries_are_many_and_have_become_more() {
+        let mut budget = LogRetention::new(800, None);
+        let log = |used_bytes, appended_bytes| LogStats {
+            used_bytes,
+            appended_bytes,
+            // Spare segments do not count.
+            disk_bytes: 10_000,
+            ..LogStats::default()
+        };
+        assert!(!budget.snapshot_due(&log(800, 800)));
+        assert!(budget.snapshot_due(&log(801, 801)));
+        // The snapshot freed nothing.
+        assert!(!budget.snapshot_due(&log(801, 801)));
+        assert!(!budget.snapshot_due(&log(900, 900)));
+        assert!(budget.snapshot_due(&log(901, 901)));
+        // The snapshot freed most of the log.
+        assert!(!budget.snapshot_due(&log(100, 1100)));
+        assert!(!budget.snapshot_due(&log(800, 1800)));
+        assert!(budget.snapshot_due(&log(801, 1801)));
+    }
+
+    #[test]
+    fn what_a_snapshot_has_goes_if_it_is_too_many_or_too_long() {
+        let budget = LogRetention::new(800, Some(5));
+        let log = |used_bytes| LogStats {
+            used_bytes,
+            ..LogStats::default()
+        };
+        let needed_after = Cell::new(u64::MAX);
+        let upto = |used, snapshot, last| {
+            budget.purge_upto(&log(used), snapshot, needed_after.get(), |bytes, after| {
+                assert_eq!((bytes, after), (400, snapshot.saturating_sub(5)));
+                last
+            })
+        };
+        assert_eq!(upto(800, 4, Some(7)), 0);
+        assert_eq!(upto(800, 9, Some(7)), 4);
+        assert_eq!(upto(801, 9, Some(7)), 7);
+        assert_eq!(upto(801, 9, Some(2)), 4);
+        assert_eq!(upto(801, 6, Some(7)), 6);
+        assert_eq!(upto(801, 4, None), 0);
+        assert_eq!(upto(801, 0, Some(7)), 0);
+        needed_after.set(3);
+        assert_eq!(upto(800, 9, Some(7)), 3);
+        assert_eq!(upto(3200, 9, Some(7)), 3);
+        assert_eq!(upto(3201, 9, Some(7)), 7);
+    }
+}

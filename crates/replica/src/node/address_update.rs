@@ -1,0 +1,91 @@
+//! Address updates: a node that has moved announces its new addresses.
+//!
+//! A receiver tries the new address immediately, regardless of the membership. This lets nodes that have all moved find
+//! each other before there is a leader. The leader checks that the node is reachable at the new address and then
+//! updates the membership.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Inner, Node};
+use crate::error::{Error, Result};
+use crate::message::{AddressUpdateResponse, Refusal, Request, Response};
+use crate::replicator::MemberChange;
+use crate::transport::{Class, Peer};
+use crate::types::{Member, NodeId};
+
+/// Timeout for an announcement. Allows for the leader's reachability check and for committing the change.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// Announces this node's addresses to the member `to`. Returns `None` if that member's build does not support the
+    /// request.
+    ///
+    /// # Errors
+    /// The node is not a member, is unreachable, or does not respond in time.
+    pub async fn announce_address(
+        &self,
+        to: NodeId,
+        here: Member,
+    ) -> Result<Option<AddressUpdateResponse>> {
+        let status = self.inner.status();
+        let Some(member) = status.membership.nodes.get(&to) else {
+            return Err(Error::InvalidArgument(format!("node {to} is not a member")));
+        };
+        let peer = Peer {
+            id: to,
+            address: member.address.clone(),
+        };
+        let request = Request::AddressUpdate(self.inner.id, here).encode().into();
+        let transport = &self.inner.world.transport;
+        let answer = transport.call(&peer, Class::Urgent, request, ANNOUNCE_TIMEOUT);
+        let answer = answer
+            .await
+            .map_err(|error| Error::Unknown(error.to_string()))?;
+        match Response::decode(&answer)? {
+            Response::Here(answer) => Ok(Some(answer)),
+            Response::Refused(Refusal::Malformed(_)) => Ok(None),
+            other => Err(Error::Protocol(format!("{other:?}"))),
+        }
+    }
+}
+
+impl Inner {
+    /// Handles another node's address announcement.
+    pub(super) async fn handle_address_update(
+        self: &Arc<Self>,
+        node: NodeId,
+        here: Member,
+    ) -> AddressUpdateResponse {
+        let status = self.status();
+        let Some(known) = status.membership.nodes.get(&node) else {
+            return AddressUpdateResponse::NotMember;
+        };
+        if *known == here {
+            return AddressUpdateResponse::UpToDate;
+        }
+        let transport = &self.world.transport;
+        if known.address != here.address {
+            transport.add_address(node, &here.address);
+        }
+        if status.leader != Some(self.id) {
+            return AddressUpdateResponse::NotLeader;
+        }
+        if known.address != here.address {
+            let at = Peer {
+                id: node,
+                address: here.address.clone(),
+            };
+            if let Err(error) = transport.probe(&at).await {
+                return AddressUpdateResponse::Refused(format!(
+                    "node {} cannot reach the new address: {error}",
+                    self.id
+                ));
+            }
+        }
+        match self.change(MemberChange::UpdateAddresses(node, here)).await {
+            Ok(()) => AddressUpdateResponse::UpToDate,
+            Err(error) => AddressUpdateResponse::Refused(error.to_string()),
+        }
+    }
+}

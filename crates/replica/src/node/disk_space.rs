@@ -1,0 +1,348 @@
+//! Handling of full disks in a cluster.
+//!
+//! Each node polls its free space and reserves enough for its log and for the memtables that it has to flush. Below
+//! that, it tells the engine that the disk is full, just as a failed flush would. The engine then releases its ballast
+//! file, compacts old files with the freed space, and looks for more to reclaim. The node also takes snapshots and
+//! purges the log as early as possible, because old snapshots and log segments hold on to space.
+//!
+//! The leader asks all voters for the largest write that they have space for, and announces the cluster's limit: the
+//! largest that a majority can accept. Larger writes are rejected before they are proposed. Deletes are exempt, and the
+//! reserve leaves space for them, so a cluster whose disks are all full recovers on its own once data is deleted. If
+//! the leader's disk is full and a majority has space, the leader transfers leadership to one of those nodes.
+//!
+//! Between two polls the leader admits writes for only a fraction of the free space, and then waits for the next poll.
+//! Other processes can still fill the disk faster. On a full disk the log therefore accepts only what fits in its
+//! existing segments, less a reserve for votes. A follower that has no space rejects the entries, and the leader
+//! resends them. Purging flushed entries needs no space, so it eventually frees some.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::Error;
+use crate::message::{Request, Response};
+use crate::node::writes::PendingWrite;
+use crate::node::{Inner, Leader};
+use crate::planted::{self, Bug};
+use crate::replicator::{Role, Status};
+use crate::transport::{Class, Peer};
+use crate::types::NodeId;
+
+/// Interval at which each node polls its free space and the leader recomputes the write limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Poll interval while waiting for a background log write to finish.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The leader queries the other voters on every `POLLS_PER_QUERY`th poll, and on every poll while the write limit is
+/// below `LOW_SPACE_BYTES` bytes.
+const POLLS_PER_QUERY: u32 = 3;
+const LOW_SPACE_BYTES: u64 = 1 << 30;
+/// A node's write limit is 1/`SAFETY_FACTOR` of its free space. A write is stored twice (log and SSTable), and a peer's
+/// report may be two polls old.
+const SAFETY_FACTOR: u64 = 2 * 3;
+/// The first protocol version that supports disk space requests.
+const PROTOCOL: u16 = 2;
+/// Minimum interval between attempts to transfer leadership.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Disk space limits of this node and of the cluster.
+#[derive(Default)]
+pub(super) struct DiskSpace {
+    /// The largest write, in bytes, that this node has space for.
+    own: Limit,
+    /// The limit that each other voter last reported.
+    others: Mutex<BTreeMap<NodeId, u64>>,
+    /// The cluster's write limit, which this node computed as leader or received from the leader.
+    cluster: Limit,
+    /// Bytes that may still be proposed before the next poll.
+    left: Limit,
+    /// Signalled when the leader has recomputed the limit.
+    looked: Notify,
+    /// Bytes of entries that were handed to Raft but may not be in the log yet.
+    reserve_log_bytes: Arc<AtomicU64>,
+    /// The log's count of out-of-space errors at the last poll.
+    shortages: AtomicU64,
+    /// Used only by [`Bug::FullForGood`].
+    was_full: AtomicBool,
+}
+
+/// A limit in bytes. Initially unlimited.
+struct Limit(AtomicU64);
+
+impl Default for Limit {
+    fn default() -> Self {
+        Self(AtomicU64::new(u64::MAX))
+    }
+}
+
+impl Limit {
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn set(&self, bytes: u64) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
+}
+
+impl DiskSpace {
+    /// Whether the cluster has no space for any write.
+    pub(super) fn is_full(&self) -> bool {
+        self.cluster.get() == 0
+    }
+
+    /// Whether space is low enough that writes may soon be rejected.
+    pub(super) fn is_scarce(&self) -> bool {
+        self.cluster.get() < LOW_SPACE_BYTES
+    }
+
+    /// Whether a write of `bytes` exceeds the cluster's last known limit.
+    pub(super) fn is_too_large(&self, bytes: usize) -> bool {
+        bytes as u64 > self.cluster.get()
+    }
+}
+
+/// Guard that counts bytes in `DiskSpace::reserve_log_bytes` until it is dropped.
+pub(super) struct LogReservation {
+    all: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl Drop for LogReservation {
+    fn drop(&mut self) {
+        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The largest write that a majority of `voters` has space for. Unreachable voters count as full. If no majority is
+/// reachable the result is unlimited, so that writes fail for lack of a quorum and not for a full disk.
+fn quorum_limit(voters: &BTreeSet<NodeId>, room: impl Fn(&NodeId) -> Option<u64>) -> u64 {
+    let mut each: Vec<u64> = voters.iter().filter_map(room).collect();
+    each.sort_unstable_by(|a, b| b.cmp(a));
+    each.get(voters.len() / 2).copied().unwrap_or(u64::MAX)
+}
+
+impl Inner {
+    /// Polls this node's free space and updates its limit. Returns whether the disk is full.
+    async fn poll_disk(self: &Arc<Self>) -> bool {
+        let looked = self.run_blocking(|inner| {
+            let segment = inner.options.log.segment_bytes;
+            let shortages = inner.log.out_of_space_count();
+            let was_short = shortages > inner.room.shortages.load(Ordering::Relaxed);
+            let is_short = was_short || inner.log.is_out_of_space();
+            let (is_full, left) = inner.machine.poll_disk(segment, is_short)?;
+            inner.room.shortages.store(shortages, Ordering::Relaxed);
+            let was_full = inner.room.was_full.fetch_or(is_full, Ordering::Relaxed);
+            let is_full = is_full || was_full && planted::is(Bug::FullForGood);
+            let own = match is_full {
+                true => 0,
+                false => left / SAFETY_FACTOR,
+            };
+            inner.room.own.set(own);
+            // On failure the next poll retries.
+            let _ = inner.log.set_disk_full(is_full);
+            Ok(is_full)
+        });
+        // If free space cannot be determined, assume that the disk is not full.
+        looked.await.unwrap_or(false)
+    }
+
+    /// Announces the cluster's write limit to the other voters and collects their own limits.
+    async fn query_limits(&self, status: &Status) {
+        let request: Bytes = Request::DiskSpace(self.room.cluster.get()).encode().into();
+        let timeout = self.options.timing.election_max;
+        // Builds that do not support the request are assumed to have space.
+        let knows = |id: &NodeId| self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
+        let others = status.voters().into_iter();
+        let others: Vec<NodeId> = others.filter(|id| *id != self.id && knows(id)).collect();
+        // Forget the reports of nodes that are no longer queried.
+        self.room.others.lock().retain(|id, _| others.contains(id));
+        let calls: Vec<_> = others
+            .into_iter()
+            .filter_map(|id| {
+                let address = status.membership.nodes.get(&id)?.address.clone();
+                let peer = Peer { id, address };
+                let call =
+                    self.world
+                        .transport
+                        .call(&peer, Class::Urgent, request.clone(), timeout);
+                Some((id, call))
+            })
+            .collect();
+        for (id, call) in calls {
+            let Ok(answer) = call.await else { continue };
+            let room = match Response::decode(&answer) {
+                Ok(Response::Room(bytes)) => bytes,
+                // The node has restarted with an older build.
+                _ => u64::MAX,
+            };
+            self.room.others.lock().insert(id, room);
+        }
+    }
+
+    /// Records the cluster's write limit from the leader and responds with this node's own limit.
+    pub(super) fn handle_space_request(&self, cluster: u64) -> Response {
+        // The current leader ignores a stale leader's limit.
+        if !matches!(self.leader(), Leader::Me) {
+            self.room.cluster.set(cluster);
+        }
+        Response::Room(self.room.own.get())
+    }
+
+    /// Counts `bytes` as headed for the log until the returned guard is dropped.
+    pub(super) fn reserve_log_bytes(&self, bytes: u64) -> LogReservation {
+        let all = Arc::clone(&self.room.reserve_log_bytes);
+        all.fetch_add(bytes, Ordering::Relaxed);
+        LogReservation { all, bytes }
+    }
+
+    /// Whether there may be no space for another log segment.
+    pub(super) fn is_log_space_low(&self) -> bool {
+        let shortages = self.room.shortages.load(Ordering::Relaxed);
+        self.log.out_of_space_count() > shortages || self.machine.is_disk_full()
+    }
+
+    /// Whether the log can accept `bytes` more of entries. On a full disk they must fit in the existing segments,
+    /// because an append that waits for space would block Raft, including votes. Returns `None` if a background write
+    /// makes the answer unknown.
+    pub(super) fn log_can_accept(&self, bytes: u64) -> Option<bool> {
+        let entering = self.room.reserve_log_bytes.load(Ordering::Relaxed);
+        if self.log.is_out_of_space() {
+            return Some(false);
+        }
+        match self.is_log_space_low() {
+            true => self.log.fits(entering + bytes),
+            false => Some(true),
+        }
+    }
+
+    /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
+    fn update_write_limit(&self, status: &Status, is_full: bool) -> Option<NodeId> {
+        let fresh = self.options.timing.election_max * 2;
+        let others = self.room.others.lock();
+        let has = |id: &NodeId| {
+            if *id == self.id {
+                return Some(if is_full { 0 } else { self.room.own.get() });
+            }
+            let heard = status.last_contact.get(id).copied().flatten();
+            heard.filter(|ago| *ago < fresh)?;
+            Some(others.get(id).copied().unwrap_or(u64::MAX))
+        };
+        let sets = status.membership.voters.iter();
+        let majority = sets.map(|voters| quorum_limit(voters, has)).min();
+        let majority = majority.unwrap_or(u64::MAX);
+        // New entries would block in the leader's own log, even if the followers accepted them.
+        let is_stuck = is_full && self.log.is_out_of_space();
+        let most = if is_stuck { 0 } else { majority };
+        self.room.cluster.set(most);
+        self.room.left.set(most);
+        self.room.looked.notify_waiters();
+        if !is_full {
+            return None;
+        }
+        // Choose only nodes that have reported space, or leadership would rotate among full nodes. Older builds never
+        // report, so they qualify too.
+        let says_so = |id: &NodeId| {
+            let says = self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
+            others.contains_key(id) || !says
+        };
+        let voters = status.voters().into_iter();
+        let able = voters.filter(|id| *id != self.id && says_so(id));
+        let able = able.filter(|id| has(id).is_some_and(|room| room > 0));
+        // A transfer helps only if a majority has space.
+        let able = able.filter(|_| majority > 0);
+        able.max_by_key(|id| status.progress.get(id).copied().flatten())
+    }
+
+    /// Waits for the next poll if this interval's allowance is used up. On a full disk, first waits until the log's
+    /// remaining space is known.
+    pub(super) async fn wait_for_allowance(&self) {
+        let begun = Instant::now();
+        while self.log_can_accept(0).is_none() && begun.elapsed() < POLL_INTERVAL * 2 {
+            sleep(LOG_POLL_INTERVAL).await;
+        }
+        if self.room.left.get() == 0 && self.room.cluster.get() > 0 {
+            // A timeout means that the disk is unresponsive, which is not handled here.
+            let _ = timeout(POLL_INTERVAL * 2, self.room.looked.notified()).await;
+        }
+    }
+
+    /// Rejects the writes for which there is no space, and returns the rest.
+    pub(super) fn reject_over_limit(&self, pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
+        let mut bytes = 0;
+        let (taken, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
+            let is_refused = self.room.is_too_large(pending.bytes()) && !pending.only_deletes();
+            let with_it = (bytes + pending.bytes()) as u64;
+            if is_refused || self.log_can_accept(with_it) != Some(true) {
+                return false;
+            }
+            bytes += pending.bytes();
+            true
+        });
+        for pending in refused {
+            let told = match pending.only_deletes() {
+                // Retryable: purging flushed entries will make space in the log for the deletes.
+                true => Error::Overloaded,
+                false => Error::DiskFull,
+            };
+            // The caller may have dropped the receiver.
+            let _ = pending.answer.send(Err(told));
+        }
+        let left = self.room.left.get();
+        self.room.left.set(left.saturating_sub(bytes as u64));
+        taken
+    }
+}
+
+/// Task that monitors disk space while the node runs.
+pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
+    let mut looks = 0_u32;
+    let (mut handed_over, mut asked_in): (Option<Instant>, _) = (None, 0);
+    while !inner.is_closed.load(Ordering::Acquire) {
+        sleep(POLL_INTERVAL).await;
+        let is_full = inner.poll_disk().await;
+        let status = inner.status();
+        if status.role != Role::Leader {
+            continue;
+        }
+        looks = looks.wrapping_add(1);
+        // A new leader has no current reports, so it queries immediately.
+        let is_new = std::mem::replace(&mut asked_in, status.term) != status.term;
+        if is_new || looks.is_multiple_of(POLLS_PER_QUERY) || is_full || inner.room.is_scarce() {
+            inner.query_limits(&status).await;
+        }
+        let Some(to) = inner.update_write_limit(&inner.status(), is_full) else {
+            continue;
+        };
+        if handed_over.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL) {
+            handed_over = Some(Instant::now());
+            // If the transfer fails, a later poll retries.
+            let _ = inner.raft.trigger().transfer_leader(to).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_decides_how_large_a_write_may_be() {
+        let most = |room: &[Option<u64>]| {
+            let voters = (0..room.len() as u64).collect();
+            quorum_limit(&voters, |id| room[*id as usize])
+        };
+        assert_eq!(most(&[Some(5), Some(0), Some(9)]), 5);
+        assert_eq!(most(&[Some(0), Some(0), Some(9)]), 0);
+        assert_eq!(most(&[Some(5), None, Some(9)]), 5, "both are needed");
+        assert_eq!(most(&[Some(0), None, Some(9)]), 0);
+        assert_eq!(most(&[Some(0), None, None]), u64::MAX, "no majority");
+        assert_eq!(most(&[Some(4), Some(8)]), 4);
+        assert_eq!(most(&[Some(3)]), 3);
+    }
+}

@@ -1,0 +1,134 @@
+//! Cluster upgrades to a newer format version.
+//!
+//! Until the upgrade, nodes store and send only formats that the previous release understands, so each member may run
+//! either release. The leader proposes the upgrade entry only after every member has shown that it supports the new
+//! version, because an older build would halt at that entry. Older builds are refused from the proposal on, and
+//! permanently once the entry is applied.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_engine::formats;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::command;
+use crate::error::{Error, Result};
+use crate::node::{Inner, Node};
+use crate::planted::{self, Bug};
+use crate::raft::config::{Data, Reply};
+use crate::raft::errors::client_error;
+use crate::types::NodeId;
+
+impl Node {
+    /// The cluster's format version, as applied on this node.
+    pub fn format_version(&self) -> u16 {
+        self.inner.machine.level()
+    }
+
+    /// The newest format version that both this node and node `id` support. `None` if they have not connected yet.
+    pub fn supported_version(&self, id: NodeId) -> Option<u16> {
+        self.inner.knows(id)
+    }
+
+    /// Upgrades the cluster to the newest format version that this build supports. Returns that version once this node
+    /// has applied the upgrade. Leader only, and irreversible.
+    pub async fn upgrade(&self) -> Result<u16> {
+        let inner = Arc::clone(&self.inner);
+        self.on_runtime(async move { inner.upgrade().await }).await
+    }
+}
+
+impl Inner {
+    fn knows(&self, id: NodeId) -> Option<u16> {
+        match id == self.id {
+            true => Some(formats::NEWEST),
+            false => self.world.transport.negotiated_version(id),
+        }
+    }
+
+    async fn upgrade(&self) -> Result<u16> {
+        let status = self.status();
+        if status.leader != Some(self.id) {
+            return Err(Error::NotLeader {
+                leader: status.leader,
+            });
+        }
+        if self.machine.level() >= formats::NEWEST {
+            return Ok(self.machine.level());
+        }
+        if self.room.is_full() {
+            return Err(Error::DiskFull);
+        }
+        if !planted::is(Bug::BlindUpgrade) {
+            self.check_builds(formats::NEWEST).await?;
+            // From here on, refuse any node that restarts with an older build.
+            self.world.transport.raise_min_version(formats::NEWEST);
+        }
+        // Upgrade in one entry, so that a caller who is told that nothing was written can still downgrade to any build.
+        let raised = self.propose_upgrade(formats::NEWEST).await;
+        if matches!(raised, Err(Error::NotLeader { .. })) {
+            self.world.transport.set_min_version(self.machine.level());
+        }
+        raised.map(|()| self.machine.level())
+    }
+
+    /// Fails unless every member is reachable and supports `level`. Waits a while for their responses, because the
+    /// leader may be new.
+    async fn check_builds(&self, level: u16) -> Result<()> {
+        let (begun, most) = (Instant::now(), self.options.timing.election_max * 2);
+        loop {
+            let lacking = self.upgrade_blockers(level, begun.elapsed());
+            if lacking.is_empty() {
+                return Ok(());
+            }
+            if begun.elapsed() >= most {
+                return Err(Error::InvalidArgument(format!(
+                    "the cluster stays at format version {}: {}; start each of these nodes with a \
+                     build that supports version {level}, or remove it from the cluster",
+                    self.machine.level(),
+                    lacking.join(", ")
+                )));
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Describes each member that does not support `level` or has not responded `within` this duration.
+    fn upgrade_blockers(&self, level: u16, within: Duration) -> Vec<String> {
+        let status = self.status();
+        let others = status.membership.nodes.iter();
+        let others = others.filter(|(id, _)| **id != self.id);
+        others
+            .filter_map(|(id, member)| {
+                let heard = status.last_contact.get(id).copied().flatten();
+                let heard = heard.is_some_and(|ago| ago < within);
+                let why = match self.knows(*id).filter(|_| heard) {
+                    None => "cannot be reached".to_owned(),
+                    Some(known) if known < level => {
+                        format!("runs a build that supports only format version {known}")
+                    }
+                    Some(_) => return None,
+                };
+                Some(format!("node {id} at {} {why}", member.address))
+            })
+            .collect()
+    }
+
+    /// Proposes the upgrade entry and waits until this node has applied it.
+    async fn propose_upgrade(&self, level: u16) -> Result<()> {
+        let (tell, told) = oneshot::channel();
+        let reply = Reply(Box::new(move |result| {
+            // The caller may have dropped the receiver.
+            let _ = tell.send(result);
+        }));
+        let data = Data(command::upgrade(level));
+        let proposed = self.raft.client_write_ff(data, Some(reply)).await;
+        proposed.map_err(|error| Error::Failed(error.to_string()))?;
+        match timeout(self.options.request_timeout, told).await {
+            Ok(Ok(result)) => result.map(drop).map_err(client_error),
+            Ok(Err(_)) => Err(Error::Unknown("the node stopped".into())),
+            Err(_) => Err(Error::Unknown("timed out".into())),
+        }
+    }
+}

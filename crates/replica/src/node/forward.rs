@@ -1,0 +1,148 @@
+//! Service-layer calls between nodes: requests forwarded to the leader, and broadcasts.
+//!
+//! The payload is opaque to this crate. A call that was delivered may have been executed even if its response is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::error::{Error, Result};
+use crate::message::{Refusal, Request, Response};
+use crate::node::{Inner, Leader, Node};
+use crate::transport::{BoxFuture, Class, Peer, TransportError};
+
+/// Handler for calls from other nodes. Returns `None` if the outcome is unknown.
+pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+
+/// The first protocol version that supports calls.
+const VERSION: u16 = 2;
+/// How long calls to a leader are suspended after one failed to reach it.
+const FORWARD_BACKOFF: Duration = Duration::from_secs(10);
+/// Maximum number of queued broadcasts per peer, and the timeout for each.
+const BROADCAST_QUEUE_LEN: usize = 1 << 10;
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Whether this node is the leader.
+    pub fn is_leader(&self) -> bool {
+        matches!(self.inner.leader(), Leader::Me)
+    }
+
+    /// The timeout for a request to the cluster.
+    pub fn request_timeout(&self) -> Duration {
+        self.inner.options.request_timeout
+    }
+
+    /// Whether the leader is another node that accepts calls.
+    pub fn can_forward(&self) -> bool {
+        self.inner.forward_target().is_some()
+    }
+
+    /// Forwards a call to the leader. Returns `None` if it was not executed because it was undeliverable or refused.
+    ///
+    /// # Errors
+    /// The outcome of the call is unknown.
+    pub async fn forward(&self, call: Bytes) -> Result<Option<Bytes>> {
+        let Some(leader) = self.inner.forward_target() else {
+            return Ok(None);
+        };
+        let request = Request::Forward(call).encode().into();
+        let (transport, most) = (
+            &self.inner.world.transport,
+            self.inner.options.request_timeout,
+        );
+        let answer = match transport.call(&leader, Class::Call, request, most).await {
+            Ok(answer) => answer,
+            Err(TransportError::Unreachable(_)) => {
+                // Pre-release builds negotiate the same protocol version but do not support calls.
+                let now = self.inner.world.env.clock.monotonic();
+                *self.inner.no_calls.lock() = Some((leader.id, now + FORWARD_BACKOFF));
+                return Ok(None);
+            }
+            Err(error) => {
+                return Err(Error::Unknown(format!(
+                    "request to the leader failed: {error}"
+                )));
+            }
+        };
+        match Response::decode(&answer) {
+            Ok(Response::Call(answer)) => Ok(Some(answer)),
+            // `Malformed` comes from a leader that has since restarted with an older build.
+            Ok(Response::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
+            other => Err(Error::Unknown(format!(
+                "unexpected response from the leader: {other:?}"
+            ))),
+        }
+    }
+
+    /// Broadcasts a call to all other members, in call order. Best effort: unreachable or slow nodes miss it.
+    pub fn broadcast(&self, call: &Bytes) {
+        let inner = &self.inner;
+        let membership = inner.status().membership;
+        let mut told = inner.broadcast_queues.lock();
+        told.retain(|id, _| membership.nodes.contains_key(id));
+        for (&id, member) in membership.nodes.iter().filter(|(id, _)| **id != inner.id) {
+            let peer = Peer {
+                id,
+                address: member.address.clone(),
+            };
+            let queue = told.entry(id).or_insert_with(|| {
+                let (queue, told) = mpsc::channel(BROADCAST_QUEUE_LEN);
+                let _task = inner.spawn(Arc::clone(inner).send_broadcasts(told));
+                queue
+            });
+            let _ = queue.try_send((peer, call.clone()));
+        }
+    }
+
+    /// Installs the handler for calls from other nodes.
+    pub fn set_call_handler(&self, serve: CallHandler) {
+        *self.inner.serve_call.lock() = Some(serve);
+    }
+}
+
+impl Inner {
+    async fn send_broadcasts(self: Arc<Self>, mut told: mpsc::Receiver<(Peer, Bytes)>) {
+        while let Some((peer, call)) = told.recv().await {
+            let speaks = self.world.transport.negotiated_version(peer.id);
+            if speaks.is_none_or(|version| version >= VERSION) {
+                let request = Request::Forward(call).encode().into();
+                let transport = &self.world.transport;
+                let _ = transport
+                    .call(&peer, Class::Call, request, BROADCAST_TIMEOUT)
+                    .await;
+            }
+        }
+    }
+
+    /// The leader, if it is another node and accepts calls.
+    fn forward_target(&self) -> Option<Peer> {
+        match self.leader() {
+            Leader::Other(peer) => {
+                let speaks = self.world.transport.negotiated_version(peer.id);
+                let now = self.world.env.clock.monotonic();
+                let is_known = speaks.is_some_and(|version| version >= VERSION);
+                let refused = *self.no_calls.lock();
+                let takes = refused.is_none_or(|(id, until)| id != peer.id || now >= until);
+                (is_known && takes).then_some(peer)
+            }
+            _ => None,
+        }
+    }
+
+    /// Handles a call from another node.
+    pub(super) async fn answer_call(&self, call: Bytes) -> Response {
+        let serve = self.serve_call.lock().clone();
+        let Some(serve) = serve else {
+            return Response::Refused(Refusal::NotLeader(None));
+        };
+        match serve(call).await {
+            Some(answer) => Response::Call(answer),
+            None => Response::Refused(Refusal::Unknown(
+                "the forwarded request did not complete".into(),
+            )),
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Repairs corrupt SSTables with data from other nodes.
+//!
+//! Reads, compactions and verification record corruption, and a task checks for it every second. The task requests the
+//! unreadable key ranges from one peer after another, since a peer may lag or be corrupt in the same range. Once the
+//! local files are as recent as the responses, the table is rewritten (see [`firn_engine::refill`]). A failed repair is
+//! reported and retried with backoff. Every node can therefore be repaired as long as some peer can still read each of
+//! its corrupt ranges.
+//!
+//! Not repaired:
+//!
+//! * tables whose corruption is so poorly localized that more than [`MAX_FETCH_BYTES`] would have to be fetched. This
+//!   shows only while fetching, and is retried after [`OVERSIZED_SKIP_ATTEMPTS`] attempts;
+//! * blob files;
+//! * tables whose missing data is also missing from another corrupt table on the same node.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_engine::key::FileId;
+use firn_engine::version::KeyRange;
+use firn_engine::{Damage, Db, RangeView, RepairOutcome, ViewEntry};
+use tokio::time::sleep;
+
+use super::Inner;
+use crate::error::{Error, Result};
+use crate::message::{ReadRangeRequest, Request, Response};
+use crate::transport::{Class, Peer};
+use crate::types::{Member, NodeId};
+
+/// Interval between checks for corruption, and the initial retry backoff.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum retry backoff.
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// Attempts to skip after a repair exceeded [`MAX_FETCH_BYTES`]: about a day at the maximum backoff. The range may hold
+/// less data by then.
+///
+/// A prime, so that each retry starts with a different peer.
+const OVERSIZED_SKIP_ATTEMPTS: usize = 149;
+/// Poll interval and maximum number of polls while waiting for the local files to become recent enough.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_POLLS: usize = 100;
+/// Maximum bytes fetched to repair one table.
+const MAX_FETCH_BYTES: usize = 128 << 20;
+/// Approximate size of one response.
+pub(super) const RESPONSE_BYTES: usize = 1 << 20;
+
+/// Task that repairs corrupt tables while the node runs.
+pub(super) async fn refill(inner: Arc<Inner>) {
+    let mut pace = RepairBackoff::default();
+    let mut tries = 0;
+    let mut too_much = OversizedRepairs::default();
+    while !inner.is_closed.load(Ordering::Acquire) {
+        sleep(CHECK_INTERVAL).await;
+        let db = inner.machine.db();
+        if !pace.is_due(db.damaged_files()) {
+            continue;
+        }
+        tries += 1;
+        // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
+        let all = inner.refill_all(db, tries, &mut too_much).await;
+        pace.record_result(all.unwrap_or(false));
+    }
+}
+
+/// Exponential backoff for failed repairs. Newly found corruption resets it.
+#[derive(Debug, Default)]
+struct RepairBackoff {
+    tried: BTreeSet<FileId>,
+    pause: Duration,
+    rested: Duration,
+}
+
+impl RepairBackoff {
+    /// Whether to attempt a repair now. REQUIRES: called once per [`CHECK_INTERVAL`].
+    fn is_due(&mut self, damaged: BTreeSet<FileId>) -> bool {
+        self.tried.retain(|file| damaged.contains(file));
+        if !damaged.is_subset(&self.tried) {
+            self.pause = CHECK_INTERVAL;
+        }
+        self.rested += CHECK_INTERVAL;
+        if damaged.is_empty() || self.rested < self.pause {
+            return false;
+        }
+        self.tried = damaged;
+        self.rested = Duration::ZERO;
+        true
+    }
+
+    fn record_result(&mut self, all: bool) {
+        self.pause = match all {
+            true => CHECK_INTERVAL,
+            false => (self.pause * 2).clamp(CHECK_INTERVAL, MAX_BACKOFF),
+        };
+    }
+}
+
+/// Corruptions whose repair exceeded [`MAX_FETCH_BYTES`], each with the attempt number at which to retry it.
+#[derive(Debug, Default)]
+struct OversizedRepairs(Vec<(Damage, usize)>);
+
+impl OversizedRepairs {
+    /// Removes the corruptions that are gone or due for a retry.
+    fn keep(&mut self, damages: &[Damage], tries: usize) {
+        self.0
+            .retain(|(damage, due)| *due > tries && damages.contains(damage));
+    }
+
+    fn has(&self, damage: &Damage) -> bool {
+        self.0.iter().any(|(other, _)| other == damage)
+    }
+
+    fn add(&mut self, damage: Damage, tries: usize) {
+        self.0.push((damage, tries + OVERSIZED_SKIP_ATTEMPTS));
+    }
+}
+
+/// Why a repair failed.
+enum RepairError {
+    /// No peer could supply the data.
+    Known,
+    TooLarge,
+    /// The wait for the engine timed out in this state.
+    TimedOut(RepairOutcome),
+    Failed(Error),
+}
+
+impl From<Error> for RepairError {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl RepairError {
+    /// A message for the operator. `None` if the node is closed.
+    fn reason(&self) -> Option<String> {
+        Some(match self {
+            Self::Known => {
+                "no other node is reachable, up to date and able to read the key range".into()
+            }
+            Self::TooLarge => {
+                format!("the missing data exceeds the repair limit of {MAX_FETCH_BYTES} bytes")
+            }
+            Self::TimedOut(RepairOutcome::Busy) => {
+                "snapshots are held or a compaction is running".into()
+            }
+            Self::TimedOut(_) => {
+                "the local files did not catch up with the other nodes in time".into()
+            }
+            Self::Failed(Error::Closed | Error::Engine(firn_engine::Error::Closed(_))) => {
+                return None;
+            }
+            Self::Failed(error) => error.to_string(),
+        })
+    }
+}
+
+impl Inner {
+    /// Tries to repair every corrupt table. Returns whether all repairs succeeded.
+    async fn refill_all(
+        self: &Arc<Self>,
+        db: Db,
+        tries: usize,
+        too_much: &mut OversizedRepairs,
+    ) -> Result<bool> {
+        let engine = db.clone();
+        let damages = self.run_blocking(move |_| Ok(engine.damages()?)).await?;
+        too_much.keep(&damages, tries);
+        let mut all = true;
+        for damage in damages {
+            if too_much.has(&damage) {
+                all = false;
+                continue;
+            }
+            let Err(not) = self.refill_one(&db, &damage, tries).await else {
+                continue;
+            };
+            all = false;
+            if let Some(reason) = not.reason() {
+                db.note_not_refilled(&damage, &reason);
+            }
+            match not {
+                RepairError::TooLarge => too_much.add(damage, tries),
+                // The whole disk may be failing or full. Do not fetch data for the other tables.
+                RepairError::Failed(Error::Engine(
+                    firn_engine::Error::Io(_) | firn_engine::Error::DiskFull(_),
+                )) => return Ok(false),
+                _ => {}
+            }
+        }
+        Ok(all)
+    }
+
+    async fn refill_one(
+        self: &Arc<Self>,
+        db: &Db,
+        damage: &Damage,
+        tries: usize,
+    ) -> std::result::Result<(), RepairError> {
+        let views = Arc::new(self.views(damage, tries).await?);
+        let newest = views.iter().map(|view| view.seqno).max();
+        let damage = Arc::new(damage.clone());
+        let mut is_flushed = false;
+        let mut last = RepairOutcome::NotYet;
+        for _ in 0..MAX_POLLS {
+            let (engine, damage, views) = (db.clone(), Arc::clone(&damage), Arc::clone(&views));
+            let refilled = self.run_blocking(move |_| Ok(engine.refill(&damage, &views)?));
+            last = refilled.await?;
+            match last {
+                RepairOutcome::Done(_) | RepairOutcome::Gone => return Ok(()),
+                // Flush once, as soon as this node has applied everything in the peers' views.
+                RepairOutcome::NotYet if !is_flushed && Some(db.snapshot().seqno()) >= newest => {
+                    is_flushed = true;
+                    self.run_blocking(|inner| inner.machine.flush_soon())
+                        .await?;
+                }
+                RepairOutcome::NotYet | RepairOutcome::Busy => {}
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(RepairError::TimedOut(last))
+    }
+
+    /// Fetches the table's unreadable key ranges from peers.
+    async fn views(
+        &self,
+        damage: &Damage,
+        tries: usize,
+    ) -> std::result::Result<Vec<RangeView>, RepairError> {
+        let mut others = self.others();
+        let first = tries % others.len().max(1);
+        others.rotate_left(first);
+        let mut views = Vec::new();
+        let mut bytes = 0;
+        for range in &damage.ranges {
+            let mut rest = range.clone();
+            loop {
+                let view = self.view(damage, rest.clone(), &mut others).await;
+                let view = view.ok_or(RepairError::Known)?;
+                let entries = view.entries.iter();
+                // Include the memory overhead of each entry.
+                let size = |e: &ViewEntry| e.key.len() + e.value.len() + 2 * size_of::<ViewEntry>();
+                bytes += entries.map(size).sum::<usize>();
+                // Count the view itself too, since there may be many empty ones. Each holds three keys.
+                let next = view.next.as_ref().map_or(0, Vec::len);
+                bytes += 3 * next + 2 * size_of::<RangeView>();
+                if bytes > MAX_FETCH_BYTES {
+                    return Err(RepairError::TooLarge);
+                }
+                let next = view.next.clone();
+                views.push(view);
+                match next {
+                    Some(next) => rest.start = next,
+                    None => break,
+                }
+            }
+        }
+        Ok(views)
+    }
+
+    /// Fetches a key range, or its first part, from the first peer that can serve it. Returns `None` if no peer can.
+    async fn view(
+        &self,
+        damage: &Damage,
+        range: KeyRange,
+        others: &mut VecDeque<Peer>,
+    ) -> Option<RangeView> {
+        let request = Request::ReadRange(ReadRangeRequest {
+            namespace: damage.namespace,
+            range: range.clone(),
+            at_least: damage.newest,
+        });
+        let request = Bytes::from(request.encode());
+        let timeout = self.options.request_timeout;
+        for _ in 0..others.len() {
+            if let Some(peer) = others.front() {
+                let transport = &self.world.transport;
+                let call = transport.call(peer, Class::Bulk, request.clone(), timeout);
+                if let Ok(answer) = call.await
+                    && let Ok(Response::View(Some(view))) = Response::decode(&answer)
+                {
+                    let goes_on = view.next.as_ref().is_none_or(|next| *next > range.start);
+                    if view.seqno >= damage.newest && view.range.start == range.start && goes_on {
+                        return Some(view);
+                    }
+                }
+            }
+            // Rotate only on failure, so that the next page is requested from the peer that responded.
+            others.rotate_left(1);
+        }
+        None
+    }
+
+    fn others(&self) -> VecDeque<Peer> {
+        let (_, membership) = self.machine.membership();
+        let others = membership.nodes.iter().filter(|(id, _)| **id != self.id);
+        let peer = |(id, member): (&NodeId, &Member)| Peer {
+            id: *id,
+            address: member.address.clone(),
+        };
+        others.map(peer).collect()
+    }
+
+    /// Handles a view request from another node.
+    pub(super) async fn answer_view(self: &Arc<Self>, asked: ReadRangeRequest) -> Response {
+        let db = self.machine.db();
+        let view = self.run_blocking(move |_| {
+            let view = db.view(asked.namespace, asked.range, RESPONSE_BYTES)?;
+            Ok((view.seqno >= asked.at_least).then_some(view))
+        });
+        // If this node lags, is closed or is corrupt too, the requester tries another peer.
+        Response::View(view.await.unwrap_or(None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_engine::key::{NamespaceId, SeqNo};
+
+    use super::*;
+
+    #[test]
+    fn pauses_become_longer_until_there_is_new_damage() {
+        let files = |ids: &[u64]| -> BTreeSet<FileId> { ids.iter().copied().map(FileId).collect() };
+        let mut pace = RepairBackoff::default();
+        // Counts the checks until the next attempt, and fails that attempt.
+        let mut wait = |ids: &[u64]| {
+            let looks = (1..1000).find(|_| pace.is_due(files(ids)));
+            pace.record_result(false);
+            looks
+        };
+        let alone: Vec<_> = (0..11).filter_map(|_| wait(&[1])).collect();
+        assert_eq!(alone, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600]);
+        assert_eq!(wait(&[1, 2]), Some(1));
+        assert_eq!(wait(&[1, 2]), Some(2));
+        assert_eq!(wait(&[2]), Some(4), "one of them was mended");
+        assert_eq!(wait(&[]), None);
+        assert!(pace.is_due(files(&[3])));
+        pace.record_result(true);
+        assert!(pace.is_due(files(&[3])), "it is damaged again");
+    }
+
+    #[test]
+    fn what_lacks_too_much_is_asked_for_again_after_a_long_rest() {
+        let damage = |file| Damage {
+            namespace: NamespaceId(0),
+            file: FileId(file),
+            newest: SeqNo(5),
+            ranges: Vec::new(),
+        };
+        let damages = [damage(1), damage(2)];
+        let mut too_much = OversizedRepairs::default();
+        too_much.add(damage(1), 3);
+        too_much.add(damage(2), 4);
+        too_much.add(damage(3), 4);
+        for tries in 4..3 + OVERSIZED_SKIP_ATTEMPTS {
+            too_much.keep(&damages, tries);
+            assert!(too_much.has(&damage(1)) && too_much.has(&damage(2)));
+            assert!(!too_much.has(&damage(3)), "it is gone");
+        }
+        too_much.keep(&damages, 3 + OVERSIZED_SKIP_ATTEMPTS);
+        assert!(!too_much.has(&damage(1)) && too_much.has(&damage(2)));
+    }
+}

@@ -1,0 +1,86 @@
+//! Detects stalls of the node's thread, so that a stall does not start an election.
+//!
+//! The thread can stall when the machine is overloaded or the node has a burst of work. Heartbeats then sit unread
+//! while the clock suggests that the leader has gone silent. After a stall, the node therefore neither campaigns nor
+//! votes until it has had time to read pending messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use openraft_rt::AsyncRuntime as _;
+use parking_lot::Mutex;
+
+use crate::node::Inner;
+use crate::raft::rt::{self, LocalInstant};
+
+/// Consecutive on-time ticks that end a stall. Pending messages are read between them.
+const RECOVERY_TICKS: u32 = 2;
+
+/// State of the stall detector.
+pub(super) struct StallDetector {
+    /// When the last entries or heartbeat arrived from a leader.
+    heard: Mutex<Option<LocalInstant>>,
+    /// On-time ticks since the last late one.
+    looks: AtomicU32,
+}
+
+impl Default for StallDetector {
+    fn default() -> Self {
+        Self {
+            heard: Mutex::default(),
+            looks: AtomicU32::new(RECOVERY_TICKS),
+        }
+    }
+}
+
+impl StallDetector {
+    /// Records a message from a leader.
+    pub(super) fn record_leader_contact(&self, now: LocalInstant) {
+        *self.heard.lock() = Some(now);
+    }
+
+    /// Whether the node has caught up on its messages since the last stall.
+    pub(super) fn is_caught_up(&self) -> bool {
+        self.looks.load(Ordering::Relaxed) >= RECOVERY_TICKS
+    }
+
+    fn tick(&self, is_late: bool) {
+        match is_late {
+            true => self.looks.store(0, Ordering::Relaxed),
+            false => {
+                let looks = self.looks.load(Ordering::Relaxed);
+                self.looks.store(looks.saturating_add(1), Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Time since the last message from a leader.
+    pub(super) fn silence(&self, now: LocalInstant) -> Duration {
+        self.heard.lock().map_or(Duration::MAX, |heard| now - heard)
+    }
+}
+
+/// Task that detects stalls. Enables elections only while the leader is silent, the node is not recovering from a
+/// stall, and no lease from before a restart can still hold.
+pub(super) async fn detect_stalls(inner: Arc<Inner>) {
+    let timing = inner.options.timing;
+    let pause = timing.heartbeat / 4;
+    let now = || LocalInstant::of(inner.pace.as_ref());
+    let mut may_elect = inner.restart_lease_until.is_none();
+    while !inner.is_closed.load(Ordering::Acquire) {
+        let due = now() + pause;
+        rt::Runtime::sleep_until(due).await;
+        let now = now();
+        let late = if now > due { now - due } else { Duration::ZERO };
+        inner.attention.tick(late > timing.heartbeat / 2);
+        let silence = inner.attention.silence(now);
+        let may = inner.restart_lease().is_none()
+            && inner.can_trust_silence()
+            && silence > timing.election_min / 2;
+        if may != may_elect {
+            may_elect = may;
+            inner.raft.runtime_config().elect(may);
+        }
+    }
+}

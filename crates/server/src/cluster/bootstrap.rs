@@ -1,0 +1,455 @@
+//! Cluster bootstrap: the HTTP API of a node that belongs to no cluster yet, and the protocol that picks one node to
+//! create the cluster.
+//!
+//! Nodes with the same start script wait for each other here. Each node that may bootstrap draws a random number at
+//! startup, its *claim*. In repeated *rounds* it asks every node in `join` to yield to that claim. It bootstraps once
+//! all of them have reported, within one round, that they belong to no cluster and yield.
+//!
+//! * A node yields only to the lowest claim among the nodes that it contacts itself, and only if that claim is lower
+//!   than its own. Yielding invalidates its own round, and for `PROMISE` it yields to no other claim.
+//! * A node that has decided to bootstrap never yields. A round that took longer than `ROUND_INTERVAL` is invalid.
+//!
+//! Of two nodes that contact each other, at most one bootstraps, regardless of delays and restarts. Each would need the
+//! other to yield during a round in which it did not yield itself, but the later of the two responses was sent during
+//! such a round and invalidated it. Two nodes that only share a third node cannot both bootstrap either: the third
+//! yields to neither if it does not contact them, and otherwise to one at a time. A node that is down or whose name
+//! does not resolve blocks the bootstrap, because it may be a member that holds the cluster's data.
+//!
+//! Older builds without claims send a join request instead. They read a rejection as "not a member" and may then
+//! bootstrap, so a join request also invalidates the round.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_api::http::{ClaimBody, ClaimReply};
+use firn_io::Env;
+use firn_peer::Tls;
+use firn_service::error::{Error, Result};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use crate::cluster::http_client::NodeClient;
+use crate::config::Config;
+use crate::credentials;
+use crate::health::{self, Check};
+use crate::http::body::Upload;
+use crate::http::cors::AllowedOrigins;
+use crate::http::route::Target;
+use crate::http::{Reply, discard_body, json, origin, problem, text_page};
+use crate::net::bind_policy;
+use crate::net::handshake::{HTTP1, Handshake};
+use crate::net::listen::AcceptErrors;
+
+/// Maximum number of concurrent connections.
+const MAX_CONNECTIONS: usize = 64;
+/// Maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum body size of a claim request.
+const CLAIM_BYTES: usize = 4096;
+/// Maximum duration of a valid round.
+const ROUND_INTERVAL: Duration = Duration::from_secs(6);
+/// Time after yielding during which a node yields to no other claim. Longer than the claimant's round.
+const PROMISE: Duration = Duration::from_secs(8);
+/// Interval at which an unchanged reason for waiting is logged again.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Incremented to invalidate the current round.
+    round: u64,
+    /// Claims of the nodes in `join`, as of the last round.
+    claims: Vec<u64>,
+    /// The claim that this node yielded to, and when that promise expires.
+    promise: Option<(u64, Instant)>,
+    /// This node has decided to bootstrap a cluster.
+    is_bootstrapping: bool,
+    /// The reason for waiting, and when it was last logged.
+    waits: String,
+    logged_at: Option<Instant>,
+}
+
+impl State {
+    fn is_promised(&self, to: Option<u64>, now: Instant) -> bool {
+        let promise = self.promise.filter(|&(_, until)| now < until);
+        promise.is_some_and(|(other, _)| Some(other) != to)
+    }
+
+    fn yields(&mut self, asked: u64, own: Option<u64>, now: Instant) -> bool {
+        let is_lowest = self.claims.contains(&asked)
+            && self.claims.iter().chain(&own).all(|&other| asked <= other);
+        if self.is_bootstrapping || !is_lowest || self.is_promised(Some(asked), now) {
+            return false;
+        }
+        self.round += 1;
+        self.promise = Some((asked, now + PROMISE));
+        true
+    }
+}
+
+/// One round of claim requests to all nodes in `join`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Round {
+    number: u64,
+    begun: Instant,
+}
+
+/// Bootstrap state and HTTP server of a node that belongs to no cluster yet.
+pub struct Bootstrap {
+    /// This node's claim, if it may bootstrap a cluster.
+    claim: Option<u64>,
+    peer: String,
+    /// The server is meant to be reachable from this machine only.
+    local: bool,
+    ask: NodeClient,
+    handshake: Arc<Handshake>,
+    state: Mutex<State>,
+}
+
+impl fmt::Debug for Bootstrap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Bootstrap")
+            .field("claim", &self.claim)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Bootstrap {
+    /// Creates the state for a node with the peer address `peer`. `tls` holds its client-facing certificates, if any.
+    pub fn new(env: &Env, config: &Config, peer: &str, tls: Option<Arc<Tls>>) -> Arc<Self> {
+        // 52 bits, so that every JSON parser can represent the claim exactly.
+        let draw = || env.entropy.next_u64() >> 12;
+        Arc::new(Self {
+            claim: config.init_cluster.then(draw),
+            peer: peer.to_owned(),
+            local: bind_policy::is_local(config),
+            ask: NodeClient::new(
+                tls.clone(),
+                credentials::join_token(config).ok().flatten().as_deref(),
+            ),
+            handshake: Handshake::new(tls, HTTP1, problem::plain_to_tls(), config),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Returns the client for calling other nodes.
+    pub(crate) fn ask(&self) -> &NodeClient {
+        &self.ask
+    }
+
+    /// Returns this node's claim, if it may bootstrap a cluster.
+    pub(crate) fn claim(&self) -> Option<u64> {
+        self.claim
+    }
+
+    /// Starts a round.
+    pub(crate) fn begin(&self) -> Round {
+        self.begin_at(Instant::now())
+    }
+
+    fn begin_at(&self, begun: Instant) -> Round {
+        let number = self.state.lock().round;
+        Round { number, begun }
+    }
+
+    /// Records the claims that the other nodes reported.
+    pub(crate) fn set_claims(&self, claims: Vec<u64>) {
+        self.state.lock().claims = claims;
+    }
+
+    /// Called when all nodes have yielded in `round`. Returns whether the round is still valid, in which case this node
+    /// bootstraps and never yields again.
+    pub(crate) fn decide(&self, round: Round) -> bool {
+        self.decide_at(round, Instant::now())
+    }
+
+    fn decide_at(&self, round: Round, now: Instant) -> bool {
+        let state = &mut *self.state.lock();
+        let counts = state.round == round.number && now < round.begun + ROUND_INTERVAL;
+        state.is_bootstrapping |=
+            self.claim.is_some() && counts && !state.is_promised(self.claim, now);
+        state.is_bootstrapping
+    }
+
+    /// Sets the reason for waiting, which is logged and reported to clients.
+    pub(crate) fn set_wait_reason(&self, what: String) {
+        let state = &mut *self.state.lock();
+        let is_old = state
+            .logged_at
+            .is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
+        if is_old || state.waits != what {
+            tracing::info!("this node belongs to no cluster yet: {what}");
+            state.logged_at = Some(Instant::now());
+        }
+        state.waits = what;
+    }
+
+    /// Responds to another node's claim, or to a probe without a claim.
+    fn answer(&self, claim: Option<u64>, now: Instant) -> ClaimReply {
+        let yields = match claim {
+            None => false,
+            // The node has contacted itself.
+            Some(_) if claim == self.claim => true,
+            Some(asked) => self.state.lock().yields(asked, self.claim, now),
+        };
+        ClaimReply {
+            member: false,
+            yields,
+            claim: self.claim,
+            peer: self.peer.clone(),
+        }
+    }
+
+    fn no_cluster(&self) -> Error {
+        let waits = self.state.lock().waits.clone();
+        let detail = format!("this node belongs to no cluster yet: {waits}");
+        Error {
+            retry_after_ms: Some(1_000),
+            ..Error::new(Code::NoLeader, detail)
+        }
+    }
+
+    async fn dispatch(&self, parts: &Parts, body: &mut Incoming) -> Result<Reply> {
+        origin::check(parts, self.local, &AllowedOrigins::default())?;
+        match Target::parse(parts.uri.path()) {
+            Some(Target::Livez) => Ok(text_page(StatusCode::OK, health::page("livez", &[], false))),
+            Some(Target::Readyz) => {
+                let check = Check {
+                    name: "cluster",
+                    failure: Some(self.no_cluster().detail),
+                };
+                let page = health::page("readyz", &[check], false);
+                Ok(text_page(StatusCode::SERVICE_UNAVAILABLE, page))
+            }
+            Some(Target::Claim) if parts.method == Method::POST => {
+                let read = super::http_client::read(body, CLAIM_BYTES).await;
+                let read =
+                    read.map_err(|error| Error::invalid(format!("cannot read the body: {error}")))?;
+                let asked: ClaimBody = serde_json::from_slice(&read)
+                    .map_err(|error| Error::new(Code::InvalidJson, error.to_string()))?;
+                Ok(json(
+                    StatusCode::OK,
+                    &self.answer(asked.claim, Instant::now()),
+                ))
+            }
+            Some(Target::Members) if parts.method == Method::POST => {
+                let state = &mut *self.state.lock();
+                if state.is_bootstrapping {
+                    let detail = "this node is bootstrapping a cluster";
+                    return Err(Error::new(Code::NoLeader, detail));
+                }
+                state.round += 1;
+                let detail = "this node belongs to no cluster yet";
+                Err(Error::new(Code::Unsupported, detail))
+            }
+            _ => Err(self.no_cluster()),
+        }
+    }
+
+    async fn reply(&self, request: http::Request<Incoming>) -> Reply {
+        let (parts, mut body) = request.into_parts();
+        let path = parts.uri.path();
+        let (reply, code) = match self.dispatch(&parts, &mut body).await {
+            Ok(reply) => (reply, "ok"),
+            Err(error) => (problem::reply(&error, path), error.code.name()),
+        };
+        // Drain the request body so that the client gets to read the reply. The connection closes either way.
+        discard_body(&parts, Upload::from(body), code).await;
+        reply
+    }
+
+    /// Runs `work`, and meanwhile serves `listener` if there is one.
+    pub async fn serve_during<T>(
+        self: &Arc<Self>,
+        listener: Option<&TcpListener>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let Some(listener) = listener else {
+            return work.await;
+        };
+        tokio::select! {
+            done = work => done,
+            never = self.serve(listener) => match never {},
+        }
+    }
+
+    /// Serves connections for as long as the future is polled.
+    async fn serve(self: &Arc<Self>, listener: &TcpListener) -> Infallible {
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let mut failures = AcceptErrors::default();
+        loop {
+            let stream = match listener.accept().await {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    failures.note(&error, None).await;
+                    continue;
+                }
+            };
+            let Ok(place) = Arc::clone(&permits).try_acquire_owned() else {
+                continue;
+            };
+            let (lobby, handshake) = (Arc::clone(self), Arc::clone(&self.handshake));
+            tokio::spawn(async move {
+                let answer = move |request| {
+                    let lobby = Arc::clone(&lobby);
+                    async move { Ok::<_, Infallible>(lobby.reply(request).await) }
+                };
+                let serve = async {
+                    let stream = handshake.begin(stream).await.ok()?;
+                    let connection = http1::Builder::new()
+                        .keep_alive(false)
+                        .half_close(true)
+                        .header_read_timeout(None)
+                        .serve_connection(TokioIo::new(stream), service_fn(answer));
+                    connection.await.ok()
+                };
+                // A client that disconnected or timed out will retry.
+                let _ = timeout(CONNECTION_TIMEOUT, serve).await;
+                drop(place);
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_io::rng::Rng;
+
+    use super::*;
+
+    fn lobby(claim: Option<u64>) -> Bootstrap {
+        Bootstrap {
+            claim,
+            peer: String::new(),
+            local: true,
+            ask: NodeClient::default(),
+            handshake: Handshake::new(None, HTTP1, String::new(), &Config::default()),
+            state: Mutex::default(),
+        }
+    }
+
+    #[test]
+    fn the_lower_claim_founds() {
+        let now = Instant::now();
+        let yields = |lobby: &Bootstrap, claim| lobby.answer(claim, now).yields;
+        let (low, high) = (lobby(Some(1)), lobby(Some(2)));
+        assert!(!yields(&high, low.claim()), "the claim is not known yet");
+        low.set_claims(vec![2]);
+        high.set_claims(vec![1]);
+        let (of_low, of_high) = (low.begin_at(now), high.begin_at(now));
+        assert!(!yields(&low, high.claim()));
+        assert!(yields(&high, low.claim()));
+        assert!(!high.decide_at(of_high, now), "the node has yielded");
+        assert!(
+            !high.decide_at(high.begin_at(now), now),
+            "the promise still holds"
+        );
+        assert!(
+            !low.decide_at(of_low, now + ROUND_INTERVAL),
+            "the round timed out"
+        );
+        assert!(low.decide_at(of_low, now));
+        // After deciding, a node does not yield even to the lowest claim.
+        low.set_claims(vec![0, 2]);
+        assert!(!yields(&low, Some(0)));
+        // Neither the node's own request nor a node without a claim blocks the bootstrap.
+        assert!(yields(&low, low.claim()));
+        let joins = lobby(None);
+        joins.set_claims(vec![1, 2]);
+        assert!(yields(&joins, low.claim()));
+        assert!(!yields(&joins, high.claim()));
+        assert!(
+            !joins.decide_at(joins.begin_at(now), now),
+            "a node without a claim never bootstraps"
+        );
+    }
+
+    /// A simulated node and the requests and responses of its current round.
+    struct Asking {
+        lobby: Bootstrap,
+        asks: Vec<usize>,
+        round: Round,
+        asked: Vec<bool>,
+        answers: Vec<Option<ClaimReply>>,
+    }
+
+    impl Asking {
+        fn new(rng: &mut Rng, asks: Vec<usize>, now: Instant) -> Self {
+            let lobby = lobby(Some(rng.next_u64()));
+            Self {
+                round: lobby.begin_at(now),
+                asked: vec![false; asks.len()],
+                answers: vec![None; asks.len()],
+                lobby,
+                asks,
+            }
+        }
+
+        /// Ends a round in which all nodes responded. Returns whether this node bootstraps.
+        fn end_round(&mut self, now: Instant) -> bool {
+            let answers = self.answers.iter().flatten();
+            let claims = answers.clone().filter_map(|answer| answer.claim).collect();
+            let all = answers.clone().all(|answer| answer.yields);
+            self.lobby.set_claims(claims);
+            let founds = all && self.lobby.decide_at(self.round, now);
+            self.round = self.lobby.begin_at(now);
+            self.asked.fill(false);
+            self.answers.fill(None);
+            founds
+        }
+    }
+
+    /// With random starts, restarts and delays, two nodes never both bootstrap, whether `join` lists all other nodes,
+    /// all nodes, or one seed.
+    #[test]
+    fn two_never_found() {
+        let mut founded_in = 0;
+        for seed in 0..3_000 {
+            let mut rng = Rng::new(seed);
+            let nodes = 2 + rng.index(3);
+            let asks = |at: usize| match seed % 3 {
+                0 => (0..nodes).filter(|&other| other != at).collect(),
+                1 => (0..nodes).collect(),
+                _ => vec![0],
+            };
+            let mut now = Instant::now();
+            let mut all: Vec<Asking> = (0..nodes)
+                .map(|at| Asking::new(&mut rng, asks(at), now))
+                .collect();
+            let mut founders = Vec::new();
+            for _ in 0..800 {
+                now += Duration::from_millis(rng.index(100) as u64);
+                let at = rng.index(nodes);
+                // Restart a node that has not bootstrapped.
+                if rng.index(100) == 0 && !founders.contains(&at) {
+                    all[at] = Asking::new(&mut rng, asks(at), now);
+                }
+                let place = rng.index(all[at].asks.len());
+                let claim = all[at].lobby.claim();
+                if !all[at].asked[place] {
+                    let answer = all[all[at].asks[place]].lobby.answer(claim, now);
+                    all[at].answers[place] = Some(answer);
+                    all[at].asked[place] = true;
+                }
+                let has_all = all[at].answers.iter().all(Option::is_some);
+                if has_all && rng.index(2) == 0 && all[at].end_round(now) && !founders.contains(&at)
+                {
+                    founders.push(at);
+                }
+            }
+            assert!(founders.len() <= 1, "seed {seed}: {founders:?}");
+            founded_in += usize::from(!founders.is_empty());
+        }
+        assert!(founded_in > 2_000, "{founded_in}");
+    }
+}

@@ -1,0 +1,307 @@
+//! Peer discovery: a node whose address changed announces it, and finds other nodes whose addresses changed.
+//!
+//! A task runs once a second ([`run`]). After each start it announces this node's addresses to every member, and
+//! keeps announcing them to the leader until the membership has them. If a member is unreachable, or this node is not
+//! ready, the task queries the HTTP API at the addresses in `join` (read at every start) and at the members' last known
+//! addresses. The responses contain peer addresses. These are only hints: the peer handshake verifies the node's
+//! identity (see [`firn_peer`]).
+//!
+//! A node that was removed while it was down finds out the same way: a leader with a quorum does not list it. The node
+//! keeps running, so that an operator can see why it is not ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use firn_api::http::ClusterReply;
+use firn_replica::message::AddressUpdateResponse;
+use firn_replica::{Member, MemberChange, Replicator, Status};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::config::Config;
+
+/// Interval between rounds of the task.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for an HTTP request to another node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum backoff between searches for unreachable nodes.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Consecutive rounds of not being ready after which a node searches for the others and checks its membership.
+const UNREADY_ROUNDS: u32 = 3;
+/// Number of times that a leader must omit this node before the node considers itself removed.
+const REMOVAL_CONFIRMATIONS: u32 = 2;
+
+/// A node's addresses according to its settings.
+#[derive(Clone, Debug)]
+pub struct OwnAddresses {
+    member: Member,
+    /// Whether each address (peer, HTTP, RESP) comes from an `advertise_*` setting rather than from the listener.
+    is_given: [bool; 3],
+}
+
+/// Returns whether the listen address `bound` is usable by peers that currently know the node as `known`.
+fn is_usable(bound: &str, known: &str) -> bool {
+    let ip = |address: &str| -> Option<IpAddr> {
+        let (host, _) = address.rsplit_once(':')?;
+        match host {
+            "localhost" => Some(IpAddr::from([127, 0, 0, 1])),
+            host => host.trim_matches(['[', ']']).parse().ok(),
+        }
+    };
+    match ip(bound) {
+        Some(all) if all.is_unspecified() => false,
+        Some(own) if own.is_loopback() => {
+            known.is_empty() || ip(known).is_some_and(|known| known.is_loopback())
+        }
+        _ => true,
+    }
+}
+
+impl OwnAddresses {
+    /// `member` holds the listen addresses, or the advertised ones where they are set.
+    pub fn new(config: &Config, member: Member) -> Self {
+        Self {
+            member,
+            is_given: [
+                config.advertise_peer.is_some(),
+                config.advertise_http.is_some(),
+                config.advertise_resp.is_some(),
+            ],
+        }
+    }
+
+    /// Returns the addresses to advertise, given the ones in the membership. A wildcard or loopback address does not
+    /// replace a routable one.
+    pub(crate) fn to_advertise(&self, known: Option<&Member>) -> Member {
+        let Some(known) = known else {
+            return self.member.clone();
+        };
+        let choose = |at: usize, own: &String, known: &String| {
+            if self.is_given[at] || is_usable(own, known) {
+                own.clone()
+            } else {
+                known.clone()
+            }
+        };
+        Member {
+            address: choose(0, &self.member.address, &known.address),
+            http: choose(1, &self.member.http, &known.http),
+            resp: choose(2, &self.member.resp, &known.resp),
+        }
+    }
+}
+
+/// State that the task keeps between rounds.
+#[derive(Debug, Default)]
+struct TaskState {
+    /// The addresses last announced to each node.
+    told: BTreeMap<u64, Member>,
+    /// Nodes whose build does not support the announcement, with the term. A restart may bring a newer build.
+    unsupported: BTreeSet<(u64, u64)>,
+    /// Consecutive rounds in which the node was not ready.
+    troubled: u32,
+    /// Time of the next search, and the backoff after it.
+    search: Option<(Instant, Duration)>,
+    /// Number of times that a leader did not list this node as a member.
+    unknown: u32,
+    /// The last warning that was logged.
+    last_warning: String,
+}
+
+impl TaskState {
+    fn warn(&mut self, what: String) {
+        if self.last_warning != what {
+            tracing::warn!("{what}");
+            self.last_warning = what;
+        }
+    }
+
+    /// Returns whether a search is due, and if so schedules the next one.
+    fn is_due(&mut self) -> bool {
+        let now = Instant::now();
+        let (at, pause) = self.search.unwrap_or((now, ROUND_INTERVAL));
+        if now < at {
+            return false;
+        }
+        self.search = Some((now + pause, (pause * 2).min(MAX_BACKOFF)));
+        true
+    }
+}
+
+/// Keeps this node's and its peers' addresses up to date until the node is closed. `join` lists HTTP addresses at which
+/// peers may be found.
+pub async fn run(weak: Weak<Cluster>, join: Vec<String>) {
+    let mut memory = TaskState::default();
+    while let Some(cluster) = weak.upgrade() {
+        round(&cluster, &join, &mut memory).await;
+        drop(cluster);
+        sleep(ROUND_INTERVAL).await;
+    }
+}
+
+async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) {
+    let status = cluster.node.status();
+    let (me, members) = (status.node, &status.membership.nodes);
+    let known = members.get(&me);
+    let here = cluster.here.to_advertise(known);
+    let is_moved = known.is_some_and(|known| *known != here);
+    if cluster.is_troubled() {
+        memory.troubled += 1;
+        if memory.troubled % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
+            // Peers may have lost the announcement, or moved.
+            memory.told.clear();
+        }
+    } else {
+        (memory.troubled, memory.unknown) = (0, 0);
+        cluster.set_removed(None);
+    }
+    if is_moved && status.leader == Some(me) {
+        let moved = cluster
+            .node
+            .change_members(MemberChange::UpdateAddresses(me, here.clone()));
+        if let Err(error) = moved.await {
+            tracing::debug!(%error, "cannot update this node's address in the membership");
+        }
+    }
+    let is_to_be_told = |id: &u64| {
+        let leads = is_moved
+            && status.leader == Some(*id)
+            && !memory.unsupported.contains(&(*id, status.term));
+        *id != me && (leads || memory.told.get(id) != Some(&here))
+    };
+    let ids: Vec<u64> = members.keys().copied().filter(is_to_be_told).collect();
+    let tell = ids
+        .iter()
+        .map(|&id| cluster.node.announce_address(id, here.clone()));
+    let mut away = BTreeSet::new();
+    for (id, answer) in ids.iter().copied().zip(join_all(tell).await) {
+        match answer {
+            Ok(Some(AddressUpdateResponse::Refused(why))) => {
+                let known = known.map_or("", |known| &known.address);
+                memory.warn(format!(
+                    "the cluster keeps the address {known} for this node and rejected {}: {why}",
+                    here.address
+                ));
+            }
+            Ok(Some(_)) => {
+                memory.told.insert(id, here.clone());
+            }
+            Ok(None) => {
+                memory.told.insert(id, here.clone());
+                memory.unsupported.insert((id, status.term));
+            }
+            Err(error) => {
+                tracing::debug!(node = id, %error, "cannot announce this node's address");
+                away.insert(id);
+            }
+        }
+    }
+    let is_unsupported = |id: &u64| is_moved && memory.unsupported.contains(&(*id, status.term));
+    if let Some(leader) = status.leader.filter(is_unsupported) {
+        memory.warn(format!(
+            "the leader, node {leader}, runs a build that cannot update this node's address: transfer \
+             leadership to a node with this build (firn cluster transfer), or upgrade the leader"
+        ));
+    }
+    let is_lost = memory.troubled >= UNREADY_ROUNDS;
+    if (!away.is_empty() || is_lost) && memory.is_due() {
+        search(cluster, join, &status, &here, memory).await;
+    } else if away.is_empty() && !is_lost {
+        memory.search = None;
+    }
+}
+
+/// Queries the HTTP API of other nodes for peer addresses and for this node's membership.
+async fn search(
+    cluster: &Arc<Cluster>,
+    join: &[String],
+    status: &Status,
+    here: &Member,
+    memory: &mut TaskState,
+) {
+    let members = &status.membership.nodes;
+    let mut addresses: BTreeSet<&str> = join.iter().map(String::as_str).collect();
+    addresses.extend(members.values().map(|member| &*member.http));
+    let is_other = |address: &&str| !address.is_empty() && *address != here.http;
+    let asked = addresses.into_iter().filter(is_other);
+    let ask = cluster.client();
+    let asked = asked.map(|at| ask.get::<ClusterReply>(at, "/v1/cluster", REQUEST_TIMEOUT));
+    let replies = join_all(asked).await;
+    let ours = cluster.identity.cluster.to_string();
+    let (mut leader, mut is_known) = (None, false);
+    let transport = cluster.network.transport();
+    for reply in replies.into_iter().flatten() {
+        if reply.cluster != ours || reply.node == status.node {
+            continue;
+        }
+        for other in &reply.members {
+            let known = members.get(&other.node).map(|known| &known.address);
+            // The responder knows its own address best, and may have newer addresses for other nodes.
+            let is_news = other.node != status.node && known != Some(&other.peer);
+            if is_news && !other.peer.is_empty() {
+                transport.add_address(other.node, &other.peer);
+            }
+        }
+        let leads = reply.role == "leader" && reply.trouble.is_none();
+        if leads && reply.members.iter().any(|other| other.node == status.node) {
+            is_known = true;
+        } else if leads {
+            leader = Some(reply.node);
+        }
+    }
+    if is_known {
+        memory.unknown = 0;
+        cluster.set_removed(None);
+    } else if let Some(leader) = leader.filter(|_| memory.troubled >= UNREADY_ROUNDS) {
+        memory.unknown += 1;
+        if memory.unknown >= REMOVAL_CONFIRMATIONS {
+            cluster.set_removed(Some(format!(
+                "node {} was removed from the cluster (the leader is node {leader}) and its data is no longer \
+                 updated. To add it again, stop it, empty its data_dir, and start it with join; it will get a \
+                 new ID",
+                status.node
+            )));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_that_says_nothing_to_others_changes_nothing() {
+        for (bound, known, says) in [
+            ("0.0.0.0:7001", "node1:7001", false),
+            ("[::]:7001", "10.0.0.1:7001", false),
+            ("127.0.0.1:7001", "10.0.0.1:7001", false),
+            ("127.0.0.1:7002", "node1:7001", false),
+            ("127.0.0.1:7002", "127.0.0.1:7001", true),
+            ("[::1]:7002", "localhost:7001", true),
+            ("10.0.0.2:7001", "10.0.0.1:7001", true),
+            ("node2:7001", "node1:7001", true),
+            ("127.0.0.1:6379", "", true),
+            ("", "127.0.0.1:6379", true),
+        ] {
+            assert_eq!(is_usable(bound, known), says, "{bound} {known}");
+        }
+        let member = |port: u16| Member {
+            address: format!("0.0.0.0:{port}"),
+            http: format!("10.0.0.1:{port}"),
+            resp: String::new(),
+        };
+        let mut here = OwnAddresses {
+            member: member(2),
+            is_given: [false; 3],
+        };
+        let known = member(1);
+        assert_eq!(here.to_advertise(None), member(2));
+        let told = here.to_advertise(Some(&known));
+        assert_eq!((&*told.address, &*told.http), ("0.0.0.0:1", "10.0.0.1:2"));
+        here.is_given[0] = true;
+        assert_eq!(here.to_advertise(Some(&known)), member(2));
+    }
+}

@@ -1,0 +1,201 @@
+//! HTTP client with which a node calls the public HTTP API of other nodes.
+//!
+//! Nodes are assumed to be configured alike: a node that serves clients over TLS also uses TLS to call the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::http::{ClaimBody, ClaimReply, FORMAT_VERSION_HEADER};
+use firn_peer::Tls;
+use firn_replica::formats;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
+use http::{Method, Request, StatusCode};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::time::timeout;
+
+use crate::net::handshake::HTTP1;
+
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Timeout for asking a node whether it is a cluster member.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Reads a small body into memory.
+///
+/// # Errors
+/// The body is longer than `max_bytes` bytes, or the connection fails.
+pub(crate) async fn read(body: &mut Incoming, max_bytes: usize) -> std::io::Result<Vec<u8>> {
+    let mut received = Vec::new();
+    loop {
+        let mut pinned = std::pin::Pin::new(&mut *body);
+        let frame = std::future::poll_fn(|cx| pinned.as_mut().poll_frame(cx)).await;
+        let Some(frame) = frame else {
+            return Ok(received);
+        };
+        let frame = frame.map_err(std::io::Error::other)?;
+        if let Some(data) = frame.data_ref() {
+            received.extend_from_slice(data);
+        }
+        if received.len() > max_bytes {
+            return Err(std::io::Error::other("the body is too large"));
+        }
+    }
+}
+
+/// An HTTP body that consists of a single chunk.
+struct OneChunk(Option<Bytes>);
+
+impl http_body::Body for OneChunk {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        mut self: std::pin::Pin<&mut Self>,
+        _: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, Self::Error>>> {
+        std::task::Poll::Ready(self.0.take().map(|bytes| Ok(http_body::Frame::data(bytes))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_none()
+    }
+}
+
+/// Sends a request and reads the response.
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<OneChunk>,
+) -> std::io::Result<(StatusCode, Vec<u8>)> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(std::io::Error::other)?;
+    tokio::spawn(connection);
+    let reply = sender.send_request(request).await;
+    let reply = reply.map_err(|error| {
+        std::io::Error::other(match error.is_parse() || error.is_incomplete_message() {
+            true => format!(
+                "no HTTP response ({error}): check that this is the node's --http address, not its --peer-addr"
+            ),
+            false => error.to_string(),
+        })
+    })?;
+    let status = reply.status();
+    let answer = read(&mut reply.into_body(), MAX_RESPONSE_BYTES).await?;
+    Ok((status, answer))
+}
+
+/// Client for the HTTP API of other nodes.
+#[derive(Clone, Debug, Default)]
+pub struct NodeClient {
+    tls: Option<Arc<Tls>>,
+    /// `Authorization` header that carries the join token.
+    token: Option<HeaderValue>,
+}
+
+impl NodeClient {
+    /// Creates a client that uses TLS if `tls` is given, and sends the join token if `token` is given.
+    pub fn new(tls: Option<Arc<Tls>>, token: Option<&str>) -> Self {
+        let header = token.map(|token| HeaderValue::try_from(format!("Bearer {token}")));
+        let token = header.and_then(|header| header.ok()).map(|mut header| {
+            header.set_sensitive(true);
+            header
+        });
+        Self { tls, token }
+    }
+
+    async fn send(
+        &self,
+        to: impl ToSocketAddrs,
+        address: &str,
+        (method, path, body): (Method, &str, Option<Vec<u8>>),
+        time_limit: Duration,
+    ) -> Result<(StatusCode, Vec<u8>), String> {
+        let work = async {
+            // The origin check accepts a host name in `Host` only if the server listens on a non-loopback address.
+            // Otherwise its error explains the problem.
+            let mut request = Request::builder()
+                .method(method)
+                .uri(path)
+                .header(HOST, address)
+                .header(CONTENT_TYPE, "application/json")
+                .header(FORMAT_VERSION_HEADER, formats::NEWEST)
+                .body(OneChunk(body.map(Bytes::from)))
+                .map_err(std::io::Error::other)?;
+            if let Some(token) = &self.token {
+                request.headers_mut().insert(AUTHORIZATION, token.clone());
+            }
+            let stream = TcpStream::connect(to).await?;
+            let Some(tls) = &self.tls else {
+                return exchange(stream, request).await;
+            };
+            let stream = tls.connect(address, HTTP1, stream).await.map_err(|error| {
+                std::io::Error::other(format!(
+                    "TLS: {error} (this node has tls_cert, so the other nodes need it too; set tls_ca to the \
+                     CA that signed their certificates)"
+                ))
+            })?;
+            exchange(stream, request).await
+        };
+        match timeout(time_limit, Box::pin(work)).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error)) => Err(format!("{address}: {error}")),
+            Err(_) => Err(format!(
+                "{address}: no response within {}s",
+                time_limit.as_secs()
+            )),
+        }
+    }
+
+    /// Posts `body` as JSON to `to`, with `address` as the host name. Returns the response status and body.
+    ///
+    /// # Errors
+    /// A message that includes the address: the node is unreachable, or its response is not complete in time.
+    pub(crate) async fn post(
+        &self,
+        to: impl ToSocketAddrs,
+        address: &str,
+        path: &str,
+        body: &impl Serialize,
+        time_limit: Duration,
+    ) -> Result<(StatusCode, Vec<u8>), String> {
+        // Serializing a plain struct cannot fail.
+        let body = serde_json::to_vec(body).unwrap_or_default();
+        let request = (Method::POST, path, Some(body));
+        self.send(to, address, request, time_limit).await
+    }
+
+    /// Gets `path` from `address` and parses the JSON response.
+    ///
+    /// # Errors
+    /// The errors of [`NodeClient::post`], an error status, or an unexpected response body.
+    pub(crate) async fn get<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        path: &str,
+        time_limit: Duration,
+    ) -> Result<T, String> {
+        let request = (Method::GET, path, None);
+        let (status, answer) = self.send(address, address, request, time_limit).await?;
+        if !status.is_success() {
+            return Err(format!("{address}: {status}"));
+        }
+        serde_json::from_slice(&answer).map_err(|error| format!("{address}: {error}"))
+    }
+
+    /// Returns whether the node at `http` belongs to no cluster and has the peer address `peer`.
+    pub(crate) async fn is_unjoined(&self, http: &str, peer: &str) -> bool {
+        let (path, claim) = ("/v1/cluster/claim", ClaimBody::default());
+        let answered = self.post(http, http, path, &claim, PROBE_TIMEOUT).await;
+        let reply = answered.ok().filter(|(status, _)| status.is_success());
+        let reply =
+            reply.and_then(|(_, answer)| serde_json::from_slice::<ClaimReply>(&answer).ok());
+        reply.is_some_and(|reply| !reply.member && reply.peer == peer)
+    }
+}

@@ -1,0 +1,169 @@
+//! Buffers input from clients that pipeline many requests before they read a reply.
+//!
+//! Unread replies fill the socket buffers and block the server's write. If the client is itself blocked on sending,
+//! both deadlock. So once a write has been blocked for [`AHEAD_AFTER`], the connection keeps reading, up to
+//! `limits.body_bytes`, which count against `limits.inflight_bytes`. The buffered requests run when replies can be sent
+//! again. A client that sends more without reading blocks until `limits.write_timeout` closes the connection.
+
+use std::collections::VecDeque;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use firn_service::Core;
+use socket2::SockRef;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Sleep;
+
+use crate::net::stream::Stream;
+
+/// Time that a write must be blocked before input is buffered. A client that reads its replies does so sooner.
+pub(crate) const AHEAD_AFTER: Duration = Duration::from_millis(10);
+/// Size of each buffer chunk.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Size of the first piece, which is not counted: a blocked client can send a `PING` however full the memory is.
+const FIRST_CHUNK_BYTES: usize = 4 << 10;
+
+/// Interval between retries while no memory can be reserved.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Buffered client input.
+#[derive(Debug)]
+pub(crate) struct InputBuffer {
+    service: Core,
+    pieces: VecDeque<Piece>,
+    /// The client has closed its sending side.
+    ended: bool,
+    /// Retry timer, set while no memory is available.
+    waits: Option<Pin<Box<Sleep>>>,
+}
+
+#[derive(Debug)]
+struct Piece {
+    bytes: Vec<u8>,
+    /// Number of bytes already consumed.
+    taken: usize,
+    room: Option<OwnedSemaphorePermit>,
+}
+
+/// The state of a client, as [`InputBuffer::poll_peer`] finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Peer {
+    /// All input was read, and the connection is open.
+    Connected,
+    /// More input has just arrived. The task will be woken to read it.
+    Sending,
+    /// There is no memory for the remaining input, so a disconnect cannot be seen.
+    Overflowing,
+    /// The client has closed the connection or its sending half, or the connection failed.
+    Gone,
+}
+
+impl InputBuffer {
+    pub(crate) fn new(service: Core) -> Self {
+        Self {
+            service,
+            pieces: VecDeque::new(),
+            ended: false,
+            waits: None,
+        }
+    }
+
+    /// Reads more input. Also returns `Pending` when the buffer is full, so the caller must wait on another event too.
+    pub(crate) fn poll_more(
+        &mut self,
+        stream: &mut Stream,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        while !self.ended {
+            // Allocate only once there is input.
+            ready!(stream.poll_read_ready(cx))?;
+            let Some(piece) = self.room() else {
+                let again = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
+                ready!(self.waits.get_or_insert_with(again).as_mut().poll(cx));
+                self.waits = None;
+                continue;
+            };
+            match stream.try_read_buf(&mut piece.bytes) {
+                // The next reader of the socket sees the end of stream again.
+                Ok(0) => self.ended = true,
+                Ok(_) => return Poll::Ready(Ok(())),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+            self.pieces.pop_back_if(|piece| piece.bytes.is_empty());
+        }
+        Poll::Pending
+    }
+
+    /// Returns a chunk with spare capacity, or `None` if a memory limit is reached.
+    fn room(&mut self) -> Option<&mut Piece> {
+        let has_room = |piece: &Piece| piece.bytes.len() < piece.bytes.capacity();
+        if !self.pieces.back().is_some_and(has_room) {
+            let most = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
+            let (bytes, room) = match self.pieces.front() {
+                None => (FIRST_CHUNK_BYTES, None),
+                Some(first) => {
+                    let counted = self.pieces.len() - usize::from(first.room.is_none());
+                    if counted * CHUNK_BYTES >= most {
+                        return None;
+                    }
+                    (
+                        CHUNK_BYTES,
+                        Some(self.service.reserve_body(CHUNK_BYTES).ok()?),
+                    )
+                }
+            };
+            self.pieces.push_back(Piece {
+                bytes: Vec::with_capacity(bytes),
+                taken: 0,
+                room,
+            });
+        }
+        self.pieces.back_mut()
+    }
+
+    /// Passes up to `most` buffered bytes to `into`, in order. Does nothing if the buffer is empty.
+    pub(crate) fn take(&mut self, most: usize, into: impl FnOnce(&[u8])) {
+        let Some(piece) = self.pieces.front_mut() else {
+            return;
+        };
+        let rest = &piece.bytes[piece.taken..];
+        let bytes = &rest[..rest.len().min(most)];
+        piece.taken += bytes.len();
+        into(bytes);
+        if piece.taken == piece.bytes.len() {
+            self.pieces.pop_front();
+        }
+    }
+
+    /// Reads all that has arrived, to learn whether the client is still connected: the end of a stream is visible only
+    /// behind its last byte. Registers the task for further input.
+    pub(crate) fn poll_peer(&mut self, stream: &mut Stream, cx: &mut Context<'_>) -> Peer {
+        loop {
+            match self.poll_more(stream, cx) {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(_)) => return Peer::Gone,
+                Poll::Pending if self.ended => return Peer::Gone,
+                Poll::Pending => break,
+            }
+        }
+        // The runtime learns of readiness late, so ask the kernel.
+        match SockRef::from(stream.socket()).peek(&mut [MaybeUninit::uninit()]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Peer::Connected,
+            Ok(0) | Err(_) => Peer::Gone,
+            Ok(_) if self.room().is_none() => Peer::Overflowing,
+            Ok(_) => {
+                self.pieces.pop_back_if(|piece| piece.bytes.is_empty());
+                Peer::Sending
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pieces.is_empty()
+    }
+}

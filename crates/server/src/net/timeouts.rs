@@ -1,0 +1,503 @@
+//! Timeouts for slow HTTP clients.
+//!
+//! hyper can limit the time for a request's head, but it cannot tell an idle connection from one that sends a head byte
+//! by byte, or detect a client that stops reading a reply. [`TimeoutStream`] sits between hyper and the socket and
+//! tracks the connection's phase:
+//!
+//! | Phase | From | Limit |
+//! |---|---|---|
+//! | idle | accept, or the end of a reply | `limits.idle_timeout` |
+//! | head | the first byte of a request | `limits.header_timeout`; then 408 |
+//! | busy | the head is complete | none here: the body has its own timeout |
+//!
+//! A pipelined head may start before the previous reply is sent. If the bytes received with the previous request do not
+//! end in a blank line, the phase after the reply is "head". After a body with a `Content-Length` this cannot be
+//! detected, so the connection is idle until the next byte.
+//!
+//! In every phase, a write that makes no progress for `limits.write_timeout` closes the connection. Meanwhile, input
+//! from an HTTP/1 client is buffered (`input_buffer`).
+//!
+//! The first bytes distinguish HTTP/2 from HTTP/1 ([`TimeoutStream::protocol`]). HTTP/2 has no such phases, because
+//! requests overlap and frames arrive at any time. For HTTP/2, [`TimeoutStream`] times only writes, and
+//! [`crate::http2`] handles the other timeouts.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use firn_service::Core;
+use firn_service::access::rate_limit::Client;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep};
+
+use crate::config::Timeouts;
+use crate::net::input_buffer::{AHEAD_AFTER, InputBuffer};
+use crate::net::stream::Stream;
+
+const IDLE: u64 = 0;
+const HEAD: u64 = 1;
+const BUSY: u64 = 2;
+const PHASE: u64 = 3;
+
+/// Minimum size of an HTTP/2 write that counts as progress. Ping acknowledgements are smaller.
+const PROGRESS_BYTES: usize = 64;
+
+/// State shared between a connection and its requests.
+#[derive(Debug)]
+pub struct Activity {
+    /// The low two bits are the phase. The other bits count requests, to distinguish the same phase of different
+    /// requests.
+    phase: AtomicU64,
+    /// Number of requests in progress.
+    open: AtomicU64,
+    /// Incremented when a request starts or ends, and by each write of at least `PROGRESS_BYTES`.
+    progress: AtomicU64,
+    /// The last bytes received were not the end of a head or of a chunked body.
+    cut: AtomicBool,
+    /// The request body has a `Content-Length`, so its end has no marker.
+    sized: AtomicBool,
+    /// A request on this connection was authenticated.
+    is_authenticated: AtomicBool,
+    peer: IpAddr,
+    certificate_name: Option<Arc<str>>,
+}
+
+impl Default for Activity {
+    fn default() -> Self {
+        Self::of(IpAddr::V4(Ipv4Addr::UNSPECIFIED), None)
+    }
+}
+
+impl Activity {
+    /// Creates the state for a connection from `peer`. `certified` is the name in the client certificate
+    /// ([`Stream::certified`]).
+    pub fn of(peer: IpAddr, certified: Option<Arc<str>>) -> Self {
+        let (phase, open, progress) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+        Self {
+            phase,
+            open,
+            progress,
+            cut: AtomicBool::new(false),
+            sized: AtomicBool::new(false),
+            is_authenticated: AtomicBool::new(false),
+            peer,
+            certificate_name: certified,
+        }
+    }
+
+    /// Returns the name in the client certificate, if the client sent one.
+    pub fn certificate_name(&self) -> Option<&Arc<str>> {
+        self.certificate_name.as_ref()
+    }
+
+    /// Returns the client's identity for rate limiting.
+    pub(crate) fn client(&self) -> Client {
+        Client::at(self.peer)
+    }
+
+    /// Records whether the current request has a body with a `Content-Length`.
+    pub(crate) fn sized(&self, sized: bool) {
+        self.sized.store(sized, Ordering::Relaxed);
+    }
+
+    /// Records that a request was authenticated. Until then nothing is read ahead on a server with users.
+    pub(crate) fn authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that a request's head is complete.
+    pub(crate) fn busy(&self) {
+        self.open.fetch_add(1, Ordering::Relaxed);
+        self.progress.fetch_add(1, Ordering::Relaxed);
+        self.phase.fetch_or(BUSY | HEAD, Ordering::Relaxed);
+    }
+
+    /// Records that a reply was sent.
+    pub(crate) fn idle(&self) {
+        let mut counted = (self.phase.load(Ordering::Relaxed) | PHASE) + 1;
+        if self.cut.load(Ordering::Relaxed) && !self.sized.load(Ordering::Relaxed) {
+            // The next head started in the same read as this request.
+            counted |= HEAD;
+        }
+        self.phase.store(counted, Ordering::Relaxed);
+        self.progress.fetch_add(1, Ordering::Relaxed);
+        self.open.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Returns `None` while requests are in progress, and otherwise a counter that is constant while the connection is
+    /// idle.
+    pub(crate) fn idle_counter(&self) -> Option<u64> {
+        let open = self.open.load(Ordering::Relaxed);
+        (open == 0).then(|| self.progress.load(Ordering::Relaxed))
+    }
+
+    fn bytes_arrived(&self, cut: bool) {
+        self.cut.store(cut, Ordering::Relaxed);
+        let now = self.phase.load(Ordering::Relaxed);
+        if now & PHASE == IDLE {
+            self.phase.store(now | HEAD, Ordering::Relaxed);
+        }
+    }
+
+    fn bytes_sent(&self, count: usize) {
+        if count >= PROGRESS_BYTES {
+            self.progress.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.phase.load(Ordering::Relaxed)
+    }
+}
+
+/// A socket that fails with a timeout if its client is too slow.
+#[derive(Debug)]
+pub struct TimeoutStream {
+    stream: Stream,
+    core: Core,
+    activity: Arc<Activity>,
+    pace: Timeouts,
+    reading: Option<ReadTimer>,
+    writing: Option<Pin<Box<Sleep>>>,
+    /// A write has been blocked long enough that the client may be blocked on its own write.
+    is_stuck: bool,
+    /// Input buffered while the write is blocked.
+    ahead: InputBuffer,
+    /// Deadline for the client to close after the server has shut down its side.
+    closing: Option<Pin<Box<Sleep>>>,
+    /// Bytes consumed by protocol detection, to be returned by the next read.
+    first: Vec<u8>,
+    /// The last bytes that were read.
+    last: [u8; 4],
+    multiplexed: bool,
+}
+
+/// The read timeout. The deadline changes with every request, so for speed the timer is normally reset only when it
+/// fires. It keeps running while requests are served.
+#[derive(Debug)]
+struct ReadTimer {
+    /// The phase value that `deadline` belongs to.
+    of: u64,
+    deadline: Instant,
+    /// Fires no later than at `deadline`.
+    timer: Pin<Box<Sleep>>,
+}
+
+impl ReadTimer {
+    fn new(of: u64, allowed: Duration) -> Self {
+        let deadline = Instant::now() + allowed;
+        let timer = Box::pin(tokio::time::sleep_until(deadline));
+        Self {
+            of,
+            deadline,
+            timer,
+        }
+    }
+
+    /// Ready when the phase `of` has lasted longer than `allowed`.
+    fn poll(&mut self, of: u64, allowed: Duration, cx: &mut Context<'_>) -> Poll<()> {
+        if self.of != of {
+            self.of = of;
+            self.deadline = Instant::now() + allowed;
+            if self.deadline < self.timer.deadline() {
+                self.timer.as_mut().reset(self.deadline);
+            }
+        }
+        while self.timer.as_mut().poll(cx).is_ready() {
+            if self.timer.deadline() >= self.deadline {
+                return Poll::Ready(());
+            }
+            self.timer.as_mut().reset(self.deadline);
+        }
+        Poll::Pending
+    }
+}
+
+/// The HTTP version of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// HTTP/1.1, HTTP/1.0, or unrecognized input, which is treated as HTTP/1.
+    Http1,
+    /// HTTP/2 with prior knowledge.
+    Http2,
+}
+
+/// The HTTP/2 connection preface. No HTTP/1 request starts like it (RFC 9113, 3.4).
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+const TOO_SLOW: &[u8] = b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\n\
+content-type: application/problem+json\r\ncontent-length: 157\r\n\r\n\
+{\"type\":\"urn:firn:error:request_timeout\",\"title\":\"The request arrived too slowly\",\
+\"status\":408,\"detail\":\"see limits.header_timeout\",\"code\":\"request_timeout\"}";
+
+/// Time for a client to read the last reply and close after the server has shut down its side.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl TimeoutStream {
+    /// Wraps a socket with the timeouts in `pace`.
+    pub fn new(stream: Stream, activity: Arc<Activity>, pace: Timeouts, service: Core) -> Self {
+        Self {
+            stream,
+            activity,
+            pace,
+            reading: None,
+            writing: None,
+            is_stuck: false,
+            ahead: InputBuffer::new(service.clone()),
+            core: service,
+            closing: None,
+            first: Vec::new(),
+            last: [0; 4],
+            multiplexed: false,
+        }
+    }
+
+    /// Reads just enough bytes to detect the protocol. The next read returns them again.
+    ///
+    /// # Errors
+    /// A socket error or a timeout.
+    pub async fn protocol(&mut self) -> io::Result<Protocol> {
+        let mut seen = Vec::with_capacity(PREFACE.len());
+        let mut protocol = Protocol::Http1;
+        while PREFACE.starts_with(&seen) {
+            if seen.len() == PREFACE.len() {
+                protocol = Protocol::Http2;
+                self.multiplexed = true;
+                self.reading = None;
+                break;
+            }
+            let mut next = [0; PREFACE.len()];
+            let count = self.read(&mut next[seen.len()..]).await?;
+            if count == 0 {
+                break;
+            }
+            let from = seen.len();
+            seen.extend_from_slice(&next[from..from + count]);
+        }
+        self.first = seen;
+        Ok(protocol)
+    }
+
+    fn poll_read_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.multiplexed {
+            return Poll::Pending;
+        }
+        let now = self.activity.now();
+        let allowed = match now & PHASE {
+            IDLE => self.pace.idle,
+            HEAD => self.pace.header,
+            _ => return Poll::Pending,
+        };
+        let timer = self
+            .reading
+            .get_or_insert_with(|| ReadTimer::new(now, allowed));
+        if timer.poll(now, allowed, cx).is_pending() {
+            return Poll::Pending;
+        }
+        if now & PHASE == HEAD {
+            // Best effort: the client may have disconnected.
+            let _ = Pin::new(&mut self.stream).poll_write(cx, TOO_SLOW);
+        }
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    fn guard_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        done: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(sent) = &done {
+            self.activity.bytes_sent(*sent.as_ref().unwrap_or(&0));
+            (self.writing, self.is_stuck) = (None, false);
+            return done;
+        }
+        let is_trusted =
+            self.activity.is_authenticated.load(Ordering::Relaxed) || !self.core.access().is_on();
+        loop {
+            if self.is_stuck
+                && is_trusted
+                && !self.multiplexed
+                && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
+            {
+                read?;
+                // The client is still sending, so restart the write timeout.
+                self.writing = None;
+                continue;
+            }
+            let allowed = match self.is_stuck {
+                true => self.pace.write,
+                false => AHEAD_AFTER,
+            };
+            let timer = self
+                .writing
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(allowed)));
+            if timer.as_mut().poll(cx).is_pending() {
+                return Poll::Pending;
+            }
+            if self.is_stuck {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            (self.writing, self.is_stuck) = (None, true);
+        }
+    }
+}
+
+impl AsyncRead for TimeoutStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.first.is_empty() {
+            let count = self.first.len().min(buf.remaining());
+            buf.put_slice(&self.first[..count]);
+            self.first.drain(..count);
+            return Poll::Ready(Ok(()));
+        }
+        let before = buf.filled().len();
+        let read = if self.ahead.is_empty() {
+            Pin::new(&mut self.stream).poll_read(cx, buf)
+        } else {
+            self.ahead
+                .take(buf.remaining(), |bytes| buf.put_slice(bytes));
+            Poll::Ready(Ok(()))
+        };
+        match read {
+            Poll::Ready(done) => {
+                let new = &buf.filled()[before..];
+                if !new.is_empty() {
+                    let tail = &new[new.len().saturating_sub(4)..];
+                    self.last.rotate_left(tail.len());
+                    self.last[4 - tail.len()..].copy_from_slice(tail);
+                    let ended = self.last == *b"\r\n\r\n" || self.last.ends_with(b"\n\n");
+                    self.activity.bytes_arrived(!ended);
+                }
+                Poll::Ready(done)
+            }
+            Poll::Pending => self.poll_read_timeout(cx),
+        }
+    }
+}
+
+impl AsyncWrite for TimeoutStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let done = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.guard_write(cx, done)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let done = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.guard_write(cx, done)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    /// With TLS, a flush may have buffered data to write.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let done = Pin::new(&mut self.stream).poll_flush(cx);
+        self.guard_write(cx, done.map_ok(|()| 0)).map_ok(drop)
+    }
+
+    /// Shuts down the write side, then briefly discards input until the client closes. Closing a socket with unread
+    /// input, such as HTTP/2 window updates, resets the connection and can destroy a reply that the client has not read
+    /// yet.
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if this.closing.is_none() {
+            std::task::ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
+        }
+        let timer = this
+            .closing
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_TIMEOUT)));
+        let mut bytes = [0; 4096];
+        while timer.as_mut().poll(cx).is_pending() {
+            let mut rest = ReadBuf::new(&mut bytes);
+            match Pin::new(&mut this.stream).poll_read(cx, &mut rest) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Ok(())) if !rest.filled().is_empty() => {}
+                Poll::Ready(_) => break,
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn phases_follow_each_other_and_requests_are_told_apart() {
+        let activity = Activity::default();
+        assert_eq!(activity.now() & PHASE, IDLE);
+        activity.bytes_arrived(true);
+        let first_head = activity.now();
+        assert_eq!(first_head & PHASE, HEAD);
+        activity.busy();
+        activity.bytes_arrived(false);
+        assert_eq!(activity.now() & BUSY, BUSY);
+        activity.idle();
+        assert_eq!(activity.now() & PHASE, IDLE);
+        activity.bytes_arrived(false);
+        assert_eq!(activity.now() & PHASE, HEAD);
+        assert_ne!(activity.now(), first_head);
+        activity.busy();
+        // The start of the next request arrives with the end of this one.
+        activity.bytes_arrived(true);
+        activity.idle();
+        assert_eq!(activity.now() & PHASE, HEAD);
+    }
+
+    #[test]
+    fn the_reply_to_slow_heads_is_well_formed() {
+        let text = std::str::from_utf8(TOO_SLOW).unwrap();
+        let (head, body) = text.split_once("\r\n\r\n").unwrap();
+        assert!(
+            head.contains(&format!("content-length: {}", body.len())),
+            "{}",
+            body.len()
+        );
+        assert!(serde_json::from_str::<firn_api::http::Problem>(body).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_to_read_begins_anew_with_each_phase() {
+        let second = Duration::from_secs(1);
+        let begin = Instant::now();
+        let mut timer = ReadTimer::new(1, 10 * second);
+        let mut of = 1;
+        let mut wait = async |of, allowed| {
+            std::future::poll_fn(|cx| timer.poll(of, allowed, cx)).await;
+        };
+        let soon = tokio::time::timeout(9 * second, wait(of, 10 * second)).await;
+        assert!(soon.is_err());
+        // A new deadline later than the timer's.
+        of += 1;
+        let later = tokio::time::timeout(9 * second, wait(of, 10 * second)).await;
+        assert!(later.is_err());
+        assert_eq!(begin.elapsed(), 18 * second);
+        wait(of, 10 * second).await;
+        assert_eq!(begin.elapsed(), 19 * second);
+        // A new deadline earlier than the timer's.
+        of += 1;
+        let rest = tokio::time::timeout(second, wait(of, 10 * second)).await;
+        assert!(rest.is_err());
+        of += 1;
+        wait(of, second).await;
+        assert_eq!(begin.elapsed(), 21 * second);
+    }
+}

@@ -1,0 +1,43 @@
+//! Authentication by client certificate, and channel permissions.
+
+use firn_service::Caller;
+use firn_service::redis::glob;
+
+use crate::resp::clients::Client;
+use crate::resp::command::{Channels, Command, CommandHandler};
+use crate::resp::parse::Args;
+use crate::resp::shared::Shared;
+
+/// The user that the client's certificate names.
+pub(crate) fn certified(shared: &Shared, client: &Client) -> Option<Caller> {
+    shared
+        .core
+        .access()
+        .log_in_by_name(client.certified.as_deref()?)
+}
+
+/// Whether a caller may use the channels among the arguments of a command.
+pub(crate) fn may_use_all(caller: &Caller, command: &Command, args: Args<'_>) -> bool {
+    let CommandHandler::Channels(channels, _) = command.run else {
+        return true;
+    };
+    let names = args.from(if command.container().is_some() { 2 } else { 1 });
+    let max = match channels {
+        Channels::Name => 1,
+        Channels::Names | Channels::Patterns => usize::MAX,
+    };
+    let mut names = names.iter().take(max);
+    names.all(|name| may_use(caller, name, channels == Channels::Patterns))
+}
+
+/// Whether a caller may use a channel, or subscribe to a pattern.
+pub(crate) fn may_use(caller: &Caller, name: &[u8], is_pattern: bool) -> bool {
+    let Some(user) = caller.user().filter(|_| !caller.is_unrestricted()) else {
+        return true;
+    };
+    let is_it = |allowed: &String| match is_pattern {
+        true => allowed == "*" || allowed.as_bytes() == name,
+        false => glob::matches(allowed.as_bytes(), name),
+    };
+    user.channels.iter().any(is_it)
+}

@@ -1,0 +1,89 @@
+//! Generates `docs/api/resp.md` from `page.md` and the command table.
+
+use std::fmt::Write as _;
+
+use crate::resp::command::{Command, need};
+use crate::resp::table::COMMANDS;
+use firn_service::redis::spec::REDIS_VERSION;
+
+/// The command groups and their headings, in page order.
+const GROUPS: &[(&str, &str)] = &[
+    ("string", "Strings"),
+    ("hash", "Hashes"),
+    ("list", "Lists"),
+    ("set", "Sets"),
+    ("sorted-set", "Sorted sets"),
+    ("stream", "Streams"),
+    ("bitmap", "Bitmaps"),
+    ("hyperloglog", "HyperLogLogs"),
+    ("geo", "Geospatial indexes"),
+    ("generic", "Keys"),
+    ("transactions", "Transactions"),
+    ("scripting", "Scripts and functions"),
+    ("connection", "Connections"),
+    ("server", "Server"),
+    ("pubsub", "Pub/sub"),
+    ("cluster", "Cluster"),
+    ("firn", "FirnDB extensions"),
+];
+
+const HEAD: &str = include_str!("page.md");
+
+/// The documented commands: all except containers that require a subcommand.
+pub fn commands() -> impl Iterator<Item = &'static Command> {
+    let is_container =
+        |command: &Command| COMMANDS.subcommands(command).next().is_some() && command.arity == -2;
+    let rows = COMMANDS.rows.iter();
+    rows.filter(move |command| !is_container(command))
+}
+
+/// Renders the page.
+pub fn page() -> String {
+    let mut page = HEAD.replace("REDIS_VERSION", REDIS_VERSION);
+    for (group, title) in GROUPS {
+        let _ = write!(
+            page,
+            "\n### {title}\n\n| Command | Permission | Since | Description |\n|---|---|---|---|\n"
+        );
+        for command in commands().filter(|c| c.group == *group) {
+            let name = command.name.to_uppercase().replace('|', " ");
+            let syntax = command.syntax.replace('|', "\\|");
+            let space = if syntax.is_empty() { "" } else { " " };
+            let (need, since, summary) = (need(command), command.since, command.summary);
+            let _ = writeln!(
+                page,
+                "| `{name}{space}{syntax}` | {need} | {since} | {summary} |"
+            );
+        }
+    }
+    page
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "reads and writes a page of the documentation"
+    )]
+    use super::*;
+
+    #[test]
+    fn the_page_is_fresh_and_complete() {
+        for command in COMMANDS.rows {
+            assert!(
+                GROUPS.iter().any(|(group, _)| *group == command.group),
+                "{}",
+                command.name
+            );
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/resp.md");
+        if std::env::var_os("UPDATE").is_some() {
+            std::fs::write(path, page()).unwrap();
+        }
+        let stored = std::fs::read_to_string(path).unwrap_or_default();
+        assert!(
+            stored == page(),
+            "docs/api/resp.md is stale: UPDATE=1 rewrites it"
+        );
+    }
+}

@@ -1,0 +1,97 @@
+//! Periodic background tasks of a running server. They end when the server starts draining.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_service::Core;
+use tokio::sync::watch;
+
+use crate::drain::{Phase, reached};
+use crate::http::HttpFrontend;
+use crate::telemetry::history;
+
+/// Spawns all periodic tasks.
+pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Phase>) {
+    tokio::spawn(sweep(frontend.core.clone(), phase.clone()));
+    tokio::spawn(fade(frontend.core.clone(), phase.clone()));
+    tokio::spawn(remember(Arc::clone(frontend), phase.clone()));
+}
+
+/// Samples metrics for the console, and records changes of leader or membership as events.
+async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>) {
+    let (history, mut known) = (&frontend.metrics.history, None);
+    loop {
+        tokio::select! {
+            () = reached(&mut phase, Phase::Draining) => return,
+            () = tokio::time::sleep(history::SAMPLE_INTERVAL) => {}
+        }
+        history.sample(&frontend.core.engine_stats());
+        let Some(cluster) = &frontend.cluster else {
+            continue;
+        };
+        let now = cluster.describe();
+        let voters = now.members.iter().filter(|member| member.role != "learner");
+        let seen = (now.leader, voters.count(), now.members.len());
+        if known.is_some_and(|known| known != seen) || known.is_none() && seen.0.is_some() {
+            let (leader, voters, members) = seen;
+            let member = now
+                .members
+                .iter()
+                .find(|member| Some(member.node) == leader);
+            let leads = match (leader, member) {
+                (Some(node), Some(member)) => {
+                    format!("the leader is node {node} at {}", member.peer)
+                }
+                (Some(node), None) => format!("the leader is node {node}"),
+                (None, _) => "no leader".to_owned(),
+            };
+            let severity = if leader.is_some() { "info" } else { "warning" };
+            let text = format!(
+                "{leads}, term {}; {members} members, {voters} voters",
+                now.term
+            );
+            history.record_event(severity, text);
+        }
+        known = Some(seen);
+    }
+}
+
+/// Deletes expired hash fields.
+async fn fade(core: Core, mut phase: watch::Receiver<Phase>) {
+    const INTERVAL: Duration = Duration::from_secs(1);
+    let mut has_more = false;
+    loop {
+        let rest = if has_more { Duration::ZERO } else { INTERVAL };
+        tokio::select! {
+            () = reached(&mut phase, Phase::Draining) => return,
+            () = tokio::time::sleep(rest) => {}
+        }
+        has_more = match core.expire_fields().await {
+            Ok(has_more) => has_more,
+            Err(error) => {
+                tracing::debug!(%error, "cannot delete expired hash fields");
+                false
+            }
+        };
+    }
+}
+
+/// Garbage-collects unreachable collections and removes stale checkpoint copies.
+async fn sweep(core: Core, mut phase: watch::Receiver<Phase>) {
+    const INTERVAL: Duration = Duration::from_secs(10);
+    loop {
+        tokio::select! {
+            () = reached(&mut phase, Phase::Draining) => return,
+            () = tokio::time::sleep(INTERVAL) => {}
+        }
+        let sweeper = core.clone();
+        if let Err(error) = core.blocking(move || sweeper.collect_garbage()).await {
+            tracing::debug!(%error, "garbage collection of collections failed");
+        }
+        let keeper = core.clone();
+        let forget = move || keeper.forget_copies(false);
+        if let Err(error) = core.blocking(forget).await {
+            tracing::debug!(%error, "cannot remove a stale checkpoint copy");
+        }
+    }
+}

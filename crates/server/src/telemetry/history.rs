@@ -1,0 +1,278 @@
+//! In-memory history of the last hour, so that the console works without Prometheus.
+//!
+//! The counters are sampled every five seconds and the differences are stored. Latencies go into four buckets per power
+//! of two, so a percentile is at most 25 % too high.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use firn_api::history::{CompactionBody, EventBody, HistoryReply, SampleBody, SlowRequestBody};
+use firn_engine::{Event, Severity, Stats};
+use firn_io::clock::Clock;
+use parking_lot::Mutex;
+
+/// Interval between samples.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of samples retained: one hour.
+const SAMPLES: usize = 720;
+/// Number of slow requests retained, and likewise of events.
+const LINES: usize = 200;
+/// Number of latency buckets, which cover up to 2^32 µs.
+const BUCKETS: usize = 4 * 32;
+
+/// Cumulative counters at one point in time.
+#[derive(Clone, Copy, Debug)]
+struct Counted {
+    requests: u64,
+    errors: u64,
+    times: [u64; BUCKETS],
+    syncs: u64,
+    sync_micros: u64,
+}
+
+#[derive(Debug)]
+struct Kept {
+    samples: VecDeque<SampleBody>,
+    last: Counted,
+    slow: VecDeque<SlowRequestBody>,
+    events: VecDeque<EventBody>,
+    merges: Vec<CompactionBody>,
+}
+
+/// The last hour of samples, slow requests, events and running compactions.
+#[derive(Debug)]
+pub struct History {
+    clock: Arc<dyn Clock>,
+    requests: AtomicU64,
+    errors: AtomicU64,
+    times: [AtomicU64; BUCKETS],
+    kept: Mutex<Kept>,
+}
+
+fn bucket_of(took: Duration) -> usize {
+    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+    let doublings = micros.ilog2() as usize;
+    // The two bits after the most significant one select the sub-bucket.
+    let part = (micros << 2 >> doublings) as usize & 3;
+    (4 * doublings + part).min(BUCKETS - 1)
+}
+
+/// Returns the upper bound of a bucket, in microseconds.
+fn end_of(bucket: usize) -> u64 {
+    let (doublings, part) = (bucket / 4, bucket as u64 % 4);
+    ((5 + part) << doublings).div_ceil(4)
+}
+
+/// Returns the latency in microseconds at the quantile `share`.
+fn percentile(times: &[u64; BUCKETS], share: f64) -> u64 {
+    let all: u64 = times.iter().sum();
+    let wanted = (all as f64 * share).ceil() as u64;
+    let mut sum = 0;
+    let found = times.iter().position(|count| {
+        sum += count;
+        sum >= wanted && sum > 0
+    });
+    found.map_or(0, end_of)
+}
+
+fn keep<T>(lines: &mut VecDeque<T>, line: T) {
+    lines.truncate(LINES - 1);
+    lines.push_front(line);
+}
+
+impl History {
+    /// Creates an empty history.
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        let last = Counted {
+            requests: 0,
+            errors: 0,
+            times: [0; BUCKETS],
+            syncs: 0,
+            sync_micros: 0,
+        };
+        Self {
+            clock,
+            requests: AtomicU64::new(0),
+            errors: AtomicU64::new(0),
+            times: std::array::from_fn(|_| AtomicU64::new(0)),
+            kept: Mutex::new(Kept {
+                samples: VecDeque::new(),
+                last,
+                slow: VecDeque::new(),
+                events: VecDeque::new(),
+                merges: Vec::new(),
+            }),
+        }
+    }
+
+    /// Counts a group of requests that each took `took`.
+    #[inline]
+    pub fn record(&self, ok: u64, failed: u64, took: Duration) {
+        self.requests.fetch_add(ok + failed, Ordering::Relaxed);
+        if failed > 0 {
+            self.errors.fetch_add(failed, Ordering::Relaxed);
+        }
+        self.times[bucket_of(took)].fetch_add(ok + failed, Ordering::Relaxed);
+    }
+
+    /// Records a slow request.
+    pub fn record_slow(&self, proto: &str, op: &str, code: &str, path: &str, took: Duration) {
+        let slow = SlowRequestBody {
+            at_ms: self.clock.unix_ms(),
+            proto: proto.into(),
+            op: op.into(),
+            code: code.into(),
+            path: path.chars().take(200).collect(),
+            took_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+        };
+        keep(&mut self.kept.lock().slow, slow);
+    }
+
+    /// Records an event.
+    pub fn record_event(&self, severity: &str, text: String) {
+        let event = EventBody {
+            at_ms: self.clock.unix_ms(),
+            severity: severity.into(),
+            text,
+        };
+        keep(&mut self.kept.lock().events, event);
+    }
+
+    /// Records an engine event and tracks running compactions.
+    pub fn record_engine_event(&self, event: &Event) {
+        match event {
+            Event::CompactionBegin {
+                namespace,
+                level,
+                output_level,
+                input_bytes,
+                ..
+            } => self.kept.lock().merges.push(CompactionBody {
+                namespace: namespace.0,
+                from: *level as u64,
+                to: *output_level as u64,
+                bytes: *input_bytes,
+                since_ms: self.clock.unix_ms(),
+            }),
+            Event::CompactionEnd {
+                namespace,
+                output_level,
+                ..
+            } => {
+                let is_it = |merge: &CompactionBody| {
+                    merge.namespace == namespace.0 && merge.to == *output_level as u64
+                };
+                let merges = &mut self.kept.lock().merges;
+                if let Some(at) = merges.iter().position(is_it) {
+                    merges.remove(at);
+                }
+            }
+            // A failed compaction is retried and reports its start again.
+            Event::BackgroundError { .. } => self.kept.lock().merges.clear(),
+            _ => {}
+        }
+        let severity = match event.severity() {
+            Severity::Error => "error",
+            Severity::Warning => "warning",
+            Severity::Info => "info",
+            Severity::Debug => return,
+        };
+        self.record_event(severity, event.to_string());
+    }
+
+    /// Stores a sample of the changes since the previous one.
+    pub fn sample(&self, stats: &Stats) {
+        let kept = &mut *self.kept.lock();
+        let now = Counted {
+            requests: self.requests.load(Ordering::Relaxed),
+            errors: self.errors.load(Ordering::Relaxed),
+            times: std::array::from_fn(|at| self.times[at].load(Ordering::Relaxed)),
+            syncs: stats.counters.log_syncs,
+            sync_micros: stats.counters.log_sync_micros,
+        };
+        let before = std::mem::replace(&mut kept.last, now);
+        let times = std::array::from_fn(|at| now.times[at].saturating_sub(before.times[at]));
+        // The engine's counters restart when a node installs a snapshot.
+        let syncs = now.syncs.saturating_sub(before.syncs);
+        let sync_micros = now.sync_micros.saturating_sub(before.sync_micros);
+        let memory = &stats.memory;
+        kept.samples.push_back(SampleBody {
+            at_ms: self.clock.unix_ms(),
+            requests: now.requests.saturating_sub(before.requests),
+            errors: now.errors.saturating_sub(before.errors),
+            p50_us: percentile(&times, 0.5),
+            p99_us: percentile(&times, 0.99),
+            memory_bytes: memory.memtables + memory.block_cache + memory.tables,
+            disk_bytes: stats.disk_bytes + stats.log.disk_bytes,
+            syncs,
+            sync_us: sync_micros.checked_div(syncs).unwrap_or(0),
+        });
+        if kept.samples.len() > SAMPLES {
+            kept.samples.pop_front();
+        }
+    }
+
+    /// Returns the history. The caller fills in `trees` and `backup`.
+    pub fn read(&self) -> HistoryReply {
+        let kept = self.kept.lock();
+        HistoryReply {
+            every_ms: SAMPLE_INTERVAL.as_millis() as u64,
+            samples: kept.samples.iter().copied().collect(),
+            slow: kept.slow.iter().cloned().collect(),
+            events: kept.events.iter().cloned().collect(),
+            merges: kept.merges.clone(),
+            trees: Vec::new(),
+            backup: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_io::clock::ManualClock;
+
+    use super::*;
+
+    #[test]
+    fn buckets_hold_what_they_say() {
+        for micros in [1, 2, 3, 5, 8, 100, 999, 1_000_000, 3_600_000_000] {
+            let bucket = bucket_of(Duration::from_micros(micros));
+            let end = end_of(bucket);
+            assert!(
+                micros <= end && end <= micros + micros / 4 + 1,
+                "{micros}: {end}"
+            );
+        }
+        assert_eq!(bucket_of(Duration::MAX), BUCKETS - 1);
+    }
+
+    #[test]
+    fn a_sample_is_the_time_since_the_last_one() {
+        let clock = Arc::new(ManualClock::new(0));
+        let history = History::new(clock);
+        for _ in 0..99 {
+            history.record(1, 0, Duration::from_micros(100));
+        }
+        history.record(0, 1, Duration::from_millis(50));
+        history.sample(&Stats::default());
+        history.sample(&Stats::default());
+        let samples = history.read().samples;
+        let [busy, idle] = samples[..] else {
+            panic!("{samples:?}");
+        };
+        assert_eq!((busy.requests, busy.errors), (100, 1));
+        assert!(
+            (100..=125).contains(&busy.p50_us) && busy.p99_us < 200,
+            "{busy:?}"
+        );
+        assert_eq!((idle.requests, idle.p99_us), (0, 0));
+        for _ in 0..2 * SAMPLES {
+            history.sample(&Stats::default());
+            history.record_event("info", "something".into());
+        }
+        let all = history.read();
+        assert_eq!((all.samples.len(), all.events.len()), (SAMPLES, LINES));
+    }
+}

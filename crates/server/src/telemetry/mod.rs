@@ -1,0 +1,3 @@
+//! What the server records about itself.
+
+pub mod history;

@@ -1,0 +1,165 @@
+//! Deduplication: a forwarded request is applied once, even if the leader fails before it replies.
+//!
+//! Each forwarded request has an ID: a slot of the forwarding node and a sequence number. The leader stores the reply
+//! under the slot's key in a system namespace, in the same batch as the request's writes. If the leader fails, the node
+//! waits for a new leader and applies its whole log. If the reply is there, the request was applied. Otherwise the node
+//! retries it with the same ID. The client sees only a delay.
+//!
+//! The node that executes a request first checks that the slot holds neither this sequence number nor a later one, and
+//! writes on the condition that the slot is unchanged. It is therefore harmless if the old leader is still alive and
+//! forwards its write or executes the request again, even after the slot is reused. A retried request is recorded even
+//! if it writes nothing, because the old leader might otherwise find something to write later.
+//!
+//! A slot is reused when its request has finished, and its entry expires some time after its last use. A restarted node
+//! uses new slots.
+
+use std::cmp::Ordering;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
+use firn_io::codec::{Reader, put_u32, put_u64};
+use parking_lot::Mutex;
+
+/// The system namespace of cached replies.
+pub(crate) const REPLY_NAMESPACE: &str = "\u{1}answers";
+/// The format version from which all nodes support deduplication.
+pub(crate) const FORMAT_VERSION: u16 = 3;
+/// TTL of a cached reply, in milliseconds. It far exceeds any timeout and the time that a request can be in flight.
+pub(crate) const REPLY_TTL_MS: u64 = 600_000;
+
+/// The unique ID of a forwarded request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestId {
+    /// Random ID of the forwarding node's process.
+    caller: u64,
+    slot: u32,
+    number: u64,
+}
+
+/// The status of a request, according to its slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestStatus<'v> {
+    /// The request was not applied.
+    NotApplied,
+    /// The request was applied. Holds the cached reply.
+    Applied(&'v [u8]),
+    /// The slot holds a later request, so the sender no longer waits for this one.
+    Superseded,
+}
+
+impl RequestId {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_u64(out, self.caller);
+        put_u32(out, self.slot);
+        put_u64(out, self.number);
+    }
+
+    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            caller: r.u64()?,
+            slot: r.u32()?,
+            number: r.u64()?,
+        })
+    }
+
+    /// The key of the cached reply.
+    pub(crate) fn key(&self) -> Vec<u8> {
+        let mut key = Vec::with_capacity(12);
+        put_u64(&mut key, self.caller);
+        put_u32(&mut key, self.slot);
+        key
+    }
+
+    /// The value to store: the sequence number followed by the reply.
+    pub(crate) fn value(&self, answer: &[u8]) -> Vec<u8> {
+        let mut value = Vec::with_capacity(8 + answer.len());
+        put_u64(&mut value, self.number);
+        value.extend_from_slice(answer);
+        value
+    }
+
+    /// The status of this request, given the stored value of its slot.
+    pub(crate) fn status<'v>(&self, value: &'v [u8]) -> RequestStatus<'v> {
+        let mut r = Reader::new(value);
+        match r.u64().map(|number| number.cmp(&self.number)) {
+            Some(Ordering::Equal) => RequestStatus::Applied(r.rest()),
+            Some(Ordering::Greater) => RequestStatus::Superseded,
+            Some(Ordering::Less) | None => RequestStatus::NotApplied,
+        }
+    }
+}
+
+/// The slots of this process.
+#[derive(Debug, Default)]
+pub(crate) struct Slots {
+    caller: OnceLock<u64>,
+    /// Free slots, each with the sequence number of its last request.
+    free: Mutex<Vec<(u32, u64)>>,
+    next: AtomicU32,
+}
+
+/// A slot in use.
+#[derive(Debug)]
+pub(crate) struct Slot<'s> {
+    slots: &'s Slots,
+    slot: u32,
+    number: u64,
+}
+
+impl Slots {
+    /// Allocates a slot for a request.
+    pub(crate) fn take(&self) -> Slot<'_> {
+        let free = self.free.lock().pop();
+        let new = || (self.next.fetch_add(1, Relaxed), 0);
+        let (slot, last) = free.unwrap_or_else(new);
+        Slot {
+            slots: self,
+            slot,
+            number: last + 1,
+        }
+    }
+}
+
+impl Slot<'_> {
+    /// Returns the slot for reuse. The slot of a cancelled request is never freed, because the request may still be in
+    /// flight.
+    pub(crate) fn free(self) {
+        self.slots.free.lock().push((self.slot, self.number));
+    }
+
+    /// The ID of this slot's request. `random` supplies the ID of the process on first use.
+    pub(crate) fn call(&self, random: impl FnOnce() -> u64) -> RequestId {
+        RequestId {
+            caller: *self.slots.caller.get_or_init(random),
+            slot: self.slot,
+            number: self.number,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_says_of_each_call_whether_it_was_done() {
+        let slots = Slots::default();
+        let (first, second) = (slots.take(), slots.take());
+        let (one, other) = (first.call(|| 7), second.call(|| 8));
+        assert_ne!(one.key(), other.key());
+        first.free();
+        let next = slots.take().call(|| 9);
+        assert_eq!(one.key(), next.key());
+        assert_eq!(
+            one.status(&one.value(b"yes")),
+            RequestStatus::Applied(b"yes")
+        );
+        assert_eq!(next.status(&one.value(b"yes")), RequestStatus::NotApplied);
+        assert_eq!(one.status(&next.value(b"yes")), RequestStatus::Superseded);
+        assert_eq!(one.status(b"short"), RequestStatus::NotApplied);
+        let mut bytes = Vec::new();
+        next.encode(&mut bytes);
+        assert_eq!(RequestId::decode(&mut Reader::new(&bytes)), Some(next));
+    }
+}

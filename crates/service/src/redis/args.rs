@@ -1,0 +1,130 @@
+//! The arguments of a command.
+
+/// Start and end offset of an argument.
+pub type Span = (u32, u32);
+
+/// An owned argument list, for commands that do not come from the RESP parser.
+#[derive(Clone, Debug, Default)]
+pub struct ArgBuffer {
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
+}
+
+impl ArgBuffer {
+    /// Appends an argument.
+    pub fn push(&mut self, word: &[u8]) {
+        let from = self.bytes.len() as u32;
+        self.bytes.extend_from_slice(word);
+        self.spans.push((from, self.bytes.len() as u32));
+    }
+
+    /// Borrows the arguments.
+    pub fn args(&self) -> Args<'_> {
+        Args::new(&self.bytes, &self.spans)
+    }
+}
+
+impl<W: AsRef<[u8]>> FromIterator<W> for ArgBuffer {
+    fn from_iter<I: IntoIterator<Item = W>>(words: I) -> Self {
+        let mut joined = Self::default();
+        for word in words {
+            joined.push(word.as_ref());
+        }
+        joined
+    }
+}
+
+/// The arguments of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Args<'a> {
+    bytes: &'a [u8],
+    spans: &'a [Span],
+}
+
+impl<'a> Args<'a> {
+    /// Creates a view of the arguments at `spans`, which must lie within `bytes`.
+    pub fn new(bytes: &'a [u8], spans: &'a [Span]) -> Self {
+        Self { bytes, spans }
+    }
+
+    /// Number of arguments, including the command name.
+    pub fn len(self) -> usize {
+        self.spans.len()
+    }
+
+    /// Whether there are no arguments.
+    pub fn is_empty(self) -> bool {
+        self.spans.is_empty()
+    }
+
+    /// The argument at `index`, or an empty slice if `index` is out of range.
+    #[inline]
+    pub fn get(self, index: usize) -> &'a [u8] {
+        match self.spans.get(index) {
+            Some(&(from, to)) => &self.bytes[from as usize..to as usize],
+            None => &[],
+        }
+    }
+
+    /// The arguments from `index` on.
+    #[must_use]
+    pub fn from(self, index: usize) -> Self {
+        Self {
+            bytes: self.bytes,
+            spans: self.spans.get(index..).unwrap_or_default(),
+        }
+    }
+
+    /// The first `count` arguments.
+    #[must_use]
+    pub fn to(self, count: usize) -> Self {
+        Self {
+            bytes: self.bytes,
+            spans: self.spans.get(..count).unwrap_or(self.spans),
+        }
+    }
+
+    /// Bytes from the start of the first argument to the end of the last, including any framing between them.
+    #[inline]
+    pub fn size(self) -> usize {
+        match (self.spans.first(), self.spans.last()) {
+            (Some(first), Some(last)) => (last.1 - first.0) as usize,
+            _ => 0,
+        }
+    }
+
+    /// Iterates over the arguments.
+    pub fn iter(self) -> impl Iterator<Item = &'a [u8]> + Clone {
+        let bytes = self.bytes;
+        self.spans
+            .iter()
+            .map(move |&(from, to)| &bytes[from as usize..to as usize])
+    }
+}
+
+/// Parses an integer as Redis does: no plus sign, leading zeros or spaces.
+pub fn integer(text: &[u8]) -> Option<i64> {
+    let (negative, digits) = match text {
+        [b'-', digits @ ..] => (true, digits),
+        digits => (false, digits),
+    };
+    match digits {
+        [b'0'] if !negative => return Some(0),
+        [] | [b'0', ..] => return None,
+        _ if digits.len() > 19 => return None,
+        _ => {}
+    }
+    let mut value: u64 = 0;
+    for &digit in digits {
+        if !digit.is_ascii_digit() {
+            return None;
+        }
+        // 19 digits cannot overflow a `u64`.
+        value = value * 10 + u64::from(digit - b'0');
+    }
+    if negative {
+        (value <= 1 << 63).then(|| (value as i64).wrapping_neg())
+    } else {
+        i64::try_from(value).ok()
+    }
+}

@@ -1,0 +1,394 @@
+//! Bitmap commands. Bit 0 is the most significant bit of the first byte.
+
+use crate::redis::args::Args;
+use crate::redis::commands::strings::int;
+use crate::redis::context::{Context, KeyEntry, max_bulk};
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
+use crate::redis::notify::notify;
+
+const BAD_OFFSET: CommandError = command_error("ERR bit offset is not an integer or out of range");
+const BAD_TYPE: CommandError = command_error(
+    "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
+);
+
+/// Parses a bit offset. If `width` is given, `#n` means `n * width`.
+fn offset(s: &Context, text: &[u8], width: Option<u64>) -> Result<u64, CommandError> {
+    let (text, unit) = match (text, width) {
+        ([b'#', rest @ ..], Some(width)) => (rest, width),
+        (text, _) => (text, 1),
+    };
+    let at = int(text).map_err(|_| BAD_OFFSET)?;
+    let at = u64::try_from(at).ok().and_then(|at| at.checked_mul(unit));
+    let max = max_bulk(s.service().limits()) as u64 * 8;
+    at.filter(|at| *at < max).ok_or(BAD_OFFSET)
+}
+
+fn bit_of(value: &[u8], at: u64) -> bool {
+    let byte = value.get((at / 8) as usize).copied().unwrap_or(0);
+    byte >> (7 - at % 8) & 1 == 1
+}
+
+fn set_bit(value: &mut [u8], at: u64, bit: bool) {
+    if let Some(byte) = value.get_mut((at / 8) as usize) {
+        let mask = 1 << (7 - at % 8);
+        *byte = if bit { *byte | mask } else { *byte & !mask };
+    }
+}
+
+fn bytes_of(found: Option<KeyEntry>) -> (Vec<u8>, Option<crate::expiry::Expiry>) {
+    match found {
+        Some(found) => (found.value.into_vec(), found.expiry),
+        None => (Vec::new(), None),
+    }
+}
+
+pub(crate) fn setbit(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let at = offset(s, args.get(2), None)?;
+    let bit = match args.get(3) {
+        b"0" => false,
+        b"1" => true,
+        _ => return Err(command_error("ERR bit is not an integer or out of range")),
+    };
+    let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
+    let (old, needed_bytes) = (bit_of(&value, at), (at / 8) as usize + 1);
+    if old != bit || value.len() < needed_bytes {
+        value.resize(value.len().max(needed_bytes), 0);
+        set_bit(&mut value, at, bit);
+        s.put(args.get(1), &value, expiry)?;
+        s.event(notify::STRING, "setbit", args.get(1));
+    }
+    s.out.int(i64::from(old));
+    Ok(())
+}
+
+pub(crate) fn getbit(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let at = offset(s, args.get(2), None)?;
+    let found = s.view_string(args.get(1))?;
+    let bit = found.is_some_and(|found| bit_of(&found.value, at));
+    s.out.int(i64::from(bit));
+    Ok(())
+}
+
+/// Parses a range into inclusive bit offsets. Returns `None` if the range is empty.
+fn bits_between(
+    args: Args<'_>,
+    at: usize,
+    bytes: usize,
+) -> Result<Option<(u64, u64)>, CommandError> {
+    let unit = match args.get(at + 2).to_ascii_lowercase().as_slice() {
+        b"bit" => 1,
+        b"byte" => 8,
+        _ if args.len() <= at + 2 => 8,
+        _ => return Err(SYNTAX),
+    };
+    let len = bytes as i64 * 8 / unit;
+    let from = |text: &[u8], default: i64| match text {
+        [] => Ok(default),
+        text => int(text).map(|at| {
+            if at < 0 {
+                at.saturating_add(len).max(0)
+            } else {
+                at
+            }
+        }),
+    };
+    let (start, end) = (int(args.get(at)), args.get(at + 1));
+    if args.len() > at + 1 && start? < 0 && int(end)? < 0 && int(args.get(at))? > int(end)? {
+        return Ok(None);
+    }
+    let (start, end) = (from(args.get(at), 0)?, from(end, -1 + len)?.min(len - 1));
+    Ok((start <= end).then(|| ((start * unit) as u64, ((end + 1) * unit - 1) as u64)))
+}
+
+pub(crate) fn bitcount(s: &mut Context, args: Args<'_>) -> CommandResult {
+    if args.len() == 3 || args.len() > 5 {
+        return Err(SYNTAX);
+    }
+    let found = s.view_string(args.get(1))?;
+    let value = found.as_ref().map_or(&[][..], |found| &found.value);
+    let range = match args.len() {
+        2 => (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1)),
+        _ => bits_between(args, 2, value.len())?,
+    };
+    let mut count = 0;
+    if let Some((first, last)) = range {
+        let (from, to) = ((first / 8) as usize, (last / 8) as usize);
+        count = value[from..=to]
+            .iter()
+            .map(|byte| u64::from(byte.count_ones()))
+            .sum();
+        let before = value[from].checked_shr(8 - (first % 8) as u32).unwrap_or(0);
+        let behind = value[to] & (0x7f_u8 >> (last % 8));
+        count -= u64::from(before.count_ones() + behind.count_ones());
+    }
+    s.out.number(count);
+    Ok(())
+}
+
+pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let wanted = match args.get(2) {
+        b"0" => false,
+        b"1" => true,
+        _ => return Err(command_error("ERR The bit argument must be 1 or 0.")),
+    };
+    if args.len() > 6 {
+        return Err(SYNTAX);
+    }
+    let Some(found) = s.view_string(args.get(1))? else {
+        // A missing key counts as an endless run of zeros.
+        bits_between(args, 3, 0).ok();
+        s.out.int(if wanted { -1 } else { 0 });
+        return Ok(());
+    };
+    let value = &*found.value;
+    let range = match args.len() {
+        3 => (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1)),
+        _ => bits_between(args, 3, value.len())?,
+    };
+    let Some((first, last)) = range else {
+        s.out.int(-1);
+        return Ok(());
+    };
+    let (mut at, whole) = (first, if wanted { 0 } else { 0xff });
+    while at <= last && bit_of(value, at) != wanted {
+        // Skip whole bytes that do not contain the wanted bit.
+        at += match at % 8 == 0 && value[(at / 8) as usize] == whole {
+            true => 8,
+            false => 1,
+        };
+    }
+    let is_found = at <= last;
+    match is_found {
+        true => s.out.number(at),
+        // Without an explicit end, the string counts as padded with zeros.
+        false if !wanted && args.len() < 5 => s.out.count(value.len() * 8),
+        false => s.out.int(-1),
+    }
+    Ok(())
+}
+
+pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let operation = args.get(1).to_ascii_lowercase();
+    let join: fn(&mut [u8], &[u8]) = match operation.as_slice() {
+        b"and" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a &= b),
+        b"or" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a |= b),
+        b"xor" => |a, b| a.iter_mut().zip(b).for_each(|(a, b)| *a ^= b),
+        b"not" if args.len() != 4 => {
+            return Err(command_error(
+                "ERR BITOP NOT must be called with a single source key.",
+            ));
+        }
+        b"not" => |_, _| {},
+        _ => return Err(SYNTAX),
+    };
+    // One source at a time: a request can name a large value a million times.
+    let mut joined = bytes_of(s.fetch_string(args.get(3))?).0;
+    for key in args.from(4).iter() {
+        let found = s.fetch_string(key)?;
+        let source = found.as_ref().map_or(&[][..], |found| &found.value);
+        joined.resize(joined.len().max(source.len()), 0);
+        let (common, rest) = joined.split_at_mut(source.len());
+        join(common, source);
+        if operation == b"and" {
+            rest.fill(0);
+        }
+    }
+    if operation == b"not" {
+        joined.iter_mut().for_each(|byte| *byte = !*byte);
+    }
+    let len = joined.len();
+    let target = args.get(2);
+    let old = s.fetch(target)?;
+    if let Some(old) = &old {
+        s.delete_found(target, old)?;
+    }
+    if len > 0 {
+        s.put(target, &joined, None)?;
+        s.event(notify::STRING, "set", target);
+    } else if old.is_some() {
+        s.event(notify::GENERIC, "del", target);
+    }
+    s.out.count(len);
+    Ok(())
+}
+
+// ---- fields -------------------------------------------------------------------------------------
+
+/// An integer field of `BITFIELD`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Field {
+    signed: bool,
+    bits: u32,
+    at: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Overflow {
+    Wrap,
+    Saturate,
+    Fail,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Get,
+    Set(i64),
+    Add(i64, Overflow),
+}
+
+impl Field {
+    fn read(s: &Context, kind: &[u8], at: &[u8]) -> Result<Self, CommandError> {
+        let (sign, bits) = kind.split_first().ok_or(BAD_TYPE)?;
+        let signed = match sign {
+            b'i' | b'I' => true,
+            b'u' | b'U' => false,
+            _ => return Err(BAD_TYPE),
+        };
+        let bits = int(bits).ok().and_then(|bits| u32::try_from(bits).ok());
+        let max = if signed { 64 } else { 63 };
+        let bits = bits
+            .filter(|bits| (1..=max).contains(bits))
+            .ok_or(BAD_TYPE)?;
+        let at = offset(s, at, Some(u64::from(bits)))?;
+        Ok(Self { signed, bits, at })
+    }
+
+    fn get(self, value: &[u8]) -> i64 {
+        let bits = (0..u64::from(self.bits)).map(|i| bit_of(value, self.at + i));
+        let number = bits.fold(0_u64, |number, bit| number << 1 | u64::from(bit));
+        match self.signed {
+            true => (number << (64 - self.bits)) as i64 >> (64 - self.bits),
+            false => number as i64,
+        }
+    }
+
+    fn set(self, value: &mut Vec<u8>, number: i64) {
+        let needed_bytes = ((self.at + u64::from(self.bits)).div_ceil(8)) as usize;
+        if value.len() < needed_bytes {
+            value.resize(needed_bytes, 0);
+        }
+        for i in 0..self.bits {
+            let bit = number as u64 >> (self.bits - 1 - i) & 1 == 1;
+            set_bit(value, self.at + u64::from(i), bit);
+        }
+    }
+
+    /// Applies the overflow mode to `number`. Returns `None` on overflow in mode `FAIL`.
+    fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
+        let (min, max) = match self.signed {
+            true => (
+                -(1_i128 << (self.bits - 1)),
+                (1_i128 << (self.bits - 1)) - 1,
+            ),
+            false => (0, (1_i128 << self.bits) - 1),
+        };
+        if (min..=max).contains(&number) {
+            return Some(number as i64);
+        }
+        match overflow {
+            Overflow::Fail => None,
+            Overflow::Saturate => Some(number.clamp(min, max) as i64),
+            Overflow::Wrap => {
+                let wrapped = (number as u64) << (64 - self.bits);
+                Some(match self.signed {
+                    true => wrapped as i64 >> (64 - self.bits),
+                    false => (wrapped >> (64 - self.bits)) as i64,
+                })
+            }
+        }
+    }
+}
+
+fn operations(
+    s: &Context,
+    args: Args<'_>,
+) -> Result<Vec<(Field, Operation, Overflow)>, CommandError> {
+    let (mut all, mut at, mut overflow) = (Vec::new(), 2, Overflow::Wrap);
+    while at < args.len() {
+        let left = args.len() - at;
+        let operation = args.get(at).to_ascii_lowercase();
+        match operation.as_slice() {
+            b"overflow" if left > 1 => {
+                overflow = match args.get(at + 1).to_ascii_lowercase().as_slice() {
+                    b"wrap" => Overflow::Wrap,
+                    b"sat" => Overflow::Saturate,
+                    b"fail" => Overflow::Fail,
+                    _ => return Err(command_error("ERR Invalid OVERFLOW type specified")),
+                };
+                at += 2;
+            }
+            b"get" if left > 2 => {
+                let field = Field::read(s, args.get(at + 1), args.get(at + 2))?;
+                all.push((field, Operation::Get, overflow));
+                at += 3;
+            }
+            b"set" | b"incrby" if left > 3 => {
+                let field = Field::read(s, args.get(at + 1), args.get(at + 2))?;
+                let number = int(args.get(at + 3))?;
+                let operation = match operation.as_slice() {
+                    b"set" => Operation::Set(number),
+                    _ => Operation::Add(number, overflow),
+                };
+                all.push((field, operation, overflow));
+                at += 4;
+            }
+            _ => return Err(SYNTAX),
+        }
+    }
+    Ok(all)
+}
+
+pub(crate) fn bitfield(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let operations = operations(s, args)?;
+    let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
+    let mut is_changed = false;
+    s.out.array(operations.len());
+    for (field, operation, overflow) in operations {
+        let old = field.get(&value);
+        let (new, answer) = match operation {
+            Operation::Get => (None, Some(old)),
+            Operation::Set(number) => {
+                let new = field.fit(i128::from(number), overflow);
+                (new, new.map(|_| old))
+            }
+            Operation::Add(by, overflow) => {
+                let new = field.fit(i128::from(old) + i128::from(by), overflow);
+                (new, new)
+            }
+        };
+        if let Some(new) = new {
+            let before = value.len();
+            field.set(&mut value, new);
+            let is_set = matches!(operation, Operation::Set(_));
+            is_changed |= !is_set || new != old || value.len() != before;
+        }
+        match answer {
+            Some(answer) => s.out.int(answer),
+            None => s.out.null(),
+        }
+    }
+    if is_changed {
+        s.put(args.get(1), &value, expiry)?;
+        s.event(notify::STRING, "setbit", args.get(1));
+    }
+    Ok(())
+}
+
+pub(crate) fn bitfield_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let operations = operations(s, args)?;
+    if operations
+        .iter()
+        .any(|(_, operation, _)| *operation != Operation::Get)
+    {
+        return Err(command_error(
+            "ERR BITFIELD_RO only supports the GET subcommand",
+        ));
+    }
+    let found = s.view_string(args.get(1))?;
+    let value = found.as_ref().map_or(&[][..], |found| &found.value);
+    s.out.array(operations.len());
+    operations
+        .iter()
+        .for_each(|(field, _, _)| s.out.int(field.get(value)));
+    Ok(())
+}

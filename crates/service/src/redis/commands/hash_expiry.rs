@@ -1,0 +1,413 @@
+//! Commands for the expiry of hash fields.
+
+use crate::redis::args::Args;
+use crate::redis::commands::hash::{
+    expiry_of, fetch, fetch_or_new, index_expiry, put, stored, value_of, view,
+};
+use crate::redis::commands::strings::{Unit, int};
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
+use crate::redis::notify::notify;
+use crate::redis::reply_limit::RepeatLimit;
+use crate::redis::types::hash::Fields;
+use crate::redis::types::ttl_index;
+
+/// Exclusive upper bound of a field's expiry time, in Unix milliseconds.
+const MAX_EXPIRY_MS: u64 = 1 << 46;
+
+/// Parses `FIELDS count` at `at` and returns the fields that follow.
+fn listed<'a>(args: Args<'a>, at: usize) -> Result<Args<'a>, CommandError> {
+    if !args.get(at).eq_ignore_ascii_case(b"fields") {
+        return Err(command_error(
+            "ERR Mandatory argument FIELDS is missing or not at the right position",
+        ));
+    }
+    let count = int(args.get(at + 1)).ok().filter(|count| *count > 0);
+    let count = count.ok_or(command_error(
+        "ERR Number of fields must be a positive integer",
+    ))?;
+    let fields = args.from(at + 2);
+    match fields.len() as i64 == count {
+        true => Ok(fields),
+        false => Err(command_error(
+            "ERR The `numfields` parameter must match the number of arguments",
+        )),
+    }
+}
+
+/// Whether the option `NX`, `XX`, `GT` or `LT` allows changing the expiry from `old` to `new`.
+fn allows(condition: &[u8], old: Option<u64>, new: u64) -> bool {
+    match condition {
+        b"nx" => old.is_none(),
+        b"xx" => old.is_some(),
+        b"gt" => old.is_some_and(|old| new > old),
+        b"lt" => old.is_none_or(|old| new < old),
+        _ => true,
+    }
+}
+
+fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> CommandResult {
+    let now = s.time_ms();
+    let invalid = || command_error("ERR invalid expire time, must be >= 0");
+    let given = int(args.get(2))
+        .ok()
+        .filter(|given| *given >= 0)
+        .ok_or_else(invalid)?;
+    let at = given.checked_mul(ms);
+    let at = at.and_then(|at| at.checked_add(if is_relative { now as i64 } else { 0 }));
+    let at = at
+        .filter(|at| *at < MAX_EXPIRY_MS as i64)
+        .ok_or(command_error("ERR invalid expire time"))? as u64;
+    let condition = args.get(3).to_ascii_lowercase();
+    let has_condition = matches!(condition.as_slice(), b"nx" | b"xx" | b"gt" | b"lt");
+    let fields = listed(args, if has_condition { 4 } else { 3 })?;
+    let hash = fetch(s, args.get(1))?;
+    s.out.array(fields.len());
+    let Some(mut hash) = hash else {
+        fields.iter().for_each(|_| s.out.int(-2));
+        return Ok(());
+    };
+    let (mut is_changed, mut is_deleted) = (false, false);
+    for field in fields.iter() {
+        let found = hash.get(s, field)?;
+        let value = found.as_deref().and_then(|stored| value_of(stored, now));
+        let (Some(value), Some(old)) = (value, found.as_deref().map(expiry_of)) else {
+            s.out.int(-2);
+            continue;
+        };
+        if !allows(if has_condition { &condition } else { b"" }, old, at) {
+            s.out.int(0);
+        } else if at <= now {
+            hash.remove(s, field)?;
+            is_deleted = true;
+            s.out.int(2);
+        } else {
+            hash.put(s, field, &stored(value, Some(at)))?;
+            index_expiry(s, &mut hash, field, old, Some(at))?;
+            is_changed = true;
+            s.out.int(1);
+        }
+    }
+    if is_changed || is_deleted {
+        hash.store(s)?;
+    }
+    if is_deleted {
+        s.event(notify::HASH, "hdel", args.get(1));
+    }
+    if is_changed {
+        s.event(notify::HASH, "hexpire", args.get(1));
+    }
+    Ok(())
+}
+
+pub(crate) fn hexpire(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire(s, args, 1_000, true)
+}
+
+pub(crate) fn hpexpire(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire(s, args, 1, true)
+}
+
+pub(crate) fn hexpireat(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire(s, args, 1_000, false)
+}
+
+pub(crate) fn hpexpireat(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire(s, args, 1, false)
+}
+
+/// Deletes those of the given fields that have expired.
+pub(crate) fn purge(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (now, mut purged) = (s.time_ms(), 0);
+    if let Some(mut hash) = fetch(s, args.get(1))? {
+        for field in args.from(2).iter() {
+            let found = hash.get(s, field)?;
+            if found.is_some_and(|stored| value_of(&stored, now).is_none()) {
+                purged += i64::from(hash.remove(s, field)?);
+            }
+        }
+        if purged > 0 {
+            hash.store(s)?;
+            s.event(notify::HASH, "hexpired", args.get(1));
+            if hash.len() == 0 {
+                s.event(notify::GENERIC, "del", args.get(1));
+            }
+        }
+    }
+    s.out.int(purged);
+    Ok(())
+}
+
+pub(crate) fn hpersist(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (fields, now) = (listed(args, 2)?, s.time_ms());
+    let mut hash = fetch(s, args.get(1))?;
+    s.out.array(fields.len());
+    let mut is_changed = false;
+    for field in fields.iter() {
+        let found = match &hash {
+            Some(hash) => hash.get(s, field)?,
+            None => None,
+        };
+        let value = found.as_deref().and_then(|stored| value_of(stored, now));
+        match (value, &mut hash) {
+            (Some(value), Some(hash)) if found.as_deref().and_then(expiry_of).is_some() => {
+                put(s, hash, field, value)?;
+                is_changed = true;
+                s.out.int(1);
+            }
+            (value, _) => s.out.int(if value.is_some() { -1 } else { -2 }),
+        }
+    }
+    if let Some(hash) = hash.filter(|_| is_changed) {
+        hash.store(s)?;
+        s.event(notify::HASH, "hpersist", args.get(1));
+    }
+    Ok(())
+}
+
+fn write_expiry(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) -> CommandResult {
+    let (fields, now) = (listed(args, 2)?, s.time_ms());
+    let hash = view(s, args.get(1))?;
+    s.out.array(fields.len());
+    for field in fields.iter() {
+        let found = match &hash {
+            Some(hash) => hash.get(s, field)?,
+            None => None,
+        };
+        let found = found.filter(|stored| value_of(stored, now).is_some());
+        match found.map(|stored| expiry_of(&stored)) {
+            None => s.out.int(-2),
+            Some(None) => s.out.int(-1),
+            Some(Some(at)) => s.out.number(show(at, now)),
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn httl(s: &mut Context, args: Args<'_>) -> CommandResult {
+    write_expiry(s, args, |at, now| at.saturating_sub(now).div_ceil(1_000))
+}
+
+pub(crate) fn hpttl(s: &mut Context, args: Args<'_>) -> CommandResult {
+    write_expiry(s, args, |at, now| at.saturating_sub(now))
+}
+
+pub(crate) fn hexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
+    write_expiry(s, args, |at, _| at.div_ceil(1_000))
+}
+
+pub(crate) fn hpexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
+    write_expiry(s, args, |at, _| at)
+}
+
+// ---- HSETEX, HGETEX, HGETDEL --------------------------------------------------------------------
+
+/// A change to a field's expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExpiryChange {
+    /// Keep the current expiry.
+    Keep,
+    /// Remove the expiry.
+    Persist,
+    /// Expire at this time, in Unix milliseconds.
+    At(u64),
+}
+
+/// The options before `FIELDS`.
+#[derive(Debug)]
+struct Options {
+    change: Option<ExpiryChange>,
+    /// Whether the key must exist (`XX`) or must not (`NX`).
+    key: Option<bool>,
+    /// Whether all fields must exist (`FXX`) or none may (`FNX`).
+    fields: Option<bool>,
+    /// Index of the argument `FIELDS`.
+    at: usize,
+}
+
+impl Options {
+    fn read(s: &Context, args: Args<'_>, command: &str) -> Result<Self, CommandError> {
+        let (mut change, mut key, mut fields, mut at) = (None, None, None, 2);
+        let writes = command == "hsetex";
+        let set = |place: &mut Option<bool>, wanted| match place.replace(wanted) {
+            None => Ok(()),
+            Some(_) => Err(SYNTAX),
+        };
+        loop {
+            let option = args.get(at).to_ascii_lowercase();
+            let new = match option.as_slice() {
+                b"fields" => break,
+                b"nx" if writes => {
+                    set(&mut key, false)?;
+                    None
+                }
+                b"xx" if writes => {
+                    set(&mut key, true)?;
+                    None
+                }
+                b"fnx" if writes => {
+                    set(&mut fields, false)?;
+                    None
+                }
+                b"fxx" if writes => {
+                    set(&mut fields, true)?;
+                    None
+                }
+                b"keepttl" if writes => Some(ExpiryChange::Keep),
+                b"persist" if !writes => Some(ExpiryChange::Persist),
+                _ => {
+                    let unit = Unit::of(&option).filter(|_| at + 1 < args.len());
+                    let unit = unit.ok_or(SYNTAX)?;
+                    at += 1;
+                    let invalid = || {
+                        command_error_with(format!(
+                            "ERR invalid expire time in '{command}' command"
+                        ))
+                    };
+                    let value = int(args.get(at))?;
+                    let moment = unit.moment(value, s.time_ms()).filter(|_| value >= 0);
+                    let at = moment.map(|moment| moment.at_ms);
+                    let at = at.filter(|at| *at < MAX_EXPIRY_MS).ok_or_else(invalid)?;
+                    Some(ExpiryChange::At(at))
+                }
+            };
+            if new.is_some() && std::mem::replace(&mut change, new).is_some() {
+                return Err(SYNTAX);
+            }
+            at += 1;
+        }
+        Ok(Self {
+            change,
+            key,
+            fields,
+            at,
+        })
+    }
+}
+
+/// Returns the arguments after `FIELDS count`. Each field takes `each` arguments.
+fn counted(args: Args<'_>, at: usize, each: usize) -> Result<Args<'_>, CommandError> {
+    let (count, fields) = (int(args.get(at + 1))?, args.from(at + 2));
+    match count > 0 && fields.len() as i64 == count.saturating_mul(each as i64) {
+        true => Ok(fields),
+        false => Err(command_error(
+            "ERR numfields should be greater than 0 and match the provided number of fields",
+        )),
+    }
+}
+
+/// Writes a field and updates its expiry. Removes the field if that expiry has passed.
+fn write_field(
+    s: &mut Context,
+    hash: &mut Fields,
+    (field, value): (&[u8], &[u8]),
+    change: ExpiryChange,
+) -> CommandResult {
+    let old = hash.get(s, field)?.as_deref().and_then(expiry_of);
+    let at = match change {
+        ExpiryChange::At(at) => Some(at),
+        ExpiryChange::Keep => old,
+        ExpiryChange::Persist => None,
+    };
+    if at.is_some_and(|at| at <= s.time_ms()) {
+        hash.remove(s, field)?;
+        return Ok(());
+    }
+    hash.put(s, field, &stored(value, at))?;
+    match (change, old) {
+        (ExpiryChange::At(_), _) => index_expiry(s, hash, field, old, at),
+        (ExpiryChange::Persist, Some(old)) => ttl_index::remove(s, (&hash.0.key, field), old),
+        // The TTL index is already up to date.
+        (ExpiryChange::Keep | ExpiryChange::Persist, _) => Ok(()),
+    }
+}
+
+pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let options = Options::read(s, args, "hsetex")?;
+    let pairs = counted(args, options.at, 2)?;
+    let (found, now) = (fetch(s, args.get(1))?, s.time_ms());
+    let mut is_refused = options.key.is_some_and(|wanted| wanted != found.is_some());
+    let mut hash = match found {
+        Some(hash) => hash,
+        None => fetch_or_new(s, args.get(1))?,
+    };
+    for at in (0..pairs.len()).step_by(2) {
+        s.check_size(&[], pairs.get(at + 1).len())?;
+        if let Some(wanted) = options.fields {
+            let found = hash.get(s, pairs.get(at))?;
+            let exists = found.is_some_and(|stored| value_of(&stored, now).is_some());
+            is_refused |= exists != wanted;
+        }
+    }
+    if !is_refused {
+        let change = options.change.unwrap_or(ExpiryChange::Persist);
+        for at in (0..pairs.len()).step_by(2) {
+            write_field(s, &mut hash, (pairs.get(at), pairs.get(at + 1)), change)?;
+        }
+        hash.store(s)?;
+        s.event(notify::HASH, "hset", args.get(1));
+        if matches!(change, ExpiryChange::At(_)) {
+            s.event(notify::HASH, "hexpire", args.get(1));
+        }
+    }
+    s.out.int(i64::from(!is_refused));
+    Ok(())
+}
+
+pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let options = Options::read(s, args, "hgetex")?;
+    let fields = counted(args, options.at, 1)?;
+    let (hash, now) = (fetch(s, args.get(1))?, s.time_ms());
+    s.out.array(fields.len());
+    let Some(mut hash) = hash else {
+        fields.iter().for_each(|_| s.out.null());
+        return Ok(());
+    };
+    let (mut is_changed, mut limit) = (false, RepeatLimit::new(s, fields.iter()));
+    for field in fields.iter() {
+        let found = hash.get(s, field)?;
+        let value = found.as_deref().and_then(|stored| value_of(stored, now));
+        limit.add(value.map_or(0, <[u8]>::len))?;
+        s.out.bulk_or_null(value);
+        if let (Some(value), Some(change)) = (value, options.change) {
+            write_field(s, &mut hash, (field, value), change)?;
+            is_changed = true;
+        }
+    }
+    if is_changed {
+        hash.store(s)?;
+        let is_taken = options.change == Some(ExpiryChange::Persist);
+        let name = if is_taken { "hpersist" } else { "hexpire" };
+        s.event(notify::HASH, name, args.get(1));
+    }
+    Ok(())
+}
+
+pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
+    if !args.get(2).eq_ignore_ascii_case(b"fields") {
+        return Err(SYNTAX);
+    }
+    let fields = counted(args, 2, 1)?;
+    let (mut hash, now) = (fetch(s, args.get(1))?, s.time_ms());
+    s.out.array(fields.len());
+    let mut is_changed = false;
+    for field in fields.iter() {
+        let found = match &mut hash {
+            Some(hash) => hash.get(s, field)?,
+            None => None,
+        };
+        let value = found.as_deref().and_then(|stored| value_of(stored, now));
+        s.out.bulk_or_null(value);
+        if let (Some(hash), true) = (&mut hash, found.is_some()) {
+            is_changed |= hash.remove(s, field)?;
+        }
+    }
+    if let Some(hash) = hash.filter(|_| is_changed) {
+        hash.store(s)?;
+        s.event(notify::HASH, "hdel", args.get(1));
+        if hash.len() == 0 {
+            s.event(notify::GENERIC, "del", args.get(1));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,683 @@
+//! Generic commands for keys of any type: existence, expiry, renaming, scans and whole-database operations.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use firn_engine::ScanOptions;
+
+use crate::expiry::Expiry;
+use crate::range::{Bounds, EntryRef, RangeIter, bounds_of};
+use crate::redis::args::{Args, integer};
+use crate::redis::commands::hash;
+use crate::redis::commands::strings::{Unit, int};
+use crate::redis::context::{Context, KeyEntry, max_request};
+use crate::redis::databases::{DATABASES, database_name};
+use crate::redis::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
+};
+use crate::redis::notify::notify;
+use crate::redis::scan_options::{INVALID_CURSOR, PageOptions, write_page};
+use crate::redis::types::{Collection, type_name};
+use crate::redis::{encoding, glob};
+use crate::store::ScopedNamespace;
+
+const NO_SUCH_KEY: CommandError = command_error("ERR no such key");
+/// `RANDOMKEY` picks one of this many consecutive keys.
+const SAMPLE_WINDOW: usize = 64;
+/// `DBSIZE` counts exactly if the estimated number of keys is at most this.
+const MAX_EXACT_COUNT: u64 = 1_000_000;
+
+// ---- existence ----------------------------------------------------------------------------------
+
+pub(crate) fn del(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let mut seen = BTreeSet::new();
+    let mut deleted = 0;
+    for key in args.from(1).iter() {
+        if args.len() > 2 && !seen.insert(key) {
+            continue;
+        }
+        if let Some(found) = s.fetch(key)? {
+            s.delete_found(key, &found)?;
+            s.event(notify::GENERIC, "del", key);
+            deleted += 1;
+        }
+    }
+    s.out.int(deleted);
+    Ok(())
+}
+
+pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let mut count = 0;
+    for key in args.from(1).iter() {
+        count += i64::from(s.view(key)?.is_some());
+    }
+    s.out.int(count);
+    Ok(())
+}
+
+pub(crate) fn type_of(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let found = s.view(args.get(1))?;
+    let name = found.map_or("none", |found| type_name(&found.value, found.is_typed));
+    s.out.simple(name);
+    Ok(())
+}
+
+// ---- expiry -------------------------------------------------------------------------------------
+
+/// The conditions of `EXPIRE` and its variants.
+#[derive(Clone, Copy, Debug, Default)]
+struct ExpireOptions {
+    nx: bool,
+    xx: bool,
+    gt: bool,
+    lt: bool,
+}
+
+impl ExpireOptions {
+    fn read(args: Args<'_>) -> Result<Self, CommandError> {
+        let mut options = Self::default();
+        for option in args.iter() {
+            match option.to_ascii_lowercase().as_slice() {
+                b"nx" => options.nx = true,
+                b"xx" => options.xx = true,
+                b"gt" => options.gt = true,
+                b"lt" => options.lt = true,
+                _ => {
+                    let option = String::from_utf8_lossy(option);
+                    return Err(command_error_with(format!(
+                        "ERR Unsupported option {option}"
+                    )));
+                }
+            }
+        }
+        if options.nx && (options.xx || options.gt || options.lt) {
+            return Err(command_error(
+                "ERR NX and XX, GT or LT options at the same time are not compatible",
+            ));
+        }
+        if options.gt && options.lt {
+            return Err(command_error(
+                "ERR GT and LT options at the same time are not compatible",
+            ));
+        }
+        Ok(options)
+    }
+
+    /// Whether the conditions allow the change. A key without an expiry counts as having an infinite TTL.
+    fn allow(self, old: Option<Expiry>, new: Expiry) -> bool {
+        match old {
+            None => !self.xx && !self.gt,
+            Some(old) => {
+                let (old, new) = (old.at_ms, new.at_ms);
+                !self.nx && (!self.gt || new > old) && (!self.lt || new < old)
+            }
+        }
+    }
+}
+
+fn expire_with(s: &mut Context, args: Args<'_>, unit: Unit, command: &str) -> CommandResult {
+    let options = ExpireOptions::read(args.from(3))?;
+    let value = int(args.get(2))?;
+    let now = s.time_ms();
+    let Some(expiry) = unit.moment(value, now) else {
+        return Err(command_error_with(format!(
+            "ERR invalid expire time in '{command}' command"
+        )));
+    };
+    let key = args.get(1);
+    let changed = match s.fetch(key)? {
+        Some(found) if options.allow(found.expiry, expiry) => {
+            if expiry.at_ms <= now {
+                s.delete_found(key, &found)?;
+                s.event(notify::GENERIC, "del", key);
+            } else {
+                s.put_found(key, &found, Some(expiry))?;
+                s.event(notify::GENERIC, "expire", key);
+            }
+            true
+        }
+        _ => false,
+    };
+    s.out.int(i64::from(changed));
+    Ok(())
+}
+
+pub(crate) fn expire(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire_with(
+        s,
+        args,
+        Unit {
+            seconds: true,
+            relative: true,
+        },
+        "expire",
+    )
+}
+
+pub(crate) fn pexpire(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire_with(
+        s,
+        args,
+        Unit {
+            seconds: false,
+            relative: true,
+        },
+        "pexpire",
+    )
+}
+
+pub(crate) fn expireat(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire_with(
+        s,
+        args,
+        Unit {
+            seconds: true,
+            relative: false,
+        },
+        "expireat",
+    )
+}
+
+pub(crate) fn pexpireat(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expire_with(
+        s,
+        args,
+        Unit {
+            seconds: false,
+            relative: false,
+        },
+        "pexpireat",
+    )
+}
+
+fn expiry_of(s: &mut Context, args: Args<'_>, show: impl Fn(u64, u64) -> u64) -> CommandResult {
+    let now = s.time_ms();
+    let answer = match s.view(args.get(1))? {
+        None => -2,
+        Some(found) => match found.expiry {
+            None => -1,
+            Some(expiry) => i64::try_from(show(expiry.at_ms, now)).unwrap_or(i64::MAX),
+        },
+    };
+    s.out.int(answer);
+    Ok(())
+}
+
+pub(crate) fn ttl(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expiry_of(s, args, |at, now| (at.saturating_sub(now) + 500) / 1_000)
+}
+
+pub(crate) fn pttl(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expiry_of(s, args, |at, now| at.saturating_sub(now))
+}
+
+pub(crate) fn expiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expiry_of(s, args, |at, _| at.saturating_add(500) / 1_000)
+}
+
+pub(crate) fn pexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
+    expiry_of(s, args, |at, _| at)
+}
+
+pub(crate) fn persist(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let key = args.get(1);
+    let found = s.fetch(key)?.filter(|f| f.expiry.is_some());
+    if let Some(found) = &found {
+        s.put_found(key, found, None)?;
+        s.event(notify::GENERIC, "persist", key);
+    }
+    s.out.int(i64::from(found.is_some()));
+    Ok(())
+}
+
+// ---- names --------------------------------------------------------------------------------------
+
+/// Renames a key. Returns `false` if the target exists and `replace` is not set. Fails if the source is missing.
+fn move_value(
+    s: &mut Context,
+    from: &[u8],
+    to: &[u8],
+    replace: bool,
+) -> Result<bool, CommandError> {
+    let found = s.fetch(from)?.ok_or(NO_SUCH_KEY)?;
+    if from == to {
+        return Ok(replace);
+    }
+    if !prepare_target(s, to, replace)? {
+        return Ok(false);
+    }
+    match found.is_typed {
+        true => {
+            let renamed = Collection::of(from, &found)?.renamed(s, to)?;
+            renamed.store(s, false)?;
+            let ns = s.ns.clone();
+            hash::index_all_expiries(s, renamed, &ns, to)?;
+        }
+        false => s.put(to, &found.value, found.expiry)?,
+    }
+    s.delete(from)?;
+    s.event(notify::GENERIC, "rename_from", from);
+    s.event(notify::GENERIC, "rename_to", to);
+    Ok(true)
+}
+
+pub(crate) fn rename(s: &mut Context, args: Args<'_>) -> CommandResult {
+    move_value(s, args.get(1), args.get(2), true)?;
+    s.out.ok();
+    Ok(())
+}
+
+pub(crate) fn renamenx(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let moved = move_value(s, args.get(1), args.get(2), false)?;
+    s.out.int(i64::from(moved));
+    Ok(())
+}
+
+pub(crate) fn copy(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (from, to) = (args.get(1), args.get(2));
+    let (mut replace, mut db) = (false, s.db);
+    let mut at = 3;
+    while at < args.len() {
+        match args.get(at).to_ascii_lowercase().as_slice() {
+            b"replace" => replace = true,
+            b"db" if at + 1 < args.len() => {
+                at += 1;
+                db = database_index(args.get(at))?;
+            }
+            _ => return Err(SYNTAX),
+        }
+        at += 1;
+    }
+    if from == to && db == s.db {
+        return Err(command_error(
+            "ERR source and destination objects are the same",
+        ));
+    }
+    let target = database_or_new(s, db)?;
+    let copied = match s.fetch(from)? {
+        Some(found) => within(s, (target, db), |s, own| {
+            let copied = copy_into(s, own, (from, to), &found, replace)?;
+            if copied {
+                s.event(notify::GENERIC, "copy_to", to);
+            }
+            Ok(copied)
+        })?,
+        None => false,
+    };
+    s.out.int(i64::from(copied));
+    Ok(())
+}
+
+fn database_or_new(s: &Context, db: usize) -> Result<ScopedNamespace, CommandError> {
+    if let Some(ns) = s.database(db) {
+        return Ok(ns);
+    }
+    s.need_blocking_pool()?;
+    Ok(s.service().place_or_create(&database_name(db))?)
+}
+
+/// Calls `run` with another database selected, and passes it the client's own namespace.
+fn within<T>(
+    s: &mut Context,
+    (ns, db): (ScopedNamespace, usize),
+    run: impl FnOnce(&mut Context, &ScopedNamespace) -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let (own, own_db) = (std::mem::replace(&mut s.ns, ns), s.db);
+    s.db = db;
+    let done = run(s, &own);
+    (s.ns, s.db) = (own, own_db);
+    done
+}
+
+pub(crate) fn move_to(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (key, db) = (args.get(1), database_index(args.get(2))?);
+    if db == s.db {
+        return Err(command_error(
+            "ERR source and destination objects are the same",
+        ));
+    }
+    let target = database_or_new(s, db)?;
+    let mut is_moved = false;
+    if let Some(found) = s.fetch(key)? {
+        is_moved = within(s, (target.clone(), db), |s, own| {
+            copy_into(s, own, (key, key), &found, false)
+        })?;
+        if is_moved {
+            s.delete_found(key, &found)?;
+            s.event(notify::GENERIC, "move_from", key);
+            within(s, (target, db), |s, _| {
+                s.event(notify::GENERIC, "move_to", key);
+                Ok(())
+            })?;
+        }
+    }
+    s.out.int(i64::from(is_moved));
+    Ok(())
+}
+
+/// Prepares `key` to be overwritten by deleting any collection there. Returns `false` if it exists and not `replace`.
+fn prepare_target(s: &mut Context, key: &[u8], replace: bool) -> Result<bool, CommandError> {
+    match s.fetch(key)? {
+        Some(_) if !replace => return Ok(false),
+        Some(found) if found.is_typed => s.delete_found(key, &found)?,
+        _ => {}
+    }
+    Ok(true)
+}
+
+fn copy_into(
+    s: &mut Context,
+    own: &ScopedNamespace,
+    (from, to): (&[u8], &[u8]),
+    found: &KeyEntry,
+    replace: bool,
+) -> Result<bool, CommandError> {
+    if !prepare_target(s, to, replace)? {
+        return Ok(false);
+    }
+    match found.is_typed {
+        true => {
+            let original = Collection::of(from, found)?;
+            original.copied(s, own, to)?.store(s, false)?;
+            // Read the original, because the subkeys of the copy are not visible yet.
+            hash::index_all_expiries(s, original, own, to)?;
+        }
+        false => s.put(to, &found.value, found.expiry)?,
+    }
+    Ok(true)
+}
+
+// ---- scans --------------------------------------------------------------------------------------
+
+/// Visits the keys in a range until `visit` returns `false`. Inside a transaction, includes its own writes.
+pub(crate) fn scan_range(
+    s: &Context,
+    ns: &ScopedNamespace,
+    bounds: Bounds,
+    reverse: bool,
+    keys_only: bool,
+    mut visit: impl FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
+) -> CommandResult {
+    let overlay = s.overlay.as_ref();
+    let now = s.time_ms();
+    let own = overlay.map_or_else(Vec::new, |o| o.within(ns.id(), &bounds, now));
+    let mut steps = match overlay.is_some_and(|overlay| overlay.is_emptied(ns.id())) {
+        true => RangeIter::of_own(own, reverse, keys_only),
+        false => {
+            let (start, end) = bounds;
+            let options = ScanOptions {
+                start,
+                end,
+                reverse,
+                keys_only,
+            };
+            s.service().iter_range(ns, options, own)?
+        }
+    };
+    while let Some(entry) = steps.next()? {
+        if !visit(entry)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let pattern = args.get(1);
+    let (prefix, all) = glob::literal_prefix(pattern);
+    let max_bytes = max_request(s.service().limits());
+    let ns = s.ns.clone();
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut matcher = glob::Matcher::new(pattern);
+    scan_range(s, &ns, bounds_of(&prefix), false, true, |met| {
+        if all || matcher.matches(met.key)? {
+            bytes += met.key.len() + 16;
+            if bytes > max_bytes {
+                return Err(command_error_with(format!(
+                    "ERR the reply of KEYS exceeds {max_bytes} bytes: use SCAN"
+                )));
+            }
+            found.push(met.key.to_vec());
+        }
+        Ok(true)
+    })?;
+    s.out.array(found.len());
+    for key in &found {
+        s.out.bulk(key);
+    }
+    Ok(())
+}
+
+pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let options = PageOptions::read(args, 1, "type")?;
+    let (cursor, pattern) = (options.cursor, options.pattern.unwrap_or(b"*"));
+    let (prefix, all) = glob::literal_prefix(pattern);
+    let mut matcher = glob::Matcher::new(pattern);
+    let mut bounds = bounds_of(&prefix);
+    if cursor != 0 {
+        let after = s.service().cursors().get(cursor).ok_or(INVALID_CURSOR)?;
+        if bounds.0 == Bound::Unbounded || after.as_ref() >= prefix.as_slice() {
+            bounds.0 = Bound::Excluded(after.to_vec());
+        }
+    }
+    let max_bytes = usize::try_from(s.service().limits().page_bytes).unwrap_or(usize::MAX);
+    let ns = s.ns.clone();
+    let (mut found, mut bytes, mut seen, mut last) = (Vec::new(), 0, 0, None);
+    let mut more = false;
+    // The type of a collection is in its value.
+    let keys_only = options.kind.is_none();
+    let is_kind = |met: &EntryRef<'_>| {
+        let name = type_name(met.value.unwrap_or_default(), met.is_typed);
+        let mut wanted = options.kind.iter();
+        wanted.all(|kind| kind.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    scan_range(s, &ns, bounds, false, keys_only, |met| {
+        if last.is_some() {
+            more = true;
+            return Ok(false);
+        }
+        seen += 1;
+        let is_wanted = all || matcher.matches(met.key)?;
+        if is_wanted && is_kind(&met) {
+            bytes += met.key.len() + 16;
+            found.push(met.key.to_vec());
+        }
+        if seen == options.count || bytes > max_bytes {
+            // The next page, if there is one, starts after this key.
+            last = Some(met.key.to_vec());
+        }
+        Ok(true)
+    })?;
+    let next = match last {
+        Some(last) if more => s.service().cursors().remember(last, s.service().random()),
+        _ => 0,
+    };
+    write_page(s, next, found.len());
+    for key in &found {
+        s.out.bulk(key);
+    }
+    Ok(())
+}
+
+pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
+    let ns = s.ns.clone();
+    let all = || (Bound::Unbounded, Bound::Unbounded);
+    let mut ends = [None, None];
+    for (end, reverse) in ends.iter_mut().zip([false, true]) {
+        scan_range(s, &ns, all(), reverse, true, |met| {
+            *end = Some(met.key.to_vec());
+            Ok(false)
+        })?;
+    }
+    let [Some(first), Some(last)] = ends else {
+        s.out.null();
+        return Ok(());
+    };
+    // Seek to a random point between the first and the last key, then pick among the next few keys. This roughly evens
+    // out the odds of clustered and isolated keys.
+    let common = first.iter().zip(&last).take_while(|(a, b)| a == b).count();
+    let number = |key: &[u8]| {
+        let bytes = key[common..].iter().copied().chain(std::iter::repeat(0));
+        bytes
+            .take(8)
+            .fold(0_u64, |value, byte| value << 8 | u64::from(byte))
+    };
+    let (low, high) = (number(&first), number(&last).max(number(&first)));
+    let chance = s.service().random();
+    let span = u128::from(high - low) + 1;
+    let point = low + (u128::from(chance) % span) as u64;
+    let mut from = first[..common].to_vec();
+    from.extend((0..8).rev().map(|i| (point >> (8 * i)) as u8));
+    // Collect candidates from that point on, wrapping around to the first key if there are too few.
+    let mut near: Vec<Vec<u8>> = Vec::new();
+    for start in [Bound::Included(from.clone()), Bound::Unbounded] {
+        let is_second = start == Bound::Unbounded;
+        scan_range(s, &ns, (start, Bound::Unbounded), false, true, |met| {
+            if near.len() == SAMPLE_WINDOW || is_second && met.key >= from.as_slice() {
+                return Ok(false);
+            }
+            near.push(met.key.to_vec());
+            Ok(true)
+        })?;
+    }
+    let at = s.service().random() as usize % near.len().max(1);
+    s.out.bulk_or_null(near.get(at).map(Vec::as_slice));
+    Ok(())
+}
+
+// ---- the whole database -------------------------------------------------------------------------
+
+pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
+    let ns = s.ns.clone();
+    let about = s.service().approximate_count(&ns)?;
+    let mut count = 0;
+    if about > MAX_EXACT_COUNT {
+        count = about;
+    } else {
+        scan_range(
+            s,
+            &ns,
+            (Bound::Unbounded, Bound::Unbounded),
+            false,
+            true,
+            |_| {
+                count += 1;
+                Ok(true)
+            },
+        )?;
+    }
+    s.out.int(i64::try_from(count).unwrap_or(i64::MAX));
+    Ok(())
+}
+
+fn flush_option(args: Args<'_>) -> CommandResult {
+    let known = |option: &[u8]| {
+        option.eq_ignore_ascii_case(b"async") || option.eq_ignore_ascii_case(b"sync")
+    };
+    if args.len() > 2 || args.len() == 2 && !known(args.get(1)) {
+        return Err(SYNTAX);
+    }
+    Ok(())
+}
+
+pub(crate) fn flushdb(s: &mut Context, args: Args<'_>) -> CommandResult {
+    flush_option(args)?;
+    let ns = s.ns.clone();
+    s.empty(&ns)?;
+    s.out.ok();
+    Ok(())
+}
+
+pub(crate) fn flushall(s: &mut Context, args: Args<'_>) -> CommandResult {
+    flush_option(args)?;
+    let all: Vec<_> = s.databases().collect();
+    all.iter().try_for_each(|ns| s.empty(ns))?;
+    s.out.ok();
+    Ok(())
+}
+
+// ---- OBJECT and MEMORY --------------------------------------------------------------------------
+
+/// Replies through `answer` if the key exists, and with null otherwise.
+fn about(
+    s: &mut Context,
+    args: Args<'_>,
+    answer: impl FnOnce(&mut Context, &[u8]) -> CommandResult,
+) -> CommandResult {
+    match s.view(args.get(2))? {
+        Some(found) => answer(s, &found.value),
+        None => {
+            s.out.null();
+            Ok(())
+        }
+    }
+}
+
+pub(crate) fn object_encoding(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let encoding = encoding::of(s, args.get(2))?;
+    s.out.bulk_or_null(encoding.map(str::as_bytes));
+    Ok(())
+}
+
+pub(crate) fn object_idletime(s: &mut Context, args: Args<'_>) -> CommandResult {
+    about(s, args, |s, _| {
+        s.out.int(0);
+        Ok(())
+    })
+}
+
+pub(crate) fn object_refcount(s: &mut Context, args: Args<'_>) -> CommandResult {
+    about(s, args, |s, _| {
+        s.out.int(1);
+        Ok(())
+    })
+}
+
+pub(crate) fn object_freq(s: &mut Context, args: Args<'_>) -> CommandResult {
+    about(s, args, |_, _| {
+        Err(command_error(
+            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.",
+        ))
+    })
+}
+
+pub(crate) fn memory_usage(s: &mut Context, args: Args<'_>) -> CommandResult {
+    if args.len() == 5 && args.get(3).eq_ignore_ascii_case(b"samples") {
+        if int(args.get(4))? < 0 {
+            return Err(SYNTAX);
+        }
+    } else if args.len() != 3 {
+        return Err(SYNTAX);
+    }
+    match s.view(args.get(2))? {
+        // Key, value, and the approximate overhead per entry.
+        Some(found) => s.out.count(args.get(2).len() + found.value.len() + 24),
+        None => s.out.null(),
+    }
+    Ok(())
+}
+
+/// Parses a database index.
+pub(crate) fn database_index(text: &[u8]) -> Result<usize, CommandError> {
+    let index = integer(text).ok_or(NOT_AN_INTEGER)?;
+    if i32::try_from(index).is_err() {
+        return Err(command_error(
+            "ERR value is out of range, value must between -2147483648 and 2147483647",
+        ));
+    }
+    usize::try_from(index)
+        .ok()
+        .filter(|&index| index < DATABASES)
+        .ok_or(command_error("ERR DB index is out of range"))
+}
+
+pub(crate) fn select(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let index = database_index(args.get(1))?;
+    if !s.select(index) {
+        s.need_blocking_pool()?;
+        s.service().place_or_create(&database_name(index))?;
+        s.select(index);
+    }
+    s.out.ok();
+    Ok(())
+}

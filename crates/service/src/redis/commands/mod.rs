@@ -1,0 +1,16 @@
+//! The Redis commands, one module per command group.
+
+pub(crate) mod bitmap;
+pub(crate) mod firn;
+pub(crate) mod geo;
+pub(crate) mod hash;
+pub(crate) mod hash_expiry;
+pub(crate) mod hyperloglog;
+pub(crate) mod keys;
+pub(crate) mod lcs;
+pub(crate) mod list;
+pub(crate) mod set;
+pub(crate) mod sort;
+pub(crate) mod stream;
+pub(crate) mod strings;
+pub(crate) mod zset;

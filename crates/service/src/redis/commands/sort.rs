@@ -1,0 +1,250 @@
+//! `SORT` and `SORT_RO`: sort a list, set or sorted set, optionally by weights stored in other keys.
+
+use std::cmp::Ordering;
+
+use crate::redis::args::Args;
+use crate::redis::commands::hash::field_of;
+use crate::redis::commands::strings::int;
+use crate::redis::commands::zset::float;
+use crate::redis::context::{Context, max_request};
+use crate::redis::error::{
+    CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
+};
+use crate::redis::notify::notify;
+use crate::redis::types::hash::Fields;
+use crate::redis::types::list::{End, List};
+use crate::redis::types::zset::{MemberRange, SortedSet};
+use crate::redis::types::{Collection, Type};
+
+/// Bytes that the shortest value takes in a reply.
+const REPLY_OVERHEAD_BYTES: usize = 6;
+
+#[derive(Clone, Debug, Default)]
+struct Options<'a> {
+    by: Option<&'a [u8]>,
+    get: Vec<&'a [u8]>,
+    limit: Option<(i64, i64)>,
+    reverse: bool,
+    alpha: bool,
+    store: Option<&'a [u8]>,
+}
+
+impl<'a> Options<'a> {
+    fn read(args: Args<'a>, may_store: bool) -> Result<Self, CommandError> {
+        let (mut options, mut at) = (Self::default(), 2);
+        while at < args.len() {
+            let left = args.len() - at;
+            match args.get(at).to_ascii_lowercase().as_slice() {
+                b"asc" => options.reverse = false,
+                b"desc" => options.reverse = true,
+                b"alpha" => options.alpha = true,
+                b"limit" if left > 2 => {
+                    options.limit = Some((int(args.get(at + 1))?, int(args.get(at + 2))?));
+                    at += 2;
+                }
+                b"by" if left > 1 => {
+                    at += 1;
+                    options.by = Some(args.get(at));
+                }
+                b"get" if left > 1 => {
+                    at += 1;
+                    options.get.push(args.get(at));
+                }
+                b"store" if left > 1 && may_store => {
+                    at += 1;
+                    options.store = Some(args.get(at));
+                }
+                _ => return Err(SYNTAX),
+            }
+            at += 1;
+        }
+        Ok(options)
+    }
+}
+
+/// Resolves a `BY` or `GET` pattern for an element: to the element itself, a string value or a hash field.
+fn look_up(
+    s: &mut Context,
+    pattern: &[u8],
+    element: &[u8],
+) -> Result<Option<Vec<u8>>, CommandError> {
+    if pattern == b"#" {
+        return Ok(Some(element.to_vec()));
+    }
+    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
+        return Ok(None);
+    };
+    // `->field` after the star selects a hash field, unless the field name is empty.
+    let arrow = pattern[star..]
+        .windows(2)
+        .position(|pair| pair == b"->")
+        .map(|at| star + at);
+    let (key, field) = match arrow.filter(|at| at + 2 < pattern.len()) {
+        Some(at) => (&pattern[..at], Some(&pattern[at + 2..])),
+        None => (pattern, None),
+    };
+    let key = [&key[..star], element, &key[star + 1..]].concat();
+    let found = s.view(&key)?;
+    match field {
+        Some(field) => match found {
+            Some(found) if found.is_typed => field_of(s, &key, field),
+            _ => Ok(None),
+        },
+        None => Ok(found
+            .filter(|found| !found.is_typed)
+            .map(|found| found.value.into_vec())),
+    }
+}
+
+fn elements(
+    s: &mut Context,
+    key: &[u8],
+    options: &Options<'_>,
+    is_sorted: bool,
+) -> Result<Vec<Vec<u8>>, CommandError> {
+    let mut all = Vec::new();
+    let Some(found) = Collection::view_any(s, key)? else {
+        return Ok(all);
+    };
+    match found.kind {
+        Type::List => {
+            if let Some(list) = List::view(s, key)?
+                && let Some(last) = list.len().checked_sub(1)
+            {
+                list.each(s, 0, last, |element| {
+                    all.push(element.to_vec());
+                    Ok(true)
+                })?;
+            }
+        }
+        Type::Set => {
+            all = Fields(found)
+                .all(s)?
+                .into_iter()
+                .map(|(member, _)| member)
+                .collect();
+            if !is_sorted {
+                // A set has no order, so sort it to make the reply deterministic.
+                all.sort();
+            }
+        }
+        Type::SortedSet => {
+            let reverse = options.reverse && !is_sorted;
+            SortedSet(found).each(s, &MemberRange::All, reverse, u64::MAX, |member, _| {
+                all.push(member.to_vec());
+                Ok(true)
+            })?;
+        }
+        _ => return Err(WRONG_TYPE),
+    }
+    Ok(all)
+}
+
+fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult {
+    let options = Options::read(args, may_store)?;
+    let is_sorted = options.by.is_none_or(|by| by.contains(&b'*'));
+    s.take_snapshot()?;
+    let mut all = elements(s, args.get(1), &options, is_sorted)?;
+    // Patterns can name one large value for every element, and a request can have any number of them.
+    let (limit, mut bytes) = (max_request(s.service().limits()), 0);
+    let mut keep = |value: Option<Vec<u8>>| {
+        bytes += value.as_ref().map_or(0, Vec::len) + REPLY_OVERHEAD_BYTES;
+        match bytes > limit {
+            true => Err(command_error_with(format!(
+                "ERR the values that BY and GET look up exceed {limit} bytes: use LIMIT, or sort fewer elements"
+            ))),
+            false => Ok(value),
+        }
+    };
+    if is_sorted {
+        let mut weighed = Vec::with_capacity(all.len());
+        for element in all {
+            let weight = match options.by {
+                Some(by) => look_up(s, by, &element)?,
+                None => Some(element.clone()),
+            };
+            let number = match (&weight, options.alpha) {
+                (Some(weight), false) => {
+                    let trimmed = weight.trim_ascii_start();
+                    let number = if trimmed.is_empty() {
+                        Some(0.0)
+                    } else {
+                        float(trimmed)
+                    };
+                    number.ok_or(command_error(
+                        "ERR One or more scores can't be converted into double",
+                    ))?
+                }
+                _ => 0.0,
+            };
+            let weight = match (options.alpha, options.by) {
+                (false, _) => None,
+                (true, None) => weight,
+                (true, Some(_)) => keep(weight)?,
+            };
+            weighed.push((number, weight, element));
+        }
+        weighed.sort_by(|a, b| {
+            let order = match options.alpha {
+                true => a.1.cmp(&b.1),
+                false => a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal),
+            };
+            // Break ties between equal weights by comparing the elements.
+            let order = order.then_with(|| match options.by {
+                Some(_) => a.2.cmp(&b.2),
+                None => Ordering::Equal,
+            });
+            if options.reverse {
+                order.reverse()
+            } else {
+                order
+            }
+        });
+        all = weighed.into_iter().map(|(_, _, element)| element).collect();
+    }
+    if let Some((offset, count)) = options.limit {
+        let from = usize::try_from(offset).unwrap_or(0).min(all.len());
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        all = all.into_iter().skip(from).take(count).collect();
+    }
+    let mut out = Vec::new();
+    for element in all {
+        if options.get.is_empty() {
+            out.push(Some(element));
+            continue;
+        }
+        for pattern in &options.get {
+            out.push(keep(look_up(s, pattern, &element)?)?);
+        }
+    }
+    let Some(target) = options.store else {
+        s.out.array(out.len());
+        out.iter()
+            .for_each(|element| s.out.bulk_or_null(element.as_deref()));
+        return Ok(());
+    };
+    let old = s.fetch(target)?;
+    if let Some(old) = &old {
+        s.delete_found(target, old)?;
+    }
+    let mut list = List::new(target);
+    for element in &out {
+        list.push(s, End::Right, element.as_deref().unwrap_or_default())?;
+    }
+    if !out.is_empty() {
+        list.store(s)?;
+        s.event(notify::LIST, "sortstore", target);
+    } else if old.is_some() {
+        s.event(notify::GENERIC, "del", target);
+    }
+    s.out.count(out.len());
+    Ok(())
+}
+
+pub(crate) fn sort(s: &mut Context, args: Args<'_>) -> CommandResult {
+    sort_with(s, args, true)
+}
+
+pub(crate) fn sort_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
+    sort_with(s, args, false)
+}

@@ -1,0 +1,461 @@
+//! Commands on the entries of streams.
+
+use crate::redis::args::Args;
+use crate::redis::commands::stream::id::Id;
+use crate::redis::commands::stream::{Entry, Stream, size_of_entries, write_entries};
+use crate::redis::commands::strings::int;
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
+use crate::redis::notify::notify;
+use crate::redis::reply_limit::RepeatLimit;
+
+/// The trimming threshold: `MAXLEN` or `MINID`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Keep {
+    Entries(u64),
+    From(Id),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Trim {
+    keep: Keep,
+    is_approximate: bool,
+    /// `LIMIT`: maximum entries to remove. `None` selects Redis's default.
+    most: Option<u64>,
+}
+
+impl Trim {
+    /// Parses the trimming options at `at`. Returns them and the index of the next argument.
+    fn read(args: Args<'_>, mut at: usize) -> Result<(Self, usize), CommandError> {
+        let by_len = args.get(at).eq_ignore_ascii_case(b"maxlen");
+        at += 1;
+        let is_approximate = args.get(at) == b"~";
+        at += usize::from(is_approximate || args.get(at) == b"=");
+        if at >= args.len() {
+            return Err(SYNTAX);
+        }
+        let keep = match by_len {
+            true => {
+                let len = int(args.get(at))?;
+                let len = u64::try_from(len)
+                    .map_err(|_| command_error("ERR The MAXLEN argument must be >= 0."))?;
+                Keep::Entries(len)
+            }
+            false => Keep::From(Id::parse(args.get(at), 0)?),
+        };
+        at += 1;
+        let mut most = None;
+        if args.get(at).eq_ignore_ascii_case(b"limit") && at + 1 < args.len() {
+            if !is_approximate {
+                return Err(command_error(
+                    "ERR syntax error, LIMIT cannot be used without the special ~ option",
+                ));
+            }
+            let limit = int(args.get(at + 1))?;
+            let limit = u64::try_from(limit)
+                .map_err(|_| command_error("ERR The LIMIT argument must be >= 0."))?;
+            most = Some(if limit == 0 { u64::MAX } else { limit });
+            at += 2;
+        }
+        Ok((
+            Self {
+                keep,
+                is_approximate,
+                most,
+            },
+            at,
+        ))
+    }
+
+    /// Trims the stream and returns the number of entries removed. With `~`, imitates Redis, which removes only whole
+    /// nodes of entries.
+    fn run(self, s: &mut Context, stream: &mut Stream) -> Result<u64, CommandError> {
+        let node = s.service().encodings().stream_node().max(1);
+        let most = match self.is_approximate {
+            true => self.most.unwrap_or(node.saturating_mul(100)),
+            false => u64::MAX,
+        };
+        let mut excess = match self.keep {
+            Keep::Entries(len) => stream.len.saturating_sub(len),
+            Keep::From(least) => {
+                let mut count = 0;
+                stream.each(s, Id::ZERO, Id::MAX, false, most, |id, _| {
+                    count += u64::from(id < least);
+                    Ok(id < least && count < most)
+                })?;
+                count
+            }
+        };
+        if self.is_approximate {
+            let gone = stream.added.saturating_sub(stream.len);
+            excess = (gone.saturating_add(excess.min(most)) / node * node).saturating_sub(gone);
+        }
+        stream.cut(s, excess)?;
+        Ok(excess)
+    }
+}
+
+/// The id of a new entry.
+fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, CommandError> {
+    const SMALL: CommandError = command_error(
+        "ERR The ID specified in XADD is equal or smaller than the target stream top item",
+    );
+    let next_in = |ms: u64| match ms.cmp(&last.ms) {
+        std::cmp::Ordering::Greater => Some(Id { ms, seq: 0 }),
+        std::cmp::Ordering::Equal => last.seq.checked_add(1).map(|seq| Id { ms, seq }),
+        std::cmp::Ordering::Less => None,
+    };
+    let id = match text {
+        b"*" => {
+            let now = s.time_ms();
+            let id = if now > last.ms {
+                Id { ms: now, seq: 0 }
+            } else {
+                last.next()
+            };
+            if id == last {
+                return Err(command_error(
+                    "ERR The stream has exhausted the last possible ID, unable to add more items",
+                ));
+            }
+            id
+        }
+        [ms @ .., b'-', b'*'] => {
+            let ms = Id::parse(ms, 0)?.ms;
+            next_in(ms).ok_or(SMALL)?
+        }
+        text => Id::parse(text, 0)?,
+    };
+    if id == Id::ZERO {
+        return Err(command_error(
+            "ERR The ID specified in XADD must be greater than 0-0",
+        ));
+    }
+    if id <= last {
+        return Err(SMALL);
+    }
+    Ok(id)
+}
+
+pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (mut trim, mut may_create, mut at) = (None, true, 2);
+    loop {
+        match args.get(at).to_ascii_lowercase().as_slice() {
+            b"nomkstream" => {
+                may_create = false;
+                at += 1;
+            }
+            b"maxlen" | b"minid" if trim.is_some() => {
+                return Err(command_error(
+                    "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
+                ));
+            }
+            b"maxlen" | b"minid" => {
+                let (read, next) = Trim::read(args, at)?;
+                (trim, at) = (Some(read), next);
+            }
+            _ => break,
+        }
+    }
+    let fields: Vec<&[u8]> = args.from(at + 1).iter().collect();
+    if fields.is_empty() || fields.len() % 2 == 1 {
+        return Err(command_error(
+            "ERR wrong number of arguments for 'xadd' command",
+        ));
+    }
+    let id = args.get(at);
+    if id != b"*" && !id.ends_with(b"-*") && Id::parse(id, 0)? == Id::ZERO {
+        return Err(command_error(
+            "ERR The ID specified in XADD must be greater than 0-0",
+        ));
+    }
+    let Some(mut stream) =
+        Stream::fetch(s, args.get(1))?.or(may_create.then(|| Stream::new(args.get(1))))
+    else {
+        s.out.null();
+        return Ok(());
+    };
+    let id = new_id(s, id, stream.last)?;
+    stream.add(s, id, &fields)?;
+    s.event(notify::STREAM, "xadd", args.get(1));
+    if let Some(trim) = trim
+        && trim.run(s, &mut stream)? > 0
+    {
+        s.event(notify::STREAM, "xtrim", args.get(1));
+    }
+    stream.store(s)?;
+    s.out.bulk(id.to_string().as_bytes());
+    Ok(())
+}
+
+pub(crate) fn xtrim(s: &mut Context, args: Args<'_>) -> CommandResult {
+    if !matches!(
+        args.get(2).to_ascii_lowercase().as_slice(),
+        b"maxlen" | b"minid"
+    ) {
+        return Err(SYNTAX);
+    }
+    let (trim, end) = Trim::read(args, 2)?;
+    if end < args.len() {
+        return Err(SYNTAX);
+    }
+    let mut removed = 0;
+    if let Some(mut stream) = Stream::fetch(s, args.get(1))? {
+        removed = trim.run(s, &mut stream)?;
+        if removed > 0 {
+            stream.store(s)?;
+            s.event(notify::STREAM, "xtrim", args.get(1));
+        }
+    }
+    s.out.number(removed);
+    Ok(())
+}
+
+pub(crate) fn xdel(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let ids: Result<Vec<Id>, CommandError> =
+        args.from(2).iter().map(|id| Id::parse(id, 0)).collect();
+    let (ids, mut deleted) = (ids?, 0);
+    if let Some(mut stream) = Stream::fetch(s, args.get(1))? {
+        for id in ids {
+            deleted += i64::from(stream.delete(s, id)?);
+        }
+        if deleted > 0 {
+            stream.store(s)?;
+            s.event(notify::STREAM, "xdel", args.get(1));
+        }
+    }
+    s.out.int(deleted);
+    Ok(())
+}
+
+pub(crate) fn xlen(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let len = Stream::view(s, args.get(1))?.map_or(0, |stream| stream.len);
+    s.out.number(len);
+    Ok(())
+}
+
+fn range(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
+    let (start, end) = if reverse { (3, 2) } else { (2, 3) };
+    let ids = (Id::start(args.get(start))?, Id::end(args.get(end))?);
+    let count = match (args.len(), args.get(4).to_ascii_lowercase().as_slice()) {
+        (4, _) => -1,
+        (6, b"count") => int(args.get(5))?,
+        _ => return Err(SYNTAX),
+    };
+    let most = if count < 0 {
+        if args.len() == 4 { u64::MAX } else { 0 }
+    } else {
+        count as u64
+    };
+    let stream = Stream::view(s, args.get(1))?;
+    if stream.is_some() && most == 0 {
+        s.out.null_array();
+        return Ok(());
+    }
+    let found = match stream {
+        Some(stream) => stream.range(s, ids, reverse, most)?,
+        None => Vec::new(),
+    };
+    write_entries(s, &found);
+    Ok(())
+}
+
+pub(crate) fn xrange(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, false)
+}
+
+pub(crate) fn xrevrange(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, true)
+}
+
+pub(crate) fn xsetid(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let id = Id::parse(args.get(2), 0)?;
+    let (mut added, mut max_deleted, mut at) = (None, None, 3);
+    while at < args.len() {
+        match args.get(at).to_ascii_lowercase().as_slice() {
+            b"entriesadded" if at + 1 < args.len() => {
+                let count = int(args.get(at + 1))?;
+                let count = u64::try_from(count)
+                    .map_err(|_| command_error("ERR entries_added must be positive"))?;
+                added = Some(count);
+            }
+            b"maxdeletedid" if at + 1 < args.len() => {
+                let deleted = Id::parse(args.get(at + 1), 0)?;
+                if id < deleted {
+                    return Err(command_error(
+                        "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
+                    ));
+                }
+                max_deleted = Some(deleted);
+            }
+            _ => return Err(SYNTAX),
+        }
+        at += 2;
+    }
+    let mut stream = Stream::fetch(s, args.get(1))?.ok_or(command_error("ERR no such key"))?;
+    if id < stream.max_deleted {
+        return Err(command_error(
+            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
+        ));
+    }
+    if stream.len > 0 {
+        let last = stream.range(s, (Id::ZERO, Id::MAX), true, 1)?;
+        if last.first().is_some_and(|(last, _)| id < *last) {
+            return Err(command_error(
+                "ERR The ID specified in XSETID is smaller than the target stream top item",
+            ));
+        }
+        if added.is_some_and(|added| added < stream.len) {
+            return Err(command_error(
+                "ERR The entries_added specified in XSETID is smaller than the target stream length",
+            ));
+        }
+    }
+    stream.last = id;
+    stream.added = added.unwrap_or(stream.added);
+    stream.max_deleted = max_deleted.unwrap_or(stream.max_deleted);
+    stream.store(s)?;
+    s.event(notify::STREAM, "xsetid", args.get(1));
+    s.out.ok();
+    Ok(())
+}
+
+// ---- read ---------------------------------------------------------------------------------------
+
+/// The parsed options of `XREAD` and `XREADGROUP`.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadOptions<'a> {
+    pub(crate) count: u64,
+    pub(crate) no_ack: bool,
+    /// Group and consumer.
+    pub(crate) group: Option<(&'a [u8], &'a [u8])>,
+    /// Each stream's key and the ID after which to read.
+    pub(crate) streams: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a> ReadOptions<'a> {
+    pub(crate) fn read(args: Args<'a>, is_group: bool) -> Result<Self, CommandError> {
+        let mut options = Self {
+            count: u64::MAX,
+            no_ack: false,
+            group: None,
+            streams: Vec::new(),
+        };
+        let mut at = 1;
+        while at < args.len() {
+            let left = args.len() - at;
+            match args.get(at).to_ascii_lowercase().as_slice() {
+                b"block" if left > 1 => {
+                    let ms = int(args.get(at + 1));
+                    let ms = ms.map_err(|_| {
+                        command_error("ERR timeout is not an integer or out of range")
+                    })?;
+                    if ms < 0 {
+                        return Err(command_error("ERR timeout is negative"));
+                    }
+                    at += 1;
+                }
+                b"count" if left > 1 => {
+                    let count = int(args.get(at + 1))?;
+                    options.count = if count <= 0 { u64::MAX } else { count as u64 };
+                    at += 1;
+                }
+                b"noack" if is_group => options.no_ack = true,
+                b"noack" => {
+                    return Err(command_error(
+                        "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
+                b"group" if left > 2 && is_group => {
+                    options.group = Some((args.get(at + 1), args.get(at + 2)));
+                    at += 2;
+                }
+                b"group" if left > 2 => {
+                    return Err(command_error(
+                        "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
+                b"streams" if left > 1 => {
+                    let rest = args.from(at + 1);
+                    if rest.len() % 2 == 1 {
+                        let command = if is_group { "xreadgroup" } else { "xread" };
+                        return Err(crate::redis::error::command_error_with(format!(
+                            "ERR Unbalanced '{command}' list of streams: for each stream key an ID or '$' must be specified."
+                        )));
+                    }
+                    let (keys, ids) = (rest.to(rest.len() / 2), rest.from(rest.len() / 2));
+                    options.streams = keys.iter().zip(ids.iter()).collect();
+                    break;
+                }
+                _ => return Err(SYNTAX),
+            }
+            at += 1;
+        }
+        if options.streams.is_empty() {
+            return Err(SYNTAX);
+        }
+        if is_group && options.group.is_none() {
+            return Err(command_error("ERR Missing GROUP option for XREADGROUP"));
+        }
+        Ok(options)
+    }
+}
+
+/// Writes the entries read from several streams, or null if there are none.
+pub(crate) fn write_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bool) {
+    if found.is_empty() {
+        return s.out.null_array();
+    }
+    match is_v3 {
+        true => s.out.map(found.len()),
+        false => s.out.array(found.len()),
+    }
+    for (key, entries) in found {
+        if !is_v3 {
+            s.out.array(2);
+        }
+        s.out.bulk(key);
+        write_entries(s, entries);
+    }
+}
+
+pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let options = ReadOptions::read(args, false)?;
+    s.take_snapshot()?;
+    let mut found = Vec::new();
+    let mut limit = RepeatLimit::new(s, options.streams.iter().map(|(key, _)| key));
+    for (key, after) in &options.streams {
+        let stream = Stream::view(s, key)?;
+        let after = match *after {
+            b"$" => continue,
+            b">" => {
+                return Err(command_error(
+                    "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+                ));
+            }
+            after => Id::parse(after, 0)?,
+        };
+        if let Some(stream) = stream.filter(|stream| after < stream.last) {
+            let entries = stream.range(s, (after.next(), Id::MAX), false, options.count)?;
+            limit.add(size_of_entries(&entries))?;
+            if !entries.is_empty() {
+                found.push((*key, entries));
+            }
+        }
+    }
+    let is_v3 = s.out.proto == crate::redis::reply::Proto::V3;
+    write_streams(s, &found, is_v3);
+    Ok(())
+}
+
+impl Context {
+    /// The last ID of a stream, for a blocking read of only new entries.
+    ///
+    /// # Errors
+    /// The key has another type or cannot be read.
+    pub fn last_stream_id(&mut self, key: &[u8]) -> Result<String, CommandError> {
+        let last = Stream::view(self, key)?.map_or(Id::ZERO, |stream| stream.last);
+        self.snapshot = None;
+        Ok(last.to_string())
+    }
+}

@@ -1,0 +1,209 @@
+//! `XINFO`: introspection of streams, groups and consumers.
+
+use crate::redis::args::Args;
+use crate::redis::commands::stream::groups::Group;
+use crate::redis::commands::stream::id::Id;
+use crate::redis::commands::stream::{Stream, write_entries, write_entry};
+use crate::redis::commands::strings::int;
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
+
+fn view(s: &mut Context, key: &[u8]) -> Result<Stream, CommandError> {
+    Stream::view(s, key)?.ok_or(command_error("ERR no such key"))
+}
+
+fn write_head(s: &mut Context, stream: &Stream) {
+    let number = |s: &mut Context, name: &[u8], value: u64| {
+        s.out.bulk(name);
+        s.out.number(value);
+    };
+    let id = |s: &mut Context, name: &[u8], id: Id| {
+        s.out.bulk(name);
+        s.out.bulk(id.to_string().as_bytes());
+    };
+    number(s, b"length", stream.len);
+    // FirnDB has no radix tree. These two values are derived from the length, for compatibility.
+    number(s, b"radix-tree-keys", stream.len.div_ceil(100));
+    number(s, b"radix-tree-nodes", stream.len.div_ceil(100) + 1);
+    id(s, b"last-generated-id", stream.last);
+    id(s, b"max-deleted-entry-id", stream.max_deleted);
+    number(s, b"entries-added", stream.added);
+    id(
+        s,
+        b"recorded-first-entry-id",
+        if stream.len == 0 {
+            Id::ZERO
+        } else {
+            stream.first
+        },
+    );
+}
+
+fn write_number_or_null(s: &mut Context, value: Option<u64>) {
+    match value {
+        Some(value) => s.out.number(value),
+        None => s.out.null(),
+    }
+}
+
+pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let mut full = None;
+    if args.len() > 3 {
+        let count = match args.len() {
+            4 => 10,
+            6 if args.get(4).eq_ignore_ascii_case(b"count") => int(args.get(5))?.max(0),
+            _ => return Err(SYNTAX),
+        };
+        if !args.get(3).eq_ignore_ascii_case(b"full") {
+            return Err(SYNTAX);
+        }
+        full = Some(if count == 0 { u64::MAX } else { count as u64 });
+    }
+    let stream = view(s, args.get(2))?;
+    let groups = stream.groups(s)?;
+    let Some(most) = full else {
+        s.out.map(10);
+        write_head(s, &stream);
+        s.out.bulk(b"groups");
+        s.out.count(groups.len());
+        for (name, reverse) in [(&b"first-entry"[..], false), (b"last-entry", true)] {
+            s.out.bulk(name);
+            let entry = stream.range(s, (Id::ZERO, Id::MAX), reverse, 1)?;
+            match entry.first() {
+                Some(entry) => write_entry(s, entry),
+                None => s.out.null(),
+            }
+        }
+        return Ok(());
+    };
+    s.out.map(9);
+    write_head(s, &stream);
+    s.out.bulk(b"entries");
+    let entries = stream.range(s, (Id::ZERO, Id::MAX), false, most)?;
+    write_entries(s, &entries);
+    s.out.bulk(b"groups");
+    s.out.array(groups.len());
+    for group in &groups {
+        write_group_in_full(s, &stream, group, most)?;
+    }
+    Ok(())
+}
+
+fn write_group_in_full(
+    s: &mut Context,
+    stream: &Stream,
+    group: &Group,
+    most: u64,
+) -> CommandResult {
+    let mut pending = Vec::new();
+    stream.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |id, one| {
+        pending.push((id, one));
+        Ok(true)
+    })?;
+    s.out.map(7);
+    s.out.bulk(b"name");
+    s.out.bulk(&group.name);
+    s.out.bulk(b"last-delivered-id");
+    s.out.bulk(group.last.to_string().as_bytes());
+    s.out.bulk(b"entries-read");
+    write_number_or_null(s, group.read);
+    s.out.bulk(b"lag");
+    write_number_or_null(s, group.lag(stream));
+    s.out.bulk(b"pel-count");
+    s.out.count(pending.len());
+    s.out.bulk(b"pending");
+    let shown = usize::try_from(most)
+        .unwrap_or(usize::MAX)
+        .min(pending.len());
+    s.out.array(shown);
+    for (id, one) in pending.iter().take(shown) {
+        s.out.array(4);
+        s.out.bulk(id.to_string().as_bytes());
+        s.out.bulk(&one.consumer);
+        s.out.number(one.delivered_ms);
+        s.out.number(one.delivery_count);
+    }
+    s.out.bulk(b"consumers");
+    let consumers = stream.consumers(s, &group.name)?;
+    s.out.array(consumers.len());
+    for (name, consumer) in &consumers {
+        let own: Vec<_> = pending
+            .iter()
+            .filter(|(_, one)| one.consumer == *name)
+            .collect();
+        s.out.map(5);
+        s.out.bulk(b"name");
+        s.out.bulk(name);
+        s.out.bulk(b"seen-time");
+        s.out.number(consumer.seen_ms);
+        s.out.bulk(b"active-time");
+        s.out.int(consumer.active_ms.map_or(-1, |ms| ms as i64));
+        s.out.bulk(b"pel-count");
+        s.out.count(own.len());
+        s.out.bulk(b"pending");
+        let shown = usize::try_from(most).unwrap_or(usize::MAX).min(own.len());
+        s.out.array(shown);
+        for (id, one) in own.into_iter().take(shown) {
+            s.out.array(3);
+            s.out.bulk(id.to_string().as_bytes());
+            s.out.number(one.delivered_ms);
+            s.out.number(one.delivery_count);
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn groups(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let stream = view(s, args.get(2))?;
+    let groups = stream.groups(s)?;
+    s.out.array(groups.len());
+    for group in &groups {
+        let (consumers, mut pending) = (stream.consumers(s, &group.name)?.len(), 0);
+        stream.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |_, _| {
+            pending += 1;
+            Ok(true)
+        })?;
+        s.out.map(6);
+        s.out.bulk(b"name");
+        s.out.bulk(&group.name);
+        s.out.bulk(b"consumers");
+        s.out.count(consumers);
+        s.out.bulk(b"pending");
+        s.out.int(pending);
+        s.out.bulk(b"last-delivered-id");
+        s.out.bulk(group.last.to_string().as_bytes());
+        s.out.bulk(b"entries-read");
+        write_number_or_null(s, group.read);
+        s.out.bulk(b"lag");
+        write_number_or_null(s, group.lag(&stream));
+    }
+    Ok(())
+}
+
+pub(crate) fn consumers(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let stream = view(s, args.get(2))?;
+    let name = args.get(3);
+    if stream.group(s, name)?.is_none() {
+        return Err(command_error_with(format!(
+            "NOGROUP No such consumer group '{}' for key name '{}'",
+            String::from_utf8_lossy(name),
+            String::from_utf8_lossy(args.get(2))
+        )));
+    }
+    let (consumers, now) = (stream.consumers(s, name)?, s.time_ms());
+    s.out.array(consumers.len());
+    for (consumer, known) in &consumers {
+        let pending = stream.own_pending(s, (name, consumer), Id::ZERO, u64::MAX)?;
+        s.out.map(4);
+        s.out.bulk(b"name");
+        s.out.bulk(consumer);
+        s.out.bulk(b"pending");
+        s.out.count(pending.len());
+        s.out.bulk(b"idle");
+        s.out.number(now.saturating_sub(known.seen_ms));
+        s.out.bulk(b"inactive");
+        let inactive = known.active_ms.map(|ms| now.saturating_sub(ms) as i64);
+        s.out.int(inactive.unwrap_or(-1));
+    }
+    Ok(())
+}

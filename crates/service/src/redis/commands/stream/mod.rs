@@ -1,0 +1,297 @@
+//! Streams: entries ordered by ID, and consumer groups.
+//!
+//! ```text
+//! meta     := last id | greatest deleted id | lower bound of ids | length varint | entries added varint
+//! 'x' id                            -> fields: n varint | n * bytes
+//! 'g' group bytes                   -> last id | entries read varint, plus 1 (0: unknown)
+//! 'c' group bytes | consumer bytes  -> seen u64 | active u64, plus 1 (0: never)          (Unix milliseconds)
+//! 'p' group bytes | id              -> consumer bytes | delivered u64 | times varint
+//! 'q' group bytes | consumer bytes | id -> empty: index of a consumer's pending entries
+//! id       := milliseconds u64 | sequence u64, big-endian
+//! ```
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `id` | stream IDs |
+//! | `entries` | the commands on entries |
+//! | `groups` | `XGROUP`, `XREADGROUP`, `XACK`, `XPENDING`, `XCLAIM`, `XAUTOCLAIM` |
+//! | `info` | `XINFO` |
+//! | `object` | whole streams, for `DUMP` and `RESTORE` |
+
+pub(crate) mod entries;
+pub(crate) mod groups;
+mod id;
+pub(crate) mod info;
+mod object;
+
+use std::ops::Bound;
+
+use firn_io::codec::{Reader, put_bytes, put_varint_u64};
+
+use crate::range::Bounds;
+use crate::redis::commands::stream::id::Id;
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult};
+use crate::redis::types::stream::Ordered;
+use crate::redis::types::{Collection, Type};
+
+/// Minimum number of entries for which a range delete is used.
+const MIN_RANGE_DELETE_ROWS: u64 = 64;
+
+/// An entry: its id and its fields with their values.
+pub(crate) type Entry = (Id, Vec<Vec<u8>>);
+
+/// A stream that a command works on.
+#[derive(Clone, Debug)]
+pub(crate) struct Stream {
+    rows: Ordered,
+    pub(crate) last: Id,
+    pub(crate) max_deleted: Id,
+    /// Lower bound of the entries' IDs.
+    pub(crate) first: Id,
+    pub(crate) len: u64,
+    pub(crate) added: u64,
+}
+
+fn entry_row(id: Id) -> Vec<u8> {
+    [&b"x"[..], &id.bytes()].concat()
+}
+
+fn read_fields(value: &[u8]) -> Vec<Vec<u8>> {
+    let mut r = Reader::new(value);
+    let count = r.varint_u64().unwrap_or(0);
+    (0..count)
+        .map_while(|_| r.bytes().map(<[u8]>::to_vec))
+        .collect()
+}
+
+impl Stream {
+    fn of(c: Collection) -> Self {
+        let mut r = Reader::new(&c.meta);
+        let mut id = || r.take(16).map_or(Id::ZERO, Id::read);
+        let (last, max_deleted, first) = (id(), id(), id());
+        let (len, added) = (r.varint_u64().unwrap_or(0), r.varint_u64().unwrap_or(0));
+        Self {
+            last,
+            max_deleted,
+            first,
+            len,
+            added,
+            rows: Ordered(c),
+        }
+    }
+
+    pub(crate) fn new(key: &[u8]) -> Self {
+        Self::of(Collection::new(key, Type::Stream))
+    }
+
+    pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+        Ok(Collection::fetch(s, key, Type::Stream)?.map(Self::of))
+    }
+
+    pub(crate) fn view(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+        Ok(Collection::view(s, key, Type::Stream)?.map(Self::of))
+    }
+
+    /// Writes the metadata. Unlike other collections, an empty stream is kept.
+    pub(crate) fn store(&mut self, s: &mut Context) -> CommandResult {
+        let meta = &mut self.rows.0.meta;
+        meta.clear();
+        for id in [self.last, self.max_deleted, self.first] {
+            meta.extend_from_slice(&id.bytes());
+        }
+        put_varint_u64(meta, self.len);
+        put_varint_u64(meta, self.added);
+        self.rows.0.store(s, false)
+    }
+
+    pub(crate) fn add(&mut self, s: &mut Context, id: Id, fields: &[&[u8]]) -> CommandResult {
+        let mut value = Vec::new();
+        put_varint_u64(&mut value, fields.len() as u64);
+        fields.iter().for_each(|field| put_bytes(&mut value, field));
+        self.rows.put(s, &entry_row(id), &value)?;
+        if self.len == 0 {
+            self.first = id;
+        }
+        (self.last, self.len, self.added) = (id, self.len + 1, self.added.saturating_add(1));
+        Ok(())
+    }
+
+    pub(crate) fn get(
+        &self,
+        s: &mut Context,
+        id: Id,
+    ) -> Result<Option<Vec<Vec<u8>>>, CommandError> {
+        Ok(self
+            .rows
+            .get(s, &entry_row(id))?
+            .map(|value| read_fields(&value)))
+    }
+
+    /// Removes an entry. Returns whether it existed.
+    pub(crate) fn delete(&mut self, s: &mut Context, id: Id) -> Result<bool, CommandError> {
+        let row = entry_row(id);
+        let exists = self.rows.get(s, &row)?.is_some();
+        if exists {
+            self.rows.remove(s, &row)?;
+            self.len = self.len.saturating_sub(1);
+            self.max_deleted = self.max_deleted.max(id);
+            if id == self.first {
+                self.first = self.next_id(s, id)?;
+            }
+        }
+        Ok(exists)
+    }
+
+    /// The ID of the first entry after `id`, or `id` itself if there is none.
+    fn next_id(&self, s: &mut Context, id: Id) -> Result<Id, CommandError> {
+        let mut next = None;
+        self.each(s, id.next(), Id::MAX, false, 1, |id, _| {
+            next = Some(id);
+            Ok(false)
+        })?;
+        Ok(next.unwrap_or(id))
+    }
+
+    /// Visits the entries in `from..=to` until `visit` returns `false`.
+    pub(crate) fn each(
+        &self,
+        s: &mut Context,
+        from: Id,
+        to: Id,
+        reverse: bool,
+        limit: u64,
+        mut visit: impl FnMut(Id, &[u8]) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        let from = from.max(self.first);
+        if from > to || self.len == 0 {
+            return Ok(());
+        }
+        let bounds = (
+            Bound::Included(entry_row(from)),
+            Bound::Included(entry_row(to)),
+        );
+        self.rows.walk(s, bounds, reverse, limit, |row, value| {
+            visit(Id::read(&row[1..]), value)
+        })
+    }
+
+    /// Returns up to `limit` entries in `from..=to`.
+    pub(crate) fn range(
+        &self,
+        s: &mut Context,
+        (from, to): (Id, Id),
+        reverse: bool,
+        limit: u64,
+    ) -> Result<Vec<Entry>, CommandError> {
+        let mut found = Vec::new();
+        if limit > 0 {
+            self.each(s, from, to, reverse, limit, |id, value| {
+                found.push((id, read_fields(value)));
+                Ok((found.len() as u64) < limit)
+            })?;
+        }
+        Ok(found)
+    }
+
+    /// Removes the oldest `count` entries.
+    pub(crate) fn cut(&mut self, s: &mut Context, count: u64) -> CommandResult {
+        let mut ids = Vec::new();
+        if count == 0 {
+            return Ok(());
+        }
+        self.each(
+            s,
+            Id::ZERO,
+            Id::MAX,
+            false,
+            count.saturating_add(1),
+            |id, _| {
+                ids.push(id);
+                Ok(ids.len() as u64 <= count)
+            },
+        )?;
+        let count = count.min(ids.len() as u64);
+        let removed = &ids[..count as usize];
+        let Some(&last) = removed.last() else {
+            return Ok(());
+        };
+        if count < MIN_RANGE_DELETE_ROWS {
+            for id in removed {
+                self.rows.remove(s, &entry_row(*id))?;
+            }
+        } else {
+            // The greatest ID has no successor, so use the successor of its subkey.
+            let (start, end) = (entry_row(self.first), [entry_row(last), vec![0]].concat());
+            self.rows.remove_range(s, &start, &end)?;
+        }
+        self.len = self.len.saturating_sub(count);
+        self.first = ids.get(count as usize).copied().unwrap_or(last);
+        Ok(())
+    }
+
+    /// Whether an entry between an id and the last one may have been deleted.
+    fn has_gaps(&self, from: Id) -> bool {
+        self.len > 0
+            && self.max_deleted != Id::ZERO
+            && from <= self.max_deleted
+            && self.max_deleted <= self.last
+    }
+
+    /// Number of entries ever added up to and including `id`, if known.
+    pub(crate) fn read_up_to(&self, id: Id) -> Option<u64> {
+        if self.added == 0 {
+            return Some(0);
+        }
+        if self.len == 0 && id <= self.last {
+            return Some(self.added);
+        }
+        if id >= self.last {
+            return (id == self.last).then_some(self.added);
+        }
+        let is_whole = self.max_deleted == Id::ZERO || self.max_deleted < self.first;
+        let trimmed = self.added.checked_sub(self.len)?;
+        match id.cmp(&self.first) {
+            std::cmp::Ordering::Less if is_whole => Some(trimmed),
+            std::cmp::Ordering::Equal if is_whole => trimmed.checked_add(1),
+            _ => None,
+        }
+    }
+}
+
+/// Builds a subkey or subkey prefix from a tag and length-prefixed names.
+fn rows_of(kind: u8, names: &[&[u8]]) -> Vec<u8> {
+    let mut row = vec![kind];
+    names.iter().for_each(|name| put_bytes(&mut row, name));
+    row
+}
+
+fn all_of(row: &[u8]) -> Bounds {
+    crate::range::bounds_of(row)
+}
+
+/// About how many bytes of memory the fields of an entry take.
+fn size_of_fields(fields: &[Vec<u8>]) -> usize {
+    let sizes = fields
+        .iter()
+        .map(|field| field.len() + size_of::<Vec<u8>>());
+    size_of::<Entry>() + sizes.sum::<usize>()
+}
+
+fn size_of_entries(entries: &[Entry]) -> usize {
+    entries
+        .iter()
+        .map(|(_, fields)| size_of_fields(fields))
+        .sum()
+}
+
+fn write_entry(s: &mut Context, (id, fields): &Entry) {
+    s.out.array(2);
+    s.out.bulk(id.to_string().as_bytes());
+    s.out.bulks(fields);
+}
+
+fn write_entries(s: &mut Context, entries: &[Entry]) {
+    s.out.array(entries.len());
+    entries.iter().for_each(|entry| write_entry(s, entry));
+}

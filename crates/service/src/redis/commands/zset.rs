@@ -1,0 +1,900 @@
+//! Sorted set commands.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use crate::redis::args::Args;
+use crate::redis::commands::list::{count_of, counted_keys, timeout};
+use crate::redis::commands::strings::int;
+use crate::redis::context::Context;
+use crate::redis::error::{
+    CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
+};
+use crate::redis::notify::notify;
+use crate::redis::reply::Proto;
+use crate::redis::scan_options::{PageOptions, write_page};
+use crate::redis::types::hash::Fields;
+use crate::redis::types::list::range_of;
+use crate::redis::types::zset::{MemberRange, SortedSet, read_score};
+use crate::redis::types::{Collection, Type};
+
+/// A member and its score.
+pub(crate) type Member = (Vec<u8>, f64);
+
+const NOT_A_FLOAT: CommandError = command_error("ERR value is not a valid float");
+const NOT_A_NUMBER: CommandError = command_error("ERR resulting score is not a number (NaN)");
+
+/// Parses a float. Accepts infinity but not NaN.
+pub(crate) fn float(text: &[u8]) -> Option<f64> {
+    let text = std::str::from_utf8(text).ok()?;
+    let number = text.parse::<f64>().ok()?;
+    (!number.is_nan()).then_some(number)
+}
+
+fn store(s: &mut Context, set: &SortedSet, event: &'static str) -> CommandResult {
+    set.store(s)?;
+    s.event(notify::SORTED_SET, event, &set.0.key);
+    if set.len() == 0 {
+        s.event(notify::GENERIC, "del", &set.0.key);
+    }
+    Ok(())
+}
+
+fn write_member(s: &mut Context, (member, score): &Member) {
+    s.out.bulk(member);
+    s.out.double(*score);
+}
+
+/// Writes members, optionally with scores, in the reply format of `ZRANGE`.
+fn write_members(s: &mut Context, found: &[Member], with_scores: bool) {
+    let is_nested = with_scores && s.out.proto == Proto::V3;
+    let each = if with_scores && !is_nested { 2 } else { 1 };
+    s.out.array(found.len() * each);
+    for one in found {
+        if is_nested {
+            s.out.array(2);
+        }
+        match with_scores {
+            true => write_member(s, one),
+            false => s.out.bulk(&one.0),
+        }
+    }
+}
+
+// ---- add ----------------------------------------------------------------------------------------
+
+/// The parsed options of `ZADD`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AddOptions {
+    pub(crate) nx: bool,
+    pub(crate) xx: bool,
+    pub(crate) gt: bool,
+    pub(crate) lt: bool,
+    pub(crate) ch: bool,
+    pub(crate) incr: bool,
+}
+
+/// Adds or updates members and writes the reply.
+pub(crate) fn add(
+    s: &mut Context,
+    key: &[u8],
+    members: &[(f64, &[u8])],
+    options: AddOptions,
+) -> CommandResult {
+    let found = SortedSet::fetch(s, key)?;
+    if found.is_none() && options.xx {
+        match options.incr {
+            true => s.out.null(),
+            false => s.out.int(0),
+        }
+        return Ok(());
+    }
+    let mut set = found.unwrap_or_else(|| SortedSet::new(key));
+    let (mut added, mut changed, mut last) = (0, 0, None);
+    for &(given, member) in members {
+        let old = set.score(s, member)?;
+        let score = match old {
+            Some(old) if options.incr => old + given,
+            _ => given,
+        };
+        if score.is_nan() {
+            return Err(NOT_A_NUMBER);
+        }
+        let is_wanted = match old {
+            None => !options.xx,
+            Some(old) => {
+                !options.nx && (!options.gt || score > old) && (!options.lt || score < old)
+            }
+        };
+        if !is_wanted {
+            continue;
+        }
+        last = Some(score);
+        added += i64::from(old.is_none());
+        if old != Some(score) {
+            changed += 1;
+            set.put(s, member, score, old)?;
+        }
+    }
+    if changed > 0 {
+        store(s, &set, if options.incr { "zincr" } else { "zadd" })?;
+    }
+    match last {
+        _ if !options.incr => s.out.int(if options.ch { changed } else { added }),
+        Some(score) => s.out.double(score),
+        None => s.out.null(),
+    }
+    Ok(())
+}
+
+pub(crate) fn zadd(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (mut options, mut at) = (AddOptions::default(), 2);
+    while at < args.len() {
+        match args.get(at).to_ascii_lowercase().as_slice() {
+            b"nx" => options.nx = true,
+            b"xx" => options.xx = true,
+            b"gt" => options.gt = true,
+            b"lt" => options.lt = true,
+            b"ch" => options.ch = true,
+            b"incr" => options.incr = true,
+            _ => break,
+        }
+        at += 1;
+    }
+    let pairs = args.from(at);
+    if pairs.is_empty() || pairs.len() % 2 == 1 {
+        return Err(SYNTAX);
+    }
+    if options.nx && options.xx {
+        return Err(command_error(
+            "ERR XX and NX options at the same time are not compatible",
+        ));
+    }
+    if options.gt && options.lt || (options.gt || options.lt) && options.nx {
+        return Err(command_error(
+            "ERR GT, LT, and/or NX options at the same time are not compatible",
+        ));
+    }
+    if options.incr && pairs.len() > 2 {
+        return Err(command_error(
+            "ERR INCR option supports a single increment-element pair",
+        ));
+    }
+    let mut members = Vec::with_capacity(pairs.len() / 2);
+    for at in (0..pairs.len()).step_by(2) {
+        members.push((float(pairs.get(at)).ok_or(NOT_A_FLOAT)?, pairs.get(at + 1)));
+    }
+    add(s, args.get(1), &members, options)
+}
+
+pub(crate) fn zincrby(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let by = float(args.get(2)).ok_or(NOT_A_FLOAT)?;
+    let options = AddOptions {
+        incr: true,
+        ..AddOptions::default()
+    };
+    add(s, args.get(1), &[(by, args.get(3))], options)
+}
+
+// ---- remove -------------------------------------------------------------------------------------
+
+/// Removes `found` and stores the set. `are_first` means that they are the lowest members, in ascending order.
+fn remove(
+    s: &mut Context,
+    mut set: SortedSet,
+    found: &[Member],
+    are_first: bool,
+    event: &'static str,
+) -> CommandResult {
+    if found.is_empty() {
+        return Ok(());
+    }
+    if found.len() as u64 == set.len() {
+        set.0.delete(s)?;
+        s.event(notify::SORTED_SET, event, &set.0.key);
+        s.event(notify::GENERIC, "del", &set.0.key);
+        return Ok(());
+    }
+    for (member, score) in found {
+        match are_first {
+            true => set.remove_first(s, member, *score)?,
+            false => set.remove(s, member, *score)?,
+        }
+    }
+    store(s, &set, event)
+}
+
+pub(crate) fn zrem(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let Some(set) = SortedSet::fetch(s, args.get(1))? else {
+        s.out.int(0);
+        return Ok(());
+    };
+    let mut found = BTreeMap::new();
+    for member in args.from(2).iter() {
+        if let Some(score) = set.score(s, member)? {
+            found.insert(member.to_vec(), score);
+        }
+    }
+    let found: Vec<Member> = found.into_iter().collect();
+    s.out.count(found.len());
+    remove(s, set, &found, false, "zrem")
+}
+
+fn remove_range(s: &mut Context, args: Args<'_>, by: By, event: &'static str) -> CommandResult {
+    let query = Query::read(args.get(2), args.get(3), by)?;
+    let Some(set) = SortedSet::fetch(s, args.get(1))? else {
+        s.out.int(0);
+        return Ok(());
+    };
+    let found = query.run(s, &set)?;
+    let mut first = None;
+    set.each(s, &MemberRange::All, false, 1, |member, _| {
+        first = Some(member.to_vec());
+        Ok(false)
+    })?;
+    let are_first = found.first().map(|(member, _)| member) == first.as_ref();
+    s.out.count(found.len());
+    remove(s, set, &found, are_first, event)
+}
+
+pub(crate) fn zremrangebyrank(s: &mut Context, args: Args<'_>) -> CommandResult {
+    remove_range(s, args, By::Rank, "zremrangebyrank")
+}
+
+pub(crate) fn zremrangebyscore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    remove_range(s, args, By::Score, "zremrangebyscore")
+}
+
+pub(crate) fn zremrangebylex(s: &mut Context, args: Args<'_>) -> CommandResult {
+    remove_range(s, args, By::Member, "zremrangebylex")
+}
+
+fn pop_from(
+    s: &mut Context,
+    set: SortedSet,
+    is_max: bool,
+    count: u64,
+) -> Result<Vec<Member>, CommandError> {
+    let mut found = Vec::new();
+    if count > 0 {
+        set.each(s, &MemberRange::All, is_max, count, |member, score| {
+            found.push((member.to_vec(), score));
+            Ok((found.len() as u64) < count)
+        })?;
+    }
+    let event = if is_max { "zpopmax" } else { "zpopmin" };
+    remove(s, set, &found, !is_max, event)?;
+    Ok(found)
+}
+
+fn pop(s: &mut Context, args: Args<'_>, is_max: bool) -> CommandResult {
+    if args.len() > 3 {
+        return Err(SYNTAX);
+    }
+    let count = match args.len() {
+        2 => None,
+        _ => Some(count_of(args.get(2))?),
+    };
+    let found = match SortedSet::fetch(s, args.get(1))? {
+        Some(set) => pop_from(s, set, is_max, count.unwrap_or(1))?,
+        None => Vec::new(),
+    };
+    match (count, found.first()) {
+        (None, Some(one)) => {
+            s.out.array(2);
+            write_member(s, one);
+        }
+        _ => write_members(s, &found, true),
+    }
+    Ok(())
+}
+
+pub(crate) fn zpopmin(s: &mut Context, args: Args<'_>) -> CommandResult {
+    pop(s, args, false)
+}
+
+pub(crate) fn zpopmax(s: &mut Context, args: Args<'_>) -> CommandResult {
+    pop(s, args, true)
+}
+
+fn pop_first(s: &mut Context, args: Args<'_>, is_max: bool) -> CommandResult {
+    timeout(args.get(args.len() - 1))?;
+    for at in 1..args.len() - 1 {
+        // A damaged sorted set may have a count and no members.
+        if let Some(set) = SortedSet::fetch(s, args.get(at))?
+            && let Some(member) = pop_from(s, set, is_max, 1)?.first()
+        {
+            s.out.array(3);
+            s.out.bulk(args.get(at));
+            write_member(s, member);
+            return Ok(());
+        }
+    }
+    s.out.null_array();
+    Ok(())
+}
+
+pub(crate) fn bzpopmin(s: &mut Context, args: Args<'_>) -> CommandResult {
+    pop_first(s, args, false)
+}
+
+pub(crate) fn bzpopmax(s: &mut Context, args: Args<'_>) -> CommandResult {
+    pop_first(s, args, true)
+}
+
+fn pop_many(s: &mut Context, args: Args<'_>, at: usize) -> CommandResult {
+    let (keys, rest) = counted_keys(args, at, SYNTAX)?;
+    let is_max = match rest.get(0).to_ascii_lowercase().as_slice() {
+        b"min" => false,
+        b"max" => true,
+        _ => return Err(SYNTAX),
+    };
+    let count = match rest.len() {
+        1 => 1,
+        3 if rest.get(1).eq_ignore_ascii_case(b"count") => {
+            let count = int(rest.get(2)).ok().filter(|count| *count > 0);
+            count.ok_or(command_error("ERR count should be greater than 0"))? as u64
+        }
+        _ => return Err(SYNTAX),
+    };
+    for key in keys.iter() {
+        if let Some(set) = SortedSet::fetch(s, key)? {
+            let found = pop_from(s, set, is_max, count)?;
+            s.out.array(2);
+            s.out.bulk(key);
+            s.out.array(found.len());
+            for one in &found {
+                s.out.array(2);
+                write_member(s, one);
+            }
+            return Ok(());
+        }
+    }
+    s.out.null_array();
+    Ok(())
+}
+
+pub(crate) fn zmpop(s: &mut Context, args: Args<'_>) -> CommandResult {
+    pop_many(s, args, 1)
+}
+
+pub(crate) fn bzmpop(s: &mut Context, args: Args<'_>) -> CommandResult {
+    timeout(args.get(1))?;
+    pop_many(s, args, 2)
+}
+
+// ---- ranges -------------------------------------------------------------------------------------
+
+/// The kind of bounds that a range has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum By {
+    Rank,
+    Score,
+    Member,
+}
+
+/// A parsed range query.
+#[derive(Clone, Debug)]
+struct Query {
+    /// `None` if the bounds exclude every member.
+    span: Option<MemberRange>,
+    /// Inclusive range of ranks. Negative ranks count from the end.
+    ranks: (i64, i64),
+    offset: i64,
+    count: i64,
+    reverse: bool,
+    with_scores: bool,
+}
+
+fn score_bound(text: &[u8]) -> Option<Bound<f64>> {
+    match text {
+        [b'(', rest @ ..] => float(rest).map(Bound::Excluded),
+        text => float(text).map(Bound::Included),
+    }
+}
+
+/// Parses a lexicographic bound. Returns `Some(None)` if the bound is `beyond`, which makes the range empty.
+fn member_bound(text: &[u8], beyond: &[u8]) -> Option<Option<Bound<Vec<u8>>>> {
+    match text {
+        b"-" | b"+" => Some((text != beyond).then_some(Bound::Unbounded)),
+        [b'[', member @ ..] => Some(Some(Bound::Included(member.to_vec()))),
+        [b'(', member @ ..] => Some(Some(Bound::Excluded(member.to_vec()))),
+        _ => None,
+    }
+}
+
+impl Query {
+    fn read(min: &[u8], max: &[u8], by: By) -> Result<Self, CommandError> {
+        let mut ranks = (0, -1);
+        let span = match by {
+            By::Rank => {
+                ranks = (int(min)?, int(max)?);
+                Some(MemberRange::All)
+            }
+            By::Score => {
+                let bounds = score_bound(min).zip(score_bound(max));
+                let (min, max) = bounds.ok_or(command_error("ERR min or max is not a float"))?;
+                Some(MemberRange::Scores(min, max))
+            }
+            By::Member => {
+                let bounds = member_bound(min, b"+").zip(member_bound(max, b"-"));
+                let (min, max) =
+                    bounds.ok_or(command_error("ERR min or max not valid string range item"))?;
+                min.zip(max)
+                    .map(|(min, max)| MemberRange::Members(min, max))
+            }
+        };
+        Ok(Self {
+            span,
+            ranks,
+            offset: 0,
+            count: -1,
+            reverse: false,
+            with_scores: false,
+        })
+    }
+
+    fn run(&self, s: &mut Context, set: &SortedSet) -> Result<Vec<Member>, CommandError> {
+        let mut found = Vec::new();
+        let Some(span) = &self.span else {
+            return Ok(found);
+        };
+        let (mut skip, mut left) = (self.offset, self.count);
+        if *span == MemberRange::All {
+            let Some((from, to)) = range_of(self.ranks.0, self.ranks.1, set.len()) else {
+                return Ok(found);
+            };
+            (skip, left) = (from as i64, (to - from + 1) as i64);
+        }
+        if skip < 0 || left == 0 {
+            return Ok(found);
+        }
+        let max_members = match left {
+            ..0 => u64::MAX,
+            left => skip.saturating_add(left) as u64,
+        };
+        set.each(s, span, self.reverse, max_members, |member, score| {
+            if skip > 0 {
+                skip -= 1;
+                return Ok(true);
+            }
+            found.push((member.to_vec(), score));
+            left = left.saturating_sub(1);
+            Ok(left != 0)
+        })?;
+        Ok(found)
+    }
+}
+
+/// Parses `ZRANGE` and its variants. `old` is the kind of bounds and the direction implied by a legacy command's name.
+fn query(args: Args<'_>, old: Option<(By, bool)>, is_stored: bool) -> Result<Query, CommandError> {
+    let (mut by, mut reverse) = old.unwrap_or((By::Rank, false));
+    let (mut limit, mut with_scores) = (None, false);
+    let mut at = 2;
+    while at < args.len() {
+        match args.get(at).to_ascii_lowercase().as_slice() {
+            b"withscores" if !is_stored => with_scores = true,
+            b"limit" if at + 2 < args.len() => {
+                limit = Some((int(args.get(at + 1))?, int(args.get(at + 2))?));
+                at += 2;
+            }
+            b"rev" if old.is_none() => reverse = true,
+            b"byscore" if old.is_none() => by = By::Score,
+            b"bylex" if old.is_none() => by = By::Member,
+            _ => return Err(SYNTAX),
+        }
+        at += 1;
+    }
+    if limit.is_some() && by == By::Rank {
+        return Err(command_error(
+            "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
+        ));
+    }
+    if with_scores && by == By::Member {
+        return Err(command_error(
+            "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
+        ));
+    }
+    let (min, max) = match reverse && by != By::Rank {
+        true => (args.get(1), args.get(0)),
+        false => (args.get(0), args.get(1)),
+    };
+    let (offset, count) = limit.unwrap_or((0, -1));
+    Ok(Query {
+        reverse,
+        with_scores,
+        offset,
+        count,
+        ..Query::read(min, max, by)?
+    })
+}
+
+fn range(s: &mut Context, args: Args<'_>, old: Option<(By, bool)>) -> CommandResult {
+    let query = query(args.from(2), old, false)?;
+    let found = match SortedSet::view(s, args.get(1))? {
+        Some(set) => query.run(s, &set)?,
+        None => Vec::new(),
+    };
+    write_members(s, &found, query.with_scores);
+    Ok(())
+}
+
+pub(crate) fn zrange(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, None)
+}
+
+pub(crate) fn zrevrange(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, Some((By::Rank, true)))
+}
+
+pub(crate) fn zrangebyscore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, Some((By::Score, false)))
+}
+
+pub(crate) fn zrevrangebyscore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, Some((By::Score, true)))
+}
+
+pub(crate) fn zrangebylex(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, Some((By::Member, false)))
+}
+
+pub(crate) fn zrevrangebylex(s: &mut Context, args: Args<'_>) -> CommandResult {
+    range(s, args, Some((By::Member, true)))
+}
+
+/// Replaces the value at `key` with a sorted set of `members`, or deletes it if there are none.
+pub(crate) fn replace(
+    s: &mut Context,
+    key: &[u8],
+    members: &[Member],
+    event: &'static str,
+) -> CommandResult {
+    let old = s.fetch(key)?;
+    if let Some(old) = &old {
+        s.delete_found(key, old)?;
+    }
+    if members.is_empty() {
+        if old.is_some() {
+            s.event(notify::GENERIC, "del", key);
+        }
+        return Ok(());
+    }
+    let mut set = SortedSet::new(key);
+    for (member, score) in members {
+        set.put(s, member, *score, None)?;
+    }
+    store(s, &set, event)
+}
+
+pub(crate) fn zrangestore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let query = query(args.from(3), None, true)?;
+    let found = match SortedSet::fetch(s, args.get(2))? {
+        Some(set) => query.run(s, &set)?,
+        None => Vec::new(),
+    };
+    replace(s, args.get(1), &found, "zrangestore")?;
+    s.out.count(found.len());
+    Ok(())
+}
+
+fn count(s: &mut Context, args: Args<'_>, by: By) -> CommandResult {
+    let query = Query::read(args.get(2), args.get(3), by)?;
+    let mut count = 0;
+    if let (Some(set), Some(span)) = (SortedSet::view(s, args.get(1))?, &query.span) {
+        set.each(s, span, false, u64::MAX, |_, _| {
+            count += 1;
+            Ok(true)
+        })?;
+    }
+    s.out.int(count);
+    Ok(())
+}
+
+pub(crate) fn zcount(s: &mut Context, args: Args<'_>) -> CommandResult {
+    count(s, args, By::Score)
+}
+
+pub(crate) fn zlexcount(s: &mut Context, args: Args<'_>) -> CommandResult {
+    count(s, args, By::Member)
+}
+
+// ---- read ---------------------------------------------------------------------------------------
+
+pub(crate) fn zcard(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let len = SortedSet::view(s, args.get(1))?.map_or(0, |set| set.len());
+    s.out.number(len);
+    Ok(())
+}
+
+fn write_score(s: &mut Context, set: Option<&SortedSet>, member: &[u8]) -> CommandResult {
+    let score = match set {
+        Some(set) => set.score(s, member)?,
+        None => None,
+    };
+    match score {
+        Some(score) => s.out.double(score),
+        None => s.out.null(),
+    }
+    Ok(())
+}
+
+pub(crate) fn zscore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let set = SortedSet::view(s, args.get(1))?;
+    write_score(s, set.as_ref(), args.get(2))
+}
+
+pub(crate) fn zmscore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let set = SortedSet::view(s, args.get(1))?;
+    let members = args.from(2);
+    s.out.array(members.len());
+    let mut members = members.iter();
+    members.try_for_each(|member| write_score(s, set.as_ref(), member))
+}
+
+fn rank(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
+    let with_score = match args.len() {
+        3 => false,
+        4 if args.get(3).eq_ignore_ascii_case(b"withscore") => true,
+        _ => return Err(SYNTAX),
+    };
+    let set = SortedSet::view(s, args.get(1))?;
+    let mut rank = 0;
+    let mut found = None;
+    if let Some(set) = &set
+        && set.score(s, args.get(2))?.is_some()
+    {
+        set.each(s, &MemberRange::All, reverse, u64::MAX, |member, score| {
+            if member == args.get(2) {
+                found = Some(score);
+                return Ok(false);
+            }
+            rank += 1;
+            Ok(true)
+        })?;
+    }
+    match found {
+        Some(score) if with_score => {
+            s.out.array(2);
+            s.out.int(rank);
+            s.out.double(score);
+        }
+        Some(_) => s.out.int(rank),
+        None if with_score => s.out.null_array(),
+        None => s.out.null(),
+    }
+    Ok(())
+}
+
+pub(crate) fn zrank(s: &mut Context, args: Args<'_>) -> CommandResult {
+    rank(s, args, false)
+}
+
+pub(crate) fn zrevrank(s: &mut Context, args: Args<'_>) -> CommandResult {
+    rank(s, args, true)
+}
+
+pub(crate) fn zscan(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let options = PageOptions::read(args, 2, "")?;
+    let (next, found) = match SortedSet::view(s, args.get(1))? {
+        Some(set) => Fields(set.0).page(s, options.cursor, options.count)?,
+        None => (0, Vec::new()),
+    };
+    let found = options.matching(found)?;
+    write_page(s, next, 2 * found.len());
+    for (member, score) in &found {
+        s.out.bulk(member);
+        s.out.double_bulk(read_score(score));
+    }
+    Ok(())
+}
+
+pub(crate) fn zrandmember(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let set = SortedSet::view(s, args.get(1))?.map(|set| Fields(set.0));
+    if args.len() == 2 {
+        let one = match &set {
+            Some(set) => set.random(s)?,
+            None => None,
+        };
+        s.out
+            .bulk_or_null(one.as_ref().map(|(member, _)| member.as_slice()));
+        return Ok(());
+    }
+    let count = int(args.get(2))?;
+    let with_scores = match args.len() {
+        3 => false,
+        4 if args.get(3).eq_ignore_ascii_case(b"withscores") => true,
+        _ => return Err(SYNTAX),
+    };
+    if with_scores && !(-(i64::MAX / 2)..=i64::MAX / 2).contains(&count) || count == i64::MIN {
+        return Err(command_error("ERR value is out of range"));
+    }
+    let found = match &set {
+        Some(set) if count >= 0 => set.sample_distinct(s, count.unsigned_abs())?,
+        Some(set) => set.sample_repeating(s, count.unsigned_abs())?,
+        None => Vec::new(),
+    };
+    let found: Vec<Member> = found
+        .into_iter()
+        .map(|(member, score)| (member, read_score(&score)))
+        .collect();
+    write_members(s, &found, with_scores);
+    Ok(())
+}
+
+// ---- several sets -------------------------------------------------------------------------------
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Join {
+    Union,
+    Inter,
+    Diff,
+}
+
+/// Loads all members and scores. Members of a plain set have the score 1.
+fn members(s: &mut Context, key: &[u8]) -> Result<Option<BTreeMap<Vec<u8>, f64>>, CommandError> {
+    let Some(found) = Collection::view_any(s, key)? else {
+        return Ok(None);
+    };
+    let mut all = BTreeMap::new();
+    match found.kind {
+        Type::Set => Fields(found).each(s, |member, _| {
+            all.insert(member.to_vec(), 1.0);
+            Ok(true)
+        })?,
+        Type::SortedSet => {
+            SortedSet(found).each(s, &MemberRange::All, false, u64::MAX, |member, score| {
+                all.insert(member.to_vec(), score);
+                Ok(true)
+            })?
+        }
+        _ => return Err(WRONG_TYPE),
+    }
+    Ok(Some(all))
+}
+
+fn aggregate(how: &[u8], a: f64, b: f64) -> f64 {
+    let joined = match how {
+        b"min" => a.min(b),
+        b"max" => a.max(b),
+        _ => a + b,
+    };
+    // The sum of opposite infinities is NaN, which Redis treats as 0.
+    if joined.is_nan() { 0.0 } else { joined }
+}
+
+/// Computes a union, intersection or difference, in score order. Also returns whether `WITHSCORES` was given.
+fn joined(
+    s: &mut Context,
+    args: Args<'_>,
+    at: usize,
+    join: Join,
+    command: &str,
+    is_stored: bool,
+) -> Result<(Vec<Member>, bool), CommandError> {
+    let count = int(args.get(at))?;
+    if count < 1 {
+        return Err(command_error_with(format!(
+            "ERR at least 1 input key is needed for '{command}' command"
+        )));
+    }
+    let rest = args.from(at + 1);
+    let count = usize::try_from(count)
+        .ok()
+        .filter(|count| *count <= rest.len());
+    let (keys, rest) = match count {
+        Some(count) => (rest.to(count), rest.from(count)),
+        None => return Err(SYNTAX),
+    };
+    let (mut weights, mut how, mut with_scores) = (vec![1.0; keys.len()], b"sum".to_vec(), false);
+    let mut at = 0;
+    while at < rest.len() {
+        match rest.get(at).to_ascii_lowercase().as_slice() {
+            b"weights" if join != Join::Diff && at + keys.len() < rest.len() => {
+                for weight in &mut weights {
+                    at += 1;
+                    *weight = float(rest.get(at))
+                        .ok_or(command_error("ERR weight value is not a float"))?;
+                }
+            }
+            b"aggregate" if join != Join::Diff && at + 1 < rest.len() => {
+                at += 1;
+                how = rest.get(at).to_ascii_lowercase();
+                if !matches!(how.as_slice(), b"sum" | b"min" | b"max") {
+                    return Err(SYNTAX);
+                }
+            }
+            b"withscores" if !is_stored => with_scores = true,
+            _ => return Err(SYNTAX),
+        }
+        at += 1;
+    }
+    s.take_snapshot()?;
+    // One input at a time: a request can name a large set a million times.
+    let mut all = BTreeMap::new();
+    for (nth, (key, weight)) in keys.iter().zip(&weights).enumerate() {
+        let mut set = members(s, key)?.unwrap_or_default();
+        for score in set.values_mut() {
+            *score = aggregate(b"sum", *score * weight, 0.0);
+        }
+        match join {
+            _ if nth == 0 => all = set,
+            Join::Diff => all.retain(|member, _| !set.contains_key(member)),
+            Join::Inter => all.retain(|member, score| match set.get(member) {
+                Some(other) => {
+                    *score = aggregate(&how, *score, *other);
+                    true
+                }
+                None => false,
+            }),
+            Join::Union => {
+                for (member, other) in set {
+                    let score = all.get(&member).copied();
+                    let score = score.map_or(other, |score| aggregate(&how, score, other));
+                    all.insert(member, score);
+                }
+            }
+        }
+    }
+    let mut all: Vec<Member> = all.into_iter().collect();
+    all.sort_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
+    Ok((all, with_scores))
+}
+
+fn join(s: &mut Context, args: Args<'_>, join: Join, command: &str) -> CommandResult {
+    let (found, with_scores) = joined(s, args, 1, join, command, false)?;
+    write_members(s, &found, with_scores);
+    Ok(())
+}
+
+fn join_store(s: &mut Context, args: Args<'_>, join: Join, command: &'static str) -> CommandResult {
+    let (found, _) = joined(s, args, 2, join, command, true)?;
+    replace(s, args.get(1), &found, command)?;
+    s.out.count(found.len());
+    Ok(())
+}
+
+pub(crate) fn zunion(s: &mut Context, args: Args<'_>) -> CommandResult {
+    join(s, args, Join::Union, "zunion")
+}
+
+pub(crate) fn zinter(s: &mut Context, args: Args<'_>) -> CommandResult {
+    join(s, args, Join::Inter, "zinter")
+}
+
+pub(crate) fn zdiff(s: &mut Context, args: Args<'_>) -> CommandResult {
+    join(s, args, Join::Diff, "zdiff")
+}
+
+pub(crate) fn zunionstore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    join_store(s, args, Join::Union, "zunionstore")
+}
+
+pub(crate) fn zinterstore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    join_store(s, args, Join::Inter, "zinterstore")
+}
+
+pub(crate) fn zdiffstore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    join_store(s, args, Join::Diff, "zdiffstore")
+}
+
+pub(crate) fn zintercard(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let keys = int(args.get(1))?.clamp(0, args.len() as i64) as usize;
+    if keys == 0 {
+        joined(s, args, 1, Join::Inter, "zintercard", false)?;
+    }
+    let rest = args.from(2 + keys);
+    let limit = match rest.len() {
+        0 => 0,
+        2 if rest.get(0).eq_ignore_ascii_case(b"limit") => {
+            const NEGATIVE: CommandError = command_error("ERR LIMIT can't be negative");
+            let limit = int(rest.get(1)).map_err(|_| NEGATIVE)?;
+            usize::try_from(limit).map_err(|_| NEGATIVE)?
+        }
+        _ => return Err(SYNTAX),
+    };
+    let (found, _) = joined(s, args.to(2 + keys), 1, Join::Inter, "zintercard", false)?;
+    let max_members = if limit == 0 { usize::MAX } else { limit };
+    s.out.count(found.len().min(max_members));
+    Ok(())
+}

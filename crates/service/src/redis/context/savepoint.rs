@@ -1,0 +1,75 @@
+//! Savepoints: a command that fails changes nothing.
+//!
+//! [`Context::run`] takes a savepoint before every command. A savepoint is a few lengths and counters, so taking one
+//! costs the same in a transaction of any size. A rollback keeps the read set: the error is a result like any other,
+//! and the transaction commits only if the keys that led to it are unchanged.
+
+use firn_engine::batch;
+
+use super::Context;
+use crate::redis::write_set;
+
+/// The state of a [`Context`] before a command.
+#[derive(Debug)]
+pub(super) struct Savepoint {
+    /// `None` outside a transaction. A command that opens an overlay of its own drops it when it fails.
+    overlay: Option<write_set::Savepoint>,
+    batch: batch::Savepoint,
+    plain: batch::Savepoint,
+    plain_commands: usize,
+    reply_bytes: usize,
+    events: usize,
+    script_event_bytes: [usize; 2],
+    known_keys: usize,
+    awaited: usize,
+    answer_version: bool,
+}
+
+impl Context {
+    /// Opens a savepoint, which [`Context::release`] or [`Context::rollback`] must end.
+    #[inline]
+    pub(super) fn savepoint(&mut self) -> Savepoint {
+        // Only writes outside a transaction touch watched keys, and savepoints nest only inside one.
+        self.newly_touched.clear();
+        Savepoint {
+            overlay: self.overlay.as_mut().map(write_set::WriteSet::savepoint),
+            batch: self.batch.savepoint(),
+            plain: self.plain.batch.savepoint(),
+            plain_commands: self.plain.commands,
+            reply_bytes: self.out.bytes.len(),
+            events: self.events.len(),
+            script_event_bytes: self.script_event_bytes,
+            known_keys: self.known_keys.len(),
+            awaited: self.awaited.len(),
+            answer_version: self.answer_version,
+        }
+    }
+
+    /// Keeps what the command did.
+    #[inline]
+    pub(super) fn release(&mut self, savepoint: Savepoint) {
+        if let (Some(overlay), Some(savepoint)) = (&mut self.overlay, savepoint.overlay) {
+            overlay.release(savepoint);
+        }
+    }
+
+    /// Undoes the command's writes, events and partial reply.
+    #[cold]
+    pub(super) fn rollback(&mut self, savepoint: Savepoint) {
+        if let (Some(overlay), Some(savepoint)) = (&mut self.overlay, savepoint.overlay) {
+            overlay.rollback(savepoint);
+        }
+        self.batch.rollback_to(savepoint.batch);
+        self.plain.batch.rollback_to(savepoint.plain);
+        self.plain.commands = savepoint.plain_commands;
+        self.out.bytes.truncate(savepoint.reply_bytes);
+        self.events.truncate(savepoint.events);
+        self.script_event_bytes = savepoint.script_event_bytes;
+        self.known_keys.truncate(savepoint.known_keys);
+        self.awaited.truncate(savepoint.awaited);
+        self.answer_version = savepoint.answer_version;
+        for at in self.newly_touched.drain(..) {
+            self.watched[at].touched = false;
+        }
+    }
+}

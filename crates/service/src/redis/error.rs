@@ -1,0 +1,85 @@
+//! Command errors, and the reasons for which a command must be rerun.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use crate::error::Error;
+
+/// The result of a command. On success the command has written its reply.
+pub type CommandResult = Result<(), CommandError>;
+
+/// Why a command did not write a reply.
+#[derive(Debug)]
+pub enum CommandError {
+    /// An error reply, whose first word is the code.
+    Error(Cow<'static, str>),
+    /// An error from the service.
+    Failed(Box<Error>),
+    /// The command must be rerun with its keys latched.
+    Lock,
+    /// The command must be rerun after a wait.
+    Hold(Wait),
+}
+
+/// The event that a command must wait for before it can run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// A delay that the engine requests as backpressure.
+    Backpressure(Duration),
+    /// A move to the blocking pool.
+    BlockingPool,
+    /// Acknowledgement of the connection's writes.
+    Ack,
+    /// This node becoming up to date enough to serve reads.
+    ReadBarrier,
+    /// The outcome of a forwarded request.
+    Outcome,
+    /// An event that the front end defines.
+    FrontEnd,
+}
+
+impl From<Wait> for CommandError {
+    fn from(hold: Wait) -> Self {
+        Self::Hold(hold)
+    }
+}
+
+impl From<Box<Error>> for CommandError {
+    fn from(error: Box<Error>) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<Error> for CommandError {
+    fn from(error: Error) -> Self {
+        Self::Failed(Box::new(error))
+    }
+}
+
+impl From<firn_engine::Error> for CommandError {
+    fn from(error: firn_engine::Error) -> Self {
+        Error::from(error).into()
+    }
+}
+
+/// An error with a fixed text.
+pub const fn command_error(text: &'static str) -> CommandError {
+    CommandError::Error(Cow::Borrowed(text))
+}
+
+/// An error with a formatted text.
+pub fn command_error_with(text: String) -> CommandError {
+    CommandError::Error(Cow::Owned(text))
+}
+
+/// The error for unrecognized arguments.
+pub const SYNTAX: CommandError = command_error("ERR syntax error");
+/// The error for a key that holds another type.
+pub const WRONG_TYPE: CommandError =
+    command_error("WRONGTYPE Operation against a key holding the wrong kind of value");
+/// The error for a command that adds data to a store that has reached its size limit.
+pub const OUT_OF_MEMORY: CommandError =
+    command_error("OOM command not allowed when used memory > 'maxmemory'.");
+/// The error for an argument or value that is not an integer.
+pub const NOT_AN_INTEGER: CommandError =
+    command_error("ERR value is not an integer or out of range");

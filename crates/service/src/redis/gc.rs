@@ -1,0 +1,125 @@
+//! Garbage collection of subkeys whose collection metadata is gone.
+//!
+//! A command that deletes a collection also deletes its subkeys. But a key can also expire, be overwritten without a
+//! read, or be covered by a range delete. So a periodic pass reads the marker subkey of each collection and checks that
+//! its metadata still exists. That costs one seek and one read per collection, whatever its size. In a cluster the
+//! leader runs the pass.
+//!
+//! Each batch is decided from one snapshot. Metadata that is missing there never returns, with one exception: expired
+//! metadata reappears if the clock is set back. So the batch also deletes the metadata key, on the condition that it is
+//! absent.
+
+use firn_engine::types::NamespaceId;
+use firn_engine::{Condition, Durability, ScanOptions};
+use firn_io::codec::Reader;
+
+use crate::access::Scope;
+use crate::error::Result;
+use crate::redis::types::{Collection, read_prefix};
+use crate::redis::write_set::KeyEntry;
+use crate::service::Core;
+use crate::store::ScopedNamespace;
+use crate::txn::{Batch, namespace_of_rows};
+
+/// Maximum collections deleted per batch.
+const BATCH_SIZE: usize = 1_000;
+
+impl Core {
+    /// Deletes the subkeys of all external collections whose metadata is gone. Returns the number of such collections.
+    /// Blocks.
+    ///
+    /// # Errors
+    /// The store cannot read or write.
+    pub fn collect_garbage(&self) -> Result<usize> {
+        if self
+            .inner
+            .store
+            .node()
+            .is_some_and(|node| !node.is_leader())
+        {
+            return Ok(0);
+        }
+        let mut swept = 0;
+        let all = self.engine().namespaces();
+        for rows in &all {
+            let Some(id) = namespace_of_rows(rows.name()) else {
+                continue;
+            };
+            let place = |namespace: &firn_engine::Namespace| ScopedNamespace {
+                namespace: namespace.clone(),
+                scope: Scope::EVERYTHING,
+            };
+            let owner = all.iter().find(|ns| ns.id() == NamespaceId(id));
+            match owner {
+                Some(owner) => swept += self.sweep_one(&place(owner), &place(rows))?,
+                None => self.drop_rows(rows.name())?,
+            }
+        }
+        Ok(swept)
+    }
+
+    fn sweep_one(&self, owner: &ScopedNamespace, rows: &ScopedNamespace) -> Result<usize> {
+        // Start after the TTL index, whose keys begin with `00 00`.
+        let (mut swept, mut from) = (0, vec![0, 1]);
+        loop {
+            let (mut batch, mut found) = (Batch::default(), 0);
+            let db = self.engine();
+            let instant = db.snapshot();
+            let mut scan = instant.scan(&rows.namespace, ScanOptions::all())?;
+            scan.seek(&from)?;
+            let mut is_end = true;
+            while scan.next()? {
+                let Some((key, id, len)) = read_prefix(scan.key()) else {
+                    // Not a subkey of a collection.
+                    continue;
+                };
+                let mut first = Reader::new(scan.value());
+                let head = match first.u8() {
+                    Some(1) => first.bytes().map(<[u8]>::to_vec),
+                    _ => None,
+                };
+                let head = head.unwrap_or(key);
+                let (start, mut end) = (scan.key()[..len].to_vec(), scan.key()[..len].to_vec());
+                end.push(0xff);
+                let entry = instant
+                    .get_entry(&owner.namespace, &head)?
+                    .map(KeyEntry::from);
+                let lives = entry.as_ref().is_some_and(|entry| {
+                    let known = Collection::of(&head, entry).ok();
+                    // Keep the subkeys if the metadata cannot be decoded, so that a repair can use them.
+                    entry.is_typed && known.is_none_or(|known| known.id() == Some(id))
+                });
+                if !lives {
+                    if entry.is_none() {
+                        batch.require(owner, &head, Condition::Absent)?;
+                        batch.delete(owner, &head)?;
+                    }
+                    batch.delete_range(rows, &start, Some(&end))?;
+                    found += 1;
+                }
+                from = end;
+                if found == BATCH_SIZE {
+                    is_end = false;
+                    break;
+                }
+                scan.seek(&from)?;
+            }
+            if found > 0 {
+                match self
+                    .submit(&mut batch, Durability::Buffered)?
+                    .wait()?
+                    .commit
+                {
+                    Ok(_) => swept += found,
+                    // One of the keys was written since the snapshot. The next pass retries.
+                    Err(error) => {
+                        tracing::debug!(%error, "garbage collection of subkeys was postponed")
+                    }
+                }
+            }
+            if is_end {
+                return Ok(swept);
+            }
+        }
+    }
+}

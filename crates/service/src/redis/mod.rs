@@ -1,0 +1,66 @@
+//! Semantics of the Redis commands: the data types, the replies, and atomicity.
+//!
+//! A front end parses arguments and sends replies. A [`DataCommand`] runs on a [`Context`], and the commands of one
+//! transaction form a [`CommandList`]. In a cluster, read-modify-write commands are forwarded to the leader as a
+//! [`CommandRequest`].
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`args`], [`reply`], [`error`], [`notify`] | arguments, replies, errors and waits, keyspace notifications |
+//! | [`glob`], [`number`] | glob patterns, floating-point numbers |
+//! | [`dump`], [`rdb`], `objects` | the `DUMP` payload, RDB encodings, conversion to and from stored values |
+//! | [`databases`], [`prefetch`] | numbered databases; prefetching for pipelined `GET`s |
+//! | [`context`] | the execution context of commands |
+//! | [`spec`] | command specifications and lookup |
+//! | `scan_options` | the options of scans |
+//! | `reply_limit` | the size limit of replies to requests that repeat a name |
+//! | [`write_set`] | the write set of a transaction |
+//! | [`blocking`] | clients blocked on keys |
+//! | `gc`, `field_expiry` | garbage collection of orphaned subkeys; deletion of expired hash fields |
+//! | `post_restore` | fix-ups after a restore from backup |
+//! | [`recent_writes`] | the versions that one client wrote |
+//! | `encoding` | `OBJECT ENCODING` |
+//! | `types` | storage of collections |
+//! | `commands` | the commands, one module per group |
+//! | [`table`] | the command table |
+//! | [`script`] | Lua scripts |
+//! | [`multi`], [`forward`] | transactions, and forwarding to the leader |
+//! | [`value`] | commands for front ends other than RESP |
+
+pub mod args;
+pub mod blocking;
+pub(crate) mod commands;
+pub mod context;
+pub mod databases;
+pub mod dump;
+pub(crate) mod encoding;
+pub mod error;
+pub(crate) mod field_expiry;
+pub mod forward;
+pub(crate) mod gc;
+pub mod glob;
+pub mod multi;
+pub mod notify;
+pub mod number;
+pub(crate) mod objects;
+pub(crate) mod post_restore;
+pub mod prefetch;
+pub mod rdb;
+pub mod recent_writes;
+pub mod reply;
+pub(crate) mod reply_limit;
+pub(crate) mod scan_options;
+pub mod script;
+pub mod spec;
+mod supervisor;
+pub mod table;
+pub(crate) mod types;
+pub mod value;
+pub mod write_set;
+
+pub use commands::strings::int;
+pub use context::{Context, TxnOutcome, Watched};
+pub use databases::{DATABASES, database_name};
+pub use forward::{CommandRequest, CommandResponse};
+pub use multi::CommandList;
+pub use spec::{DataCommand, DataHandler};

@@ -1,0 +1,253 @@
+//! `DUMP` and `RESTORE`: conversion between stored values and in-memory objects.
+
+use firn_api::code::Code;
+
+use crate::error::Error;
+use crate::expiry::Expiry;
+use crate::redis::args::Args;
+use crate::redis::commands::hash;
+use crate::redis::commands::stream::Stream;
+use crate::redis::commands::strings::int;
+use crate::redis::context::{Context, max_bulk, max_request};
+use crate::redis::dump;
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
+use crate::redis::notify::notify;
+use crate::redis::rdb::{Budget, Object};
+use crate::redis::table::COMMANDS;
+use crate::redis::types::hash::Fields;
+use crate::redis::types::list::{End, List};
+use crate::redis::types::zset::{MemberRange, SortedSet};
+use crate::redis::types::{Collection, Type, type_name};
+use crate::service::Service;
+use crate::store::ScopedNamespace;
+use crate::txn::CollectionSnapshot;
+
+/// Loads the whole value at `key`.
+pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, CommandError> {
+    let Some(found) = s.view(key)? else {
+        return Ok(None);
+    };
+    if !found.is_typed {
+        return Ok(Some(Object::String(found.value.into_vec())));
+    }
+    let Some(found) = Collection::view_any(s, key)? else {
+        return Ok(None);
+    };
+    Ok(Some(match found.kind {
+        Type::Hash => hash::object(s, &Fields(found))?,
+        Type::Set => {
+            let all = Fields(found).all(s)?;
+            Object::Set(all.into_iter().map(|(member, _)| member).collect())
+        }
+        Type::SortedSet => {
+            let mut all = Vec::new();
+            SortedSet(found).each(s, &MemberRange::All, false, u64::MAX, |member, score| {
+                all.push((member.to_vec(), score));
+                Ok(true)
+            })?;
+            Object::SortedSet(all)
+        }
+        Type::List => {
+            let mut all = Vec::new();
+            if let Some(list) = List::view(s, key)?
+                && let Some(last) = list.len().checked_sub(1)
+            {
+                list.each(s, 0, last, |element| {
+                    all.push(element.to_vec());
+                    Ok(true)
+                })?;
+            }
+            Object::List(all)
+        }
+        Type::Stream => match Stream::view(s, key)? {
+            Some(stream) => Object::Stream(Box::new(stream.to_object(s)?)),
+            None => return Ok(None),
+        },
+    }))
+}
+
+/// Stores a value at `key`, which must not exist.
+pub(crate) fn write(
+    s: &mut Context,
+    key: &[u8],
+    object: &Object,
+    expiry: Option<Expiry>,
+) -> CommandResult {
+    match object {
+        Object::String(value) => s.put(key, value, expiry),
+        Object::List(all) => {
+            let mut list = List::new(key);
+            list.c.expiry = expiry;
+            for element in all {
+                list.push(s, End::Right, element)?;
+            }
+            list.store(s)
+        }
+        Object::Set(all) => {
+            let mut set = Fields::new(key, Type::Set);
+            set.0.expiry = expiry;
+            for member in all {
+                set.put(s, member, b"")?;
+            }
+            set.store(s)
+        }
+        Object::Hash(all) => {
+            let mut fields = Fields::new(key, Type::Hash);
+            fields.0.expiry = expiry;
+            for (field, value) in all {
+                hash::put(s, &mut fields, field, value)?;
+            }
+            fields.store(s)
+        }
+        Object::HashWithExpiry(all) => {
+            let mut fields = Fields::new(key, Type::Hash);
+            fields.0.expiry = expiry;
+            for field in all {
+                hash::put_expiring(s, &mut fields, field)?;
+            }
+            fields.store(s)
+        }
+        Object::SortedSet(all) => {
+            let mut set = SortedSet::new(key);
+            set.0.expiry = expiry;
+            for (member, score) in all {
+                if score.is_nan() {
+                    return Err(command_error("ERR Bad data format"));
+                }
+                let old = set.score(s, member)?;
+                set.put(s, member, *score, old)?;
+            }
+            set.store(s)
+        }
+        Object::Stream(stream) => Stream::from_object(s, key, stream, expiry),
+    }
+}
+
+/// Reads the collections of a namespace from a snapshot, as `DUMP` payloads.
+#[derive(Debug)]
+pub(crate) struct SnapshotDumper(Box<Context>);
+
+impl SnapshotDumper {
+    /// Creates a reader for the namespace `place` at the snapshot `frozen`.
+    pub(crate) fn new(
+        service: &Service,
+        place: &ScopedNamespace,
+        frozen: CollectionSnapshot,
+    ) -> Self {
+        let mut context = Context::new(service.clone(), &COMMANDS);
+        context.ns = place.clone();
+        context.snapshot = Some(frozen);
+        context.may_block = true;
+        Self(Box::new(context))
+    }
+
+    /// The `DUMP` payload of `key`.
+    pub(crate) fn dump(&mut self, key: &[u8]) -> Result<Vec<u8>, Error> {
+        let object = read(&mut self.0, key).map_err(|stop| match stop {
+            CommandError::Failed(error) => *error,
+            _ => Error::new(Code::Corruption, "a collection cannot be read"),
+        })?;
+        let object =
+            object.ok_or_else(|| Error::new(Code::Corruption, "a collection has no elements"))?;
+        Ok(dump::append_footer(object.encode()))
+    }
+}
+
+impl Service {
+    /// The type name and `DUMP` payload of the collection at `key`. `None` if the key is missing or holds a string.
+    ///
+    /// # Errors
+    /// The engine cannot read the collection.
+    pub fn dumped(
+        &self,
+        place: &ScopedNamespace,
+        key: &[u8],
+    ) -> Result<Option<(&'static str, Vec<u8>)>, Error> {
+        let frozen = self.freeze(place)?;
+        let head = frozen.get(key)?.filter(|head| head.value.is_typed());
+        let Some(head) = head else {
+            return Ok(None);
+        };
+        let kind = type_name(&head.value, true);
+        Ok(Some((
+            kind,
+            SnapshotDumper::new(self, place, frozen).dump(key)?,
+        )))
+    }
+}
+
+pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let dumped = read(s, args.get(1))?.map(|object| dump::append_footer(object.encode()));
+    s.out.bulk_or_null(dumped.as_deref());
+    Ok(())
+}
+
+/// Decodes the payload of `RESTORE`, and gives up early on a value that no transaction could write.
+fn decode(s: &Context, payload: &[u8]) -> Result<Object, CommandError> {
+    let limits = s.service().limits();
+    let max_bytes = max_request(limits);
+    // The budget charges more for short elements than a transaction does.
+    let mut budget = Budget::new(max_bulk(limits), max_bytes.saturating_mul(3));
+    dump::restore_within(payload, &mut budget).map_err(|error| match budget.is_exceeded() {
+        true => command_error_with(format!(
+            "ERR the payload expands to more than the {max_bytes} bytes that a transaction may write: add the elements in several commands"
+        )),
+        false => command_error(error),
+    })
+}
+
+pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
+    let (mut replace, mut absolute) = (false, false);
+    let (mut idle, mut frequency) = (false, false);
+    let mut at = 4;
+    while at < args.len() {
+        match args.get(at).to_ascii_lowercase().as_slice() {
+            b"replace" => replace = true,
+            b"absttl" => absolute = true,
+            // `IDLETIME` and `FREQ` exclude each other, as in Redis. Both are validated and ignored.
+            b"idletime" if at + 1 < args.len() && !frequency => {
+                idle = true;
+                at += 1;
+                if int(args.get(at))? < 0 {
+                    return Err(command_error("ERR Invalid IDLETIME value, must be >= 0"));
+                }
+            }
+            b"freq" if at + 1 < args.len() && !idle => {
+                frequency = true;
+                at += 1;
+                if !(0..=255).contains(&int(args.get(at))?) {
+                    return Err(command_error(
+                        "ERR Invalid FREQ value, must be >= 0 and <= 255",
+                    ));
+                }
+            }
+            _ => return Err(SYNTAX),
+        }
+        at += 1;
+    }
+    let key = args.get(1);
+    let old = s.fetch(key)?;
+    if !replace && old.is_some() {
+        return Err(command_error("BUSYKEY Target key name already exists."));
+    }
+    let ttl = int(args.get(2))?;
+    if ttl < 0 {
+        return Err(command_error("ERR Invalid TTL value, must be >= 0"));
+    }
+    let object = decode(s, args.get(3))?;
+    let now = s.time_ms();
+    let expiry = match ttl {
+        0 => None,
+        ttl if absolute => Some(Expiry::at(ttl as u64)),
+        ttl => Some(Expiry::after(ttl as u64, now)),
+    };
+    if let Some(old) = &old {
+        s.delete_found(key, old)?;
+    }
+    if expiry.is_none_or(|expiry| expiry.at_ms > now) {
+        write(s, key, &object, expiry)?;
+        s.event(notify::GENERIC, "restore", key);
+    }
+    s.out.ok();
+    Ok(())
+}

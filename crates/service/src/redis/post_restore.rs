@@ -1,0 +1,155 @@
+//! Fix-ups for a store that was restored from a backup, applied before clients use it.
+
+use std::collections::BTreeMap;
+
+use firn_engine::types::NamespaceId;
+use firn_engine::{Durability, Error as EngineError, ScanOptions};
+
+use crate::access::{Caller, USERS};
+use crate::dedup::REPLY_NAMESPACE;
+use crate::error::Result;
+use crate::redis::types::ttl_index;
+use crate::redis::value::Reply;
+use crate::service::Core;
+use crate::store::read_error;
+use crate::txn::{Batch, namespace_of_rows};
+
+/// The system namespace that records the location of the store's backups.
+const BACKUPS: &str = "\u{1}backups";
+const NOTE: &[u8] = b"note";
+/// Number of fields whose expiry is extended per batch.
+const BATCH_SIZE: usize = 1_000;
+
+impl Core {
+    /// The record written by [`set_backup_note`](Self::set_backup_note). A restored store has none.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn backup_note(&self) -> Result<Option<Vec<u8>>> {
+        let Some(place) = self.system_place(BACKUPS) else {
+            return Ok(None);
+        };
+        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        let note = db.get_in(&namespace, NOTE).map_err(read_error)?;
+        Ok(note.map(|note| note.into_vec()))
+    }
+
+    /// Records the location of the backups in the store itself, replicated to all nodes. Blocks.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub fn set_backup_note(&self, note: &[u8]) -> Result<()> {
+        let place = self.make_system_place(BACKUPS)?;
+        let mut batch = Batch::default();
+        batch.put(&place, NOTE, note, None)?;
+        let ticket = self.submit(&mut batch, Durability::Sync)?;
+        ticket.wait()?.commit.map(drop)
+    }
+
+    /// Extends the expiry of hash fields by `by_ms`, and drops state that belongs to the original store: cached replies
+    /// of forwarded requests, the backup record and, unless `with_users` is set, the users. The core's clock decides
+    /// which fields have expired. Returns whether the store had users.
+    ///
+    /// # Errors
+    /// The store cannot read or write.
+    pub async fn post_restore(&self, by_ms: u64, with_users: bool) -> Result<bool> {
+        let db = self.engine().clone();
+        let has_users = db.namespace(USERS).is_ok();
+        for name in [
+            Some(REPLY_NAMESPACE),
+            Some(BACKUPS),
+            (!with_users).then_some(USERS),
+        ] {
+            match name.map_or(Ok(()), |name| db.drop_namespace(name)) {
+                Err(EngineError::NamespaceNotFound(_)) => {}
+                dropped => dropped?,
+            }
+        }
+        let namespaces = db.namespaces();
+        for rows in &namespaces {
+            let id = namespace_of_rows(rows.name()).map(NamespaceId);
+            let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
+                continue;
+            };
+            let (start, end) = ttl_index::before(u64::MAX);
+            // The scan reads a snapshot, so it does not see the index entries that this loop writes.
+            let mut scan = db.scan(
+                rows,
+                ScanOptions {
+                    start,
+                    end,
+                    ..ScanOptions::all()
+                },
+            )?;
+            let mut fields = BTreeMap::<_, Vec<_>>::new();
+            let mut count = 0;
+            loop {
+                let is_more = scan.next()?;
+                if is_more
+                    && let Some(at_ms) = ttl_index::expiry_ms(scan.key())
+                    && let Some((key, field)) = ttl_index::read(scan.key(), scan.value())
+                {
+                    let same = fields.entry((key.to_vec(), at_ms)).or_default();
+                    same.push(field.to_vec());
+                    count += 1;
+                }
+                if count == BATCH_SIZE || !is_more {
+                    self.extend_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
+                        .await?;
+                    count = 0;
+                }
+                if !is_more {
+                    break;
+                }
+            }
+        }
+        Ok(has_users)
+    }
+
+    async fn extend_expiry(
+        &self,
+        namespace: &str,
+        fields: BTreeMap<(Vec<u8>, u64), Vec<Vec<u8>>>,
+        by_ms: u64,
+    ) -> Result<()> {
+        let service = self.serve(Caller::UNRESTRICTED);
+        for ((key, at_ms), mut fields) in fields {
+            // The index entry may be stale: the key may hold another type, or the field may have another expiry.
+            let count = fields.len().to_string().into_bytes();
+            let mut words = vec![
+                b"hpexpiretime".to_vec(),
+                key.clone(),
+                b"FIELDS".to_vec(),
+                count,
+            ];
+            words.extend(fields.iter().cloned());
+            let found = service.command(namespace, &[words]).await;
+            let mut found = match found.as_deref() {
+                Ok([Reply::List(times)]) => times.iter(),
+                _ => [].iter(),
+            };
+            let wanted = i64::try_from(at_ms).unwrap_or(i64::MAX);
+            let is_at = |time: Option<&Reply>| time == Some(&Reply::Integer(wanted));
+            fields.retain(|_| is_at(found.next()));
+            if fields.is_empty() {
+                continue;
+            }
+            let at_ms = at_ms.saturating_add(by_ms).to_string().into_bytes();
+            let count = fields.len().to_string().into_bytes();
+            let mut words = vec![
+                b"hpexpireat".to_vec(),
+                key,
+                at_ms,
+                b"FIELDS".to_vec(),
+                count,
+            ];
+            words.extend(fields);
+            if let Err(error) = service.command(namespace, &[words]).await
+                && error.code.http_status() >= 500
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}

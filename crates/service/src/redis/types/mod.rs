@@ -1,0 +1,773 @@
+//! Storage of collections: hashes, lists, sets, sorted sets and streams.
+//!
+//! **The metadata** is the entry under the user's key. It is a [typed value](firn_engine::Value::is_typed), so a key
+//! has one type, and existence, expiry and key scans work as for any other key.
+//!
+//! **Small collections are inline** in the metadata, as a [`InlineTable`]: one read, one write, one condition.
+//!
+//! **Large collections are external**: each element is a subkey (a *row*) in a hidden namespace that belongs to the
+//! user's namespace. Every command that changes a subkey also writes the metadata. The metadata's version is therefore
+//! the version of the whole collection, and a condition on it guards everything that a command has read.
+//!
+//! ```text
+//! metadata := type u8 | 0 u8 | meta bytes | table                                 (inline)
+//!           | type u8 | 1 u8 | id u64 | owner | count varint | meta bytes         (external)
+//! owner    := 0 u8: the metadata's key | 1 u8, the key bytes under which the subkeys are stored
+//! subkey   := encoded owner key | id, big-endian | type-specific suffix -> type-specific value
+//! marker   := encoded owner key | id -> 0 u8 | 1 u8, the metadata's key bytes, if it differs from the owner
+//!
+//! type: 1 hash, 2 list, 3 set, 4 sorted set, 5 stream
+//! ```
+//!
+//! The key encoding preserves order and is prefix-free: `00` is written as `00 ff`, and the terminator is `00 01`. A
+//! range of owner keys therefore maps to one range that holds all their subkeys.
+//!
+//! **The id** is chosen at random when the collection becomes external and is never reused. Deleting a collection also
+//! deletes its subkeys, with one range delete if there are many. If the key is removed without being read (by a plain
+//! `SET`, expiry or a range delete), the subkeys stay until garbage collection ([`crate::redis::gc`]) finds that
+//! their metadata is gone.
+//!
+//! Subkeys that start with two zero bytes are the [TTL index of hash fields](ttl_index).
+//!
+//! `RENAME` writes the metadata under the new key. The subkeys do not move, and the marker points to the new key.
+
+pub(crate) mod hash;
+pub(crate) mod inline;
+pub(crate) mod list;
+mod position;
+pub(crate) mod stream;
+pub(crate) mod ttl_index;
+pub(crate) mod zset;
+
+use std::ops::Bound;
+
+use firn_engine::ScanOptions;
+use firn_engine::options::MAX_KEY_BYTES;
+use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
+
+use crate::expiry::Expiry;
+use crate::range::{Bounds, EntryRef, RangeIter};
+use crate::redis::context::{Context, KeyEntry};
+use crate::redis::error::{
+    CommandError, CommandResult, WRONG_TYPE, command_error, command_error_with,
+};
+use crate::redis::write_set::{Bytes, PendingWrite};
+use crate::store::ScopedNamespace;
+
+pub(crate) use inline::InlineTable;
+
+const DAMAGED: CommandError = command_error("ERR the collection cannot be read: verify the store");
+/// Maximum length of the subkey prefix. A longer one would leave no room for the suffix.
+const MAX_PREFIX_BYTES: usize = 60_000;
+/// A collection with fewer elements is deleted subkey by subkey, because range tombstones slow down every scan.
+const MIN_RANGE_DELETE_ROWS: u64 = 64;
+/// A scan over more subkeys must run on the blocking pool.
+const MAX_NONBLOCKING_SCAN_ROWS: u64 = 1_000;
+
+/// The type of a collection. **Stored: never change these values.**
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Type {
+    Hash = 1,
+    List = 2,
+    Set = 3,
+    SortedSet = 4,
+    Stream = 5,
+}
+
+impl Type {
+    fn from_u8(byte: u8) -> Option<Self> {
+        Some(match byte {
+            1 => Self::Hash,
+            2 => Self::List,
+            3 => Self::Set,
+            4 => Self::SortedSet,
+            5 => Self::Stream,
+            _ => return None,
+        })
+    }
+
+    /// The name that `TYPE` returns.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Hash => "hash",
+            Self::List => "list",
+            Self::Set => "set",
+            Self::SortedSet => "zset",
+            Self::Stream => "stream",
+        }
+    }
+}
+
+/// The name that `TYPE` returns for a stored value.
+pub(crate) fn type_name(value: &[u8], is_typed: bool) -> &'static str {
+    let kind = value.first().copied().and_then(Type::from_u8);
+    match kind {
+        _ if !is_typed => "string",
+        Some(kind) => kind.name(),
+        None => "unknown",
+    }
+}
+
+/// Location and size of an external collection.
+#[derive(Clone, Debug)]
+pub(crate) struct External {
+    id: u64,
+    /// The key under which the subkeys are stored, if it differs from the metadata's key.
+    owner: Option<Vec<u8>>,
+    /// Number of elements.
+    pub(crate) count: u64,
+    /// Common prefix of the subkeys.
+    prefix: Vec<u8>,
+}
+
+impl External {
+    fn new(key: &[u8], id: u64, owner: Option<Vec<u8>>, count: u64) -> Self {
+        let prefix = prefix_of(owner.as_deref().unwrap_or(key), id);
+        Self {
+            id,
+            owner,
+            count,
+            prefix,
+        }
+    }
+
+    fn key(&self, row: &[u8]) -> Vec<u8> {
+        [&self.prefix, row].concat()
+    }
+}
+
+/// Encodes the common prefix of a collection's subkeys.
+fn prefix_of(owner: &[u8], id: u64) -> Vec<u8> {
+    let mut prefix = Vec::with_capacity(owner.len() + 32);
+    for &byte in owner {
+        prefix.push(byte);
+        if byte == 0 {
+            prefix.push(0xff);
+        }
+    }
+    prefix.extend_from_slice(&[0, 1]);
+    prefix.extend_from_slice(&ordered(id));
+    prefix
+}
+
+/// Decodes the prefix of a subkey into the owner key, the id and the prefix length.
+pub(crate) fn read_prefix(row: &[u8]) -> Option<(Vec<u8>, u64, usize)> {
+    let (mut owner, mut at) = (Vec::new(), 0);
+    loop {
+        let byte = *row.get(at)?;
+        if byte == 0 {
+            match row.get(at + 1)? {
+                1 => break,
+                0xff => at += 1,
+                _ => return None,
+            }
+        }
+        owner.push(byte);
+        at += 1;
+    }
+    let id = from_ordered(row.get(at + 2..)?)?;
+    Some((owner, id, at + 10))
+}
+
+/// Encodes a number as big-endian, so that byte order equals numeric order.
+pub(crate) fn ordered(number: u64) -> [u8; 8] {
+    number.swap_bytes().to_le_bytes()
+}
+
+/// Decodes the first eight bytes as a big-endian number.
+pub(crate) fn from_ordered(bytes: &[u8]) -> Option<u64> {
+    let bytes = bytes.first_chunk()?;
+    Some(u64::from_le_bytes(*bytes).swap_bytes())
+}
+
+/// Where the elements are stored: inline or in subkeys.
+#[derive(Clone, Debug)]
+pub(crate) enum Rows {
+    Inline(InlineTable),
+    External(External),
+}
+
+/// A collection that a command works on.
+#[derive(Clone, Debug)]
+pub(crate) struct Collection {
+    pub(crate) kind: Type,
+    pub(crate) key: Vec<u8>,
+    pub(crate) expiry: Option<Expiry>,
+    /// Type-specific metadata.
+    pub(crate) meta: Vec<u8>,
+    pub(crate) rows: Rows,
+}
+
+impl Collection {
+    /// Creates an empty collection that is not stored yet.
+    pub(crate) fn new(key: &[u8], kind: Type) -> Self {
+        Self {
+            kind,
+            key: key.to_vec(),
+            expiry: None,
+            meta: Vec::new(),
+            rows: Rows::Inline(InlineTable::default()),
+        }
+    }
+
+    fn decode(key: &[u8], found: &KeyEntry) -> Option<Self> {
+        let mut r = Reader::new(&found.value);
+        let kind = Type::from_u8(r.u8()?)?;
+        let (meta, rows) = match r.u8()? {
+            0 => (r.bytes()?, Rows::Inline(InlineTable::decode(&mut r)?)),
+            1 => {
+                let id = r.u64()?;
+                let owner = match r.u8()? {
+                    0 => None,
+                    _ => Some(r.bytes()?.to_vec()),
+                };
+                let count = r.varint_u64()?;
+                (
+                    r.bytes()?,
+                    Rows::External(External::new(key, id, owner, count)),
+                )
+            }
+            _ => return None,
+        };
+        r.is_empty().then(|| Self {
+            kind,
+            key: key.to_vec(),
+            expiry: found.expiry,
+            meta: meta.to_vec(),
+            rows,
+        })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_u8(&mut out, self.kind as u8);
+        match &self.rows {
+            Rows::Inline(table) => {
+                put_u8(&mut out, 0);
+                put_bytes(&mut out, &self.meta);
+                table.encode(&mut out);
+            }
+            Rows::External(apart) => {
+                put_u8(&mut out, 1);
+                put_u64(&mut out, apart.id);
+                match &apart.owner {
+                    None => put_u8(&mut out, 0),
+                    Some(owner) => {
+                        put_u8(&mut out, 1);
+                        put_bytes(&mut out, owner);
+                    }
+                }
+                put_varint_u64(&mut out, apart.count);
+                put_bytes(&mut out, &self.meta);
+            }
+        }
+        out
+    }
+
+    /// Decodes the collection stored under `key`.
+    pub(crate) fn of(key: &[u8], found: &KeyEntry) -> Result<Self, CommandError> {
+        match found.is_typed {
+            true => Self::decode(key, found).ok_or(DAMAGED),
+            false => Err(WRONG_TYPE),
+        }
+    }
+
+    fn expect(self, kind: Type) -> Result<Self, CommandError> {
+        match self.kind == kind {
+            true => Ok(self),
+            false => Err(WRONG_TYPE),
+        }
+    }
+
+    /// Loads a collection to change it, and adds its key to the read set.
+    pub(crate) fn fetch(
+        s: &mut Context,
+        key: &[u8],
+        kind: Type,
+    ) -> Result<Option<Self>, CommandError> {
+        match s.fetch(key)? {
+            Some(found) => Self::of(key, &found)?.expect(kind).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Loads a collection to read it.
+    pub(crate) fn view(
+        s: &mut Context,
+        key: &[u8],
+        kind: Type,
+    ) -> Result<Option<Self>, CommandError> {
+        match Self::view_any(s, key)? {
+            Some(found) => found.expect(kind).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Loads a collection of any type to read it.
+    pub(crate) fn view_any(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+        let Some(found) = s.view(key)? else {
+            return Ok(None);
+        };
+        let one = Self::of(key, &found)?;
+        if one.external().is_none() || s.overlay.is_some() || s.snapshot.is_some() {
+            return Ok(Some(one));
+        }
+        // Metadata and subkeys must come from one snapshot.
+        s.take_snapshot()?;
+        Self::view_any(s, key)
+    }
+
+    /// The id in the subkey prefix, or `None` for an inline collection.
+    pub(crate) fn id(&self) -> Option<u64> {
+        self.external().map(|apart| apart.id)
+    }
+
+    pub(crate) fn external(&self) -> Option<&External> {
+        match &self.rows {
+            Rows::Inline(_) => None,
+            Rows::External(apart) => Some(apart),
+        }
+    }
+
+    /// Adjusts the element count of an external collection.
+    pub(crate) fn add_count(&mut self, by: i64) {
+        if let Rows::External(apart) = &mut self.rows {
+            apart.count = apart.count.saturating_add_signed(by);
+        }
+    }
+
+    /// Sets the element count of an external collection.
+    fn set_count(&mut self, count: u64) {
+        if let Rows::External(apart) = &mut self.rows {
+            apart.count = count;
+        }
+    }
+
+    /// Length in bytes of the subkey prefix.
+    fn prefix_len(&self) -> usize {
+        self.external().map_or(0, |apart| apart.prefix.len())
+    }
+
+    /// Makes the collection external if its inline table is too large. Returns that table, whose rows the caller must
+    /// write as subkeys in its type's layout.
+    pub(crate) fn externalize_if_large(
+        &mut self,
+        s: &mut Context,
+    ) -> Result<Option<InlineTable>, CommandError> {
+        match &self.rows {
+            Rows::Inline(table) if table.is_large() => {}
+            _ => return Ok(None),
+        }
+        let id = s.service().random();
+        let apart = External::new(&self.key, id, None, 0);
+        if apart.prefix.len() > MAX_PREFIX_BYTES {
+            return Err(command_error_with(format!(
+                "ERR the encoded key of a large collection needs {} bytes, the limit is {MAX_PREFIX_BYTES}: use a shorter key",
+                apart.prefix.len()
+            )));
+        }
+        let first = apart.prefix.clone();
+        let before = std::mem::replace(&mut self.rows, Rows::External(apart));
+        s.put_row(&first, &[0])?;
+        match before {
+            Rows::Inline(table) => Ok(Some(table)),
+            Rows::External(_) => Ok(None),
+        }
+    }
+
+    /// Writes the metadata, or deletes the collection if it is empty.
+    pub(crate) fn store(&self, s: &mut Context, is_empty: bool) -> CommandResult {
+        if is_empty {
+            return self.delete(s);
+        }
+        s.put_as(&self.key, &self.encode(), self.expiry, true)
+    }
+
+    /// Deletes the metadata and all subkeys.
+    pub(crate) fn delete(&self, s: &mut Context) -> CommandResult {
+        s.delete(&self.key)?;
+        self.delete_rows(s)
+    }
+
+    fn delete_rows(&self, s: &mut Context) -> CommandResult {
+        let Some(apart) = self.external() else {
+            return Ok(());
+        };
+        let (start, mut end) = (apart.prefix.clone(), apart.prefix.clone());
+        if apart.count < MIN_RANGE_DELETE_ROWS {
+            let mut keys = Vec::new();
+            s.walk_rows(prefix_bounds(&start), false, true, |row| {
+                keys.push(row.key.to_vec());
+                Ok(keys.len() as u64 <= 4 * MIN_RANGE_DELETE_ROWS)
+            })?;
+            if keys.len() as u64 <= 4 * MIN_RANGE_DELETE_ROWS {
+                return keys.iter().try_for_each(|key| s.delete_row(key));
+            }
+        }
+        // Every suffix starts with a tag below 0xff.
+        end.push(0xff);
+        s.delete_rows(start, end)
+    }
+
+    // ---- subkeys --------------------------------------------------------------------------------
+
+    pub(crate) fn row(&self, s: &mut Context, row: &[u8]) -> Result<Option<Bytes>, CommandError> {
+        match self.external() {
+            Some(apart) => s.row(&apart.key(row)),
+            None => Ok(None),
+        }
+    }
+
+    pub(crate) fn put_row(&self, s: &mut Context, row: &[u8], value: &[u8]) -> CommandResult {
+        match self.external() {
+            Some(apart) => s.put_row(&apart.key(row), value),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn delete_row(&self, s: &mut Context, row: &[u8]) -> CommandResult {
+        match self.external() {
+            Some(apart) => s.delete_row(&apart.key(row)),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the subkeys in `start..end`.
+    pub(crate) fn delete_range(&self, s: &mut Context, start: &[u8], end: &[u8]) -> CommandResult {
+        match self.external() {
+            Some(apart) if start < end => s.delete_rows(apart.key(start), apart.key(end)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Visits subkeys, without their prefix, until `visit` returns `false`. `size_hint` is the expected number.
+    pub(crate) fn walk(
+        &self,
+        s: &mut Context,
+        bounds: Bounds,
+        reverse: bool,
+        size_hint: u64,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        self.scan(s, bounds, reverse, false, size_hint, visit)
+    }
+
+    /// Visits all rows in a range without reading their values.
+    fn walk_keys(
+        &self,
+        s: &mut Context,
+        bounds: Bounds,
+        mut visit: impl FnMut(&[u8]),
+    ) -> CommandResult {
+        self.scan(s, bounds, false, true, u64::MAX, |row, _| {
+            visit(row);
+            Ok(true)
+        })
+    }
+
+    fn scan(
+        &self,
+        s: &mut Context,
+        (start, end): Bounds,
+        reverse: bool,
+        keys_only: bool,
+        size_hint: u64,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        let Some(apart) = self.external() else {
+            return Ok(());
+        };
+        if size_hint.min(apart.count) > MAX_NONBLOCKING_SCAN_ROWS {
+            s.need_blocking_pool()?;
+        }
+        let whole = |bound: Bound<Vec<u8>>| match bound {
+            Bound::Included(row) => Bound::Included(apart.key(&row)),
+            Bound::Excluded(row) => Bound::Excluded(apart.key(&row)),
+            Bound::Unbounded => Bound::Unbounded,
+        };
+        let skip = apart.prefix.len();
+        s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
+            let value = row.value.unwrap_or_default();
+            visit(row.key.get(skip..).unwrap_or_default(), value)
+        })
+    }
+
+    /// Returns the collection under the key `to`, and updates the marker subkey.
+    pub(crate) fn renamed(&self, s: &mut Context, to: &[u8]) -> Result<Self, CommandError> {
+        let mut other = self.clone();
+        other.key = to.to_vec();
+        if let Rows::External(apart) = &mut other.rows {
+            let owner = apart.owner.take().unwrap_or_else(|| self.key.clone());
+            let mut first = vec![0];
+            if owner != to {
+                first[0] = 1;
+                put_bytes(&mut first, to);
+                apart.owner = Some(owner);
+            }
+            s.put_row(&apart.prefix, &first)?;
+        }
+        Ok(other)
+    }
+
+    /// Copies the collection from the namespace `from` to the key `to` in the selected database.
+    pub(crate) fn copied(
+        &self,
+        s: &mut Context,
+        from: &ScopedNamespace,
+        to: &[u8],
+    ) -> Result<Self, CommandError> {
+        let mut other = self.clone();
+        other.key = to.to_vec();
+        let Some(apart) = self.external() else {
+            return Ok(other);
+        };
+        s.need_blocking_pool()?;
+        let own = std::mem::replace(&mut s.ns, from.clone());
+        let mut rows = Vec::new();
+        let skip = apart.prefix.len();
+        let read = s.walk_rows(prefix_bounds(&apart.prefix), false, false, |row| {
+            rows.push((
+                row.key[skip..].to_vec(),
+                row.value.unwrap_or_default().to_vec(),
+            ));
+            Ok(true)
+        });
+        s.ns = own;
+        read?;
+        let copy = External::new(to, s.service().random(), None, apart.count);
+        for (row, value) in &rows {
+            let value = if row.is_empty() { &[0][..] } else { value };
+            s.put_row(&copy.key(row), value)?;
+        }
+        other.rows = Rows::External(copy);
+        Ok(other)
+    }
+}
+
+/// Bounds of all keys that start with `prefix`.
+pub(crate) fn prefix_bounds(prefix: &[u8]) -> Bounds {
+    crate::range::bounds_of(prefix)
+}
+
+impl Context {
+    /// Deletes a key that was read as `found`, including any subkeys.
+    pub(crate) fn delete_found(&mut self, key: &[u8], found: &KeyEntry) -> CommandResult {
+        match found.is_typed {
+            true => Collection::of(key, found)?.delete(self),
+            false => self.delete(key),
+        }
+    }
+
+    /// Rewrites a value with another expiry.
+    pub(crate) fn put_found(
+        &mut self,
+        key: &[u8],
+        found: &KeyEntry,
+        expiry: Option<Expiry>,
+    ) -> CommandResult {
+        self.put_as(key, &found.value, expiry, found.is_typed)
+    }
+
+    /// Takes a snapshot for the command's remaining reads. Does nothing inside a transaction.
+    pub(crate) fn take_snapshot(&mut self) -> CommandResult {
+        if self.overlay.is_none() && self.snapshot.is_none() {
+            self.need_acked()?;
+            self.snapshot = Some(self.service().freeze(&self.ns)?);
+        }
+        Ok(())
+    }
+
+    /// The hidden namespace with the subkeys of the selected database, if it exists.
+    fn rows_place(&mut self) -> Option<ScopedNamespace> {
+        let is_it = |(id, _): &&(u32, ScopedNamespace)| *id == self.ns.id();
+        if let Some((_, place)) = self.rows.as_ref().filter(is_it) {
+            return Some(place.clone());
+        }
+        let place = self.service().subkeys_of(&self.ns)?;
+        self.rows = Some((self.ns.id(), place.clone()));
+        Some(place)
+    }
+
+    fn row(&mut self, key: &[u8]) -> Result<Option<Bytes>, CommandError> {
+        if let Some(frozen) = &self.snapshot {
+            return Ok(frozen.subkey(key)?.map(|entry| Bytes::Stored(entry.value)));
+        }
+        self.reads_rows = true;
+        let Some(place) = self.rows_place() else {
+            return Ok(None);
+        };
+        if let Some(overlay) = &self.overlay
+            && let Some(known) = overlay.get(place.id(), key, 0)
+        {
+            return Ok(known.map(|found| found.value));
+        }
+        let entry = self.service().row(&place, key)?;
+        Ok(entry.map(|entry| Bytes::Stored(entry.value)))
+    }
+
+    fn put_row(&mut self, key: &[u8], value: &[u8]) -> CommandResult {
+        // The batch would refuse it only at the end of the transaction, and fail the other commands too.
+        if key.len() > MAX_KEY_BYTES {
+            return Err(command_error_with(format!(
+                "ERR the key and the name of the element need {} bytes together, the limit is {MAX_KEY_BYTES}: use shorter names",
+                key.len()
+            )));
+        }
+        let place = match self.rows_place() {
+            Some(place) => place,
+            None => {
+                self.need_blocking_pool()?;
+                self.service().make_rows_of(&self.ns)?
+            }
+        };
+        if let Some(overlay) = &mut self.overlay {
+            let slot = PendingWrite {
+                value: Some(value.to_vec()),
+                ..PendingWrite::DELETED
+            };
+            overlay.insert(&place, key, slot);
+            return self.check_overlay();
+        }
+        Ok(self.batch.put(&place, key, value, None)?)
+    }
+
+    fn delete_row(&mut self, key: &[u8]) -> CommandResult {
+        let Some(place) = self.rows_place() else {
+            return Ok(());
+        };
+        match &mut self.overlay {
+            Some(overlay) => overlay.insert(&place, key, PendingWrite::DELETED),
+            None => self.batch.delete(&place, key)?,
+        }
+        Ok(())
+    }
+
+    fn delete_rows(&mut self, start: Vec<u8>, end: Vec<u8>) -> CommandResult {
+        let Some(place) = self.rows_place() else {
+            return Ok(());
+        };
+        match &mut self.overlay {
+            Some(overlay) => overlay.remove_range(&place, start, end),
+            None => self.batch.delete_range(&place, &start, Some(&end))?,
+        }
+        Ok(())
+    }
+
+    fn walk_rows(
+        &mut self,
+        bounds: Bounds,
+        reverse: bool,
+        keys_only: bool,
+        mut visit: impl FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        if crate::range::is_empty(&bounds) {
+            return Ok(());
+        }
+        let options = |(start, end): Bounds| ScanOptions {
+            start,
+            end,
+            reverse,
+            keys_only,
+        };
+        self.reads_rows |= self.snapshot.is_none();
+        let place = self.rows_place();
+        let steps = match (&self.snapshot, &place) {
+            (Some(frozen), _) => {
+                let scan = frozen.scan(options(bounds))?;
+                scan.map(|scan| RangeIter::of_own(Vec::new(), reverse, keys_only).with(scan))
+            }
+            (None, Some(place)) => {
+                let overlay = self.overlay.as_ref();
+                let own = overlay.map_or_else(Vec::new, |o| o.within(place.id(), &bounds, 0));
+                let steps = RangeIter::of_own(own, reverse, keys_only);
+                Some(match overlay.is_some_and(|o| o.is_emptied(place.id())) {
+                    true => steps,
+                    false => steps.with(self.service().scan_rows(place, options(bounds))?),
+                })
+            }
+            (None, None) => None,
+        };
+        let Some(mut steps) = steps else {
+            return Ok(());
+        };
+        let id = place.map_or(0, |place| place.id());
+        while let Some(row) = steps.next()? {
+            let is_stored = row.version != 0;
+            if is_stored
+                && self
+                    .overlay
+                    .as_ref()
+                    .is_some_and(|o| o.is_range_deleted(id, row.key))
+            {
+                continue;
+            }
+            if !visit(row)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_rows_have_the_order_of_their_owners() {
+        let mut last = Vec::new();
+        for owner in [
+            &b""[..],
+            b"\0",
+            b"\0\0",
+            b"\0\x01",
+            b"\0\xff",
+            b"a",
+            b"a\0",
+            b"a\x01",
+            b"b",
+        ] {
+            let prefix = prefix_of(owner, 7);
+            assert!(prefix > last, "{owner:?}");
+            let row = [&prefix[..], b"m..."].concat();
+            assert_eq!(read_prefix(&row), Some((owner.to_vec(), 7, prefix.len())));
+            last = row;
+        }
+        assert_eq!(read_prefix(b"a\0"), None);
+        assert_eq!(read_prefix(b"a\0\x01123"), None);
+    }
+
+    #[test]
+    fn golden_heads() {
+        let mut whole = Collection::new(b"k", Type::Hash);
+        if let Rows::Inline(table) = &mut whole.rows {
+            table.push(b"f", b"\0v");
+        }
+        let mut apart = Collection::new(b"k", Type::List);
+        apart.meta = vec![9];
+        apart.rows = Rows::External(External::new(b"k", 0x0102, Some(b"o".to_vec()), 300));
+        for (one, bytes) in [
+            (whole, &b"\x01\0\0\x01\x01\x02f\0v"[..]),
+            (
+                apart,
+                b"\x02\x01\x02\x01\0\0\0\0\0\0\x01\x01o\xac\x02\x01\x09",
+            ),
+        ] {
+            assert_eq!(one.encode(), bytes);
+            let found = |bytes: &[u8]| KeyEntry {
+                value: Bytes::Written(bytes.to_vec()),
+                is_typed: true,
+                expiry: None,
+                version: 1,
+            };
+            assert_eq!(
+                Collection::decode(b"k", &found(bytes)).map(|c| c.encode()),
+                Some(bytes.to_vec())
+            );
+            for cut in 0..bytes.len() {
+                assert!(Collection::decode(b"k", &found(&bytes[..cut])).is_none());
+            }
+        }
+    }
+}

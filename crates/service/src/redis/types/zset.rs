@@ -1,0 +1,339 @@
+//! Storage of sorted sets.
+//!
+//! Inline: one table row per member, in score order, from member to score. External: two subkeys per member:
+//!
+//! ```text
+//! as in a hash                                                   -> score
+//! 's' | score | member                                           -> nothing
+//! 's' | score | the first 1 KiB of the member | SHA-256          -> member            (longer than that)
+//! score := 8 bytes that sort in numeric order
+//! ```
+//!
+//! `meta` is a lower bound for the first score subkey, so that scans skip the tombstones of popped or trimmed members.
+//! Members longer than 1 KiB that share their score and their first 1 KiB are in unspecified order.
+
+use std::ops::Bound;
+
+use sha2::{Digest, Sha256};
+
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult};
+use crate::redis::types::hash::row_of;
+use crate::redis::types::{Collection, Rows, Type, from_ordered, ordered, prefix_bounds};
+
+/// A range of subkeys.
+type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+
+const MAX_MEMBER_IN_KEY_BYTES: usize = 1 << 10;
+
+/// The members that a scan visits.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum MemberRange {
+    All,
+    /// A score range.
+    Scores(Bound<f64>, Bound<f64>),
+    /// A lexicographic range. Assumes that all members have the same score.
+    Members(Bound<Vec<u8>>, Bound<Vec<u8>>),
+}
+
+impl MemberRange {
+    /// Whether the bounds exclude every possible member.
+    pub(crate) fn is_empty(&self) -> bool {
+        match self {
+            Self::All => false,
+            Self::Scores(Bound::Included(min), Bound::Included(max)) => min > max,
+            Self::Scores(
+                Bound::Included(min) | Bound::Excluded(min),
+                Bound::Included(max) | Bound::Excluded(max),
+            ) => min >= max,
+            Self::Scores(..) => false,
+            Self::Members(start, end) => crate::range::is_empty(&(start.clone(), end.clone())),
+        }
+    }
+
+    fn has(&self, member: &[u8], score: f64) -> bool {
+        use std::ops::RangeBounds as _;
+        match self {
+            Self::All => true,
+            Self::Scores(min, max) => (*min, *max).contains(&score),
+            Self::Members(start, end) => {
+                let is_behind = match start {
+                    Bound::Included(start) => member >= start.as_slice(),
+                    Bound::Excluded(start) => member > start.as_slice(),
+                    Bound::Unbounded => true,
+                };
+                is_behind
+                    && match end {
+                        Bound::Included(end) => member <= end.as_slice(),
+                        Bound::Excluded(end) => member < end.as_slice(),
+                        Bound::Unbounded => true,
+                    }
+            }
+        }
+    }
+}
+
+/// Maps a score to an integer, preserving order.
+fn number_of(score: f64) -> u64 {
+    // Adding 0.0 turns -0.0 into 0.0.
+    let bits = (score + 0.0).to_bits();
+    match bits >> 63 {
+        0 => bits | 1 << 63,
+        _ => !bits,
+    }
+}
+
+fn score_of(number: u64) -> f64 {
+    f64::from_bits(match number >> 63 {
+        0 => !number,
+        _ => number & !(1 << 63),
+    })
+}
+
+pub(crate) fn read_score(bytes: &[u8]) -> f64 {
+    from_ordered(bytes).map_or(0.0, score_of)
+}
+
+fn scored_row(number: u64, member: &[u8]) -> Vec<u8> {
+    let mut row = vec![b's'];
+    row.extend_from_slice(&ordered(number));
+    match member.get(..MAX_MEMBER_IN_KEY_BYTES) {
+        Some(start) if member.len() > MAX_MEMBER_IN_KEY_BYTES => {
+            row.extend_from_slice(start);
+            row.extend_from_slice(&Sha256::digest(member));
+        }
+        _ => row.extend_from_slice(member),
+    }
+    row
+}
+
+/// A sorted set.
+#[derive(Clone, Debug)]
+pub(crate) struct SortedSet(pub(crate) Collection);
+
+impl SortedSet {
+    pub(crate) fn new(key: &[u8]) -> Self {
+        Self(Collection::new(key, Type::SortedSet))
+    }
+
+    pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+        Ok(Collection::fetch(s, key, Type::SortedSet)?.map(Self))
+    }
+
+    pub(crate) fn view(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+        Ok(Collection::view(s, key, Type::SortedSet)?.map(Self))
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        match &self.0.rows {
+            Rows::Inline(table) => table.len() as u64,
+            Rows::External(apart) => apart.count,
+        }
+    }
+
+    pub(crate) fn score(
+        &self,
+        s: &mut Context,
+        member: &[u8],
+    ) -> Result<Option<f64>, CommandError> {
+        match &self.0.rows {
+            Rows::Inline(table) => Ok(table.find(member).map(|at| read_score(table.value(at)))),
+            Rows::External(_) => {
+                let (row, head) = row_of(member);
+                let found = self.0.row(s, &row)?;
+                Ok(found.map(|value| read_score(&value[head.len().min(value.len())..])))
+            }
+        }
+    }
+
+    fn write(&mut self, s: &mut Context, member: &[u8], score: f64) -> CommandResult {
+        let number = number_of(score);
+        let (row, mut value) = row_of(member);
+        value.extend_from_slice(&ordered(number));
+        self.0.put_row(s, &row, &value)?;
+        let row = scored_row(number, member);
+        if self.0.meta.as_slice() > row.as_slice() {
+            self.0.meta.clone_from(&row);
+        }
+        let rest = if member.len() > MAX_MEMBER_IN_KEY_BYTES {
+            member
+        } else {
+            &[]
+        };
+        self.0.put_row(s, &row, rest)
+    }
+
+    /// Sets a member's score. `old` must be its current score, if it has one.
+    pub(crate) fn put(
+        &mut self,
+        s: &mut Context,
+        member: &[u8],
+        score: f64,
+        old: Option<f64>,
+    ) -> CommandResult {
+        if let Rows::Inline(table) = &mut self.0.rows {
+            if let Some(at) = table.find(member) {
+                table.remove(at);
+            }
+            let number = ordered(number_of(score));
+            let place = |(key, value): (&[u8], &[u8])| (value, key) < (&number[..], member);
+            let at = table.iter().take_while(|row| place(*row)).count();
+            table.insert(at, member, &number);
+            if let Some(table) = self.0.externalize_if_large(s)? {
+                for (member, score) in table.iter() {
+                    self.write(s, member, read_score(score))?;
+                }
+                self.0.add_count(table.len() as i64);
+            }
+            return Ok(());
+        }
+        match old {
+            Some(old) if number_of(old) == number_of(score) => return Ok(()),
+            Some(old) => {
+                let row = scored_row(number_of(old), member);
+                self.0.delete_row(s, &row)?;
+            }
+            None => self.0.add_count(1),
+        }
+        self.write(s, member, score)
+    }
+
+    /// Removes a member that has this score.
+    pub(crate) fn remove(&mut self, s: &mut Context, member: &[u8], score: f64) -> CommandResult {
+        if let Rows::Inline(table) = &mut self.0.rows {
+            if let Some(at) = table.find(member) {
+                table.remove(at);
+            }
+            return Ok(());
+        }
+        self.0.delete_row(s, &row_of(member).0)?;
+        let row = scored_row(number_of(score), member);
+        self.0.delete_row(s, &row)?;
+        self.0.add_count(-1);
+        Ok(())
+    }
+
+    /// Removes the lowest member and advances the lower bound in `meta`.
+    pub(crate) fn remove_first(
+        &mut self,
+        s: &mut Context,
+        member: &[u8],
+        score: f64,
+    ) -> CommandResult {
+        self.remove(s, member, score)?;
+        if self.0.external().is_some() {
+            self.0.meta = scored_row(number_of(score), member);
+        }
+        Ok(())
+    }
+
+    fn bounds(&self, s: &mut Context, span: &MemberRange) -> Result<Bounds, CommandError> {
+        let score_row = |number: u64| scored_row(number, b"");
+        let (start, end) = prefix_bounds(b"s");
+        let bounds = match span {
+            MemberRange::All => (start, end),
+            MemberRange::Scores(min, max) => {
+                let start = match min {
+                    Bound::Included(min) => Bound::Included(score_row(number_of(*min))),
+                    Bound::Excluded(min) => Bound::Included(score_row(number_of(*min) + 1)),
+                    Bound::Unbounded => start,
+                };
+                let end = match max {
+                    Bound::Included(max) => Bound::Excluded(score_row(number_of(*max) + 1)),
+                    Bound::Excluded(max) => Bound::Excluded(score_row(number_of(*max))),
+                    Bound::Unbounded => end,
+                };
+                (start, end)
+            }
+            MemberRange::Members(from, to) => {
+                let mut first = None;
+                self.each(s, &MemberRange::All, false, 1, |_, score| {
+                    first = Some(number_of(score));
+                    Ok(false)
+                })?;
+                let number = first.unwrap_or(0);
+                let row = |member: &Vec<u8>| scored_row(number, member);
+                let start = match from {
+                    Bound::Unbounded => start,
+                    bound => bound.as_ref().map(row),
+                };
+                let end = match to {
+                    Bound::Unbounded => end,
+                    bound => bound.as_ref().map(row),
+                };
+                (start, end)
+            }
+        };
+        let first = &self.0.meta;
+        Ok(match bounds {
+            (Bound::Included(start) | Bound::Excluded(start), end) if start < *first => {
+                (Bound::Included(first.clone()), end)
+            }
+            bounds => bounds,
+        })
+    }
+
+    /// Visits the members in `span` until `visit` returns `false`. `size_hint` estimates how many it will visit.
+    pub(crate) fn each(
+        &self,
+        s: &mut Context,
+        span: &MemberRange,
+        reverse: bool,
+        size_hint: u64,
+        mut visit: impl FnMut(&[u8], f64) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        if span.is_empty() {
+            return Ok(());
+        }
+        let Rows::Inline(table) = &self.0.rows else {
+            let bounds = self.bounds(s, span)?;
+            return self.0.walk(s, bounds, reverse, size_hint, |row, value| {
+                let member = match row.len() > 9 + MAX_MEMBER_IN_KEY_BYTES {
+                    true => value,
+                    false => row.get(9..).unwrap_or_default(),
+                };
+                visit(member, row.get(1..).map_or(0.0, read_score))
+            });
+        };
+        let len = table.len();
+        for at in 0..len {
+            let at = if reverse { len - 1 - at } else { at };
+            let (member, score) = (table.key(at), read_score(table.value(at)));
+            if span.has(member, score) && !visit(member, score)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the metadata, or deletes the sorted set if it is empty.
+    pub(crate) fn store(&self, s: &mut Context) -> CommandResult {
+        self.0.store(s, self.len() == 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scores_have_their_order() {
+        let scores = [
+            f64::NEG_INFINITY,
+            -1e300,
+            -2.5,
+            -0.0,
+            f64::MIN_POSITIVE,
+            1.0,
+            2.5,
+            f64::INFINITY,
+        ];
+        for pair in scores.windows(2) {
+            assert!(ordered(number_of(pair[0])) < ordered(number_of(pair[1])));
+        }
+        for score in scores {
+            assert_eq!(score_of(number_of(score)), score);
+        }
+        assert_eq!(number_of(0.0), number_of(-0.0));
+    }
+}

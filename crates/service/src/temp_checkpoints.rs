@@ -1,0 +1,74 @@
+//! Temporary checkpoints whose files a client downloads for a backup.
+//!
+//! Each is created in a scratch directory and takes space only for files that the store deletes in the meantime. It is
+//! removed after [`IDLE_TIMEOUT`] without a request. Those left by a crash are removed at the next start.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::checkpoint::CopyReply;
+use firn_io::fs::Fs;
+use firn_io::fs::scratch::ScratchDir;
+use parking_lot::Mutex;
+
+/// Idle time after which a temporary checkpoint is removed.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Name prefix of the scratch directories.
+const PREFIX: &str = ".copy-";
+
+/// A temporary checkpoint.
+#[derive(Clone, Debug)]
+pub(crate) struct TempCheckpoint {
+    /// The checkpoint, inside `scratch`.
+    pub(crate) dir: PathBuf,
+    pub(crate) scratch: Arc<ScratchDir>,
+    pub(crate) reply: CopyReply,
+    /// Time of the last request, on the monotonic clock.
+    pub(crate) last_used: Duration,
+}
+
+/// The temporary checkpoints, by name.
+#[derive(Debug, Default)]
+pub(crate) struct TempCheckpoints(Mutex<BTreeMap<String, TempCheckpoint>>);
+
+/// The name of the scratch directory of a copy.
+pub(crate) fn dir_of(checkpoints: &Path, name: &str) -> PathBuf {
+    checkpoints.join(format!("{PREFIX}{name}"))
+}
+
+/// Removes the scratch directories that an earlier process left: of copies, checkpoints, backups and test restores.
+pub(crate) fn clear(fs: &Arc<dyn Fs>, checkpoints: &Path) -> firn_io::error::Result<()> {
+    if fs.exists(checkpoints)? {
+        ScratchDir::remove_abandoned(fs, checkpoints)?;
+    }
+    Ok(())
+}
+
+impl TempCheckpoints {
+    pub(crate) fn add(&self, copied: TempCheckpoint) {
+        let name = copied.reply.copy.clone();
+        self.0.lock().insert(name, copied);
+    }
+
+    /// Looks up a checkpoint by name and resets its idle time.
+    pub(crate) fn get(&self, name: &str, now: Duration) -> Option<TempCheckpoint> {
+        let mut copies = self.0.lock();
+        let copied = copies.get_mut(name)?;
+        copied.last_used = now;
+        Some(copied.clone())
+    }
+
+    pub(crate) fn take(&self, name: &str) -> Option<TempCheckpoint> {
+        self.0.lock().remove(name)
+    }
+
+    /// Unregisters and returns the checkpoints that have been idle for longer than [`IDLE_TIMEOUT`].
+    pub(crate) fn idle(&self, now: Duration) -> Vec<TempCheckpoint> {
+        let mut copies = self.0.lock();
+        let is_idle = |copied: &TempCheckpoint| now.saturating_sub(copied.last_used) > IDLE_TIMEOUT;
+        let idle = copies.extract_if(.., |_, copied| is_idle(copied));
+        idle.map(|(_, copied)| copied).collect()
+    }
+}

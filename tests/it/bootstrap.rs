@@ -1,0 +1,121 @@
+//! Nodes with the same start script bootstrap a single cluster, in any start order.
+
+use std::collections::BTreeSet;
+
+use crate::nodes::{Node, wait_until_whole};
+use crate::process::TestDir;
+
+/// Three nodes with identical flags, so each node's `--join` list includes itself.
+fn with_one_script(place: &TestDir) -> Vec<Node> {
+    let mut nodes: Vec<Node> = (1..4)
+        .map(|at| Node::new(place, &format!("n{at}")))
+        .collect();
+    let all: Vec<String> = nodes.iter().map(|node| node.http.clone()).collect();
+    for node in &mut nodes {
+        node.flags(&["--init-cluster", "--join", &all.join(",")]);
+    }
+    nodes
+}
+
+fn clusters(nodes: &[Node]) -> BTreeSet<String> {
+    let cluster = |node: &Node| node.json("/v1/cluster")["cluster"].to_string();
+    nodes.iter().map(cluster).collect()
+}
+
+#[test]
+fn nodes_that_are_started_together_are_one_cluster() {
+    let place = TestDir::new();
+    let mut nodes = with_one_script(&place);
+    nodes[0].start();
+    nodes[1].start();
+    // Bootstrap waits for the third node, which might already be a member of a cluster with data.
+    let third = nodes[2].http.clone();
+    let page = nodes[0].wait_until_it_says(&format!("waiting for: {third}"));
+    assert!(!page.contains(&nodes[1].http), "{page}");
+    nodes[1].wait_until_it_says(&third);
+    assert!(nodes[0].said().contains(&third), "{}", nodes[0].said());
+    let refused = nodes[0].ask("PUT", "/v1/keys/a", b"lost");
+    assert_eq!(refused.status, 503);
+    assert_eq!(nodes[0].ask("GET", "/livez", b"").status, 200);
+    // An older build sends this join request, and takes 409 to mean that the node is not a member.
+    let asked = nodes[0].ask("POST", "/v1/cluster/members", b"{\"peer\":\"127.0.0.1:1\"}");
+    assert_eq!(asked.status, 409);
+    nodes[2].start();
+    wait_until_whole(&nodes, 3);
+    assert_eq!(clusters(&nodes).len(), 1);
+    nodes[1].put("a", b"kept");
+
+    // A node that lost its disk restarts first. It must not bootstrap a cluster, and rejoins as a new node.
+    let before = nodes[0].json("/v1/cluster")["node"].as_u64().unwrap();
+    for node in &mut nodes {
+        node.kill();
+    }
+    std::fs::remove_dir_all(&nodes[0].dir).unwrap();
+    nodes[0].start();
+    nodes[0].wait_until_it_says(&third);
+    assert_eq!(nodes[0].ask("PUT", "/v1/keys/b", b"lost").status, 503);
+    nodes[1].start();
+    nodes[2].start();
+    wait_until_whole(&nodes, 3);
+    assert_eq!(clusters(&nodes).len(), 1);
+    assert!(nodes[0].json("/v1/cluster")["node"].as_u64().unwrap() > before);
+    for node in &nodes {
+        assert_eq!(node.get("a"), b"kept");
+    }
+}
+
+#[test]
+fn a_node_that_waits_for_others_can_be_stopped() {
+    let place = TestDir::new();
+    let mut node = Node::new(&place, "n1");
+    node.flags(&["--init-cluster", "--join", "127.0.0.1:1"]);
+    node.start();
+    node.wait_until_it_says("waiting for: 127.0.0.1:1");
+    assert_eq!(node.stop(), 0);
+    // Without `--join`, the node bootstraps immediately.
+    node.flags(&["--init-cluster"]);
+    node.start();
+    node.wait_until_ready();
+}
+
+#[test]
+fn a_node_that_was_removed_says_so() {
+    let place = TestDir::new();
+    let mut nodes = crate::nodes::three(&place);
+    let id = nodes[2].json("/v1/cluster")["node"].to_string();
+    nodes[2].kill();
+    let remove = [
+        "cluster",
+        "remove",
+        &id,
+        "--yes",
+        "--server",
+        &nodes[0].http,
+    ];
+    place.run(&remove).ok();
+    nodes[2].start();
+    let page = nodes[2].wait_until_it_says("was removed from the cluster");
+    assert!(page.contains("empty its data_dir"), "{page}");
+    let said = nodes[2].said();
+    assert!(
+        said.contains("ERROR") && said.contains("was removed"),
+        "{said}"
+    );
+    // Following the advice in the error lets the node rejoin.
+    nodes[2].kill();
+    std::fs::remove_dir_all(&nodes[2].dir).unwrap();
+    nodes[2].start();
+    wait_until_whole(&nodes, 3);
+    // A running node also learns of its removal.
+    let id = nodes[2].json("/v1/cluster")["node"].to_string();
+    let remove = [
+        "cluster",
+        "remove",
+        &id,
+        "--yes",
+        "--server",
+        &nodes[0].http,
+    ];
+    place.run(&remove).ok();
+    nodes[2].wait_until_it_says("was removed from the cluster");
+}

@@ -1,0 +1,218 @@
+//! Format versions (levels) with real processes. The tests in `compat` add the first release, which supports only
+//! level 1.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use crate::address::free_address;
+use crate::child;
+use crate::cluster::Cluster;
+use crate::http::Connection;
+use crate::nodes::until;
+use crate::process::{Ended, Server, TIMEOUT, TestDir, command_of};
+use crate::releases::Release;
+
+fn put_and_get(cluster: &Cluster, key: &str) {
+    let path = format!("/v1/keys/{key}");
+    for at in 0..3 {
+        let mut connection = Connection::open(&cluster.http[at]).unwrap();
+        let begun = Instant::now();
+        // A node that just restarted may not know the leader yet.
+        while connection.request("PUT", &path, b"v").unwrap().status != 204 {
+            assert!(begun.elapsed() < TIMEOUT, "node {at} takes no write");
+        }
+        assert_eq!(connection.request("GET", &path, b"").unwrap().body, b"v");
+    }
+}
+
+fn upgrade(cluster: &Cluster, at: usize) -> Ended {
+    let server = &cluster.http[at];
+    cluster
+        .place
+        .run(&["cluster", "upgrade", "--yes", "--server", server])
+}
+
+/// Starts a server of another build that must refuse to run, and returns its result.
+fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
+    let mut command = command_of(Some(build));
+    command.arg("serve").arg("--data-dir").arg(dir);
+    command
+        .args(["--http", "127.0.0.1:0", "--resp", "off"])
+        .args(flags);
+    let pipes = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    match Server::of(pipes.spawn().unwrap()) {
+        Err(ended) => ended,
+        Ok(server) => panic!("it started: {}", server.ready_line),
+    }
+}
+
+/// Raises the format version through a follower, and waits until every node has it.
+fn raise(cluster: &Cluster) {
+    let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
+    assert!(raised.stderr.contains("format version 3"), "{raised:?}");
+    raised.ok();
+    upgrade(cluster, 0).ok();
+    for at in 0..3 {
+        let begun = Instant::now();
+        while cluster.ask(at).unwrap()["level"] != 3 {
+            assert!(begun.elapsed() < TIMEOUT, "node {at} stays behind");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+/// A cluster stays at level 1 if its first node restarts before the others join.
+fn cluster_at_level_one() -> Cluster {
+    let mut cluster = Cluster::alone();
+    cluster.start(0, &["--init-cluster"]);
+    cluster.stop(0);
+    cluster.start(0, &[]);
+    let first = cluster.http[0].clone();
+    for at in 1..3 {
+        cluster.start(at, &["--join", &first]);
+    }
+    cluster.wait_until_whole();
+    cluster
+}
+
+#[test]
+fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
+    let mut cluster = cluster_at_level_one();
+    put_and_get(&cluster, "a");
+    cluster.lead(1);
+    assert_eq!(cluster.ask(1).unwrap()["level"], 1);
+    raise(&cluster);
+    cluster.stop(2);
+    cluster.start(2, &[]);
+    assert_eq!(cluster.ask(2).unwrap()["level"], 3);
+    put_and_get(&cluster, "b");
+}
+
+/// An existing cluster keeps its format version, so that it can be rolled back to an older build.
+#[test]
+fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
+    let existing = cluster_at_level_one();
+    existing.lead(0);
+    // This cluster becomes complete later, so the other one has had at least as long to raise itself.
+    let mut new = Cluster::alone();
+    new.start_all();
+    until("a new cluster stays at level 1", || {
+        (new.ask(0)?["level"] == 3).then_some(())
+    });
+    assert_eq!(existing.ask(0).unwrap()["level"], 1);
+}
+
+/// The leader runs an older build that lacks the upgrade route.
+#[test]
+fn who_asks_an_older_build_is_told_so() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let older = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let asked = stream.read(&mut [0; 4096]).unwrap();
+        let body = r#"{"type":"","title":"","status":404,"detail":"","code":"route_not_found"}"#;
+        let len = body.len();
+        let head = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {len}\r\n\r\n");
+        stream.write_all((head + body).as_bytes()).unwrap();
+        asked
+    });
+    let upgrade = ["cluster", "upgrade", "--yes", "--server", &address];
+    let ended = TestDir::new().run(&upgrade).fails(2);
+    assert!(older.join().unwrap() > 0);
+    assert!(ended.stderr.contains(&address), "{ended:?}");
+    assert!(ended.stderr.contains("an older build"), "{ended:?}");
+}
+
+fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
+    let db = firn_engine::Db::open(dir, firn_engine::Options::default()).unwrap();
+    change(&db);
+    db.close().unwrap();
+}
+
+/// A cluster that is bootstrapped from an existing database starts at the level of that database.
+#[test]
+fn a_database_takes_its_level_along() {
+    let place = TestDir::new();
+    let dir = place.path("data");
+    with_database(&dir, |db| {
+        db.put(b"k", b"v").unwrap();
+        db.need_format_level(2).unwrap();
+    });
+    let server = Server::start(&dir, &["--peer-addr", &free_address(), "--init-cluster"]);
+    let mut connection = Connection::open(&server.address).unwrap();
+    let known = connection.request("GET", "/v1/cluster", b"").unwrap();
+    let known: serde_json::Value = serde_json::from_slice(&known.body).unwrap();
+    assert_eq!(known["level"], 2, "{known}");
+}
+
+mod compat {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_cluster_is_raised_only_after_its_last_old_node_is_upgraded() {
+        let old = Release::First.binary();
+        let mut cluster = Cluster::alone();
+        // The old build bootstraps the cluster, and both builds join it.
+        cluster.builds = [Some(old.clone()), None, Some(old.clone())];
+        cluster.start_all();
+        put_and_get(&cluster, "a");
+        cluster.lead(1);
+        put_and_get(&cluster, "b");
+        let ended = upgrade(&cluster, 1).fails(2);
+        for part in [
+            "stays at format version 1",
+            "supports only format version 1",
+            &cluster.peer[2],
+        ] {
+            assert!(ended.stderr.contains(part), "{ended:?}");
+        }
+        for at in [0, 2] {
+            cluster.change_build(at, None);
+        }
+        put_and_get(&cluster, "c");
+        let status = ["cluster", "status", "--server", &cluster.http[1]];
+        let status = cluster.place.run(&status);
+        assert!(status.text().contains("level      1"), "{status:?}");
+        raise(&cluster);
+
+        // The old build now refuses the node's directory and leaves it unchanged.
+        cluster.stop(2);
+        let home = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
+        let peer = cluster.peer[2].clone();
+        let ended = refused(&old, &cluster.dir(2), &["--peer-addr", &peer]);
+        let reason = "HOME at offset 0: its format is not known to this build";
+        assert!(ended.stderr.contains(reason), "{ended:?}");
+        assert_eq!(std::fs::read(cluster.dir(2).join("HOME")).unwrap(), home);
+        // It cannot join as a new node either.
+        let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
+        let ended = refused(&old, &cluster.place.path("new"), &flags);
+        let advice = "start it with the same build";
+        assert!(ended.stderr.contains(advice), "{ended:?}");
+        cluster.start(2, &[]);
+        put_and_get(&cluster, "d");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn the_first_release_opens_a_database_until_its_level_is_raised() {
+        let old = Release::First.binary();
+        let place = TestDir::new();
+        let dir = place.path("data");
+        with_database(&dir, |db| {
+            db.put(b"k", b"v").unwrap();
+        });
+        let mut get = command_of(Some(&old));
+        let value = child::succeed(get.args(["get", "k", "--data-dir"]).arg(&dir));
+        assert_eq!(value.trim_ascii(), b"v");
+        with_database(&dir, |db| db.need_format_level(2).unwrap());
+        let ended = refused(&old, &dir, &[]);
+        assert!(ended.stderr.contains("unsupported format"), "{ended:?}");
+    }
+}
