@@ -289,7 +289,8 @@ fn dialects() -> Vec<Seed> {
             ],
         ),
     ];
-    let seed = |(index, (name, requests)): (usize, &(&'static str, &[(&str, &str, &str)]))| {
+    type Exchange<'a> = (&'static str, &'a [(&'a str, &'a str, &'a str)]);
+    let seed = |(index, (name, requests)): (usize, &Exchange<'_>)| {
         let mut bytes = vec![u8::try_from(index).expect("few")];
         for (method, target, body) in *requests {
             let request = format!(

@@ -531,7 +531,7 @@ fn files_of_other_systems_come_in() {
     let all = place.run(&["scan", "--data-dir", "d"]).ok();
     assert_eq!(all, b"kv\tx\npr\tx\nqu\tx\nv1\tx\nve\tx\n");
     let none = place.run(&["import", "--data-dir", "d", "--from", "query", "001"]);
-    assert!(none.fails(2).stderr.contains("no file seg_*.dat"));
+    assert!(none.fails(2).stderr.contains("no file matches seg_*.dat"));
 }
 
 #[test]

@@ -341,7 +341,9 @@ fn foreign_directories_with_scratch_names_stay() {
     }
     node.start();
     until("no test restore", || {
-        node.said().contains("was restored").then_some(())
+        node.said()
+            .contains("newest backup succeeded")
+            .then_some(())
     });
     run(&place, &format!("checkpoint monday --server {}", node.http)).ok();
     assert_eq!(node.stop(), 0);

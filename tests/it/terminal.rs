@@ -197,7 +197,7 @@ fn a_second_signal_ends_a_measurement_at_once() {
     // A cleanup that runs into its timeout prints another message.
     let stderr = String::from_utf8_lossy(&ended.stderr);
     assert!(
-        stderr.contains("may be left: firn ns drop firn-bench-"),
+        stderr.contains("may still exist; remove it with: firn ns drop firn-bench-"),
         "{stderr}"
     );
 }

@@ -220,7 +220,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Reads the whole range from one snapshot, like [`scan::Scan::snapshot`].
+    /// Reads the whole range from one snapshot, like [`scan::Scan::one_instant`].
     #[must_use]
     pub fn one_instant(self) -> Self {
         Self {

@@ -18,7 +18,7 @@
 //! **Retries.** A request is retried with backoff, within its timeout, if connecting failed or the server reported that
 //! it did not execute the request (503 with `Retry-After`). After a broken connection, reads are retried but writes are
 //! not: their outcome is unknown, which the error reports as [`ErrorKind::Unknown`]. Make writes conditional to retry
-//! them safely, or use [`Builder::retry_writes`] to accept that an unconditional write may be applied twice.
+//! them safely, or use [`Builder::repeat_writes`] to accept that an unconditional write may be applied twice.
 //!
 //! | Module | Contents |
 //! |---|---|

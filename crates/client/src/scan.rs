@@ -1,7 +1,7 @@
 //! Range scans, paginated or streamed.
 //!
 //! In a paginated scan each page comes from its own snapshot and can be requested again after a broken connection. A
-//! streamed scan ([`Scan::snapshot`]) reads the whole range from one snapshot and cannot resume after a broken
+//! streamed scan ([`Scan::one_instant`]) reads the whole range from one snapshot and cannot resume after a broken
 //! connection.
 
 use bytes::Bytes;
@@ -82,7 +82,7 @@ pub struct ScanEntry {
     pub expires_at_ms: Option<u64>,
 }
 
-/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::snapshot`] is used.
+/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::one_instant`] is used.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
@@ -135,7 +135,7 @@ impl Scan {
     /// Returns the next entry, or `None` at the end.
     ///
     /// # Errors
-    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::snapshot`]
+    /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::one_instant`]
     /// scan that has started.
     pub async fn next(&mut self) -> Result<Option<ScanEntry>> {
         if self.snapshot {

@@ -144,9 +144,14 @@ fn check(seed: u64) -> (usize, usize) {
 #[test]
 fn every_moment_is_as_it_was() {
     let (mut all, mut restored) = (0, 0);
-    for seed in 0..9 {
-        let found = check(seed);
-        (all, restored) = (all + found.0, restored + found.1);
-    }
+    std::thread::scope(|scope| {
+        let runs: Vec<_> = (0..9)
+            .map(|seed| scope.spawn(move || check(seed)))
+            .collect();
+        for run in runs {
+            let found = run.join().unwrap();
+            (all, restored) = (all + found.0, restored + found.1);
+        }
+    });
     assert!(restored > 100 && restored * 2 > all, "{restored} of {all}");
 }

@@ -678,7 +678,7 @@ pub const OPERATIONS: &[Operation] = &[
         parameters: &[],
         body: Some("Checkpoint"),
         replies: &[
-            (201, "Made.", "Created."),
+            (201, "Created.", "CheckpointReply"),
             (409, "The name is taken.", "Problem"),
         ],
     },

@@ -14,7 +14,7 @@ use firn_service::Caller;
 use firn_service::error::Result;
 use firn_service::range::EntryRef;
 use firn_service::redis::databases::database_of;
-use firn_service::redis::notify::{Event, notify};
+use firn_service::redis::event::{Event, notify};
 use firn_service::redis::{DATABASES, database_name};
 use firn_service::request::scan::{self, RangeQuery};
 use firn_service::request::watch::{self, ChangeRef, Feed, WatchQuery};

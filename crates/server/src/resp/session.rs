@@ -26,7 +26,7 @@ use firn_service::access::{Credentials, rate_limit};
 use firn_service::error::Error;
 use firn_service::latch::stripe_of;
 use firn_service::redis::context::CallStats;
-use firn_service::redis::notify::notify;
+use firn_service::redis::event::notify;
 use firn_service::redis::prefetch::MAX_KEYS;
 use firn_service::redis::reply::Proto;
 use firn_service::redis::spec::ExecMode;

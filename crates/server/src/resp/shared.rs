@@ -11,7 +11,7 @@ use firn_service::Core;
 use firn_service::message::Message;
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::context::{CallStats, max_bulk, max_request};
-use firn_service::redis::notify::{Event, notify};
+use firn_service::redis::event::{Event, notify};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;

@@ -18,7 +18,7 @@ async fn paths_methods_and_parameters() {
             "/v1/keys/a",
             405,
             "method_not_allowed",
-            "POST is not among GET, HEAD, PUT, DELETE",
+            "POST is not allowed; use one of GET, HEAD, PUT, DELETE",
         ),
         (
             "PUT",
@@ -42,14 +42,14 @@ async fn paths_methods_and_parameters() {
             "/v1/keys/a?tll=3",
             400,
             "unknown_parameter",
-            "it takes: ttl, expires_at, durability, key_enc",
+            "valid parameters: ttl, expires_at, durability, key_enc",
         ),
         (
             "GET",
             "/metrics?x",
             400,
             "unknown_parameter",
-            "it takes: none",
+            "valid parameters: none",
         ),
         (
             "PUT",
@@ -568,7 +568,10 @@ async fn names_of_namespaces_can_be_shown() {
         let reply = server.put(&format!("/v1/ns/{name}"), b"").await;
         let problem = reply.problem(400, "invalid_argument");
         let detail = problem["detail"].as_str().unwrap();
-        assert!(detail.contains("control characters, as \\u{"), "{detail}");
+        assert!(
+            detail.contains("control characters: found \\u{"),
+            "{detail}"
+        );
     }
     assert_eq!(server.put("/v1/ns/%C3%A9%20x", b"").await.status, 201);
     server.stop().await;

@@ -132,7 +132,7 @@ async fn a_failed_condition_or_a_bad_operation_leaves_nothing_behind() {
             json!({ "op": "delete", "key": "k", "key_b64": "AA==" }),
             "invalid_encoding",
             400,
-            "exclude",
+            "mutually exclusive",
         ),
         (
             json!({ "op": "delete", "key_b64": "?" }),

@@ -487,7 +487,7 @@ async fn our_own_commands() {
             "FIRN.RANGE - + LIMIT 1000000",
             "limits.page_entries is 10000, got 1000000",
         ),
-        ("FIRN.CAS k -1 v", "a version is"),
+        ("FIRN.CAS k -1 v", "the version must be"),
         ("FIRN.DURABILITY maybe", "sync or buffered"),
     ] {
         let reply = client.line(line).await;
@@ -777,7 +777,7 @@ async fn commands_are_limited_as_requests_are() {
     for refused in &replies[4..] {
         let text = refused.error();
         assert!(
-            text.contains("limits.rate is 2 requests a second"),
+            text.contains("limits.rate is 2 requests per second"),
             "{text}"
         );
     }

@@ -35,7 +35,7 @@ use crate::latch::stripe_of;
 use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
 use crate::redis::error::{CommandError, CommandResult, WRONG_TYPE, Wait, command_error_with};
-use crate::redis::notify::{Event, notify};
+use crate::redis::event::{Event, notify};
 use crate::redis::prefetch::Prefetch;
 use crate::redis::recent_writes::RecentWrites;
 use crate::redis::reply::ReplyBuffer;
@@ -172,7 +172,7 @@ pub struct Context {
     pub watched: Vec<Watched>,
     /// Indexes in `watched` of the keys that the running command was the first to write.
     newly_touched: Vec<usize>,
-    /// Classes of keyspace notifications to emit, as flags of [`crate::redis::notify::notify`].
+    /// Classes of keyspace notifications to emit, as flags of [`crate::redis::event::notify`].
     pub notify_flags: u32,
     /// Whether the command runs on a thread that may block.
     pub may_block: bool,

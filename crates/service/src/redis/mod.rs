@@ -6,7 +6,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`args`], [`reply`], [`error`], [`notify`] | arguments, replies, errors and waits, keyspace notifications |
+//! | [`args`], [`reply`], [`error`], [`event`] | arguments, replies, errors and waits, keyspace notifications |
 //! | [`glob`], [`number`] | glob patterns, floating-point numbers |
 //! | [`dump`], [`rdb`], `objects` | the `DUMP` payload, RDB encodings, conversion to and from stored values |
 //! | [`databases`], [`prefetch`] | numbered databases; prefetching for pipelined `GET`s |
@@ -35,12 +35,12 @@ pub mod databases;
 pub mod dump;
 pub(crate) mod encoding;
 pub mod error;
+pub mod event;
 pub(crate) mod field_expiry;
 pub mod forward;
 pub(crate) mod gc;
 pub mod glob;
 pub mod multi;
-pub mod notify;
 pub mod number;
 pub(crate) mod objects;
 pub(crate) mod post_restore;

@@ -11,7 +11,7 @@ use crate::redis::commands::strings::int;
 use crate::redis::context::{Context, max_bulk, max_request};
 use crate::redis::dump;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::rdb::{Budget, Object};
 use crate::redis::table::COMMANDS;
 use crate::redis::types::hash::Fields;

@@ -4,7 +4,7 @@ use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
 use crate::redis::context::{Context, KeyEntry, max_bulk};
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 
 const BAD_OFFSET: CommandError = command_error("ERR bit offset is not an integer or out of range");
 const BAD_TYPE: CommandError = command_error(

@@ -12,7 +12,7 @@ use crate::redis::context::Context;
 use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::service::durability_name;
 
 const NOT_IN_MULTI: CommandError =

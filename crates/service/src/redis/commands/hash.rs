@@ -9,7 +9,7 @@ use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::number::Parsed;
 use crate::redis::rdb::{ExpiringField, Object};
 use crate::redis::reply::Proto;

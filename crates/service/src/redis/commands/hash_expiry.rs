@@ -7,7 +7,7 @@ use crate::redis::commands::hash::{
 use crate::redis::commands::strings::{Unit, int};
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::types::hash::Fields;
 use crate::redis::types::ttl_index;

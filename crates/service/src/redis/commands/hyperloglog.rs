@@ -6,7 +6,7 @@
 use crate::redis::args::Args;
 use crate::redis::context::{Context, KeyEntry};
 use crate::redis::error::{CommandError, CommandResult, command_error};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 
 const REGISTERS: usize = 1 << 14;
 /// Hash bits that remain after the register index.

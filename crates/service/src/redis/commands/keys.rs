@@ -15,7 +15,7 @@ use crate::redis::databases::{DATABASES, database_name};
 use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::scan_options::{INVALID_CURSOR, PageOptions, write_page};
 use crate::redis::types::{Collection, type_name};
 use crate::redis::{encoding, glob};

@@ -6,7 +6,7 @@ use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::types::list::{End, List, range_of};
 use crate::redis::types::type_name;
 

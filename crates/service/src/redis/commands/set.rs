@@ -7,7 +7,7 @@ use crate::redis::commands::list::{count_of, counted_keys};
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::scan_options::{PageOptions, write_page};
 use crate::redis::types::Type;
 use crate::redis::types::hash::Fields;

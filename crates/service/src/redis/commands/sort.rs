@@ -10,7 +10,7 @@ use crate::redis::context::{Context, max_request};
 use crate::redis::error::{
     CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
 };
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::types::hash::Fields;
 use crate::redis::types::list::{End, List};
 use crate::redis::types::zset::{MemberRange, SortedSet};

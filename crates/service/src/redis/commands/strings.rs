@@ -7,7 +7,7 @@ use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, WRONG_TYPE, command_error,
     command_error_with,
 };
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::number::Parsed;
 
 const TOO_LONG: CommandError =

@@ -10,7 +10,7 @@ use crate::redis::context::Context;
 use crate::redis::error::{
     CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
 };
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::reply::Proto;
 use crate::redis::scan_options::{PageOptions, write_page};
 use crate::redis::types::hash::Fields;

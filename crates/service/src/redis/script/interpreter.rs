@@ -280,7 +280,8 @@ unsafe fn run_check(state: *mut lua_State, check: Check) -> Option<c_int> {
                 require(fits_int(last) && fits_int(last + 1.0), 3, OUT_OF_BOUNDS);
             }
             Check::Writable if ffi::lua_type(state, 1) == ffi::LUA_TTABLE => {
-                if ffi::luaL_getmetafield(state, 1, c"__readonly".as_ptr()) != ffi::LUA_TNIL {
+                let mark = ffi::luaL_getmetafield(state, 1, c"__readonly".as_ptr());
+                if mark != ffi::LUA_TNIL {
                     ffi::luaL_error(state, c"Attempt to modify a readonly table".as_ptr());
                 }
             }

@@ -6,7 +6,7 @@ use crate::redis::commands::stream::{Entry, Stream, size_of_entries, write_entri
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::reply_limit::RepeatLimit;
 
 /// The trimming threshold: `MAXLEN` or `MINID`.

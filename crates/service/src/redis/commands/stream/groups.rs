@@ -11,7 +11,7 @@ use crate::redis::commands::stream::{
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::redis::notify::notify;
+use crate::redis::event::notify;
 use crate::redis::reply::Proto;
 use crate::redis::reply_limit::RepeatLimit;
 
