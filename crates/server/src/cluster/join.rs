@@ -1,7 +1,7 @@
 //! Joins a new node to a cluster, or decides to bootstrap one if none exists. Later requests promotion to voter.
 //!
 //! The node uses the members' HTTP API. `POST /v1/cluster/claim` reveals whether a node is a member or is also waiting
-//! (see [`crate::cluster::bootstrap`]). `POST /v1/cluster/members` adds this node as a learner, and `POST
+//! (see [`mod@crate::cluster::bootstrap`]). `POST /v1/cluster/members` adds this node as a learner, and `POST
 //! /v1/cluster/promote` makes it a voter once it has caught up. A follower responds with the leader's address, and the
 //! request is repeated there.
 

@@ -9,9 +9,9 @@
 //!
 //! # Member lifecycle
 //!
-//! 1. A directory becomes a node in one of two ways. [`bootstrap`] makes it the first node of a new cluster, keeping
+//! 1. A directory becomes a node in one of two ways. [`bootstrap()`] makes it the first node of a new cluster, keeping
 //!    any standalone data (see [`firn_replica::adopt`]). Or it joins through a member ([`Cluster::admit`]), which
-//!    assigns an unused node ID. Until then it waits in [`bootstrap`].
+//!    assigns an unused node ID. Until then it waits in [`mod@bootstrap`].
 //! 2. An admitted node is a learner. It is promoted to voter once it has caught up.
 //! 3. A member removes it. A node that lost its disk rejoins under a new ID: the old member is removed when the new one
 //!    joins from the same address.

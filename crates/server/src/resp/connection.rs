@@ -6,7 +6,7 @@
 //! read, so the buffer exceeds that size by at most one command's replies. Input that arrives in the meantime is
 //! buffered, up to a limit.
 //!
-//! A command that waited runs again only after [`Socket::need_connected`], so that a disconnected client consumes no
+//! A command that waited runs again only after `Socket::need_connected`, so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
 
 use std::future::{Future as _, poll_fn};
