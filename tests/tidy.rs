@@ -558,7 +558,7 @@ fn sources_are_clean() {
                 problems.push(format!("{place}: {word}: do it, or open an issue"));
             }
             if let Some(word) = machine.iter().find(|word| line.contains(**word)) {
-                problems.push(format!("{place}: {word} is a path of somebody's machine"));
+                problems.push(format!("{place}: {word} is a machine-specific path"));
             }
         }
     }
@@ -576,7 +576,7 @@ fn sources_are_clean() {
         for (i, line) in text.lines().enumerate() {
             if let Some(word) = machine.iter().find(|word| line.contains(**word)) {
                 let place = format!("{}:{}", shown(&path), i + 1);
-                problems.push(format!("{place}: {word} is a path of somebody's machine"));
+                problems.push(format!("{place}: {word} is a machine-specific path"));
             }
         }
     }

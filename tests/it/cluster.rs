@@ -404,8 +404,8 @@ impl Load {
             }
             *at += 1;
             let address = self.http[*at % self.http.len()].parse().unwrap();
-            let patience = Duration::from_millis(300);
-            if let Ok(stream) = std::net::TcpStream::connect_timeout(&address, patience)
+            let max_wait = Duration::from_millis(300);
+            if let Ok(stream) = std::net::TcpStream::connect_timeout(&address, max_wait)
                 && let Ok(connection) = Connection::on(stream, Duration::from_secs(8))
             {
                 return Some(connection);
@@ -535,8 +535,8 @@ impl Load {
         use std::io::{BufRead, BufReader, Write};
         while !self.is_over() {
             let address = self.resp[at].parse().unwrap();
-            let patience = Duration::from_millis(300);
-            let Ok(stream) = std::net::TcpStream::connect_timeout(&address, patience) else {
+            let max_wait = Duration::from_millis(300);
+            let Ok(stream) = std::net::TcpStream::connect_timeout(&address, max_wait) else {
                 std::thread::sleep(Duration::from_millis(20));
                 continue;
             };
@@ -1073,7 +1073,7 @@ mod faults {
             assert!(is_in_time, "{mebibytes} MiB: {reply:?}");
         }
         let now = cluster.ask(cluster.leader()).unwrap()["term"].clone();
-        assert_eq!(now, term, "somebody was elected");
+        assert_eq!(now, term, "a new leader was elected");
     }
 }
 

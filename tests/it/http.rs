@@ -31,10 +31,10 @@ impl Connection {
         Self::on(TcpStream::connect(address)?, Duration::from_secs(60))
     }
 
-    /// Wraps an existing connection, with `patience` as the I/O timeout.
-    pub(crate) fn on(stream: TcpStream, patience: Duration) -> io::Result<Self> {
+    /// Wraps an existing connection, with `max_wait` as the I/O timeout.
+    pub(crate) fn on(stream: TcpStream, max_wait: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(max_wait))?;
         Ok(Self {
             stream: BufReader::new(stream),
         })

@@ -168,7 +168,7 @@ pub(crate) fn three(place: &TestDir) -> Vec<Node> {
 pub(crate) fn wait_until_whole(nodes: &[Node], voters: usize) {
     for node in nodes {
         node.wait_until_ready();
-        until("somebody has no vote", || {
+        until("a node is not a voter", || {
             let known = node.json("/v1/cluster");
             let members = known["members"].as_array()?;
             let voting = members.iter().filter(|member| member["role"] != "learner");

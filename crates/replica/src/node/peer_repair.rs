@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(alone, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600]);
         assert_eq!(wait(&[1, 2]), Some(1));
         assert_eq!(wait(&[1, 2]), Some(2));
-        assert_eq!(wait(&[2]), Some(4), "one of them was mended");
+        assert_eq!(wait(&[2]), Some(4), "one of them was repaired");
         assert_eq!(wait(&[]), None);
         assert!(pace.is_due(files(&[3])));
         pace.record_result(true);

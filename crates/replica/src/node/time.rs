@@ -102,12 +102,12 @@ impl Inner {
         }
         let has_majority = |answers: usize| answers > voters.len() / 2;
         loop {
-            let patience = match has_majority(answers) {
+            let max_wait = match has_majority(answers) {
                 true if waits => self.options.timing.heartbeat,
                 true => break,
                 false => most,
             };
-            let Ok(Some(answer)) = timeout(patience, calls.next()).await else {
+            let Ok(Some(answer)) = timeout(max_wait, calls.next()).await else {
                 break;
             };
             let Ok(bytes) = answer else { continue };

@@ -83,8 +83,8 @@ impl RequestHandler {
         if !access.is_on() {
             // A connection opened before access control was known to be off still has an unauthenticated caller.
             let is_stranger = self.service.caller().user().is_some();
-            let anybody = || Arc::new(Self::new(&self.frontend, Caller::UNRESTRICTED));
-            return Ok(is_stranger.then(anybody));
+            let unrestricted = || Arc::new(Self::new(&self.frontend, Caller::UNRESTRICTED));
+            return Ok(is_stranger.then(unrestricted));
         }
         let (header, generation) = (headers.get(AUTHORIZATION), access.generation());
         if let Some(seen) = &*self.seen.lock()

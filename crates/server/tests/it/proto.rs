@@ -49,7 +49,7 @@ fn the_generated_code_is_fresh() {
     for name in names(&home) {
         assert!(
             fs::read(home.join(&name)).unwrap() == fs::read(fresh.path().join(&name)).unwrap(),
-            "{} is stale: cargo xtask proto writes it anew",
+            "{} is stale: cargo xtask proto regenerates it",
             name.display()
         );
     }

@@ -58,7 +58,7 @@ struct Tally {
 
 /// Damages a random table of one replica and repairs it from another while entries are being applied. Then crashes the
 /// replica and replays the unflushed entries.
-fn mend(seed: u64, tally: &mut Tally) {
+fn run_repair(seed: u64, tally: &mut Tally) {
     let mut rng = Rng::new(seed);
     let mut entries = history(&mut rng, 200);
     let calm = Node::open(MemFs::new(), 1);
@@ -191,7 +191,7 @@ fn mend(seed: u64, tally: &mut Tally) {
 fn a_damaged_table_is_made_whole_by_another_copy() {
     let mut tally = Tally::default();
     for seed in 0..200 {
-        mend(seed, &mut tally);
+        run_repair(seed, &mut tally);
     }
     assert!(tally.refilled > 60 && tally.entries > 40, "{tally:?}");
 }
