@@ -17,7 +17,7 @@ use crate::rdb;
 use crate::source::ImportFormat;
 use crate::tsv;
 
-/// The default key field of a stanza.
+/// The default key field of a deb822 stanza (a record in a Debian control file).
 const KEY_FIELD: &str = "Package";
 
 /// Settings that some formats need.

@@ -9,10 +9,10 @@
 //!
 //! # Flow control
 //!
-//! The welcome limits the bytes and the number of unanswered requests. The caller may send a request if it stays within
-//! both limits, or if no request is in flight, so that a request larger than the window can still be sent. The receiver
-//! sends a `Credit` frame whenever the requests answered since the last one add up to a quarter of the window. A caller
-//! that exceeds the limits is disconnected.
+//! The [`Welcome`] reply to the hello sets the *window*: limits on the total size and the number of unanswered
+//! requests. The caller may send a request if it stays within both limits, or if no request is in flight, so that a
+//! request larger than the window can still be sent. The receiver sends a `Credit` frame whenever the requests answered
+//! since the last one add up to a quarter of the window. A caller that exceeds the limits is disconnected.
 //!
 //! # Closing
 //!
@@ -21,7 +21,7 @@
 //! * the caller closes it;
 //! * nothing arrives for four times [`PeerOptions::read_timeout`] (a live caller pings far more often);
 //! * the caller does not read its responses for that long;
-//! * the same node opens another connection for the same class, which means that it lost this one;
+//! * the same node opens another connection for the same traffic [`Class`], which means that it lost this one;
 //! * the caller violates the protocol.
 //!
 //! Work that a request has already handed to the node continues, but the response is lost.

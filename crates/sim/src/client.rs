@@ -43,7 +43,7 @@ pub struct LoadSettings {
     pub leases_in_ten: u64,
     /// Client timeout for each request.
     pub timeout: Duration,
-    /// Clients that take locks.
+    /// Number of clients that take locks.
     pub lockers: u64,
     /// Number of counter clients on the service layer.
     pub callers: u64,

@@ -195,7 +195,7 @@ pub(crate) fn lock(env: &Env, dir: &Path) -> Result<Box<dyn firn_io::fs::FileLoc
     })
 }
 
-/// Verification results in the detail that repair needs.
+/// The verification report, plus the details that repair needs.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) report: VerifyReport,

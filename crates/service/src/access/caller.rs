@@ -26,7 +26,7 @@ pub struct Caller(Option<Arc<Identity>>, Option<Login>);
 pub(crate) struct Login {
     /// Identifies the credential in this process. A credential that is removed and added again gets a new number.
     pub(crate) credential: u64,
-    /// The generation of the users from which the caller's permissions were taken.
+    /// Generation of the user directory at the time when the caller's permissions were read from it.
     pub(crate) generation: u64,
 }
 
@@ -74,12 +74,12 @@ impl Caller {
         Self(Some(Arc::new(known)), None)
     }
 
-    /// The same user, bound to a credential.
+    /// Returns a copy of this caller that is bound to a credential.
     pub(crate) fn with_login(&self, login: Login) -> Self {
         Self(self.0.clone(), Some(login))
     }
 
-    /// `None` for callers that are not users of the store or of the users file.
+    /// The caller's credential binding. `None` unless the caller is a user from the store or from the users file.
     pub(crate) fn login(&self) -> Option<Login> {
         self.1
     }
@@ -136,7 +136,7 @@ impl Caller {
         self.0.as_ref().map(|known| &*known.user)
     }
 
-    /// Whether commands can depend on something that [`Caller::encode`] leaves out: command rules or channels.
+    /// Whether the user has command rules or channel patterns that apply. [`Caller::encode`] omits both.
     pub(crate) fn has_rules(&self) -> bool {
         self.user().is_some_and(|user| {
             !user.commands.is_empty() || !user.channels.is_empty() && !self.is_unrestricted()

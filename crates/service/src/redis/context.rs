@@ -9,12 +9,12 @@
 //! [`Context::put`] and [`Context::delete`], which builds a batch that is conditional on the read set. On a conflict
 //! the command is retried ([`Context::run_optimistic`]), so it may run several times, and only its last attempt counts.
 //!
-//! **In a transaction**, commands read and write an [`WriteSet`], which becomes one batch at the end
+//! **In a transaction**, commands read and write a [`WriteSet`], which becomes one batch at the end
 //! ([`crate::redis::multi`]).
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
 //!
-//! The engine acknowledges writes in order, so only the last ticket is kept. Replies wait for that ticket.
+//! The engine acknowledges writes in order, so only the last write's [`Ticket`] is kept. Replies wait for it.
 
 mod savepoint;
 
@@ -206,7 +206,7 @@ pub struct Context {
     pub(crate) holds_locks: bool,
     /// Watches the scripts that run on the blocking pool without latches.
     pub(crate) supervisor: Option<Arc<Supervisor>>,
-    /// Caches that the store's format version allows collections.
+    /// Set once the store's format version is known to allow collections, so that the check is not repeated.
     has_typed: bool,
     /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
     pub(crate) rows: Option<(u32, ScopedNamespace)>,
@@ -214,7 +214,8 @@ pub struct Context {
     pub(crate) skips_read_set: bool,
     /// Whether the running command replies with the version that it writes.
     answer_version: bool,
-    /// Whether the command has read subkeys, which match the metadata only if the metadata is unchanged.
+    /// Whether the command has read a collection's subkeys. They are consistent with the metadata that it read only if
+    /// that metadata has not changed since.
     pub(crate) reads_rows: bool,
     /// Namespaces and keys of written collections on which clients may be blocked.
     awaited: Vec<(String, Vec<u8>)>,

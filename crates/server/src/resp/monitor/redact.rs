@@ -13,7 +13,7 @@ fn is_any(arg: &[u8], words: &[&str]) -> bool {
     words.any(|word| arg.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// The first `shown` arguments without tokens, and one placeholder for all the others.
+/// Returns the first `shown` arguments with access tokens redacted, then one placeholder for any remaining arguments.
 fn cut(args: Args<'_>, shown: usize) -> impl Iterator<Item = &[u8]> {
     let head = args.iter().take(shown);
     head.map(|arg| if is_token(arg) { REDACTED } else { arg })
@@ -32,7 +32,7 @@ pub(crate) fn of_client(args: Args<'_>, has_failed: bool) -> impl Iterator<Item 
     let name = args.get(0);
     let shown = match () {
         () if is_any(name, &["auth", "hello", "acl"]) => 1,
-        // No parameter here is a secret, but a refused one may be a password of Redis, however it is spelled.
+        // FirnDB's `CONFIG` parameters hold no secrets, but a rejected command may contain a Redis password.
         () if has_failed && is_any(name, &["config"]) => 1,
         // `COMMAND GETKEYS` carries another command.
         () if is_any(name, &["command"]) => until_keyword(args),
@@ -41,7 +41,7 @@ pub(crate) fn of_client(args: Args<'_>, has_failed: bool) -> impl Iterator<Item 
     cut(args, shown)
 }
 
-/// The arguments of a command that a script called. Scripts also report commands that they may not run.
+/// The redacted arguments of a command that a script called. If scripts cannot run the command, only its name is shown.
 pub(crate) fn of_script(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
     let is_runnable = COMMANDS.row_of(args).is_some()
         || is_any(

@@ -40,7 +40,8 @@ fn scan(
     let mut end = layout.bodies as usize;
     let mut bytes = block.at_least(end)?;
     layout.check_seqnos(bytes).map_err(BlockError::Corrupt)?;
-    // Entries until the next restart point, and the length of the prefix that the last one shares with `key`.
+    // `left`: entries until the next restart point. `matched`: length of the prefix that the latest restart point's key
+    // shares with `key`.
     let (mut left, mut matched) = (0, 0);
     for i in 0..layout.count() {
         let (start, shared) = (end, layout.shared(bytes, i));
@@ -60,7 +61,8 @@ fn scan(
         }
         left -= 1;
         if shared > matched {
-            // The entry shares the byte at which its restart point sorts before `key`, so it does too.
+            // The shared prefix includes the byte that makes the restart point sort before `key`, so this entry also
+            // sorts before `key`.
             continue;
         }
         if bytes.len() < value {
