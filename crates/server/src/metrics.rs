@@ -632,7 +632,7 @@ impl Collector for EngineCollector {
             to.encode_descriptor(name, help, None, MetricType::Gauge)?
                 .encode_gauge(&read(&stats))?;
         }
-        let inflight = self.core.inflight_bytes();
+        let inflight = self.core.budget().used_bytes();
         let help = "Bytes of request bodies in memory";
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&inflight)?;

@@ -9,6 +9,7 @@
 //! | [`error`] | the error type and its codes |
 //! | [`message`] | pub/sub messages |
 //! | [`limits`] | size checks of requests |
+//! | [`budget`] | the memory budget |
 //! | [`latch`] | key latches for read-modify-write commands |
 //! | [`maxmemory`] | the `maxmemory` limit |
 //! | [`dedup`] | deduplication of forwarded requests across failover |
@@ -22,12 +23,13 @@
 //! | [`request`] | get, write, batch, scan, watch, namespaces, administration |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
-//! `latch`, `maxmemory`, `temp_checkpoints`, `cursors`, `encodings`, `scripts`, `blocking`, `dedup`, `access`, `store`,
-//! `service`, `expiry`, `txn`, `range`, `redis`, `request`.
+//! `budget`, `latch`, `maxmemory`, `temp_checkpoints`, `cursors`, `encodings`, `scripts`, `blocking`, `dedup`,
+//! `access`, `store`, `service`, `expiry`, `txn`, `range`, `redis`, `request`.
 #![deny(missing_docs)]
 
 pub mod access;
 pub(crate) mod blocking;
+pub mod budget;
 pub(crate) mod cursors;
 pub mod dedup;
 pub(crate) mod encodings;

@@ -30,12 +30,13 @@ use firn_io::fs::Fs;
 use firn_io::rng::Entropy;
 use firn_replica::transport::BoxFuture;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::sync::watch::Sender;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::access::rate_limit::{BucketState, Client, RateLimit};
 use crate::access::{Access, Caller, Scope, Settings};
 use crate::blocking::Waiters;
+use crate::budget::Budget;
 use crate::cursors::Cursors;
 use crate::dedup::Slots;
 use crate::encodings::Encodings;
@@ -52,8 +53,6 @@ pub use firn_engine::DEFAULT_NAMESPACE;
 
 /// Batches up to this many bytes are encoded on the worker.
 pub const INLINE_WRITE_BYTES: usize = 128 << 10;
-/// Replies of at least this many bytes count against `limits.inflight_bytes`.
-const COUNTED_REPLY_BYTES: usize = 64 << 10;
 /// Point reads stay on the worker while they take no longer than this on average.
 const INLINE_READ: Duration = Duration::from_micros(30);
 
@@ -108,7 +107,7 @@ pub(crate) struct Inner {
     pub(crate) store: Store,
     pub(crate) parts: Parts,
     read_cost: ReadCost,
-    inflight: Arc<Semaphore>,
+    budget: Budget,
     /// `None` if there is no rate limit.
     rate: Option<RateLimit>,
     /// The number of write stalls, and their total duration in microseconds.
@@ -183,11 +182,10 @@ impl Core {
     }
 
     fn of(store: Store, parts: Parts) -> Self {
-        let inflight = usize::try_from(parts.limits.inflight_bytes).unwrap_or(usize::MAX);
         let inner = Inner {
             store,
             read_cost: ReadCost::default(),
-            inflight: Arc::new(Semaphore::new(inflight.min(Semaphore::MAX_PERMITS))),
+            budget: Budget::new(&parts.limits),
             rate: RateLimit::new(&parts.limits, Arc::clone(&parts.clock)),
             stalls: AtomicU64::new(0),
             stall_micros: AtomicU64::new(0),
@@ -378,37 +376,9 @@ impl Core {
         let _ = draining.wait_for(|draining| *draining).await;
     }
 
-    /// Reserves `bytes` of `limits.inflight_bytes`, the memory budget of request bodies and large replies.
-    ///
-    /// # Errors
-    /// Overloaded, if the budget is exhausted.
-    pub fn reserve_body(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
-        let amount = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Arc::clone(&self.inner.inflight)
-            .try_acquire_many_owned(amount)
-            .map_err(|_| {
-                let limit = self.inner.parts.limits.inflight_bytes;
-                let detail =
-                    format!("requests in flight have reached limits.inflight_bytes ({limit})");
-                Error {
-                    limit: Some(limit),
-                    ..Error::overloaded(detail, 1_000)
-                }
-            })
-    }
-
-    /// Reserves memory for a reply until it is sent. Returns `None` for small replies, which the connection limit
-    /// already bounds. A value larger than the whole budget, which may have been lowered, can still be read when
-    /// nothing else is in flight.
-    ///
-    /// # Errors
-    /// Overloaded, if the budget is exhausted.
-    pub fn reserve_reply(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>> {
-        if bytes < COUNTED_REPLY_BYTES {
-            return Ok(None);
-        }
-        let all = usize::try_from(self.inner.parts.limits.inflight_bytes).unwrap_or(usize::MAX);
-        self.reserve_body(bytes.min(all)).map(Some)
+    /// The memory budget.
+    pub fn budget(&self) -> &Budget {
+        &self.inner.budget
     }
 
     /// Counts a request against the rate limit of `client`. Front ends call this once per request. Returns `None` if
@@ -426,12 +396,6 @@ impl Core {
     /// The number of clients in the rate limiter's table.
     pub fn rate_clients(&self) -> u64 {
         self.inner.rate.as_ref().map_or(0, RateLimit::len)
-    }
-
-    /// Bytes of request bodies and large replies in memory now.
-    pub fn inflight_bytes(&self) -> u64 {
-        let limit = self.inner.parts.limits.inflight_bytes;
-        limit.saturating_sub(self.inner.inflight.available_permits() as u64)
     }
 
     /// How long a stalled write is retried before it is rejected.

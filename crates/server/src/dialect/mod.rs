@@ -185,7 +185,7 @@ impl<'a> Call<'a> {
             0x80.. => 3,
             _ => 1,
         });
-        self.frontend.service.reserve_reply(bytes.sum())
+        self.frontend.service.budget().reserve_reply(bytes.sum())
     }
 
     /// Frees the raw body after parsing. Its memory reservation now covers the parsed form.

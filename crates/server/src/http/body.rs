@@ -142,7 +142,7 @@ async fn receive_all(
         if total > limit {
             return Err(Error::limit(code, name, limit, total));
         }
-        match service.reserve_body(data.len()) {
+        match service.budget().reserve_body(data.len()) {
             Ok(permit) => match received.permits.last_mut() {
                 Some(first) => first.merge(permit),
                 None => received.permits.push(permit),
@@ -256,7 +256,7 @@ impl ReplyBody {
             Kind::Chunks(chunks) => chunks.ready_bytes(),
             Kind::Stream(_) | Kind::Task(_) => 0,
         };
-        self.room = service.reserve_reply(bytes)?;
+        self.room = service.budget().reserve_reply(bytes)?;
         Ok(())
     }
 

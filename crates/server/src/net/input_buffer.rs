@@ -113,7 +113,7 @@ impl InputBuffer {
                     }
                     (
                         CHUNK_BYTES,
-                        Some(self.service.reserve_body(CHUNK_BYTES).ok()?),
+                        Some(self.service.budget().reserve_body(CHUNK_BYTES).ok()?),
                     )
                 }
             };

@@ -9,6 +9,8 @@
 //! A command that waited runs again only after `Socket::need_connected`, so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
 
+mod pool;
+
 use std::future::{Future as _, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
@@ -164,7 +166,7 @@ impl Connection {
             let capacity = self.buffer.capacity();
             if capacity > FREE_BYTES {
                 self.permit = None;
-                self.permit = Some(self.session.service().reserve_body(capacity)?);
+                self.permit = Some(self.session.service().budget().reserve_body(capacity)?);
             }
         }
         Ok(())
@@ -325,15 +327,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                 }
                 Next::Hold(Wait::Backpressure(pause)) => tokio::time::sleep(pause).await,
                 Next::Hold(Wait::BlockingPool) => {
-                    let moved = tokio::task::spawn_blocking(move || {
-                        connection.session.may_block = true;
-                        // Do not count the thread switch as command time.
-                        connection.session.start_clock();
-                        let next = connection.run();
-                        connection.session.may_block = false;
-                        (connection, next)
-                    });
-                    (connection, next) = moved.await.map_err(io::Error::other)?;
+                    (connection, next) = pool::run(connection, socket).await?;
                     continue;
                 }
             }

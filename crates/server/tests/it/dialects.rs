@@ -323,6 +323,7 @@ async fn an_overload_is_told_in_the_dialect() {
     let most = server.service.limits().inflight_bytes;
     let all = server
         .service
+        .budget()
         .reserve_body(usize::try_from(most).unwrap())
         .unwrap();
     let case = case("kv-verbs", "overloaded-put");

@@ -78,7 +78,10 @@ async fn who_waits_for_room_goes_on_when_there_is_some() {
     assert_eq!(server.put("/v1/keys/a", &value).await.status, 204);
     // Reserve all of the budget except 1 MiB, which is left for one more request.
     let most = server.service.limits().inflight_bytes - (1 << 20);
-    let taken = server.service.reserve_body(usize::try_from(most).unwrap());
+    let taken = server
+        .service
+        .budget()
+        .reserve_body(usize::try_from(most).unwrap());
     let request = format!(
         "GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nX-Padding: {}\r\n\r\n",
         "x".repeat(PIECE)

@@ -36,6 +36,7 @@ use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
 use crate::redis::error::{CommandError, CommandResult, WRONG_TYPE, Wait, command_error_with};
 use crate::redis::event::{Event, notify};
+use crate::redis::meter::Meter;
 use crate::redis::prefetch::Prefetch;
 use crate::redis::recent_writes::RecentWrites;
 use crate::redis::reply::ReplyBuffer;
@@ -219,6 +220,8 @@ pub struct Context {
     pub(crate) reads_rows: bool,
     /// Namespaces and keys of written collections on which clients may be blocked.
     awaited: Vec<(String, Vec<u8>)>,
+    /// The work and memory of the running command.
+    pub(crate) meter: Meter,
     plain: PlainWrites,
     ahead: Prefetch,
     ticket: Option<Ticket>,
@@ -264,6 +267,7 @@ impl Context {
             answer_version: false,
             reads_rows: false,
             awaited: Vec::new(),
+            meter: Meter::default(),
             plain: PlainWrites::default(),
             ahead: Prefetch::default(),
             ticket: None,
@@ -715,7 +719,9 @@ impl Context {
         }
         command.need_everywhere(self.service.caller())?;
         let savepoint = self.savepoint();
+        self.meter.begin_command();
         let done = run(self, args);
+        self.meter.end_command();
         match done {
             Ok(()) => self.release(savepoint),
             Err(_) => self.rollback(savepoint),

@@ -10,6 +10,7 @@
 //! | [`glob`], [`number`] | glob patterns, floating-point numbers |
 //! | [`dump`], [`rdb`], `objects` | the `DUMP` payload, RDB encodings, conversion to and from stored values |
 //! | [`databases`], [`prefetch`] | numbered databases; prefetching for pipelined `GET`s |
+//! | `meter` | the work and memory of a command |
 //! | [`context`] | the execution context of commands |
 //! | [`spec`] | command specifications and lookup |
 //! | `scan_options` | the options of scans |
@@ -40,6 +41,7 @@ pub(crate) mod field_expiry;
 pub mod forward;
 pub(crate) mod gc;
 pub mod glob;
+pub(crate) mod meter;
 pub mod multi;
 pub mod number;
 pub(crate) mod objects;
