@@ -16,7 +16,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("firn-engine", &["firn-io"]),
     ("firn-replica", &["firn-engine", "firn-io"]),
     ("firn-peer", &["firn-replica", "firn-engine", "firn-io"]),
-    ("firn-backup", &["firn-engine", "firn-io"]),
+    ("firn-connect", &[]),
+    ("firn-backup", &["firn-connect", "firn-engine", "firn-io"]),
     ("firn-api", &[]),
     (
         "firn-service",
@@ -34,7 +35,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "firn-io",
         ],
     ),
-    ("firn-client", &["firn-api"]),
+    ("firn-client", &["firn-api", "firn-connect"]),
     (
         "firn-import",
         &["firn-api", "firn-service", "firn-engine", "firn-io"],
@@ -135,6 +136,7 @@ const DOCUMENTED: &[&str] = &[
     "crates/service",
     "crates/server",
     "crates/client",
+    "crates/connect",
     "crates/sim",
 ];
 

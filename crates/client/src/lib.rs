@@ -30,7 +30,6 @@
 //! | `tls` | trusted CAs and the client certificate |
 //! | [`stream`] | `Stream` adapters for scans and watches |
 //! | [`blocking`] | the blocking client |
-//! | `connection` | reads an early response after sending the request has failed |
 //! | `lines` | splits a streaming response into lines |
 //! | `transport` | connection pool, timeouts and retries |
 #![deny(missing_docs)]
@@ -38,7 +37,6 @@
 pub mod batch;
 pub mod blocking;
 pub mod client;
-mod connection;
 pub mod error;
 mod lines;
 pub mod scan;

@@ -8,15 +8,14 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::Problem;
 use firn_api::text::base64_encode;
+use firn_connect::{Connector, Timeouts};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
-use crate::connection::Connector;
 use crate::error::{Error, ErrorKind, Result};
 use crate::tls::{Pem, tls_failure};
 
@@ -130,16 +129,18 @@ impl Transport {
             }
             _ => None,
         };
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(deadline));
+        // `call` applies the deadline to the handshake and to an idle connection.
+        let timeouts = Timeouts {
+            connect: deadline,
+            handshake: None,
+            idle: None,
+        };
         let pool = Pool::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(60))
-            // Repetition is decided here, where it is known what is safe.
+            // Only `call_with_retries` knows which requests are safe to retry.
             .retry_canceled_requests(false)
-            .build(Connector { tcp, tls });
+            .build(Connector::new(tls, timeouts));
         Ok(Self {
             pool,
             base: format!("{scheme}://{authority}"),

@@ -1,6 +1,8 @@
 //! HTTP client with which a node calls the public HTTP API of other nodes.
 //!
 //! Nodes are assumed to be configured alike: a node that serves clients over TLS also uses TLS to call the others.
+//! Each call opens its own socket, because the caller picks one of a host's addresses. TLS comes from [`Tls`], which
+//! reloads certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use firn_peer::Tls;
 use firn_replica::formats;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use http::{Method, Request, StatusCode};
-use http_body::Body as _;
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
@@ -32,46 +34,19 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 /// The body is longer than `max_bytes` bytes, or the connection fails.
 pub(crate) async fn read(body: &mut Incoming, max_bytes: usize) -> std::io::Result<Vec<u8>> {
-    let mut received = Vec::new();
-    loop {
-        let mut pinned = std::pin::Pin::new(&mut *body);
-        let frame = std::future::poll_fn(|cx| pinned.as_mut().poll_frame(cx)).await;
-        let Some(frame) = frame else {
-            return Ok(received);
-        };
-        let frame = frame.map_err(std::io::Error::other)?;
-        if let Some(data) = frame.data_ref() {
-            received.extend_from_slice(data);
-        }
-        if received.len() > max_bytes {
-            return Err(std::io::Error::other("the body is too large"));
-        }
-    }
-}
-
-/// An HTTP body that consists of a single chunk.
-struct OneChunk(Option<Bytes>);
-
-impl http_body::Body for OneChunk {
-    type Data = Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        mut self: std::pin::Pin<&mut Self>,
-        _: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, Self::Error>>> {
-        std::task::Poll::Ready(self.0.take().map(|bytes| Ok(http_body::Frame::data(bytes))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_none()
+    match Limited::new(body, max_bytes).collect().await {
+        Ok(collected) => Ok(collected.to_bytes().into()),
+        Err(error) if error.is::<LengthLimitError>() => Err(std::io::Error::other(format!(
+            "the body is longer than {max_bytes} bytes"
+        ))),
+        Err(error) => Err(std::io::Error::other(error)),
     }
 }
 
 /// Sends a request and reads the response.
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<OneChunk>,
+    request: Request<Full<Bytes>>,
 ) -> std::io::Result<(StatusCode, Vec<u8>)> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
@@ -126,7 +101,7 @@ impl NodeClient {
                 .header(HOST, address)
                 .header(CONTENT_TYPE, "application/json")
                 .header(FORMAT_VERSION_HEADER, formats::NEWEST)
-                .body(OneChunk(body.map(Bytes::from)))
+                .body(Full::from(body.unwrap_or_default()))
                 .map_err(std::io::Error::other)?;
             if let Some(token) = &self.token {
                 request.headers_mut().insert(AUTHORIZATION, token.clone());

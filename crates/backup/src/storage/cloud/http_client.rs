@@ -2,44 +2,24 @@
 
 use std::error::Error as StdError;
 use std::fmt;
-use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use firn_connect::Timeouts;
 use http::header::USER_AGENT;
 use http::uri::Scheme;
 use http::{HeaderValue, Uri};
 use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector as Tcp;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
     HttpResponse, HttpResponseBody, HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tokio_util::either::Either;
-use tower_service::Service;
-
-use super::connection::TimeoutStream;
-
-/// Connection timeouts.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Timeouts {
-    /// Time to connect, including the TLS handshake.
-    pub(super) connect: Duration,
-    /// Time without a byte sent or received.
-    pub(super) idle: Duration,
-}
 
 /// Idle connections are closed after this time, before the server closes them.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,7 +42,7 @@ impl StdError for TransportError {}
 
 impl TransportError {
     fn of(error: &(dyn StdError + 'static), is_connect: bool) -> Self {
-        let (mut text, mut is_trust) = (String::new(), false);
+        let mut text = String::new();
         let mut next = Some(error);
         while let Some(error) = next {
             let part = error.to_string();
@@ -71,14 +51,11 @@ impl TransportError {
                 text.push_str(if text.is_empty() { "" } else { ": " });
                 text.push_str(&part);
             }
-            let inner = error.downcast_ref().and_then(io::Error::get_ref);
-            is_trust |= error.is::<rustls::Error>()
-                || inner.is_some_and(|inner| inner.is::<rustls::Error>());
             next = error.source();
         }
         Self {
             text,
-            is_trust: is_trust && is_connect,
+            is_trust: is_connect && firn_connect::tls::cause(error).is_some(),
         }
     }
 
@@ -104,77 +81,16 @@ impl Attempts {
     }
 }
 
-type Stream = TimeoutStream<Either<TcpStream, Box<TlsStream<TcpStream>>>>;
-type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
-
-/// Opens TCP and TLS connections.
-#[derive(Clone, Debug)]
-struct Dialer {
-    tcp: Tcp,
-    tls: Arc<ClientConfig>,
-    timeouts: Timeouts,
-}
-
-impl Service<Uri> for Dialer {
-    type Response = TokioIo<Stream>;
-    type Error = io::Error;
-    type Future = Connecting<Self::Response, Self::Error>;
-
-    fn poll_ready(
-        &mut self,
-        cx: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Result<(), Self::Error>> {
-        self.tcp.poll_ready(cx).map_err(io::Error::other)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, tls) = (self.tcp.call(uri.clone()), self.tls.clone());
-        let Timeouts { connect, idle } = self.timeouts;
-        let connecting = async move {
-            let stream = connecting.await.map_err(io::Error::other)?.into_inner();
-            let stream = match uri.scheme() == Some(&Scheme::HTTPS) {
-                false => Either::Left(stream),
-                true => Either::Right(encrypt(tls, &uri, stream).await?),
-            };
-            Ok(TokioIo::new(TimeoutStream::new(stream, idle)))
-        };
-        Box::pin(async move {
-            timeout(connect, connecting).await.unwrap_or_else(|_| {
-                let detail = format!("no connection after {} s", connect.as_secs_f32());
-                Err(io::Error::new(io::ErrorKind::TimedOut, detail))
-            })
-        })
-    }
-}
-
-async fn encrypt(
-    config: Arc<ClientConfig>,
-    uri: &Uri,
-    stream: TcpStream,
-) -> io::Result<Box<TlsStream<TcpStream>>> {
-    let host = uri.host().unwrap_or_default();
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let stream = TlsConnector::from(config).connect(name, stream).await?;
-    Ok(Box::new(stream))
-}
-
 /// Creates HTTP clients for `object_store` that share one connection pool.
 #[derive(Clone, Debug)]
-pub(super) struct Connector(Client<Dialer, HttpRequestBody>);
+pub(super) struct Connector(Client<firn_connect::Connector, HttpRequestBody>);
 
 impl Connector {
     pub(super) fn new(tls: Arc<ClientConfig>, timeouts: Timeouts) -> Self {
-        let mut tcp = Tcp::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        // The timeout is divided among a host's addresses, so an unresponsive one leaves time for the others.
-        tcp.set_connect_timeout(Some(timeouts.connect));
-        let dialer = Dialer { tcp, tls, timeouts };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build(dialer);
+            .build(firn_connect::Connector::new(Some(tls), timeouts));
         Self(client)
     }
 }
@@ -192,7 +108,7 @@ impl HttpConnector for Connector {
 /// Sends requests.
 #[derive(Debug)]
 struct Exchange {
-    client: Client<Dialer, HttpRequestBody>,
+    client: Client<firn_connect::Connector, HttpRequestBody>,
     /// Whether requests without TLS are allowed.
     is_http_allowed: bool,
 }

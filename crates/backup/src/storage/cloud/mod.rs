@@ -19,7 +19,6 @@ use tokio::runtime::{Builder, Runtime};
 use super::{ObjectInfo, Storage};
 use crate::error::{Error, Result};
 
-mod connection;
 mod errors;
 mod http_client;
 mod settings;

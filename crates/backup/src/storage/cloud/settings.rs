@@ -4,6 +4,7 @@ use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_connect::Timeouts;
 use firn_io::fs::os::OsFs;
 use firn_io::fs::{Fs as _, OpenMode};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3};
@@ -14,13 +15,14 @@ use object_store::{BackoffConfig, ClientOptions, ObjectStore, ObjectStoreScheme,
 use url::Url;
 
 use super::errors::ErrorContext;
-use super::http_client::{Connector, Timeouts};
+use super::http_client::Connector;
 use super::tls;
 use crate::error::{Error, Result};
 
 const TIMEOUTS: Timeouts = Timeouts {
     connect: Duration::from_secs(10),
-    idle: Duration::from_secs(60),
+    handshake: Some(Duration::from_secs(10)),
+    idle: Some(Duration::from_secs(60)),
 };
 
 /// Failed requests are retried for this long. With the last attempt, a call takes about 30 seconds.

@@ -1,17 +1,11 @@
 //! TLS configuration for object stores.
 
-use std::fmt::Display;
 use std::sync::Arc;
 
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use firn_connect::tls;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::error::{Error, Result};
-
-fn wrong(detail: impl Display) -> Error {
-    Error::Usage(detail.to_string())
-}
 
 /// Builds a client configuration that trusts the system's CAs and those in `files`, given as (name, PEM) pairs.
 ///
@@ -21,25 +15,12 @@ pub(super) fn config(files: &[(String, Vec<u8>)], needed: bool) -> Result<Arc<Cl
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     for (name, pem) in files {
-        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-        let read = read.map_err(|error| wrong(format!("{name}: {error}")))?;
-        if read.is_empty() {
-            return Err(wrong(format!("{name}: no certificate (PEM) found")));
-        }
-        roots.add_parsable_certificates(read);
+        roots.add_parsable_certificates(tls::certificates(name, pem).map_err(Error::Usage)?);
     }
     if roots.is_empty() && needed {
-        return Err(wrong(
-            "no CA certificates found for https://: install the ca-certificates package, or set SSL_CERT_FILE \
-             to a CA bundle",
-        ));
+        let detail = "no CA certificates found for https://: install the ca-certificates package, or set \
+                      SSL_CERT_FILE to a CA bundle";
+        return Err(Error::Usage(detail.to_owned()));
     }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(wrong)?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
+    tls::config(roots, None).map_err(Error::Usage)
 }

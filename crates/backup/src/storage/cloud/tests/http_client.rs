@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_connect::Timeouts;
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector as _, HttpError, HttpErrorKind, HttpRequestBody};
 use rcgen::{CertificateParams, KeyPair};
@@ -12,13 +13,16 @@ use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::{listen, receive, refusing, serve};
-use crate::storage::cloud::http_client::{Connector, Timeouts};
+use crate::storage::cloud::http_client::Connector;
 use crate::storage::cloud::tls;
 
-const TIMEOUTS: Timeouts = Timeouts {
-    connect: Duration::from_millis(500),
-    idle: Duration::from_millis(300),
-};
+fn timeouts(stall: Duration) -> Timeouts {
+    Timeouts {
+        connect: Duration::from_secs(60),
+        handshake: Some(stall),
+        idle: Some(stall),
+    }
+}
 
 fn answer(mut stream: impl std::io::Read + std::io::Write, text: &str) {
     receive(&mut stream);
@@ -33,11 +37,32 @@ fn put(
     options: ClientOptions,
     len: usize,
 ) -> Result<(u16, Bytes), HttpError> {
+    put_with(
+        timeouts(Duration::from_secs(60)),
+        url,
+        trusted,
+        options,
+        len,
+    )
+}
+
+/// Sends an empty request to a server that stalls, and returns the timeout error.
+fn timeout_error(url: &str) -> HttpError {
+    put_with(timeouts(Duration::from_millis(300)), url, &[], plain(), 0).unwrap_err()
+}
+
+fn put_with(
+    timeouts: Timeouts,
+    url: &str,
+    trusted: &[(String, Vec<u8>)],
+    options: ClientOptions,
+    len: usize,
+) -> Result<(u16, Bytes), HttpError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
-    let connector = Connector::new(tls::config(trusted, false).unwrap(), TIMEOUTS);
+    let connector = Connector::new(tls::config(trusted, false).unwrap(), timeouts);
     let client = connector.connect(&options).unwrap();
     let body = HttpRequestBody::from(vec![b'x'; len]);
     let request = http::Request::put(url).body(body).unwrap();
@@ -86,8 +111,7 @@ fn waiting_ends() {
             // Until the client closes.
             let _ = stream.read(&mut [0]);
         });
-        let error = put(&format!("http://127.0.0.1:{port}/"), &[], plain(), 0);
-        let error = error.unwrap_err();
+        let error = timeout_error(&format!("http://127.0.0.1:{port}/"));
         assert_eq!(error.kind(), HttpErrorKind::Request);
         assert!(
             error
@@ -97,6 +121,18 @@ fn waiting_ends() {
         );
         server.join().unwrap();
     }
+}
+
+#[test]
+fn a_stalled_tls_handshake_times_out() {
+    // The kernel accepts the connection, and nothing reads from it.
+    let (_listener, port) = listen();
+    let error = timeout_error(&format!("https://127.0.0.1:{port}/"));
+    assert_eq!(error.kind(), HttpErrorKind::Request);
+    assert!(
+        error.to_string().contains("no TLS handshake within"),
+        "{error}"
+    );
 }
 
 #[test]

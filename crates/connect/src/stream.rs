@@ -2,74 +2,71 @@
 //!
 //! A server that rejects a request from its headers responds immediately, drains the body for a while and closes. The
 //! client's write then fails while the response is still unread, and hyper reports whichever event comes first.
-//! [`EarlyResponseStream`] therefore discards writes once the peer has closed, so that hyper goes on to read the
+//! [`Stream`] therefore discards writes once the peer has closed, so that hyper goes on to read the
 //! response or EOF. This cannot make a failed request look successful, because only the response decides that.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use http::Uri;
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
+use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio_rustls::client::TlsStream;
-use tokio_util::either::Either;
-use tower_service::Service;
+use tokio::time::{Instant, Sleep, sleep};
 
-use crate::tls::handshake;
+use crate::timed_out;
 
-/// Opens [`EarlyResponseStream`] connections.
-#[derive(Clone, Debug)]
-pub(crate) struct Connector {
-    pub(crate) tcp: HttpConnector,
-    /// TLS configuration for `https://` servers.
-    pub(crate) tls: Option<Arc<ClientConfig>>,
-}
-
-type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
-type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<EarlyResponseStream<Stream>>;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-    type Future = Connecting<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.tcp.poll_ready(cx).map_err(Into::into)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, tls) = (self.tcp.call(uri.clone()), self.tls.clone());
-        Box::pin(async move {
-            let stream = connecting.await?.into_inner();
-            let stream = match tls {
-                None => Either::Left(stream),
-                Some(tls) => Either::Right(handshake(tls, &uri, stream).await?),
-            };
-            Ok(TokioIo::new(EarlyResponseStream::new(stream)))
-        })
-    }
-}
-
-/// A stream that discards writes after the peer has closed, so that an early response can still be read.
+/// A stream with an optional idle timeout. It discards writes after the peer has closed, so that an early response can
+/// still be read.
 #[derive(Debug)]
-pub(crate) struct EarlyResponseStream<T> {
+pub struct Stream<T> {
     inner: T,
     /// The peer no longer accepts data.
     peer_closed: bool,
+    idle: Option<IdleTimer>,
 }
 
-impl<T> EarlyResponseStream<T> {
-    fn new(inner: T) -> Self {
+#[derive(Debug)]
+struct IdleTimer {
+    timeout: Duration,
+    /// Valid only while `is_running`.
+    deadline: Pin<Box<Sleep>>,
+    is_running: bool,
+}
+
+impl<T> Stream<T> {
+    /// Must be called inside a runtime if there is an `idle_timeout`.
+    pub(crate) fn new(inner: T, idle_timeout: Option<Duration>) -> Self {
         Self {
             inner,
             peer_closed: false,
+            idle: idle_timeout.map(|timeout| IdleTimer {
+                timeout,
+                deadline: Box::pin(sleep(timeout)),
+                is_running: false,
+            }),
         }
+    }
+
+    /// Passes on a ready `outcome`. Turns a pending one into an error once the idle timeout has elapsed.
+    fn check_idle<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        outcome: Poll<io::Result<R>>,
+    ) -> Poll<io::Result<R>> {
+        let Some(idle) = &mut self.idle else {
+            return outcome;
+        };
+        if outcome.is_ready() {
+            idle.is_running = false;
+            return outcome;
+        }
+        if !idle.is_running {
+            idle.is_running = true;
+            idle.deadline.as_mut().reset(Instant::now() + idle.timeout);
+        }
+        ready!(idle.deadline.as_mut().poll(cx));
+        Poll::Ready(Err(timed_out("no data sent or received for", idle.timeout)))
     }
 
     /// Maps the result of writing `len` bytes: a closed connection counts as success.
@@ -90,17 +87,18 @@ impl<T> EarlyResponseStream<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for Stream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_read(cx, buf)
+        let outcome = Pin::new(&mut self.inner).poll_read(cx, buf);
+        self.check_idle(cx, outcome)
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for Stream<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -109,7 +107,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<T> {
         if self.peer_closed {
             return Poll::Ready(Ok(buf.len()));
         }
-        let outcome = ready!(Pin::new(&mut self.inner).poll_write(cx, buf));
+        let outcome = Pin::new(&mut self.inner).poll_write(cx, buf);
+        let outcome = ready!(self.check_idle(cx, outcome));
         Poll::Ready(self.written(outcome, buf.len()))
     }
 
@@ -122,7 +121,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<T> {
         if self.peer_closed {
             return Poll::Ready(Ok(len));
         }
-        let outcome = ready!(Pin::new(&mut self.inner).poll_write_vectored(cx, bufs));
+        let outcome = Pin::new(&mut self.inner).poll_write_vectored(cx, bufs);
+        let outcome = ready!(self.check_idle(cx, outcome));
         Poll::Ready(self.written(outcome, len))
     }
 
@@ -145,7 +145,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<T> {
     }
 }
 
-impl<T> Connection for EarlyResponseStream<T> {
+impl<T> Connection for Stream<T> {
     fn connected(&self) -> Connected {
         Connected::new()
     }
@@ -161,11 +161,11 @@ mod tests {
 
     use super::*;
 
-    /// Accepts `room` bytes, then fails writes. Only after that does it yield the response, followed by EOF.
+    /// Accepts `capacity` bytes, then fails writes. Only after that does it yield the response, followed by EOF.
     struct Breaking {
-        room: usize,
+        capacity: usize,
         broken: bool,
-        answer: &'static [u8],
+        response: &'static [u8],
         reader: Option<Waker>,
     }
 
@@ -179,10 +179,10 @@ mod tests {
                 self.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            let len = self.answer.len().min(buf.remaining());
-            let (now, later) = self.answer.split_at(len);
+            let len = self.response.len().min(buf.remaining());
+            let (now, later) = self.response.split_at(len);
             buf.put_slice(now);
-            self.answer = later;
+            self.response = later;
             Poll::Ready(Ok(()))
         }
     }
@@ -193,8 +193,8 @@ mod tests {
             _: &mut Context<'_>,
             buf: &[u8],
         ) -> Poll<io::Result<usize>> {
-            let len = self.room.min(buf.len());
-            self.room -= len;
+            let len = self.capacity.min(buf.len());
+            self.capacity -= len;
             if len > 0 {
                 return Poll::Ready(Ok(len));
             }
@@ -212,14 +212,14 @@ mod tests {
         }
     }
 
-    async fn exchange(answer: &'static [u8]) -> hyper::Result<(u16, Bytes)> {
+    async fn exchange(response: &'static [u8]) -> hyper::Result<(u16, Bytes)> {
         let breaking = Breaking {
-            room: 5000,
+            capacity: 5000,
             broken: false,
-            answer,
+            response,
             reader: None,
         };
-        let io = TokioIo::new(EarlyResponseStream::new(breaking));
+        let io = TokioIo::new(Stream::new(breaking, None));
         let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
         tokio::spawn(connection);
         let body = Full::new(Bytes::from(vec![b'x'; 1 << 20]));
@@ -230,16 +230,16 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_read_though_the_request_was_not_sent() {
+    fn an_early_response_is_read_after_a_write_error() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap();
         let refused = b"HTTP/1.1 413 Too Large\r\nConnection: close\r\nContent-Length: 2\r\n\r\nno";
-        let answer = runtime.block_on(exchange(refused)).unwrap();
-        assert_eq!(answer, (413, Bytes::from_static(b"no")));
+        let response = runtime.block_on(exchange(refused)).unwrap();
+        assert_eq!(response, (413, Bytes::from_static(b"no")));
         let endless = b"HTTP/1.1 413 Too Large\r\nConnection: close\r\n\r\nno";
-        let answer = runtime.block_on(exchange(endless)).unwrap();
-        assert_eq!(answer, (413, Bytes::from_static(b"no")));
+        let response = runtime.block_on(exchange(endless)).unwrap();
+        assert_eq!(response, (413, Bytes::from_static(b"no")));
         // A missing or truncated response is a connection error.
         for cut in [&b""[..], b"HTTP/1.1 413 Too"] {
             assert!(runtime.block_on(exchange(cut)).is_err());

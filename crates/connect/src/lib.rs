@@ -1,0 +1,94 @@
+//! Outgoing HTTP/1.1 connections for `firn-client` and `firn-backup`. This crate is not a stable API.
+//!
+//! [`Connector`] opens TCP and TLS connections for hyper's connection pool. [`tls`] builds its TLS configuration.
+#![deny(missing_docs)]
+
+mod stream;
+pub mod tls;
+
+use std::error::Error;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use http::Uri;
+use http::uri::Scheme;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tower_service::Service;
+
+pub use crate::stream::Stream;
+
+/// Connection timeouts. A caller that limits the time of each request can leave the optional ones out.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// Time to open the TCP connection. It is divided among a host's addresses, so an unresponsive address leaves
+    /// time for the others.
+    pub connect: Duration,
+    /// Time for the TLS handshake.
+    pub handshake: Option<Duration>,
+    /// Time without a byte sent or received.
+    pub idle: Option<Duration>,
+}
+
+/// Opens a [`Stream`] to the host of a URI, with TLS if the scheme is `https`.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    tcp: HttpConnector,
+    tls: Option<Arc<ClientConfig>>,
+    timeouts: Timeouts,
+}
+
+impl Connector {
+    /// Creates a connector. Without `tls`, connecting to an `https` URI fails.
+    pub fn new(tls: Option<Arc<ClientConfig>>, timeouts: Timeouts) -> Self {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(timeouts.connect));
+        Self { tcp, tls, timeouts }
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Stream<Either<TcpStream, Box<TlsStream<TcpStream>>>>>;
+    type Error = Box<dyn Error + Send + Sync>;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.tcp.poll_ready(cx).map_err(Into::into)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connecting = self.tcp.call(uri.clone());
+        let (config, timeouts) = (self.tls.clone(), self.timeouts);
+        Box::pin(async move {
+            let tcp = connecting.await?.into_inner();
+            let stream = if uri.scheme() == Some(&Scheme::HTTPS) {
+                let config = config.ok_or("https:// requires a TLS configuration")?;
+                let handshake = tls::handshake(config, &uri, tcp);
+                Either::Right(match timeouts.handshake {
+                    None => handshake.await?,
+                    Some(limit) => timeout(limit, handshake)
+                        .await
+                        .map_err(|_| timed_out("no TLS handshake within", limit))??,
+                })
+            } else {
+                Either::Left(tcp)
+            };
+            Ok(TokioIo::new(Stream::new(stream, timeouts.idle)))
+        })
+    }
+}
+
+fn timed_out(what: &str, limit: Duration) -> io::Error {
+    let detail = format!("{what} {} s", limit.as_secs_f32());
+    io::Error::new(io::ErrorKind::TimedOut, detail)
+}
