@@ -17,7 +17,8 @@
 //! * Replies are as redis-cli prints them: `"text"`, `OK`, `(integer) 1`, `(nil)`, `(error) ERR no such key`.
 //! * In a reply, `{}` matches any text and `{1..9}` a number from 1 to 9. `{cursor}` captures any text, and stands for
 //!   that text in later commands and replies.
-//! * `[wait 100 ms]` is a pause.
+//! * `[wait 100 ms]` lets at least that time pass, so that a key expires.
+//! * `[within 400 ms]` marks commands that must run before a key expires. If they take longer, the script restarts.
 //! * `[not redis] Why.` skips a target (`alone`, `cluster`, `redis` or `multi`) up to the next empty line, or to the
 //!   end of the script if the empty line follows directly. `[since 8.4]` skips a `redis-server` older than 8.4.
 //!
@@ -54,6 +55,7 @@ type Version = (u32, u32);
 struct Step {
     except: Vec<Except>,
     pause: Duration,
+    time_limit: Option<Duration>,
     connection: String,
     /// The commands. `line` is the line number of the first one.
     commands: Vec<String>,
@@ -105,7 +107,7 @@ impl Script {
         // The active skip markers, how many of them last to the end of the script, and whether this paragraph has a
         // command.
         let (mut except, mut lasting, mut has_command) = (Vec::new(), 0, false);
-        let mut pause = Duration::ZERO;
+        let (mut pause, mut time_limit) = (Duration::ZERO, None);
         for (at, line) in fs::read_to_string(path).unwrap().lines().enumerate() {
             let place = format!("{name}:{}", at + 1);
             let last = steps.last_mut();
@@ -118,12 +120,15 @@ impl Script {
                 let (mark, why) = mark.split_once(']').expect(&place);
                 match mark.split(' ').collect::<Vec<_>>()[..] {
                     ["wait", ms, "ms"] => pause = Duration::from_millis(ms.parse().unwrap()),
+                    ["within", ms, "ms"] => {
+                        time_limit = Some(Duration::from_millis(ms.parse().unwrap()))
+                    }
                     ["since", from] => except.push(Except::Before(version(from))),
                     ["not", side @ ("alone" | "cluster" | "redis" | "multi")] => {
-                        assert!(!why.trim().is_empty(), "{place}: why?");
+                        assert!(!why.trim().is_empty(), "{place}: a reason is required");
                         except.push(Except::Side(side.to_owned()));
                     }
-                    _ => panic!("{place}: [{mark}] means nothing"),
+                    _ => panic!("{place}: unknown marker [{mark}]"),
                 }
             } else if let Some((connection, text)) = command(line) {
                 has_command = true;
@@ -135,6 +140,7 @@ impl Script {
                 steps.push(Step {
                     except: except.clone(),
                     pause: std::mem::take(&mut pause),
+                    time_limit: time_limit.take(),
                     connection: connection.to_owned(),
                     commands: vec![text.to_owned()],
                     line: at + 1,
@@ -165,6 +171,16 @@ impl Script {
 
     /// Runs the script and returns the mismatched replies. With `multi`, each command runs in a transaction.
     async fn play(&self, side: &Side<'_>, multi: bool) -> Vec<String> {
+        for _ in 0..20 {
+            if let Some(differences) = self.try_play(side, multi).await {
+                return differences;
+            }
+        }
+        panic!("{}: a `[within]` step is always too slow", self.name);
+    }
+
+    /// One attempt of [`Script::play`]. Returns `None` if a step exceeded its time limit.
+    async fn try_play(&self, side: &Side<'_>, multi: bool) -> Option<Vec<String>> {
         let mut connections: BTreeMap<&str, Resp> = BTreeMap::new();
         let mut kept = BTreeMap::new();
         let mut differences = Vec::new();
@@ -185,7 +201,11 @@ impl Script {
             }
             let connection = connections.get_mut(name).unwrap();
             let commands = step.commands.iter().map(|text| words(&fill(text, &kept)));
+            let begun = tokio::time::Instant::now();
             let shown = side.ask(connection, commands.collect(), multi).await;
+            if step.time_limit.is_some_and(|limit| begun.elapsed() > limit) {
+                return None;
+            }
             let mut pairs = shown.iter().zip(&step.replies);
             if shown.len() != step.replies.len()
                 || !pairs.all(|(line, wanted)| is(line, wanted, &mut kept))
@@ -202,7 +222,7 @@ impl Script {
                 ));
             }
         }
-        differences
+        Some(differences)
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Running, read_reply};
+use crate::support::{Running, SHORT_TIMEOUT, read_reply};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_methods_and_parameters() {
@@ -372,9 +372,9 @@ async fn bodies_that_are_cut_short_write_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_clients_are_let_go() {
     let server = Running::start_with(|config| {
-        config.header_timeout = Duration::from_millis(50);
+        config.header_timeout = SHORT_TIMEOUT;
         config.body_timeout = Duration::from_millis(50);
-        config.idle_timeout = Duration::from_millis(50);
+        config.idle_timeout = SHORT_TIMEOUT;
     })
     .await;
     // Incomplete request headers.
@@ -634,7 +634,7 @@ async fn bodies_in_other_codings_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_beginning_of_a_next_head_has_the_time_of_a_head() {
     let server = Running::start_with(|config| {
-        config.header_timeout = Duration::from_millis(50);
+        config.header_timeout = SHORT_TIMEOUT;
         config.idle_timeout = Duration::from_secs(600);
     })
     .await;

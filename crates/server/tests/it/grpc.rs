@@ -641,12 +641,20 @@ async fn deadlines_are_kept_before_and_during_a_reply() {
     for i in 0..24_u8 {
         rpc.put(&[i], &vec![i; 1 << 20]).await;
     }
-    let mut request = Request::new(Bytes::new());
-    request
-        .metadata_mut()
-        .insert("grpc-timeout", "1S".parse().unwrap());
-    let mut stream = rpc.stream("/firn.v1.KV/Range", request).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    // On a busy machine the deadline can pass before the stream opens. Retry with a later one.
+    let mut millis = 250;
+    let mut stream = loop {
+        let mut request = Request::new(Bytes::new());
+        let timeout = format!("{millis}m").parse().unwrap();
+        request.metadata_mut().insert("grpc-timeout", timeout);
+        match rpc.stream("/firn.v1.KV/Range", request).await {
+            Ok(stream) => break stream,
+            Err(status) => assert!(millis < 30_000, "{status:?}"),
+        }
+        millis *= 2;
+    };
+    // The server set its deadline before it responded, so the deadline has passed after this.
+    tokio::time::sleep(Duration::from_millis(millis + 10)).await;
     let outcome = loop {
         match stream.message().await {
             Ok(Some(_)) => {}

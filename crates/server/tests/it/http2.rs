@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
 
-use crate::support::Running;
+use crate::support::{Running, SHORT_TIMEOUT};
 
 /// A request body that sends `bytes`, then ends or stalls forever.
 struct Payload {
@@ -142,10 +142,14 @@ async fn a_refused_upload_is_answered_and_the_connection_goes_on() {
     let mut endless = request(&server, "PUT", "/v1/keys/a", vec![0; 2_000]);
     endless.body_mut().ends = false;
     let sent = Arc::clone(&endless.body().sent);
+    let begun = tokio::time::Instant::now();
     let (reply, _) = exchange(&mut sender, endless).await;
     assert_eq!(reply.status(), 413);
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(Arc::strong_count(&sent), 2);
+    // An immediate reset would arrive before these responses. The server may reset the stream after two seconds.
+    for _ in 0..10 {
+        exchange(&mut sender, request(&server, "GET", "/livez", "")).await;
+    }
+    assert!(Arc::strong_count(&sent) == 2 || begun.elapsed() >= Duration::from_secs(2));
     drop(sender);
     server.stop().await;
 }
@@ -215,8 +219,8 @@ async fn a_reply_that_nobody_takes_is_dropped_and_others_go_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_at_rest_is_told_to_go() {
     let server = Running::start_with(|config| {
-        config.idle_timeout = Duration::from_millis(50);
-        config.header_timeout = Duration::from_millis(50);
+        config.idle_timeout = SHORT_TIMEOUT;
+        config.header_timeout = SHORT_TIMEOUT;
     })
     .await;
     let (mut sender, connection) = connect(&server).await;
@@ -303,10 +307,7 @@ async fn calls_that_are_given_up_end_no_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn beginnings_that_look_like_http2_are_answered_as_http1() {
-    let server = Running::start_with(|config| {
-        config.header_timeout = Duration::from_millis(50);
-    })
-    .await;
+    let server = Running::start().await;
     let reply = server
         .raw(b"PRI * HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
         .await;
@@ -320,9 +321,11 @@ async fn beginnings_that_look_like_http2_are_answered_as_http1() {
     }
     assert_eq!(crate::support::read_reply(&mut slow).await.status, 204);
     // An incomplete HTTP/2 preface.
-    let mut half = server.connect().await;
+    let strict = Running::start_with(|config| config.header_timeout = SHORT_TIMEOUT).await;
+    let mut half = strict.connect().await;
     half.write_all(b"PRI * HTTP/2").await.unwrap();
     assert_eq!(crate::support::read_reply(&mut half).await.status, 408);
+    strict.stop().await;
     // Garbage after the preface.
     let mut broken = server.connect().await;
     broken

@@ -642,19 +642,17 @@ async fn limits_and_nonsense() {
         }
     }
     assert!(one_more.is_some());
-    let mut refused = false;
     let mut held = Vec::new();
     for _ in 0..4 {
-        let mut probe = Resp::connect(address).await;
-        let mut byte = [0; 1];
-        if let Ok(Ok(1)) =
-            tokio::time::timeout(Duration::from_millis(200), probe.stream.read(&mut byte)).await
-        {
-            refused = byte == *b"-";
-        }
-        held.push(probe);
+        held.push(Resp::connect(address).await);
     }
-    assert!(refused);
+    // Only a refused connection receives anything without asking.
+    let replies = held.iter_mut().map(|probe| Box::pin(probe.reply()));
+    let (refusal, ..) = futures_util::future::select_all(replies).await;
+    assert!(
+        refusal.error().contains("max number of clients"),
+        "{refusal:?}"
+    );
     server.stop().await;
 }
 

@@ -23,7 +23,9 @@ fn keys(names: &[&str]) -> Reply {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_keeps_a_key_is_told_through_whichever_door_it_changes() {
-    let (server, mut client, mut other) = start().await;
+    let (server, clock) = Running::with_manual_clock().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    let mut other = Resp::connect(server.resp.unwrap()).await;
     client.line("HELLO 3").await;
     assert_eq!(client.line("CLIENT TRACKING on").await, ok());
     other.line("SET a 1").await;
@@ -46,7 +48,8 @@ async fn who_keeps_a_key_is_told_through_whichever_door_it_changes() {
     other.line("HSET none f w").await;
     assert_eq!(changed(&mut client).await, keys(&["none"]));
     other.line("SET short 1 PX 400").await;
-    client.line("GET short").await;
+    assert_eq!(client.line("GET short").await, bulk("1"));
+    clock.advance(std::time::Duration::from_secs(1));
     assert_eq!(changed(&mut client).await, keys(&["short"]));
     // Reads in transactions and scripts are tracked too.
     client.line("MULTI").await;

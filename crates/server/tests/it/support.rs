@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use firn_client::Client;
 use firn_io::Env;
+use firn_io::clock::ManualClock;
 use firn_peer::Tls;
 use firn_server::config::Config;
 use firn_server::serve::{ServeError, Server};
@@ -15,6 +16,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+
+/// A server timeout that a test waits for, but that must not end the test's ordinary requests on a busy machine.
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Polls `condition` until it holds. Fails the test after a minute.
+pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_secs(60), polling).await;
+    waited.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
+}
 
 /// A running server. Dropping it deletes its data directory.
 pub(crate) struct Running {
@@ -42,6 +57,17 @@ impl Running {
 
     pub(crate) async fn start_in(dir: tempfile::TempDir, change: impl FnOnce(&mut Config)) -> Self {
         Self::start_by(Env::os(2), dir, change).await
+    }
+
+    /// Starts a server whose keys expire only when the test advances the returned clock.
+    pub(crate) async fn with_manual_clock() -> (Self, Arc<ManualClock>) {
+        let clock = Arc::new(ManualClock::new(1_800_000_000_000));
+        let env = Env {
+            clock: clock.clone(),
+            ..Env::os(2)
+        };
+        let server = Self::start_by(env, tempfile::tempdir().unwrap(), |_| {}).await;
+        (server, clock)
     }
 
     /// Starts the server in the given environment, so that the test can control the clock.

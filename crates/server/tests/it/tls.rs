@@ -187,7 +187,7 @@ async fn who_speaks_tls_to_a_plain_door_is_told() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_handshake_holds_up_nobody_and_ends() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
-    let limit = Duration::from_millis(300);
+    let limit = crate::support::SHORT_TIMEOUT;
     let server = start(&ca, |config| config.header_timeout = limit).await;
     let (tls, _) = end(dir.path(), &ca, "client");
     let begun = Instant::now();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use firn_engine::{Durability, ScanOptions};
 
 use crate::resp_client::{Reply, Resp, bulk, ok};
-use crate::support::Running;
+use crate::support::{Running, until};
 
 async fn run(server: &Running, body: &str) -> serde_json::Value {
     let reply = server
@@ -117,9 +117,10 @@ async fn who_waits_is_served_through_any_door() {
     let mut second = Resp::connect(server.resp.unwrap()).await;
     const BLOCK: &[u8] = b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$1\r\n0\r\n";
     let blocked = async |count: usize| {
-        while server.service.waiting_clients() != count {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        until("the clients are blocked", async || {
+            server.service.waiting_clients() == count
+        })
+        .await;
     };
     first.send(BLOCK).await;
     blocked(1).await;
@@ -142,7 +143,7 @@ async fn who_waits_is_served_through_any_door() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_expire_are_told_of() {
-    let server = Running::start().await;
+    let (server, clock) = Running::with_manual_clock().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let mut listener = Resp::connect(server.resp.unwrap()).await;
     client.line("SET before x PX 900").await;
@@ -155,7 +156,10 @@ async fn keys_that_expire_are_told_of() {
     client.line("PERSIST kept").await;
     client.line("RPUSH later x").await;
     client.line("PEXPIRE later 1500").await;
-    for key in ["before", "later"] {
+    // The event for this key shows that the server has seen all of the keys above.
+    client.line("SET first x PX 1").await;
+    for (millis, key) in [(2, "first"), (1000, "before"), (1000, "later")] {
+        clock.advance(Duration::from_millis(millis));
         assert_eq!(listener.reply().await.items()[2], bulk(key));
     }
     server.stop().await;
@@ -164,7 +168,7 @@ async fn keys_that_expire_are_told_of() {
 /// Expired fields no longer count towards the hash's length, and the hash is deleted with its last field.
 #[tokio::test(flavor = "multi_thread")]
 async fn fields_that_expire_are_deleted() {
-    let server = Running::start().await;
+    let (server, clock) = Running::with_manual_clock().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     client.line("HSET small a 1 b 2").await;
     let many: Vec<String> = (0..200).map(|n| format!("f{n} {n}")).collect();
@@ -180,14 +184,18 @@ async fn fields_that_expire_are_deleted() {
     client.line("HPEXPIRE large 1 FIELDS 1 f3").await;
     client.line("COPY large copy").await;
     client.line("RENAME large other").await;
-    while client.line("EXISTS small").await.int() == 1
-        || client.line("HLEN other").await.int() > 198
-        || client.line("HLEN copy").await.int() > 198
-    {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    clock.advance(Duration::from_secs(1));
+    for (line, expected) in [("EXISTS small", 0), ("HLEN other", 198), ("HLEN copy", 198)] {
+        until(&format!("{line} is {expected}"), async || {
+            client.line(line).await.int() == expected
+        })
+        .await;
     }
-    let left = client.line("HMGET other f1 f3 f4").await;
-    assert_eq!(left.items(), [Reply::Null, Reply::Null, bulk("4")]);
+    let left = client.line("HMGET other f1 f2 f3 f4").await;
+    assert_eq!(
+        left.items(),
+        [Reply::Null, bulk("2"), Reply::Null, bulk("4")]
+    );
     server.stop().await;
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::support::Running;
+use crate::support::{Running, until};
 
 /// Larger than the kernel's socket buffers in both directions.
 const BYTES: usize = 24 << 20;
@@ -94,8 +94,15 @@ async fn who_waits_for_room_goes_on_when_there_is_some() {
         }
         requests
     });
-    // Give the client and the server time to stall.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    // The server buffers input in chunks of 256 KiB, and stalls when it cannot reserve another.
+    let (budget, limit) = (
+        server.service.budget(),
+        server.service.limits().inflight_bytes,
+    );
+    until("the budget is used up", async || {
+        budget.used_bytes() + (256 << 10) > limit
+    })
+    .await;
     assert!(!sending.is_finished());
     drop(taken.unwrap());
     let requests = sending.await.unwrap();

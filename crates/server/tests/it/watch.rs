@@ -212,14 +212,16 @@ async fn what_cannot_be_watched_is_refused() {
     assert!(refused.header("retry-after").is_some());
     // Closing a watch frees its slot.
     drop(lines);
-    while server.metric("firn_watches").await > 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until("the watch has ended", async || {
+        server.metric("firn_watches").await == 0
+    })
+    .await;
     Lines::open(&server, "/v1/watch", "").await;
     // If the stream fails, its last line reports the error.
-    while server.metric("firn_watches").await > 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until("the watch has ended", async || {
+        server.metric("firn_watches").await == 0
+    })
+    .await;
     server.put("/v1/keys/%ff", b"").await;
     let mut lines = Lines::open(&server, "/v1/watch?enc=utf8&from=1", "").await;
     assert_eq!(lines.change().await["error"]["code"], "not_utf8");

@@ -145,7 +145,13 @@ fn nobody_there_is_said() {
 
 #[test]
 fn http_needs_permission() {
-    let error = put("http://127.0.0.1:22999/", &[], ClientOptions::new(), 0);
+    let (_held, port) = refusing();
+    let error = put(
+        &format!("http://127.0.0.1:{port}/"),
+        &[],
+        ClientOptions::new(),
+        0,
+    );
     let error = error.unwrap_err();
     assert_eq!(error.kind(), HttpErrorKind::Unknown);
     assert!(error.to_string().contains("only https://"), "{error}");
