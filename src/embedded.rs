@@ -114,7 +114,7 @@ mod tests {
 
     /// After rebuilding an object, `DUMP` returns the same object.
     #[test]
-    fn collections_of_all_types_come_back() {
+    fn collections_of_all_types_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path().join("db"), Options::default()).unwrap();
         let ns = db.default_namespace();

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escapes_come_back() {
+    fn escapes_round_trip() {
         let all: Vec<u8> = (0..=255).collect();
         for bytes in [
             &b""[..],
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_for_people() {
+    fn human_readable_numbers() {
         assert_eq!(count(0), "0");
         assert_eq!(count(999), "999");
         assert_eq!(count(1_234_567), "1,234,567");

@@ -772,7 +772,7 @@ fn declares(line: &str, name: &str) -> bool {
 }
 
 #[test]
-fn the_checks_bite() {
+fn the_checks_detect_violations() {
     assert!(declares("pub(crate) mod wal;", "wal") && !declares("mod wal_x;", "wal"));
     assert!(allows_unsafe(
         "#![allow(\n    unsafe_code,\n    reason = \"x\"\n)]"

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_asked_where_it_listens() {
+    fn the_probe_uses_the_listen_address() {
         let of = |http: &str| {
             address_of(&Config {
                 http: http.into(),

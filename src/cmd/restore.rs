@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_as_people_write_them() {
+    fn restore_points_are_parsed_in_common_formats() {
         // 2026-12-20 14:30 UTC.
         let now = 1_797_777_000_000;
         for (text, ago_s) in [

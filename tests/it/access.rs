@@ -8,7 +8,7 @@ fn read(path: &std::path::Path) -> String {
 }
 
 #[test]
-fn users_are_made_and_asked_by_the_command() {
+fn the_command_creates_users_and_logs_in() {
     let place = TestDir::new();
     let data = place.path("data");
     let server = Server::start(&data, &["--access-control"]);

@@ -120,7 +120,7 @@ fn a_store_is_backed_up_by_hand_and_restored() {
 }
 
 #[test]
-fn users_come_back_only_if_asked_for() {
+fn users_are_restored_only_on_request() {
     let place = TestDir::new();
     let data = place.path("data");
     let server = Server::start(&data, &["--access-control"]);

@@ -79,7 +79,7 @@ fn a_node_that_waits_for_others_can_be_stopped() {
 }
 
 #[test]
-fn a_node_that_was_removed_says_so() {
+fn a_removed_node_reports_its_removal() {
     let place = TestDir::new();
     let mut nodes = crate::nodes::three(&place);
     let id = nodes[2].json("/v1/cluster")["node"].to_string();

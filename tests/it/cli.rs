@@ -41,7 +41,7 @@ fn place_with_odd_values() -> TestDir {
 }
 
 #[test]
-fn values_come_back_byte_for_byte() {
+fn values_round_trip_byte_for_byte() {
     let place = place_with_odd_values();
     for (key, value) in odd_values() {
         let args = [
@@ -240,7 +240,7 @@ fn broken_exports_leave_nothing() {
 }
 
 #[test]
-fn exports_come_back() {
+fn exports_round_trip() {
     let place = place_with_odd_values();
     let all = place
         .run(&["scan", "--data-dir", "d", "--format", "text"])
@@ -290,7 +290,7 @@ fn exports_come_back() {
 
 /// An export writes into a special file instead of replacing it. For a symlink, it replaces the target.
 #[test]
-fn exports_go_where_the_name_leads() {
+fn exports_follow_links_and_special_files() {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
     let place = TestDir::new();
     place.run(&["put", "--data-dir", "d", "k", "v"]).ok();
@@ -345,7 +345,7 @@ Version: 3
 ";
 
 #[test]
-fn stanzas_come_back_byte_for_byte() {
+fn stanzas_round_trip_byte_for_byte() {
     let place = TestDir::new();
     let import = ["import", "--data-dir", "d", "--from", "deb822", "-"];
     let ended = place.run_with(&import, STANZAS.as_bytes());
@@ -391,7 +391,7 @@ fn stanzas_come_back_byte_for_byte() {
 }
 
 #[test]
-fn directories_come_in() {
+fn directories_are_imported() {
     let place = TestDir::new();
     fs::create_dir_all(place.path("tree/sub")).unwrap();
     fs::write(place.path("tree/one"), b"1").unwrap();
@@ -428,7 +428,7 @@ fn directories_come_in() {
 
 /// Symlinks to files are imported as files. Skipped entries are reported.
 #[test]
-fn links_come_in_and_the_rest_is_told() {
+fn links_are_imported_and_other_files_are_reported() {
     use std::os::unix::fs::symlink;
     let place = TestDir::new();
     fs::create_dir_all(place.path("tree/sub")).unwrap();
@@ -457,7 +457,7 @@ fn links_come_in_and_the_rest_is_told() {
 }
 
 #[test]
-fn damaged_files_of_other_systems_are_told() {
+fn damaged_files_of_other_systems_are_reported() {
     let place = TestDir::new();
     fs::create_dir(place.path("old")).unwrap();
     let good = b"1700000000;1;1;a;1\n";
@@ -497,7 +497,7 @@ fn damaged_files_of_other_systems_are_told() {
 }
 
 #[test]
-fn files_of_other_systems_come_in() {
+fn files_of_other_systems_are_imported() {
     let place = TestDir::new();
     let write = |name: &str, bytes: &[u8]| {
         let path = place.path(name);
@@ -554,7 +554,7 @@ fn imports_resume_and_dry_run() {
 
 /// An import that ends early stores the complete records and prints how to resume.
 #[test]
-fn imports_that_end_early_say_how_to_go_on() {
+fn a_failed_import_explains_how_to_resume() {
     let place = TestDir::new();
     let import = |dir: &str, kind: &str, args: &[&str], input: &[u8]| {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
@@ -609,7 +609,7 @@ fn imports_that_end_early_say_how_to_go_on() {
 
 /// A signal stops an import immediately, and the records reported as stored are stored.
 #[test]
-fn an_import_that_is_told_to_stop_says_how_to_go_on() {
+fn an_interrupted_import_explains_how_to_resume() {
     use std::io::{Read as _, Write as _};
     use std::process::Stdio;
     let place = TestDir::new();
@@ -643,7 +643,7 @@ fn an_import_that_is_told_to_stop_says_how_to_go_on() {
 }
 
 #[test]
-fn flags_of_other_kinds_are_refused() {
+fn flags_of_other_formats_are_refused() {
     let place = TestDir::new();
     for (args, words) in [
         (&["--from", "kv-json"][..], "pass a directory"),
@@ -658,7 +658,7 @@ fn flags_of_other_kinds_are_refused() {
 }
 
 #[test]
-fn batches_are_whole() {
+fn batches_are_atomic() {
     let place = TestDir::new();
     let batch = |text: &str| place.run_with(&["batch", "--data-dir", "d"], text.as_bytes());
     batch(
@@ -944,7 +944,7 @@ fn generated_pages() {
 }
 
 #[test]
-fn the_doctor_looks() {
+fn doctor_runs_its_checks() {
     let place = TestDir::new();
     let ended = place.run(&["doctor", "--data-dir", "not/yet/there", "--format", "json"]);
     assert!(ended.code == 0 || ended.code == 1, "{ended:?}");
@@ -970,7 +970,7 @@ fn no_server_is_exit_code_three() {
 }
 
 #[test]
-fn a_time_to_live_is_more_than_nothing() {
+fn a_zero_ttl_is_refused() {
     let place = TestDir::new();
     let put = ["put", "--data-dir", "d", "k", "v", "--ttl", "0s"];
     let ended = place.run(&put).fails(2);
@@ -989,7 +989,7 @@ fn broken_json_is_named_by_the_line_of_the_file_alone() {
 }
 
 #[test]
-fn home_is_found_behind_flags_and_in_variables() {
+fn a_tilde_is_expanded_in_flags_and_variables() {
     let place = TestDir::new();
     std::fs::write(place.path("firn.toml"), "http = \"127.0.0.1:1\"\n").unwrap();
     let run = |args: &[&str]| {

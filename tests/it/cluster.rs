@@ -841,7 +841,7 @@ fn a_rolling_restart_loses_nothing() {
 
 /// After forced recovery, the last of three nodes runs alone with its own data, and new nodes can join it.
 #[test]
-fn what_is_left_goes_on_alone() {
+fn a_surviving_node_recovers_the_cluster() {
     let mut cluster = Cluster::new(None);
     cluster.start_all();
     let mut connection = Connection::open(&cluster.http[1]).unwrap();
@@ -930,7 +930,7 @@ fn a_watch_goes_on_at_another_node() {
 }
 
 #[test]
-fn the_commands_of_clusters_say_what_is_wrong() {
+fn cluster_commands_report_errors() {
     let place = TestDir::new();
     let none = ["cluster", "status", "--server", "127.0.0.1:1"];
     place.run(&none).fails(3);

@@ -159,7 +159,7 @@ fn settings_that_are_named_exist() {
 }
 
 #[test]
-fn the_checks_bite() {
+fn the_checks_detect_violations() {
     let names = metrics_in("sum by (le) (rate(firn_a_bucket{x=\"firn\"}[5m])) / firn_b > 1");
     assert_eq!(
         names.into_iter().collect::<Vec<_>>(),

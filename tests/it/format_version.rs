@@ -82,7 +82,7 @@ fn cluster_at_level_one() -> Cluster {
 }
 
 #[test]
-fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
+fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     let mut cluster = cluster_at_level_one();
     put_and_get(&cluster, "a");
     cluster.lead(1);
@@ -96,7 +96,7 @@ fn a_cluster_is_raised_when_all_nodes_know_the_next_level() {
 
 /// An existing cluster keeps its format version, so that it can be rolled back to an older build.
 #[test]
-fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
+fn only_a_new_cluster_is_raised_automatically() {
     let existing = cluster_at_level_one();
     existing.lead(0);
     // This cluster becomes complete later, so the other one has had at least as long to raise itself.
@@ -110,7 +110,7 @@ fn only_a_cluster_that_was_just_founded_is_raised_by_itself() {
 
 /// The leader runs an older build that lacks the upgrade route.
 #[test]
-fn who_asks_an_older_build_is_told_so() {
+fn a_request_to_an_older_build_gets_a_version_error() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let older = std::thread::spawn(move || {
@@ -137,7 +137,7 @@ fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
 
 /// A cluster that is bootstrapped from an existing database starts at the level of that database.
 #[test]
-fn a_database_takes_its_level_along() {
+fn a_database_keeps_its_format_version() {
     let place = TestDir::new();
     let dir = place.path("data");
     with_database(&dir, |db| {
@@ -201,7 +201,7 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
-    fn the_first_release_opens_a_database_until_its_level_is_raised() {
+    fn the_first_release_opens_a_database_until_its_format_version_is_raised() {
         let old = Release::First.binary();
         let place = TestDir::new();
         let dir = place.path("data");

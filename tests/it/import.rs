@@ -41,7 +41,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn texts_are_read_as_people_save_them() {
+fn byte_order_marks_and_line_endings_are_accepted() {
     let (lines, want) = (
         "user/1\tAda M\u{fc}ller\r\nuser/2\tGrace\r\n",
         "user/1\tAda M\u{fc}ller\nuser/2\tGrace\n",
@@ -68,7 +68,7 @@ fn texts_are_read_as_people_save_them() {
 }
 
 #[test]
-fn what_is_packed_is_unpacked() {
+fn compressed_files_are_decompressed() {
     let place = TestDir::new();
     place.run(&["put", "--data-dir", "d", "a", "1"]).ok();
     for format in ["ndjson", "dump"] {

@@ -63,7 +63,7 @@ fn a_node_that_moved_is_found_again() {
 }
 
 #[test]
-fn nobody_takes_the_place_of_a_node() {
+fn another_node_cannot_take_over_a_node_id() {
     let place = TestDir::new();
     let mut nodes = three(&place);
     nodes[2].kill();

@@ -34,7 +34,7 @@ fn work(server: &Server) {
 }
 
 #[test]
-fn a_log_that_cannot_be_written_harms_nobody() {
+fn an_unwritable_log_does_not_affect_requests() {
     let place = TestDir::new();
     let args = ["--log-level", "debug"];
     // The log's reader has closed the pipe.
@@ -61,7 +61,7 @@ fn a_log_that_cannot_be_written_harms_nobody() {
 }
 
 #[test]
-fn a_log_that_nobody_reads_holds_nobody_up() {
+fn an_unread_log_blocks_no_requests() {
     let place = TestDir::new();
     let args = ["--log-level", "debug"];
     let start = || {
@@ -83,7 +83,7 @@ fn a_log_that_nobody_reads_holds_nobody_up() {
 }
 
 #[test]
-fn nobody_has_to_hear_that_it_is_ready() {
+fn a_closed_stdout_does_not_prevent_the_start() {
     let place = TestDir::new();
     let mut child = spawn(&place.path("d"), &[]);
     drop(child.stdout.take());

@@ -65,7 +65,7 @@ fn the_commands_print_what_is_written() {
 }
 
 #[test]
-fn the_configuration_is_one() {
+fn the_example_configuration_is_valid() {
     let place = TestDir::new();
     let mut checked = 0;
     for block in blocks("toml") {

@@ -10,7 +10,7 @@ use crate::http::Connection;
 use crate::process::{Server, TestDir, spawn};
 
 #[test]
-fn it_says_ready_serves_and_drains() {
+fn the_server_prints_ready_serves_and_drains() {
     let place = TestDir::new();
     let mut server = Server::start(&place.path("d"), &[]);
     assert!(server.ready_line.ends_with('\n'), "{:?}", server.ready_line);
@@ -65,7 +65,7 @@ fn listeners_speak_dialects() {
 }
 
 #[test]
-fn it_finishes_what_it_has_begun() {
+fn shutdown_finishes_requests_in_flight() {
     let place = TestDir::new();
     let mut server = Server::start(&place.path("d"), &[]);
     // The signal arrives while a request is half sent.
@@ -130,7 +130,7 @@ fn one_process_holds_a_directory() {
 }
 
 #[test]
-fn a_taken_port_is_told() {
+fn a_port_in_use_is_reported() {
     let place = TestDir::new();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -151,7 +151,7 @@ fn a_bad_configuration_is_exit_code_two() {
 }
 
 #[test]
-fn the_verbs_speak_to_a_server() {
+fn commands_work_against_a_server() {
     let place = TestDir::new();
     let server = Server::start(&place.path("d"), &[]);
     let address = server.address.as_str();
@@ -212,7 +212,7 @@ fn the_verbs_speak_to_a_server() {
 
 /// A range read does not see concurrent writes.
 #[test]
-fn an_export_is_of_one_instant() {
+fn an_export_is_a_consistent_snapshot() {
     use firn_client::ScanOptions;
     use firn_client::blocking::Client;
     let place = TestDir::new();

@@ -107,7 +107,7 @@ fn directories_are_named_without_a_flag() {
 }
 
 #[test]
-fn a_file_says_itself_what_it_is() {
+fn import_detects_the_file_format() {
     let place = TestDir::new();
     for (name, text) in [
         ("people.csv", "key,value\nu/1,Ada\n"),

@@ -16,7 +16,7 @@ fn start(dir: &Path, extra: &[&str]) -> Server {
 }
 
 #[test]
-fn the_command_knows_whom_it_talks_to() {
+fn the_command_verifies_the_server_certificate() {
     let place = TestDir::new();
     let (ours, other) = (authority(1), authority(2));
     issue(place.dir.path(), &ours, &[&ours], "127.0.0.1");

@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unique_and_found_again() {
+    fn code_names_are_unique_and_parse() {
         for code in Code::ALL {
             assert_eq!(Code::from_name(code.name()), Some(*code));
             assert!((400..600).contains(&code.http_status()));
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_of_errors_is_fresh() {
+    fn the_error_page_is_fresh() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/errors.md");
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, errors_page()).unwrap();

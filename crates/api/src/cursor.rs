@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_key_comes_back_and_any_damage_is_seen(
+        fn cursors_round_trip_and_corruption_is_detected(
             key in proptest::collection::vec(any::<u8>(), 0..100),
             at in any::<prop::sample::Index>(),
             with in "[A-Za-z0-9_-]",

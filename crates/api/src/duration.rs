@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn understands_what_people_write() {
+    fn parses_human_readable_values() {
         for (text, ms) in [
             ("30s", 30_000),
             ("500ms", 500),
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn prints_what_it_reads() {
+    fn display_round_trips() {
         for text in ["30s", "500ms", "5m", "2h", "7d", "1001ms", "0s"] {
             assert_eq!(print(parse(text).unwrap()), text);
         }

@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_read_as_each_system_did() {
+    fn strings_are_parsed_as_each_dialect_requires() {
         assert_eq!(
             one(br#""a\n\u00e9\ud83d\ude00\/""#, Utf8::Refuse).unwrap(),
             "a\n\u{e9}\u{1f600}/"
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_stand_as_they_were_written() {
+    fn source_text_is_preserved() {
         let text = b" {\"a\" : 1.0e400 } x";
         let mut json = Json::new(text, Utf8::Longest);
         assert_eq!(json.source().unwrap(), b"{\"a\" : 1.0e400 }");
@@ -457,14 +457,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_end(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn parsing_arbitrary_bytes_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             for utf8 in [Utf8::EachByte, Utf8::Longest, Utf8::Refuse] {
                 let _ = Json::new(&bytes, utf8).skip();
             }
         }
 
         #[test]
-        fn strings_come_back(text in any::<String>()) {
+        fn strings_round_trip(text in any::<String>()) {
             let mut out = Vec::new();
             crate::text::push_json_string(&mut out, &text);
             prop_assert_eq!(one(&out, Utf8::Refuse).unwrap(), text);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn understands_what_people_write() {
+    fn parses_human_readable_values() {
         for (text, bytes) in [
             ("512MiB", 512 << 20),
             ("512 mib", 512 << 20),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn prints_what_it_reads() {
+    fn display_round_trips() {
         for text in ["512MiB", "3GiB", "64KiB", "17B", "0B"] {
             assert_eq!(print(parse(text).unwrap()), text);
         }

@@ -230,7 +230,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn texts_are_read_as_people_save_them() {
+    fn byte_order_marks_and_line_endings_are_accepted() {
         let text = "a = \"\u{e9}\u{1f600}\"\n";
         let utf16 = |order: fn(u16) -> [u8; 2]| {
             let numbers = std::iter::once(0xfeff).chain(text.encode_utf16());
@@ -296,7 +296,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn percent_encoding_comes_back(bytes in proptest::collection::vec(any::<u8>(), 0..60),
+        fn percent_encoding_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..60),
                                        keep in any::<bool>()) {
             prop_assert_eq!(percent_decode(&percent_encode(&bytes, keep)), Ok(bytes));
         }

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_known_by_name_length_and_time() {
+    fn files_are_identified_by_name_length_and_time() {
         let mut known = Uploaded::default();
         known.add(&base());
         let mut file = base().files[1].file.clone();

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_has_the_time_of_the_first_note_that_has_it() {
+    fn a_version_has_the_time_of_the_first_sample_that_covers_it() {
         let times = TimeIndex::default();
         record(&times, &[(5, 100), (5, 200), (9, 300), (12, 250)]);
         let of = |version| times.written_at(SeqNo(version));
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn times_of_the_future_are_forgotten() {
+    fn samples_from_the_future_are_dropped() {
         let disk = MemFs::new();
         let open = |ms| TimeIndex::open(&disk, Path::new("/times"), SeqNo(5), (500, ms));
         let times = open(900_000_000);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_grow_for_ever() {
+    fn the_index_is_bounded() {
         let times = TimeIndex::default();
         for version in 0..4 * MAX_SAMPLES as u64 {
             times.record(SeqNo(version), version);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_server_knows_the_times_of_before() {
+    fn the_index_survives_a_crash() {
         let disk = MemFs::new();
         let boot = |newest, ms| {
             TimeIndex::open(&disk, Path::new("/times"), SeqNo(newest), (ms, 90_000_000))

@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_says_what_it_is() {
+    fn formats_are_detected_from_content() {
         let kind = |head: &[u8]| match at(head, None) {
             Some(Detected::Kind(kind, _)) => Some(kind),
             _ => None,
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_other_programs_are_told_apart() {
+    fn files_of_other_programs_are_recognized() {
         for (head, part) in [
             (&b"REDIS0011\xfa"[..], "--format rdb"),
             (b"VERSION=3\nformat=bytevalue\n", "--format mdb-dump"),

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn comes_back() {
+    fn round_trip() {
         let entries = read_all(&sample()).unwrap();
         assert_eq!(entries.len(), 3);
         assert_eq!(

@@ -1100,13 +1100,13 @@ mod tests {
         }
 
         #[test]
-        fn lines_of_json_end(bytes in likely_bytes()) {
+        fn parsing_json_lines_terminates(bytes in likely_bytes()) {
             let _ = (ops(&bytes), table_line(&bytes), colon_line(&bytes));
         }
     }
 
     #[test]
-    fn files_cut_or_changed_anywhere_end() {
+    fn parsing_truncated_or_corrupt_files_terminates() {
         let files = [
             (
                 LegacyFormat::PutRead,

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_line_says_is_done_or_refused() {
+    fn lines_are_applied_or_refused() {
         let mut lines = EntryParser::of("shop");
         let mut read = |text: &str| {
             let entry = lines.entry(text.as_bytes())?;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn members_without_a_meaning_are_remembered() {
+    fn unknown_members_are_recorded() {
         let mut lines = EntryParser::of("default");
         for _ in 0..2 {
             let text = br#"{"key":"a","city":"London","value":"1","ttl":"1s","end":true}"#;

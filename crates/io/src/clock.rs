@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_the_machine_was_suspended_is_found_out() {
+    fn suspended_time_is_detected() {
         let (ms, known) = (Duration::from_millis, Suspended::default());
         assert_eq!(known.update(ms(500), ms(500)), ms(0));
         // The thread was delayed between the two readings the first time, but not the second.
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_clock_moves_when_told() {
+    fn the_manual_clock_moves_only_when_advanced() {
         let clock = ManualClock::new(1_000);
         assert_eq!(
             (clock.unix_ms(), clock.monotonic()),

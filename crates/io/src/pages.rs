@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_requests_are_refused() {
         assert!(Pages::new(0).is_none());
         assert!(Pages::new(usize::MAX).is_none());
         assert!(Pages::new(isize::MAX as usize - PAGE_BYTES).is_none());

@@ -103,7 +103,7 @@ mod tests {
     use crate::clock::ManualClock;
 
     #[test]
-    fn a_jump_counts_when_it_has_lasted() {
+    fn a_jump_is_accepted_once_it_persists() {
         const BEGIN: u64 = 1_700_000_000_000;
         const HOUR: u64 = 3_600_000;
         for away in [BEGIN + HOUR, BEGIN - HOUR] {

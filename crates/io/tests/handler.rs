@@ -7,7 +7,7 @@ use firn_io::fs::{Fs, OpenMode};
 
 /// Without its handler the library must not read through mappings, because a failed read would kill the process.
 #[test]
-fn nothing_is_mapped_where_the_program_has_the_signal() {
+fn nothing_is_mapped_if_the_program_has_its_own_signal_handler() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     let file = OsFs::new().open(&path, OpenMode::CreateNew).unwrap();

@@ -269,7 +269,7 @@ mod tests {
 
     /// Decodes the fuzz seeds, which were written from `docs/peer-protocol.md` without using the encoders.
     #[test]
-    fn what_others_write_after_the_page_is_taken() {
+    fn bytes_written_from_the_specification_are_accepted() {
         macro_rules! seed {
             ($name:literal) => {
                 include_bytes!(concat!("../../../fuzz/corpus/peer/", $name)).as_slice()
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused_before_its_body_comes() {
+    fn an_unknown_frame_is_refused_before_its_body_arrives() {
         let head = |at: usize, value: u8| {
             let mut bytes = frame(b"abc").encode();
             bytes[at] = value;
@@ -357,7 +357,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_out_as_they_went_in_however_they_are_cut(
+        fn frames_round_trip_however_they_are_split(
             bodies in vec(vec(any::<u8>(), 0..60), 1..5),
             cuts in vec(1..40_usize, 1..20),
         ) {

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_meet_or_say_why_not() {
+    fn versions_are_negotiated_or_refused_with_a_reason() {
         let speaks = |least, min, max| {
             Hello {
                 min,

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_survives_a_power_cut() {
+    fn incarnations_survive_a_power_loss() {
         let disk = MemFs::new();
         disk.create_dir_durable(Path::new("/node")).unwrap();
         let known = open(&disk).unwrap();

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_cluster_is_alone() {
+    fn a_recovered_node_is_the_only_member() {
         let disk = MemFs::new();
         let env = env(Arc::new(disk.clone()));
         let root = Path::new(ROOT);

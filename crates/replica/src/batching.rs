@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_come_back_share_entries() {
+    fn closed_loop_clients_share_entries() {
         for clients in [8, 16, 64, 256] {
             let crowd = |may_gather| {
                 let mut rng = Rng::new(clients);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_come_at_times_of_their_own_are_hardly_ever_held_up() {
+    fn independent_arrivals_are_rarely_delayed() {
         for a_millisecond in [1.0, 4.0, 16.0, 64.0] {
             let run = |may_gather| {
                 let arrivals = poisson(a_millisecond, 5_000_000);
@@ -316,7 +316,7 @@ mod tests {
 
     /// Mixes closed-loop clients with open-loop arrivals, which the leader should not wait for.
     #[test]
-    fn those_who_come_now_and_then_do_not_hold_up_the_others() {
+    fn occasional_writers_do_not_delay_the_others() {
         for (clients, a_millisecond) in [(8, 0.5), (16, 0.5), (16, 4.0), (64, 4.0), (8, 16.0)] {
             let run = |may_gather| {
                 let (mut rng, mut last) = (Rng::new(clients), 0);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_alone_is_never_held_up() {
+    fn a_single_client_is_never_delayed() {
         for clients in 1..MIN_BATCH as u64 {
             let arrivals = (0..clients).collect();
             let back = |now| Some(now + 100);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn after_failures_it_tries_seldom_and_then_again_more_often() {
+    fn batching_backs_off_after_failures_and_recovers() {
         let mut gather = Batcher::default();
         let mut attempt = |queued_meanwhile| {
             let mut skipped = 0;
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_are_waited_for_than_came_and_nobody_of_long_ago() {
+    fn only_recent_writers_are_waited_for() {
         let mut gather = Batcher::default();
         let now = Duration::ZERO;
         let send = |gather: &mut Batcher, writes| {

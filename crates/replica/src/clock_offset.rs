@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_knows_after_a_power_cut_how_far_its_clock_was_ahead() {
+    fn the_clock_offset_survives_a_power_loss() {
         let disk = MemFs::new();
         let lag = open(&disk);
         assert_eq!(lag.estimate_time(90_000), 90_000);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_says_nothing() {
+    fn a_corrupt_file_is_ignored() {
         let disk = MemFs::new();
         open(&disk).save(90_000, 30_000).unwrap();
         disk.flip_bit("/node/LAG", 14, 0).unwrap();

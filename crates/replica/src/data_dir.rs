@@ -478,7 +478,7 @@ mod tests {
 
     /// Releases without format versions write HOME version 2 and reject version 3.
     #[test]
-    fn the_level_is_written_from_the_second_on() {
+    fn the_format_version_is_stored_from_version_2_on() {
         let disk = MemFs::new();
         let mut home = open(&disk).unwrap();
         home.begin_at(LogId { term: 3, index: 4 }).unwrap();

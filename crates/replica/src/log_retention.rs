@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_snapshot_has_goes_if_it_is_too_many_or_too_long() {
+    fn entries_in_a_snapshot_are_purged_beyond_the_count_or_size_limit() {
         let budget = LogRetention::new(800, Some(5));
         let log = |used_bytes| LogStats {
             used_bytes,

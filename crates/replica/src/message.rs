@@ -1145,7 +1145,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_with_lifetimes_have_a_kind_of_their_own() {
+    fn writes_with_ttls_have_their_own_kind() {
         let mut batch = firn_engine::WriteBatch::new();
         let ns = NamespaceId(0);
         batch.put_living(ns, b"k", b"v", (300, 2)).unwrap();
@@ -1164,7 +1164,7 @@ mod tests {
 
     /// Decodes the fuzz seeds, which were written from `docs/file-format.md` without using the encoders.
     #[test]
-    fn what_others_write_after_the_page_is_taken() {
+    fn bytes_written_from_the_specification_are_accepted() {
         macro_rules! seed {
             ($name:literal) => {
                 include_bytes!(concat!("../../../fuzz/corpus/", $name)).as_slice()

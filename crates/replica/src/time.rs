@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_with_the_clock_in_the_middle_and_not_before_the_last_entry() {
+    fn cluster_time_starts_at_the_median_clock_and_not_before_the_last_entry() {
         let hour = HOUR_MS as i64;
         for (ahead, want) in [
             (vec![0], 0),
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_was_told_counts_for_more_than_clocks() {
+    fn a_time_from_an_earlier_leader_overrides_the_clocks() {
         let (clock, time) = new();
         let mut opinions = walls(&time, &clock, &[0, 0]);
         opinions.push(time.sample(BEGIN_MS, Some(BEGIN_MS - HOUR_MS)));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn no_clock_moves_it_by_more_than_its_part() {
+    fn no_clock_moves_cluster_time_faster_than_the_slew_limit() {
         let (clock, time) = new();
         time.initialize(&walls(&time, &clock, &[0]));
         // The local wall clock has no effect.
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_right_at_once_while_nothing_expires() {
+    fn cluster_time_is_corrected_at_once_while_nothing_expires() {
         let (clock, time) = new();
         let late = -(BEGIN_MS as i64) + 5_000;
         time.initialize(&walls(&time, &clock, &[late]));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_goes_on_from_what_it_was_told_last() {
+    fn a_follower_extrapolates_from_the_last_time_it_received() {
         let (clock, time) = new();
         time.sync_from_leader(5_000);
         pass(&clock, 300);

@@ -396,7 +396,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused() {
+    fn unknown_encodings_are_refused() {
         let entry = Entry {
             id: LogId { term: 1, index: 0 },
             payload: Payload::Blank,

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn users_come_from_a_file_as_people_save_it() {
+    fn the_users_file_may_come_from_any_editor() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("users.toml");
         let text = "\u{feff}[role.app]\r\ngrants = [\"read:default/app:\"]\r\n[user.ada]\r\nroles = [\"app\"]\r\n";

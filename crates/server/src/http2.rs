@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reply_is_sent_in_pieces_and_dropped_when_nobody_takes_them() {
+    async fn a_reply_is_sent_in_chunks_and_dropped_if_the_client_does_not_read() {
         let replies = Arc::new(Replies::default());
         let mut body = replies.adopt(&Method::GET, reply(100_000)).into_body();
         assert_eq!(body.size_hint().exact(), Some(100_000));
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reply_that_we_have_yet_to_make_waits() {
+    async fn a_pending_reply_does_not_time_out() {
         let replies = Arc::new(Replies::default());
         let mut body = replies.adopt(&Method::GET, reply(10)).into_body();
         for _ in 0..3 {
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_has_the_length_of_what_it_leaves_out() {
+    fn a_head_response_has_the_length_of_the_omitted_body() {
         let replies = Arc::new(Replies::default());
         let reply = replies.adopt(&Method::HEAD, reply(10));
         assert_eq!(reply.headers()[CONTENT_LENGTH], "10");

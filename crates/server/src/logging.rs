@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_cannot_be_written_are_counted_and_told() {
+    fn lines_that_cannot_be_written_are_counted_and_reported() {
         let lines = Lines::new(Counter::default());
         let mut out = Output {
             to: Disk::default(),
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_takes_is_bounded() {
+    fn the_queue_of_unread_lines_is_bounded() {
         let lines = Lines::new(Counter::default());
         let line = vec![b'x'; MAX_WAITING_BYTES / 4];
         for _ in 0..7 {

@@ -68,7 +68,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn this_process_has_numbers() {
+    fn process_stats_are_available() {
         let figures = stats().unwrap();
         assert!(figures.resident_bytes > 1 << 20, "{figures:?}");
         assert!(figures.virtual_bytes >= figures.resident_bytes);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_looked_at_now_and_then() {
+    fn usage_is_sampled_periodically() {
         let ceiling = MaxMemory::default();
         let at = Duration::from_millis;
         let of = |disk_bytes| {

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_a_place() {
+    fn a_directory_implements_storage() {
         let dir = tempfile::tempdir().unwrap();
         let place = Directory::at(&Env::os(1), &dir.path().join("a/b"));
         assert_eq!(place.get("x/1").unwrap(), None);

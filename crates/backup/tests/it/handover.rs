@@ -77,7 +77,7 @@ fn a_new_leader_waits_for_the_others_after_an_outage() {
 }
 
 #[test]
-fn a_follower_helps_until_it_has_reached_the_place() {
+fn a_follower_uploads_until_it_has_reached_the_storage() {
     let world = backed_up();
     put(&world, "b");
     outage(&world, Duty::Helper);
@@ -92,7 +92,7 @@ fn a_follower_helps_until_it_has_reached_the_place() {
 }
 
 #[test]
-fn a_late_helper_leaves_a_chain_that_was_given_up() {
+fn a_late_helper_does_not_extend_an_abandoned_chain() {
     let world = backed_up();
     put(&world, "b");
     let then = state(&world.db(), world.now_ms());
@@ -123,7 +123,7 @@ fn the_log_is_there_before_the_base_that_follows_it() {
 }
 
 #[test]
-fn a_moment_before_the_first_base_of_a_new_chain_is_not_taken_from_the_old_one() {
+fn a_restore_point_before_the_first_base_of_a_new_chain_does_not_use_the_old_chain() {
     let world = backed_up();
     // The store forgets its chain after its whole log is uploaded, so the next chain starts without a gap.
     world.store.set_chain_marker(b"").unwrap();

@@ -41,7 +41,7 @@ fn names(repository: &Repository, folder: &str) -> Vec<String> {
 }
 
 #[test]
-fn old_backups_go_and_the_oldest_moment_that_is_kept_stays() {
+fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
     let world = Harness::new(1, None);
     let mut states = Vec::new();
     for hour in 0..96 {
@@ -208,7 +208,7 @@ fn backups_are_read_only_with_their_key() {
 }
 
 #[test]
-fn another_store_begins_a_chain_of_its_own() {
+fn another_store_starts_its_own_chain() {
     let world = Harness::new(5, None);
     for key in ["a", "b", "c"] {
         put(&world, key);
@@ -252,7 +252,7 @@ fn another_store_begins_a_chain_of_its_own() {
 }
 
 #[test]
-fn a_restarted_server_goes_on_with_its_chain() {
+fn a_restarted_server_continues_its_chain() {
     let mut world = Harness::new(7, None);
     put(&world, "a");
     world.sender.send_log(true).unwrap();
@@ -317,7 +317,7 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
 
 /// A store is restored to before a mistake, then makes as many writes as the original, ending with the same one.
 #[test]
-fn a_restored_store_does_not_go_on_with_the_old_log() {
+fn a_restored_store_does_not_continue_the_old_log() {
     let world = Harness::new(9, None);
     put(&world, "good");
     send(&world);
@@ -354,7 +354,7 @@ fn a_restored_store_does_not_go_on_with_the_old_log() {
 }
 
 #[test]
-fn what_was_lost_between_two_chains_is_said() {
+fn a_gap_between_two_chains_is_reported() {
     let world = Harness::new(11, None);
     put(&world, "a");
     send(&world);
@@ -406,7 +406,7 @@ fn a_clock_that_was_ahead_does_not_stop_backups() {
 }
 
 #[test]
-fn a_place_that_was_unmounted_is_not_begun_anew() {
+fn an_unmounted_destination_is_not_initialized_again() {
     let mut world = Harness::new(13, None);
     put(&world, "a");
     send(&world);

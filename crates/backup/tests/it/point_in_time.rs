@@ -142,7 +142,7 @@ fn check(seed: u64) -> (usize, usize) {
 }
 
 #[test]
-fn every_moment_is_as_it_was() {
+fn every_restore_point_has_the_data_of_its_time() {
     let (mut all, mut restored) = (0, 0);
     std::thread::scope(|scope| {
         let runs: Vec<_> = (0..9)

@@ -55,7 +55,7 @@ fn back_up(world: &Harness, repository: &Repository, unreadable: Option<u64>) ->
 }
 
 #[test]
-fn a_backup_that_failed_goes_on_where_it_was() {
+fn a_failed_backup_resumes() {
     let world = Harness::new(1, None);
     let repository = world.sender.repository().unwrap();
     assert!(back_up(&world, &repository, Some(4)).is_err());
@@ -63,7 +63,7 @@ fn a_backup_that_failed_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_piece_that_the_place_lost_is_sent_again() {
+fn a_chunk_missing_from_the_storage_is_uploaded_again() {
     let world = Harness::new(2, None);
     let repository = world.sender.repository().unwrap();
     assert_eq!(back_up(&world, &repository, None).unwrap(), 5);
@@ -78,7 +78,7 @@ fn a_piece_that_the_place_lost_is_sent_again() {
 }
 
 #[test]
-fn a_foreign_object_with_the_name_of_a_piece_is_not_replaced() {
+fn a_foreign_object_with_the_name_of_a_chunk_is_not_replaced() {
     let world = Harness::new(3, None);
     let repository = world.sender.repository().unwrap();
     // As in a content-addressed store that holds the same file.

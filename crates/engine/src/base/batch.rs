@@ -674,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes_are_found_in_the_record() {
+    fn ttls_are_located_in_the_record() {
         for others in [0, 253, 254, 300] {
             let mut batch = WriteBatch::new();
             batch.put_living(NS, b"a", b"value", (5, 77)).unwrap();

@@ -243,7 +243,7 @@ mod tests {
     use crate::{Db, Options};
 
     #[test]
-    fn what_is_a_nodes_is_opened_by_nobody_else() {
+    fn the_directory_of_a_node_is_refused() {
         let disk = MemFs::new();
         let env = Env {
             fs: Arc::new(disk.clone()),

@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_goes_at_base_level_with_all_that_it_hides() {
+    fn a_tombstone_is_dropped_at_the_base_level_with_all_that_it_hides() {
         let list = [
             with_kind(4, Kind::Delete, b""),
             entry(b"k", 3, b""),

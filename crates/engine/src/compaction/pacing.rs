@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn health_is_not_delayed() {
+    fn a_healthy_tree_delays_no_writes() {
         let (clock, pacer) = pacer();
         for load in [
             Load::default(),
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn rest_is_not_a_slow_writer() {
+    fn idle_time_does_not_count_as_a_slow_writer() {
         let (clock, pacer) = pacer();
         fill(&clock, &pacer);
         clock.advance(Duration::from_secs(3600));

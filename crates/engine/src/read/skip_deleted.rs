@@ -193,7 +193,7 @@ mod tests {
 
     /// A scan still sees a key that is deleted after the scan began, while a deleted range is being discovered.
     #[test]
-    fn what_is_deleted_during_a_lesson_is_seen_by_older_scans() {
+    fn keys_deleted_while_a_range_is_recorded_stay_visible_to_older_scans() {
         for reverse in [false, true] {
             let clock = Arc::new(ManualClock::new(1_800_000_000_000));
             let env = Env {

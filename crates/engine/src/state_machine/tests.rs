@@ -326,7 +326,7 @@ fn world(disk: &MemFs) -> Env {
 }
 
 #[test]
-fn nobody_else_writes() {
+fn direct_writes_are_refused() {
     let disk = MemFs::new();
     let node = Node::open(disk.clone(), 1);
     let batch = || {
@@ -516,7 +516,7 @@ fn watches_of_two_copies_tell_the_same_across_crashes() {
 }
 
 #[test]
-fn watches_reach_back_as_far_as_memory_was_granted() {
+fn watch_history_is_limited_by_its_memory_budget() {
     let node = Node::open(MemFs::new(), 1);
     let write = |at: usize, len: usize| {
         let mut batch = WriteBatch::new();
@@ -584,7 +584,7 @@ fn cut(node: &Node) {
 }
 
 #[test]
-fn copies_that_are_cut_at_the_same_entries_have_the_same_blob_files() {
+fn replicas_that_flush_at_the_same_entries_have_the_same_blob_files() {
     let nodes = [1, 2].map(|seed| Node::open(MemFs::new(), seed));
     for number in 1..=30 {
         nodes.iter().for_each(|node| large(node, number));
@@ -607,7 +607,7 @@ fn copies_that_are_cut_at_the_same_entries_have_the_same_blob_files() {
 }
 
 #[test]
-fn a_copy_is_of_the_last_cut_if_that_will_do() {
+fn a_checkpoint_reuses_the_last_flush_if_it_is_recent_enough() {
     let node = Node::open(MemFs::new(), 1);
     let copy_after = |after: Option<u64>, dir: &str| {
         let after = after.map(|index| Applied { term: 1, index });
@@ -626,7 +626,7 @@ fn a_copy_is_of_the_last_cut_if_that_will_do() {
 }
 
 #[test]
-fn the_owner_of_the_log_hears_in_time_that_memtables_fill() {
+fn the_log_owner_is_notified_before_memtables_are_full() {
     let node = Node::open(MemFs::new(), 1);
     let mut number = 0;
     while node.applier.nearly_full().is_none() {
@@ -641,7 +641,7 @@ fn the_owner_of_the_log_hears_in_time_that_memtables_fill() {
 }
 
 #[test]
-fn one_cut_is_wanted_for_what_has_expired() {
+fn expired_data_requests_one_flush() {
     let node = Node::open(MemFs::new(), 1);
     let pass = |index, time_ms, batch| {
         let steps = vec![Step::Write(Vec::new(), batch)];
@@ -666,7 +666,7 @@ fn one_cut_is_wanted_for_what_has_expired() {
 }
 
 #[test]
-fn a_cut_is_wanted_for_the_deletes_of_every_namespace() {
+fn deletes_in_any_namespace_request_a_flush() {
     let node = Node::open(MemFs::new(), 1);
     let wants_later = || {
         node.clock.advance(Duration::from_secs(6));

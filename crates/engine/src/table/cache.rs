@@ -988,7 +988,7 @@ mod tests {
     }
 
     #[test]
-    fn several_are_found_as_one_by_one() {
+    fn a_batched_lookup_equals_single_lookups() {
         let cache = BlockCache::new(8 << 20);
         // Every third block belongs to file 1. Blocks of other files at the requested offsets must not match.
         for i in 0..300 {
@@ -1023,7 +1023,7 @@ mod tests {
 
     /// Blocks in a locked shard are found once the lock is released.
     #[test]
-    fn several_beside_writers() {
+    fn batched_lookups_beside_writers() {
         let cache = BlockCache::new(4 << 20);
         assert_eq!(cache.shards.len(), 2);
         let offsets: Vec<u64> = (0..64).map(|i| i * 4096).collect();
@@ -1134,7 +1134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_comes_again_pushes_out() {
+    fn only_a_block_that_is_read_again_evicts_another() {
         let cache = BlockCache::new(8 << 20);
         // Reads a block as a table would. Returns whether it was a hit.
         let read = |file: u64, i: u64| {
@@ -1168,7 +1168,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_that_are_read_equally_often_do_not_take_turns() {
+    fn blocks_that_are_read_equally_often_do_not_evict_each_other() {
         let cache = BlockCache::new(4 << 20);
         let block = block(1000);
         let mut random = 1_u64;

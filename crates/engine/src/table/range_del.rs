@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn the_picture_of_the_module() {
+    fn the_example_in_the_module_docs() {
         let set = RangeTombstones::from_unfragmented(vec![
             tombstone(b"a", b"m", 9),
             tombstone(b"f", b"t", 4),

@@ -365,7 +365,7 @@ mod tests {
         /// A set of keys models the tree, and each step takes one sequence number. A skip must make progress and must
         /// not pass over a live key.
         #[test]
-        fn nobody_leaps_over_what_exists(steps in proptest::collection::vec(step(), 1..80)) {
+        fn no_scan_skips_a_live_key(steps in proptest::collection::vec(step(), 1..80)) {
             let voids = DeletedRanges::default();
             let mut keys = std::collections::BTreeSet::new();
             let mut walk: Option<(Discovery<'_>, Range)> = None;
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn who_puts_one_key_after_the_other_does_not_cut_for_ever() {
+    fn sequential_puts_do_not_split_a_range_forever() {
         let voids = DeletedRanges::default();
         let learning = voids.begin(&key(1), false, SeqNo(7), 100).unwrap();
         learning.end(Some((key(1), None)));

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_time_to_look_when_the_debt_has_grown_by_half() {
+    fn a_check_is_due_when_the_debt_has_grown_by_half() {
         let debt = ReadDebt::default();
         for _ in 0..2 {
             assert!(!debt.add(MIN_DEBT_BYTES - 1));

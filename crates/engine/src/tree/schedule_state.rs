@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_rests_until_the_last_moment_that_was_said() {
+    fn a_tree_is_skipped_until_its_latest_deadline() {
         let overview = ScheduleState::default();
         let id = NamespaceId(3);
         for at in 1000..2000 {

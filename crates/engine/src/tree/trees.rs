@@ -136,7 +136,7 @@ mod tests {
     use crate::tree::version::Version;
 
     #[test]
-    fn trees_are_found_by_both_and_a_picture_stays() {
+    fn trees_are_found_by_id_and_name_and_snapshots_do_not_change() {
         let exec = Arc::new(Stepper::new(1, Arc::new(ManualClock::new(0))));
         let chunks = ChunkPool::new(0, exec);
         let levels = Arc::new(Version::empty());

@@ -22,7 +22,7 @@ fn level_at(disk: &MemFs, dir: &str) -> u16 {
 }
 
 #[test]
-fn it_is_raised_by_the_first_use_and_goes_with_every_copy() {
+fn the_format_version_is_raised_on_first_use_and_kept_by_copies() {
     let disk = MemFs::new();
     let world = World::on(disk.clone(), 1);
     let db = world.open(tiny()).unwrap();
@@ -49,7 +49,7 @@ fn it_is_raised_by_the_first_use_and_goes_with_every_copy() {
 
 /// After a power loss at any disk operation, the database has the old or the new format version and all its data.
 #[test]
-fn raising_it_is_all_or_nothing() {
+fn raising_the_format_version_is_atomic() {
     let disk = MemFs::new();
     let images = Arc::new(Mutex::new(Vec::new()));
     let fault = FaultFs::new(Arc::new(disk.clone()), 1);

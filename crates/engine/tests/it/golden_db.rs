@@ -123,7 +123,7 @@ fn recorded(dir: &Path, prefix: &str, found: &mut BTreeMap<String, Vec<u8>>) {
 }
 
 #[test]
-fn golden_db_is_read_and_written_as_ever() {
+fn the_golden_database_is_read_and_written_unchanged() {
     if std::env::var_os("UPDATE").is_some() {
         for (name, bytes) in files(&build()) {
             let path = directory(DIRECTORIES[1]).join(name);
@@ -172,7 +172,7 @@ fn disk_of(files: &BTreeMap<String, Vec<u8>>) -> MemFs {
 /// The background scan for expiry statistics of old tables must not write the manifest after close, whenever the close
 /// happens: another process may own the directory by then.
 #[test]
-fn what_is_learnt_of_old_tables_is_not_written_after_a_close() {
+fn statistics_of_old_tables_are_not_written_after_close() {
     let mut golden = BTreeMap::new();
     recorded(&directory(DIRECTORIES[0]), "", &mut golden);
     for jobs in 0..20 {

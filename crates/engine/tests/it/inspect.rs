@@ -194,7 +194,7 @@ fn damage_is_shown_and_never_panics() {
 }
 
 #[test]
-fn what_is_no_database_is_refused() {
+fn a_directory_without_a_database_is_refused() {
     let world = World::new(1);
     world.env.fs.create_dir_all(Path::new("/empty")).unwrap();
     world.disk.write_file("/empty/notes.txt", b"text").unwrap();

@@ -73,7 +73,7 @@ fn what_has_expired_leaves_the_disk_unread() {
 }
 
 #[test]
-fn tables_of_which_half_has_expired_are_written_anew() {
+fn half_expired_tables_are_rewritten() {
     let world = World::new(3);
     let db = world.open(tiny()).unwrap();
     let space = db.default_namespace();
@@ -100,7 +100,7 @@ fn tables_of_which_half_has_expired_are_written_anew() {
 
 /// A table whose entries have all expired may still shadow older values.
 #[test]
-fn what_has_expired_goes_on_hiding_older_values() {
+fn expired_values_keep_hiding_older_values() {
     let world = World::new(3);
     let db = world.open(tiny()).unwrap();
     let space = db.default_namespace();
@@ -169,7 +169,7 @@ fn deletes_give_space_back_though_nobody_writes_on() {
 /// If the database is closed right after a range delete, the space is reclaimed soon after the next open, however few
 /// tables are preloaded.
 #[test]
-fn a_deleted_range_is_given_back_after_a_restart() {
+fn a_deleted_range_is_reclaimed_after_a_restart() {
     let world = World::new(3);
     let db = world.open(tiny()).unwrap();
     let space = db.default_namespace();
@@ -189,7 +189,7 @@ fn a_deleted_range_is_given_back_after_a_restart() {
 
 /// Expiry alone, without reads or writes, triggers the compaction.
 #[test]
-fn what_expired_in_one_of_many_namespaces_is_given_back() {
+fn expired_data_in_one_of_many_namespaces_is_reclaimed() {
     const SPACES: u64 = 400;
     let world = World::new(3);
     let db = world.open(tiny()).unwrap();
@@ -349,7 +349,7 @@ proptest! {
 
     /// Skipping known deleted ranges never makes a scan miss a live key.
     #[test]
-    fn scans_leap_over_nothing_that_exists(steps in proptest::collection::vec(step(), 1..60)) {
+    fn scans_skip_no_live_key(steps in proptest::collection::vec(step(), 1..60)) {
         let world = World::new(3);
         let options = Options { memtable_bytes: Some(1 << 20), ..tiny() };
         let db = world.open(options).unwrap();

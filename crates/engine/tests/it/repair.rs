@@ -102,7 +102,7 @@ fn differences(found: &Contents, written: &Contents) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn what_is_sound_stays_as_it_is() {
+fn an_intact_database_is_unchanged() {
     let (disk, written) = sample(1, &tiny());
     let image = |disk: &MemFs| -> BTreeMap<PathBuf, Vec<u8>> {
         disk.files()
@@ -241,7 +241,7 @@ fn damage_each_table(disk: &MemFs, written: &Contents) {
 }
 
 #[test]
-fn a_missing_table_is_told_with_its_keys() {
+fn a_missing_table_is_reported_with_its_key_range() {
     let (disk, written) = sample(4, &tiny());
     for path in files(&disk, ".sst") {
         let disk = disk.fork();
@@ -261,7 +261,7 @@ fn a_missing_table_is_told_with_its_keys() {
 }
 
 #[test]
-fn a_table_that_is_another_one_is_lost_and_its_entries_come_to_nobody() {
+fn a_table_with_the_wrong_identity_is_discarded() {
     let world = World::new(1);
     let db = world.open(tiny()).unwrap();
     let spaces = [
@@ -300,7 +300,7 @@ fn a_table_that_is_another_one_is_lost_and_its_entries_come_to_nobody() {
 }
 
 #[test]
-fn values_of_a_lost_blob_file_are_told_key_by_key_and_never_replaced_by_older_ones() {
+fn values_of_a_lost_blob_file_are_reported_by_key_and_never_replaced_by_older_ones() {
     for missing in [true, false] {
         let (disk, written) = sample(5, &tiny());
         let blobs = files(&disk, ".blob");
@@ -526,7 +526,7 @@ fn a_tree_whose_levels_are_upside_down_is_merged() {
 }
 
 #[test]
-fn a_repair_of_nothing_or_of_what_is_in_use_is_refused() {
+fn repair_refuses_a_missing_or_open_database() {
     let world = World::new(1);
     world.env.fs.create_dir_all(Path::new("/empty")).unwrap();
     assert!(repair_dir(&world.env, Path::new("/empty"), &tiny(), &mut |_| {}).is_err());

@@ -148,7 +148,7 @@ fn reads_have_the_runs_of_l0_joined() {
 
 /// After a compaction the cache holds the hot data from the new files, and nothing else.
 #[test]
-fn what_was_in_the_cache_is_there_after_a_merge() {
+fn cached_blocks_are_cached_again_after_a_compaction() {
     let world = World::new(7);
     let options = Options {
         cache_bytes: Some(1 << 20),
@@ -182,7 +182,7 @@ fn what_was_in_the_cache_is_there_after_a_merge() {
 
 /// Scans or point reads over two overlapping tables trigger one compaction, and no more after that.
 #[test]
-fn reads_that_ask_several_tables_have_them_merged() {
+fn reads_across_several_tables_trigger_a_compaction() {
     for scans in [true, false] {
         let world = World::new(7);
         let db = two_tables(&world);
@@ -319,7 +319,7 @@ fn a_stall_over_many_small_memtables_ends() {
 
 /// An explicit flush returns its own result, not the error of an earlier flush.
 #[test]
-fn a_flush_that_is_asked_for_does_not_answer_with_an_old_error() {
+fn a_manual_flush_does_not_return_an_earlier_error() {
     let (world, faults) = faulty(4);
     let db = world.open(tiny()).unwrap();
     db.put(b"key", b"1").unwrap();
@@ -400,7 +400,7 @@ fn a_range_delete_makes_room_on_a_disk_that_is_full() {
 }
 
 #[test]
-fn a_few_deletes_make_room_on_a_disk_that_is_full() {
+fn a_few_deletes_free_space_on_a_full_disk() {
     make_room_by(|world, db, keys| {
         for number in 0..keys / 4 {
             db.delete(&key(number)).unwrap();
@@ -481,7 +481,7 @@ impl EventListener for HoldUp {
 }
 
 #[test]
-fn close_waits_for_a_compaction_that_somebody_asked_for() {
+fn close_waits_for_a_manual_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let db = Arc::new(Db::open(dir.path().join("db"), tiny()).unwrap());
     fill(&db, 2000);

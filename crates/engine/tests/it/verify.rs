@@ -197,7 +197,7 @@ fn entries_and_files_are_counted_right() {
 }
 
 #[test]
-fn a_database_in_use_is_locked_and_none_is_none() {
+fn an_open_or_missing_database_is_refused() {
     let world = World::new(1);
     let none = verify_dir(&world.env, Path::new("/nothing"), &mut |_| {});
     assert!(none.is_err());
@@ -411,7 +411,7 @@ fn all_damage_of_all_files_is_reported_at_once() {
 }
 
 #[test]
-fn orphans_are_notes() {
+fn orphan_files_are_reported_but_are_not_damage() {
     let (disk, _) = sample(2, &tiny());
     let before = verify(&disk).notes.len();
     let sst = disk
@@ -541,7 +541,7 @@ fn older_data_above_newer_data_is_found() {
 }
 
 #[test]
-fn a_manifest_that_says_wrong_things_of_a_table_is_found() {
+fn wrong_table_metadata_in_the_manifest_is_found() {
     let (disk, _) = sample(1, &tiny());
     let namespace = NamespaceId::default();
     type Change = fn(&mut FileMeta);

@@ -536,7 +536,7 @@ fn a_slow_reader_reads_the_segments_and_misses_nothing() {
 }
 
 #[test]
-fn a_dropped_namespace_is_told_and_its_name_survives() {
+fn a_dropped_namespace_is_reported_and_its_name_survives() {
     let world = World::new(1);
     let db = world.open(kept()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
@@ -673,7 +673,7 @@ fn damage_in_kept_log_is_found_and_named() {
 }
 
 #[test]
-fn a_failed_log_and_a_closed_database_end_it_after_the_last_durable_batch() {
+fn a_failed_wal_or_a_close_ends_the_watch_after_the_last_durable_batch() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
     let world = World::through(disk, faults.clone(), 1);

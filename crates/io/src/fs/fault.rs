@@ -850,7 +850,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_is_by_the_seed() {
+    fn random_faults_follow_the_seed() {
         let run = |seed| {
             let fault = FaultFs::new(Arc::new(MemFs::new()), seed);
             fault.add_rule(Rule::new(Fault::Io).probability(0.3));

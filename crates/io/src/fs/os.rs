@@ -560,7 +560,7 @@ mod tests {
     /// Reads do not update the access time. Files of other users, which reject `O_NOATIME`, still open.
     #[cfg(target_os = "linux")]
     #[test]
-    fn reads_leave_no_trace_where_that_may_be() {
+    fn reads_do_not_update_the_access_time_where_permitted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         fs::write(&path, b"x").unwrap();

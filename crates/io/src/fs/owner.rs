@@ -36,7 +36,7 @@ mod tests {
     use crate::fs::mem::MemFs;
 
     #[test]
-    fn torn_files_are_told_from_foreign_ones() {
+    fn torn_files_are_distinguished_from_foreign_ones() {
         let disk = MemFs::new();
         for (bytes, is_ours) in [
             (&b"MAGIC and more"[..], true),

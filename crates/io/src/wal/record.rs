@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_valid_in_its_place_only() {
+    fn a_frame_is_valid_only_at_its_own_position() {
         let key = FrameKey::new(7, 1);
         for synced in [Synced::Unknown, Synced::This(64), Synced::Previous(88)] {
             let header = FrameHeader {

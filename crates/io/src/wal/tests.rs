@@ -147,7 +147,7 @@ fn records_come_back_over_segments_and_openings() {
 }
 
 #[test]
-fn replay_starts_where_it_is_told() {
+fn replay_starts_at_the_given_position() {
     let fs = mem();
     let w = world(fs.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();
@@ -1080,7 +1080,7 @@ fn a_marker_is_left_when_the_log_falls_idle() {
 }
 
 #[test]
-fn a_marker_that_speaks_for_a_part_only_is_followed_by_another() {
+fn a_marker_that_covers_only_a_part_is_followed_by_another() {
     let fs = mem();
     let w = world(fs.clone(), 1);
     let (log, _) = open(&w.env, small(true)).unwrap();

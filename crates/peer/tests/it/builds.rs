@@ -9,7 +9,7 @@ use crate::hostile::{framed, hello, talk};
 
 /// After a node changes its build, the next handshake updates the negotiated version on both sides.
 #[tokio::test]
-async fn what_two_builds_have_in_common_is_known_when_they_meet() {
+async fn two_builds_negotiate_their_common_version() {
     let server = End::new(options(2));
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     assert_eq!(server.peers.negotiated_version(1), None);

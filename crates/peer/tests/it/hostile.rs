@@ -58,7 +58,7 @@ async fn server(options: PeerOptions) -> (End, String) {
 }
 
 #[tokio::test]
-async fn whoever_does_not_belong_is_told_why() {
+async fn a_foreign_node_is_refused_with_a_reason() {
     let (_server, address) = server(options(2)).await;
     let refused = |hello: Hello| {
         let address = address.clone();
@@ -163,7 +163,7 @@ async fn garbage_ends_a_connection_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn more_than_was_granted_is_not_taken() {
+async fn data_beyond_the_flow_control_window_is_refused() {
     let mut small = options(2);
     small.log = ClassLimits {
         window_bytes: 1000,
@@ -193,7 +193,7 @@ async fn more_than_was_granted_is_not_taken() {
 }
 
 #[tokio::test]
-async fn the_silent_are_dropped() {
+async fn silent_connections_are_closed() {
     let mut quick = options(2);
     quick.handshake_timeout = Duration::from_millis(300);
     quick.read_timeout = Duration::from_millis(200);

@@ -90,7 +90,7 @@ async fn classes_do_not_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn what_waits_to_be_sent_is_limited_and_so_is_what_is_under_way() {
+async fn queued_and_in_flight_requests_are_limited() {
     let limits = ClassLimits {
         window_bytes: 10_000,
         requests: 4,
@@ -162,7 +162,7 @@ async fn a_request_larger_than_a_mebibyte_goes_over() {
 }
 
 #[tokio::test]
-async fn a_call_ends_when_its_time_is_over() {
+async fn a_call_times_out() {
     let server = End::new(options(2));
     let handler = FnHandler(|request: Bytes| -> BoxFuture<'static, Bytes> {
         Box::pin(async move {
@@ -183,7 +183,7 @@ async fn a_call_ends_when_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_away_is_found_again() {
+async fn an_unreachable_node_is_reconnected() {
     let client = End::new(options(1));
     let first = End::new(options(2));
     let (address, serving) = first.serve(&free_address(), echo()).await;
@@ -218,7 +218,7 @@ async fn a_node_that_is_away_is_found_again() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_said_at_once_and_not_asked_too_often() {
+async fn a_refused_connection_fails_at_once_and_is_retried_with_backoff() {
     let address = free_address();
     let mut slow = options(1);
     slow.reconnect_backoff = (Duration::from_secs(600), Duration::from_secs(600));

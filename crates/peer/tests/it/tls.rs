@@ -87,7 +87,7 @@ async fn a_certificate_of_another_authority_or_for_another_host_is_refused() {
 }
 
 #[tokio::test]
-async fn certificates_are_read_anew() {
+async fn certificates_are_reloaded() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (old, new) = (authority(1), authority(2));
     let issue = |at: usize, by, trusted: &[_]| issue(dirs[at].path(), by, trusted, "127.0.0.1");
@@ -135,7 +135,7 @@ async fn certificates_are_read_anew() {
 }
 
 #[tokio::test]
-async fn files_that_are_wrong_change_nothing() {
+async fn invalid_files_leave_the_certificates_unchanged() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (old, new) = (authority(1), authority(2));
     let of_server =
@@ -181,7 +181,7 @@ async fn files_that_are_wrong_change_nothing() {
 }
 
 #[test]
-fn what_is_wrong_with_the_files_is_said() {
+fn invalid_files_are_reported_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let (ca, other) = (authority(1), authority(2));
     let files = issue(dir.path(), &ca, &[&ca], "127.0.0.1");
@@ -221,7 +221,7 @@ fn frontend(files: &TlsFiles) -> ListenerTlsFiles {
 }
 
 #[tokio::test]
-async fn clients_may_speak_an_older_version_and_show_who_they_are() {
+async fn clients_may_use_an_older_tls_version_and_present_certificates() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let ca = authority(1);
     let files = issue(dirs[0].path(), &ca, &[&ca], "127.0.0.1");
@@ -262,7 +262,7 @@ async fn clients_may_speak_an_older_version_and_show_who_they_are() {
 }
 
 #[test]
-fn a_certificate_that_clients_would_refuse_takes_no_other_ones_place() {
+fn a_certificate_that_clients_would_refuse_is_not_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let ca = authority(1);
     let files = issue(dir.path(), &ca, &[&ca], "127.0.0.1");

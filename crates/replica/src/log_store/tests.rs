@@ -103,7 +103,7 @@ impl Model {
 /// Runs random histories with crashes. The recovered log must equal a state that it went through, no older than the
 /// last one reported as durable.
 #[test]
-fn what_a_crash_leaves_is_a_state_that_was() {
+fn a_crash_leaves_an_earlier_state() {
     for seed in 0..60 {
         let mut rng = Rng::new(seed);
         let mut disk = MemFs::new();
@@ -392,7 +392,7 @@ fn damage_to_the_last_entry_that_was_read_is_no_torn_tail() {
 }
 
 #[test]
-fn a_failed_sync_is_told_to_all_and_is_final() {
+fn a_failed_sync_fails_all_waiters_and_is_final() {
     let disk = MemFs::new();
     let fault = Arc::new(FaultFs::new(Arc::new(disk), 1));
     let (store, exec) = open(fault.clone(), 1);
@@ -432,7 +432,7 @@ fn small_entries_do_not_keep_what_they_were_received_in() {
 }
 
 #[test]
-fn the_newest_entries_that_fit_are_told() {
+fn the_newest_entries_that_fit_are_reported() {
     let mut index = Index::default();
     assert_eq!(index.last_beyond(0, 0), None);
     for n in 5..15 {

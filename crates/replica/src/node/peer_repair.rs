@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_become_longer_until_there_is_new_damage() {
+    fn the_backoff_grows_until_there_is_new_damage() {
         let files = |ids: &[u64]| -> BTreeSet<FileId> { ids.iter().copied().map(FileId).collect() };
         let mut pace = RepairBackoff::default();
         // Counts the checks until the next attempt, and fails that attempt.
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lacks_too_much_is_asked_for_again_after_a_long_rest() {
+    fn a_repair_that_needs_too_much_data_is_retried_after_a_long_backoff() {
         let damage = |file| Damage {
             namespace: NamespaceId(0),
             file: FileId(file),

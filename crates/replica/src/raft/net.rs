@@ -661,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_with_what_was_taken_is_one_of_order() {
+    fn a_conflict_with_accepted_entries_is_treated_as_reordering() {
         let id = |index| raft_log_id(LogId { term: 1, index });
         let appended = |previous, last, answer| Appended {
             previous: Some(id(previous)),

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_does_what_the_library_asks_of_a_runtime() {
+    fn the_runtime_passes_the_openraft_suite() {
         openraft_rt::testing::Suite::<Runtime>::test_all();
     }
 

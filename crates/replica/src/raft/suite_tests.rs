@@ -121,7 +121,7 @@ impl StoreBuilder<Types, RaftLog, WithFiles> for Builder {
 }
 
 #[test]
-fn our_storage_does_what_the_library_expects() {
+fn the_storage_passes_the_openraft_suite() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()

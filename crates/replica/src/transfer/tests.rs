@@ -332,7 +332,7 @@ async fn a_transfer_survives_a_break_at_every_step() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_lost_its_power_goes_on_with_what_is_right() {
+async fn a_receiver_resumes_with_its_valid_files_after_a_power_loss() {
     for (seed, mode) in (0..30).zip(
         [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn]
             .into_iter()
@@ -349,7 +349,7 @@ async fn a_receiver_that_lost_its_power_goes_on_with_what_is_right() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused() {
+async fn invalid_requests_are_refused() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
     let inbox = &pair.way.inbox;
@@ -417,7 +417,7 @@ async fn what_cannot_be_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_continues_is_removed() {
+async fn an_abandoned_transfer_is_removed() {
     let disk = MemFs::new();
     let pair = Pair::new(&disk);
     pair.send(Weather::CutAt(6)).await.unwrap_err();

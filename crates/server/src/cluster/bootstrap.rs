@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lower_claim_founds() {
+    fn the_lower_claim_bootstraps() {
         let now = Instant::now();
         let yields = |lobby: &Bootstrap, claim| lobby.answer(claim, now).yields;
         let (low, high) = (lobby(Some(1)), lobby(Some(2)));

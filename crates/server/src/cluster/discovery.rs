@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_says_nothing_to_others_changes_nothing() {
+    fn an_unroutable_address_is_not_advertised() {
         for (bound, known, says) in [
             ("0.0.0.0:7001", "node1:7001", false),
             ("[::]:7001", "10.0.0.1:7001", false),

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_read_as_written() {
+    fn the_identity_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::os(1);
         let path = dir.path().join("new");
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn an_invalid_identity_is_refused() {
         let id = "cluster = \"00000000000000ab\"\n";
         for (text, part) in [
             ("", "cluster: 16"),

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_overrides_the_file_is_told() {
+    fn a_variable_that_overrides_the_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("firn.toml");
         std::fs::write(&file, "data_dir = \"a\"\nmemory = \"1GiB\"\n").unwrap();
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_near_is_suggested() {
+    fn only_similar_names_are_suggested() {
         for far in ["tls", "port", "host", "verbose", "replicas", "log.file"] {
             let error = toml(&format!("{far} = 1")).unwrap_err().to_string();
             assert!(!error.contains("did you mean"), "{error}");

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_tells_of_services_is_no_setting() {
+    fn kubernetes_service_variables_are_not_settings() {
         for service in ["FIRN", "FIRN_CLIENT", "FIRN_HTTP", "FIRN_MY_DB"] {
             for (name, value) in [
                 ("SERVICE_HOST", "10.96.0.12"),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn home_is_where_the_user_is() {
+    fn a_tilde_expands_to_the_home_directory() {
         let of = |dir, home| with(&[("FIRN_DATA_DIR", dir), ("HOME", home)]).unwrap();
         assert_eq!(
             of("~/data", "/home/ada").data_dir,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn no_time_is_no_limit() {
+    fn a_zero_timeout_disables_the_limit() {
         assert_eq!(or_forever(Duration::from_secs(1)), Duration::from_secs(1));
         assert!(or_forever(Duration::ZERO) > Duration::from_secs(1 << 29));
     }

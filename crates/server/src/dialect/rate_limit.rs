@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_has_so_many_and_the_next_one_again() {
+    fn the_limit_resets_with_each_window() {
         let rate = Rate {
             requests: 2,
             window: Duration::from_secs(5),

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_values_look_like() {
+    fn content_types_are_detected() {
         for (bytes, kind) in [
             (&b"somevalue"[..], "text/plain; charset=utf-8"),
             (b"{\"a\":1}", "text/plain; charset=utf-8"),

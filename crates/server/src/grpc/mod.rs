@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_here() {
+    fn grpc_requests_are_recognized() {
         let of = |version, method: &str, kind: &str| {
             let request = http::Request::builder()
                 .version(version)

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_this_machine() {
+    fn loopback_host_names_are_recognized() {
         for host in [
             "localhost",
             "LocalHost:8080",

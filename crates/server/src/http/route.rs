@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_mean_what_they_say() {
+    fn paths_map_to_their_targets() {
         for (path, target) in [
             (
                 "/v1/keys/a/b%2Fc",

@@ -441,7 +441,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_follow_each_other_and_requests_are_told_apart() {
+    fn phases_advance_and_requests_are_distinguished() {
         let activity = Activity::default();
         assert_eq!(activity.now() & PHASE, IDLE);
         activity.bytes_arrived(true);
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn time_to_read_begins_anew_with_each_phase() {
+    async fn the_read_timeout_restarts_with_each_phase() {
         let second = Duration::from_secs(1);
         let begin = Instant::now();
         let mut timer = ReadTimer::new(1, 10 * second);

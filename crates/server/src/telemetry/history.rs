@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_hold_what_they_say() {
+    fn buckets_match_their_bounds() {
         for micros in [1, 2, 3, 5, 8, 100, 999, 1_000_000, 3_600_000_000] {
             let bucket = bucket_of(Duration::from_micros(micros));
             let end = end_of(bucket);

@@ -18,7 +18,7 @@ fn repository(env: &Env, to: &Path) -> Option<Repository> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_goes_on_with_the_backups() {
+async fn a_new_leader_continues_the_backups() {
     let scratch = tempfile::tempdir().unwrap();
     let to = scratch.path().join("backups");
     let mut cluster = Cluster::backed_up(&to).await;

@@ -39,7 +39,7 @@ async fn check_ttl(cluster: &Cluster, reader: usize, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_to_live_is_what_was_asked_for_whatever_the_clocks_say() {
+async fn ttls_do_not_depend_on_the_clocks_of_nodes() {
     let cluster = Cluster::of_three().await;
     let leader = cluster.leader().await;
     let (wrong, reader) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -372,13 +372,13 @@ async fn wait_until(mut done: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_node_takes_all_have() {
+async fn writes_reach_all_nodes() {
     what_one_node_takes_all_have_at(ConnectionThreads::Runtime).await;
 }
 
 /// The node's thread serves the clients, as on a machine with one or two CPUs.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_node_takes_all_have_where_its_thread_serves_clients() {
+async fn writes_reach_all_nodes_when_the_raft_thread_serves_clients() {
     what_one_node_takes_all_have_at(ConnectionThreads::Node).await;
 }
 
@@ -609,7 +609,7 @@ async fn redis_commands_are_right_on_all_nodes_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
+async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
     let mut cluster = Cluster::of_three().await;
     assert_eq!(
         cluster.send(0, "PUT", "/v1/keys/a", &[], b"1").await.status,
@@ -669,7 +669,7 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_by_itself_becomes_a_cluster_that_grows_and_shrinks() {
+async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     let mut cluster = Cluster::new(4);
     // Start as a standalone server.
     let alone = Config {

@@ -9,7 +9,7 @@ use crate::nodes::Cluster;
 use crate::protocols::{OTHER, User, Whom};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_does_not_lead_refuses_what_the_leader_does() {
+async fn a_follower_enforces_the_same_permissions_as_the_leader() {
     let cluster = Cluster::of_three().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;

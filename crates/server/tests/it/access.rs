@@ -74,7 +74,7 @@ async fn resp(server: &Running, name: &str) -> Resp {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everybody_has_to_say_who_they_are() {
+async fn every_protocol_requires_authentication() {
     let (server, admin) = asking(|_| {}).await;
     for target in [
         "/v1/keys/a",
@@ -131,7 +131,7 @@ async fn everybody_has_to_say_who_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_users_nobody_is_asked_and_the_first_one_changes_that() {
+async fn authentication_starts_with_the_first_user() {
     let server = Running::start().await;
     let mut before = Resp::connect(server.resp.unwrap()).await;
     assert_eq!(before.line("SET a 1").await, ok());
@@ -344,7 +344,7 @@ async fn permissions_hold_over_resp_and_grpc() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_manages_users_its_way() {
+async fn acl_commands_manage_users() {
     let (server, admin) = asking(|_| {}).await;
     let mut boss = Resp::connect(server.resp.unwrap()).await;
     let secret =
@@ -418,7 +418,7 @@ async fn redis_manages_users_its_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_are_shown_once_and_can_be_taken_back() {
+async fn tokens_are_shown_once_and_can_be_revoked() {
     let (server, admin) = asking(|_| {}).await;
     let body = b"{\"grants\":[\"read\"],\"new_token\":\"ci\"}";
     let made = send(&server, &admin, "PUT", "/v1/users/robot", body).await;
@@ -460,7 +460,7 @@ async fn tokens_are_shown_once_and_can_be_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dialect_has_a_user_for_those_who_cannot_say_who_they_are() {
+async fn a_dialect_has_a_user_for_clients_without_credentials() {
     let listen = Listener {
         api: ListenerApi::parse("kv-json").unwrap(),
         address: "127.0.0.1:0".into(),
@@ -485,7 +485,7 @@ async fn a_dialect_has_a_user_for_those_who_cannot_say_who_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_that_may_ask_see_that_they_must_log_in() {
+async fn allowed_origins_can_read_authentication_errors() {
     let listen = Listener {
         api: ListenerApi::parse("v1-raw").unwrap(),
         address: "127.0.0.1:0".into(),
@@ -530,7 +530,7 @@ async fn users_may_come_from_a_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_open_ends_when_its_user_does() {
+async fn open_connections_end_when_their_user_is_deleted() {
     let (server, admin) = asking(|_| {}).await;
     let ada = make(&server, &admin, "ada", &["read", "write"]).await;
     let body = b"{\"channels\":[\"news\"]}";
@@ -614,7 +614,7 @@ async fn nobody_is_locked_out_by_the_first_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn those_who_only_write_learn_no_values() {
+async fn write_only_users_learn_no_values() {
     let (server, admin) = asking(|_| {}).await;
     make(&server, &admin, "pen", &["write"]).await;
     let mut pen = resp(&server, "pen").await;
@@ -673,7 +673,7 @@ async fn the_last_administrator_stays_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn roles_exist_when_they_are_given_and_may_go() {
+async fn roles_must_exist_when_granted_and_can_be_deleted() {
     let (server, admin) = asking(|_| {}).await;
     let to_ada = async |body: &[u8]| send(&server, &admin, "PUT", "/v1/users/ada", body).await;
     let unknown = to_ada(br#"{"password":"ada","roles":["reader"]}"#).await;

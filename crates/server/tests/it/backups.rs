@@ -96,7 +96,7 @@ async fn a_running_server_is_backed_up() {
 
 #[allow(clippy::disallowed_methods, reason = "writes the downloaded files")]
 #[tokio::test(flavor = "multi_thread")]
-async fn files_of_a_copy_are_fetched_in_parts() {
+async fn checkpoint_files_are_fetched_in_parts() {
     let server = Running::start().await;
     server.put("/v1/keys/a", &[7; 3_000]).await;
     let copy = server.client.copy().await.unwrap();

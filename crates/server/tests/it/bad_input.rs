@@ -411,7 +411,7 @@ async fn slow_clients_are_let_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_http_is_closed_and_the_server_goes_on() {
+async fn a_connection_that_is_not_http_is_closed() {
     let server = Running::start().await;
     let long_target = format!(
         "GET /v1/keys/{} HTTP/1.1\r\nhost: localhost\r\n\r\n",
@@ -502,7 +502,7 @@ async fn a_refusal_is_read_although_the_body_was_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_asks_first_is_refused_before_it_sends() {
+async fn expect_100_continue_is_refused_before_the_body_is_sent() {
     let server = Running::start_with(|config| config.limits.value_bytes = 1_000).await;
     for target in ["/v1/keys/a", "/nothing/here"] {
         let head = format!(
@@ -555,7 +555,7 @@ async fn web_pages_of_other_origins_are_kept_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_for_others_answers_to_any_name() {
+async fn a_public_listener_accepts_any_host_name() {
     let server = Running::start_with(|config| config.insecure = true).await;
     let get = b"GET /livez HTTP/1.1\r\nhost: store.example\r\nconnection: close\r\n\r\n";
     assert_eq!(server.raw(get).await.status, 200);
@@ -632,7 +632,7 @@ async fn bodies_in_other_codings_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_beginning_of_a_next_head_has_the_time_of_a_head() {
+async fn a_partial_second_request_gets_the_header_timeout() {
     let server = Running::start_with(|config| {
         config.header_timeout = SHORT_TIMEOUT;
         config.idle_timeout = Duration::from_secs(600);

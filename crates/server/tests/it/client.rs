@@ -14,7 +14,7 @@ use crate::address::free_address;
 use crate::support::Running;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_once() {
+async fn every_client_method_works() {
     let server = Running::start().await;
     let client = &server.client;
     assert_eq!(client.get("a").await.unwrap(), None);
@@ -89,7 +89,7 @@ async fn everything_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_that_do_not_fit_a_path_go_another_way() {
+async fn keys_that_do_not_fit_in_a_path_work() {
     let server = Running::start().await;
     let client = &server.client;
     let long = vec![0xfe; 65_536];
@@ -128,7 +128,7 @@ async fn keys_that_do_not_fit_a_path_go_another_way() {
 }
 
 #[test]
-fn threads_may_wait() {
+fn the_blocking_client_works() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = runtime.block_on(Running::start());
     let client = firn_client::blocking::Client::connect(&server.address.to_string()).unwrap();
@@ -183,7 +183,7 @@ const NOBODY_KNOWS: &str = concat!(
 );
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_safe_is_repeated_and_nothing_else() {
+async fn only_safe_requests_are_retried() {
     // The server rejects the request with `Retry-After`: even writes are retried.
     let client = Client::connect(&scripted(&[BUSY, BUSY, DONE]).await).unwrap();
     assert_eq!(client.put("a", "x").await.unwrap().version, 8);

@@ -318,7 +318,7 @@ async fn what_did_not_change_is_not_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_overload_is_told_in_the_dialect() {
+async fn an_overload_is_reported_in_the_dialect() {
     let server = Running::start_with(speaking("kv-verbs")).await;
     let most = server.service.limits().inflight_bytes;
     let all = server
@@ -548,7 +548,7 @@ async fn ranges_without_a_limit_are_sent_as_they_are_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_taken_is_told_and_the_connection_goes_on() {
+async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
     let server = Running::start_with(|config| {
         speaking("auto")(config);
         config.limits.batch_ops = 2;

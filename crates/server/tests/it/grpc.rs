@@ -90,7 +90,7 @@ pub(crate) fn refused<T: std::fmt::Debug>(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_put_is_got_through_both_doors_until_it_is_deleted() {
+async fn grpc_and_http_see_the_same_values() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     let key = b"\x00\xff/any \r\n bytes";
@@ -666,7 +666,7 @@ async fn deadlines_are_kept_before_and_during_a_reply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_this_machine_is_answered_without_a_password() {
+async fn only_loopback_host_names_are_served_without_authentication() {
     let server = Running::start().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
     let foreign = endpoint.origin("http://evil.example".parse().unwrap());
@@ -681,7 +681,7 @@ async fn only_this_machine_is_answered_without_a_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_is_told_and_watched_until_the_server_stops() {
+async fn health_is_reported_and_watched_until_the_server_stops() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     let check = async |service: &str| -> Result<HealthCheckResponse, Status> {
@@ -731,7 +731,7 @@ async fn health_is_told_and_watched_until_the_server_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_there_is_can_be_asked_for() {
+async fn reflection_lists_the_services() {
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
     use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};

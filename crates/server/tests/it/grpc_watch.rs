@@ -148,7 +148,7 @@ async fn changes_come_in_order_filtered_and_from_any_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_passed_over_is_progress() {
+async fn filtered_changes_are_reported_as_progress() {
     let server = Running::start().await;
     let rpc = Rpc::to(&server).await;
     let asked = WatchRequest {
@@ -286,7 +286,7 @@ async fn what_cannot_be_watched_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_stops_says_how_far_it_came() {
+async fn a_stopping_server_reports_its_progress() {
     let server =
         Running::start_with(|config| config.drain_timeout = Duration::from_secs(600)).await;
     let rpc = Rpc::to(&server).await;
@@ -325,7 +325,7 @@ async fn deadlines_end_a_watch() {
 
 /// The server ends the watch of a client that does not read, instead of waiting for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_takes_nothing_is_cut_off() {
+async fn a_client_that_does_not_read_is_disconnected() {
     let server =
         Running::start_with(|config| config.write_timeout = Duration::from_millis(300)).await;
     let rpc = Rpc::to(&server).await;

@@ -128,7 +128,7 @@ async fn the_native_api_speaks_http2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_upload_is_answered_and_the_connection_goes_on() {
+async fn a_refused_upload_is_answered_and_the_connection_stays_open() {
     let server = Running::start_with(|config| config.limits.value_bytes = 1_000).await;
     let (mut sender, _connection) = connect(&server).await;
     let large = request(&server, "PUT", "/v1/keys/a", vec![0; 10 << 20]);
@@ -184,7 +184,7 @@ async fn slow_bodies_and_large_heads_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reply_that_nobody_takes_is_dropped_and_others_go_on() {
+async fn an_unread_reply_is_dropped_and_other_streams_continue() {
     let server =
         Running::start_with(|config| config.write_timeout = Duration::from_millis(50)).await;
     for i in 0..4 {
@@ -217,7 +217,7 @@ async fn a_reply_that_nobody_takes_is_dropped_and_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_at_rest_is_told_to_go() {
+async fn an_idle_connection_gets_goaway() {
     let server = Running::start_with(|config| {
         config.idle_timeout = SHORT_TIMEOUT;
         config.header_timeout = SHORT_TIMEOUT;
@@ -241,7 +241,7 @@ async fn a_connection_at_rest_is_told_to_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_are_taken_back_in_a_rush_do_no_harm() {
+async fn rapid_stream_resets_do_no_harm() {
     let server = Running::start_with(|config| config.streams = 10).await;
     assert_eq!(server.put("/v1/keys/a", b"1").await.status, 204);
     for _ in 0..20 {
@@ -271,7 +271,7 @@ async fn requests_that_are_taken_back_in_a_rush_do_no_harm() {
 /// A client cancels many calls at once: the requests and their resets arrive in one write.
 #[tokio::test(flavor = "multi_thread")]
 #[allow(clippy::big_endian_bytes, reason = "HTTP/2 integers are big-endian")]
-async fn calls_that_are_given_up_end_no_others() {
+async fn cancelled_calls_do_not_end_other_calls() {
     const HEADERS: u8 = 1;
     const GOAWAY: u8 = 7;
     let frame = |kind: u8, flags: u8, stream: u32, body: &[u8]| {
@@ -306,7 +306,7 @@ async fn calls_that_are_given_up_end_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beginnings_that_look_like_http2_are_answered_as_http1() {
+async fn prefixes_of_the_http2_preface_are_answered_as_http1() {
     let server = Running::start().await;
     let reply = server
         .raw(b"PRI * HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")

@@ -166,7 +166,7 @@ async fn entries_expire() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn levels_are_accepted_and_echoed() {
+async fn durability_levels_are_accepted_and_echoed() {
     let server = Running::start().await;
     for level in ["sync", "buffered"] {
         let put = server
@@ -195,7 +195,7 @@ async fn levels_are_accepted_and_echoed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_are_apart() {
+async fn namespaces_are_isolated() {
     let server = Running::start().await;
     server
         .put("/v1/ns/app/keys/k", b"x")

@@ -102,7 +102,7 @@ async fn requests_in_flight_are_finished_and_idle_connections_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_end_is_cut() {
+async fn requests_are_aborted_after_the_drain_timeout() {
     let server =
         Running::start_with(|config| config.drain_timeout = Duration::from_millis(50)).await;
     let mut stuck = server.connect().await;

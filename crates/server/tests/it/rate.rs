@@ -69,7 +69,7 @@ async fn a_client_has_a_burst_and_then_its_rate_through_all_doors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_rate_nothing_is_said_of_it() {
+async fn without_a_rate_there_are_no_rate_limit_headers() {
     let server = Running::start().await;
     for _ in 0..50 {
         let reply = server.get("/v1/keys/none").await;

@@ -18,7 +18,7 @@ async fn start() -> (Running, Resp) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_store_behind_both_doors() {
+async fn resp_and_http_share_one_store() {
     let (server, mut client) = start().await;
     assert_eq!(client.line("SET snow falls").await, ok());
     assert_eq!(server.get("/v1/keys/snow").await.text(), "falls");
@@ -569,7 +569,7 @@ async fn messages_and_key_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_and_nonsense() {
+async fn limits_and_malformed_input() {
     let server = Running::start_with(|config| {
         config.limits.key_bytes = 100;
         config.limits.value_bytes = 10_000;

@@ -22,7 +22,7 @@ fn keys(names: &[&str]) -> Reply {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_keeps_a_key_is_told_through_whichever_door_it_changes() {
+async fn a_tracked_key_is_invalidated_by_writes_over_any_protocol() {
     let (server, clock) = Running::with_manual_clock().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let mut other = Resp::connect(server.resp.unwrap()).await;
@@ -81,7 +81,7 @@ async fn who_keeps_a_key_is_told_through_whichever_door_it_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_choose_what_they_are_told() {
+async fn tracking_options_select_the_invalidations() {
     let (server, mut client, mut other) = start().await;
     client.line("HELLO 3").await;
     let refused = client.line("CLIENT CACHING yes").await;
@@ -112,7 +112,7 @@ async fn clients_choose_what_they_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_connection_is_told_in_the_older_protocol() {
+async fn invalidations_are_redirected_to_a_resp2_connection() {
     let (server, mut client, mut listener) = start().await;
     let mut other = Resp::connect(server.resp.unwrap()).await;
     let id = listener.line("CLIENT ID").await.int();
@@ -256,7 +256,7 @@ async fn fill(server: &Running) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_has_its_size_takes_nothing_more() {
+async fn a_store_at_maxmemory_refuses_writes() {
     let (server, mut client, _) = start().await;
     fill(&server).await;
     client.line("SET a 1").await;
@@ -286,7 +286,7 @@ async fn a_store_that_has_its_size_takes_nothing_more() {
 
 /// A client in a blocking command whose wake-up is delayed or rejected neither loses its turn nor holds up others.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_an_element_and_is_held_up_has_its_turn() {
+async fn a_paused_blocked_client_keeps_its_turn() {
     let (server, mut client, mut other) = start().await;
     let pop = crate::resp_client::encode(&[b"BLPOP", b"jobs", b"0"]);
     client.send(&pop).await;

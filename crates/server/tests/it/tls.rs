@@ -70,7 +70,7 @@ pub(crate) async fn tunnel(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_door_has_it() {
+async fn every_protocol_supports_tls() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let server = start(&ca, |config| {
         config.dialect = vec![Listener {
@@ -140,7 +140,7 @@ async fn long_pipelines_are_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_speaks_plain_to_an_encrypted_door_is_told() {
+async fn plain_text_on_a_tls_port_gets_an_error() {
     let server = start(&authority(1), |_| {}).await;
     let problem = server
         .get("/v1/keys/a")
@@ -166,7 +166,7 @@ fn without_timeouts(config: &mut firn_server::config::Config) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_speaks_tls_to_a_plain_door_is_told() {
+async fn tls_on_a_plain_text_port_gets_an_error() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let (tls, files) = end(dir.path(), &ca, "client");
     let server = Running::start_with(without_timeouts).await;
@@ -185,7 +185,7 @@ async fn who_speaks_tls_to_a_plain_door_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_handshake_holds_up_nobody_and_ends() {
+async fn a_slow_handshake_blocks_no_other_client_and_times_out() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
     let limit = crate::support::SHORT_TIMEOUT;
     let server = start(&ca, |config| config.header_timeout = limit).await;

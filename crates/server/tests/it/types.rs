@@ -16,7 +16,7 @@ async fn run(server: &Running, body: &str) -> serde_json::Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn http_knows_what_a_key_holds() {
+async fn http_reports_the_type_of_a_key() {
     let server = Running::start().await;
     assert_eq!(run(&server, r#"["HSET","h","a",1]"#).await["reply"], 1);
     let hash = run(&server, r#"["HGETALL","h"]"#).await;
@@ -111,7 +111,7 @@ async fn collections_of_any_size_are_there_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_is_served_through_any_door() {
+async fn blocked_clients_are_served_by_writes_over_any_protocol() {
     let server = Running::start_with(|config| config.durability = Durability::Buffered).await;
     let mut first = Resp::connect(server.resp.unwrap()).await;
     let mut second = Resp::connect(server.resp.unwrap()).await;
@@ -142,7 +142,7 @@ async fn who_waits_is_served_through_any_door() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_that_expire_are_told_of() {
+async fn expired_keys_cause_notifications() {
     let (server, clock) = Running::with_manual_clock().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let mut listener = Resp::connect(server.resp.unwrap()).await;
@@ -201,7 +201,7 @@ async fn fields_that_expire_are_deleted() {
 
 /// A field has only one TTL index entry, however often it was written.
 #[tokio::test(flavor = "multi_thread")]
-async fn expiries_that_are_over_leave_nothing_behind() {
+async fn replaced_field_ttls_leave_no_index_entries() {
     let server = Running::start().await;
     let mut client = Resp::connect(server.resp.unwrap()).await;
     let rows = || {

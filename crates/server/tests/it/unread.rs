@@ -71,7 +71,7 @@ pub(crate) async fn pipeline_of_http(address: SocketAddr) {
 
 /// A connection stalls while others hold the in-flight memory budget, and resumes when they release it.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_room_goes_on_when_there_is_some() {
+async fn a_stalled_connection_resumes_when_memory_is_released() {
     const PIECE: usize = 32 << 10;
     let server = Running::start().await;
     let value = vec![b'v'; PIECE];
@@ -114,7 +114,7 @@ async fn who_waits_for_room_goes_on_when_there_is_some() {
 
 /// A timeout of zero disables the timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_time_is_no_limit() {
+async fn a_zero_timeout_disables_the_limit() {
     let server = Running::start_with(|config| {
         config.idle_timeout = Duration::ZERO;
         config.header_timeout = Duration::ZERO;

@@ -5,7 +5,7 @@ use firn_server::config::Config;
 use crate::support::Running;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cache_asks_before_it_serves_what_it_has() {
+async fn caches_must_revalidate() {
     let server = Running::start().await;
     server.put("/v1/keys/k", b"1").await;
     let all = [
@@ -111,7 +111,7 @@ async fn pages_of_named_origins_may_use_the_api() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn credentials_are_asked_for_after_the_page_was_let_in() {
+async fn the_origin_is_checked_before_credentials() {
     let set = |config: &mut Config| {
         config.cors_origins = vec!["*".into()];
         config.access_control = true;

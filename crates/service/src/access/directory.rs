@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_asked_until_there_are_users() {
+    fn no_login_is_required_until_there_are_users() {
         let access = Access::new(Settings::default());
         assert!(
             access.is_on() && !access.is_loaded(),

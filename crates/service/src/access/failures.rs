@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guesses_take_longer_and_longer() {
+    fn the_delay_grows_with_each_failed_login() {
         let failures = Failures::default();
         let (host, name) = (
             Client::at("10.0.0.1".parse().unwrap()),

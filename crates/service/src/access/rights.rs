@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_allowed_by_their_beginning() {
+    fn keys_are_allowed_by_prefix() {
         let scope = scope(&["read:a/x", "read:a/xy", "read:a/q:", "write:a/x1"], "a");
         for (key, may_read, may_write) in [
             ("x", true, false),

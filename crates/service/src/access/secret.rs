@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_known_by_their_hashes() {
+    fn passwords_are_verified_by_their_hashes() {
         let kept = hash(b"correct horse").unwrap();
         assert!(kept.starts_with("$argon2id$") && is_hash(&kept));
         assert_ne!(kept, hash(b"correct horse").unwrap(), "the salt differs");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_right_is_remembered() {
+    fn verified_passwords_are_cached() {
         let verified = PasswordCache::default();
         verified.note("hash", b"x");
         assert!(verified.has("hash", b"x"));

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_book_names_its_mistakes() {
+    fn errors_in_the_users_file_are_named() {
         let user = |user: User| UserSet {
             user: [("ada".to_owned(), user)].into(),
             ..UserSet::default()

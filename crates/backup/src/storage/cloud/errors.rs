@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn error_responses_are_parsed() {
         let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchBucket</Code><Message>The bucket: none</Message></Error>";
         let text = format!("Server returned non-2xx status code: 404 Not Found: {body}");
         let answer = read(&text).unwrap();

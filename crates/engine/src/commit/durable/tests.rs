@@ -142,7 +142,7 @@ fn a_sync_that_fails_fails_for_the_whole_group() {
 }
 
 #[test]
-fn when_the_log_has_no_room_for_a_group_deletes_are_taken() {
+fn deletes_succeed_when_the_wal_has_no_space_for_their_group() {
     let world = open(&MemFs::new());
     let full = Rule::new(Fault::NoSpace)
         .on(OpKind::Allocate)
@@ -179,7 +179,7 @@ impl EventListener for Panics {
 }
 
 #[test]
-fn nobody_is_told_of_a_durable_write_by_a_thread_that_panics() {
+fn a_thread_that_panics_acknowledges_no_durable_write() {
     let world = open(&MemFs::new());
     let rule = Rule::new(Fault::LostSync)
         .on(OpKind::Sync)
@@ -195,7 +195,7 @@ fn nobody_is_told_of_a_durable_write_by_a_thread_that_panics() {
 }
 
 #[test]
-fn what_many_threads_were_told_survives_a_power_loss() {
+fn concurrent_acknowledged_writes_survive_a_power_loss() {
     const THREADS: u32 = 8;
     const WRITES: u32 = 150;
     let disk = MemFs::new();
@@ -271,7 +271,7 @@ impl Drop for Farewell<'_> {
 }
 
 #[test]
-fn a_write_of_a_thread_that_panics_for_another_reason_is_one_like_others() {
+fn a_write_during_an_unrelated_panic_succeeds() {
     let world = open(&MemFs::new());
     let unwinds = || {
         let _farewell = Farewell(&world.db);

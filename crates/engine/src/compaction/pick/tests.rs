@@ -234,7 +234,7 @@ fn a_file_over_too_much_is_rewritten_not_moved() {
 }
 
 #[test]
-fn tombstones_go_when_every_snapshot_sees_them() {
+fn tombstones_are_compacted_when_every_snapshot_sees_them() {
     let files = [
         (6, dense(meta(1, "a", "c", (5, 8)))),
         (6, meta(2, "d", "e", (1, 1))),
@@ -302,7 +302,7 @@ fn tombstones_go_when_every_snapshot_sees_them() {
 }
 
 #[test]
-fn tombstones_of_l0_go_where_they_meet_few_entries() {
+fn tombstones_in_l0_are_compacted_when_they_overlap_few_entries() {
     let dense_l0 = dense(meta(9, "a", "m", (9, 9)));
     let tombstones = dense_l0.tombstone_count;
     let below = |entries| FileMeta {
@@ -320,7 +320,7 @@ fn tombstones_of_l0_go_where_they_meet_few_entries() {
 }
 
 #[test]
-fn reads_buy_a_source_less_when_they_have_lost_its_price() {
+fn read_debt_triggers_a_compaction_once_it_exceeds_the_cost() {
     let pick_for = |files: &[(usize, FileMeta)], debt| {
         let options = PickOptions {
             base_bytes: 1 << 40,
@@ -399,7 +399,7 @@ fn a_full_l0_waits_for_one_file_that_is_being_written() {
 }
 
 #[test]
-fn a_full_l0_is_prompt_where_reads_lose_more_than_it_costs() {
+fn a_full_l0_is_compacted_at_once_when_read_debt_exceeds_the_cost() {
     let mut files: Vec<_> = (7..10)
         .map(|id| (0, meta(id, "a", "z", (id, id))))
         .collect();

@@ -57,6 +57,6 @@ fn three_threads() {
 }
 
 #[test]
-fn two_threads_come_again() {
+fn two_threads_commit_repeatedly() {
     serve(2, 2);
 }

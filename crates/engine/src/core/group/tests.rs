@@ -16,7 +16,7 @@ fn await_waiting<T>(group: &Group<T>, count: usize) {
 }
 
 #[test]
-fn who_comes_while_one_leads_goes_with_the_next() {
+fn a_writer_that_arrives_during_a_commit_joins_the_next_group() {
     let group: Arc<Group<(u32, usize)>> = Arc::default();
     let (begun, has_begun) = channel();
     let (go_on, may_go_on) = channel();
@@ -50,7 +50,7 @@ fn who_comes_while_one_leads_goes_with_the_next() {
 }
 
 #[test]
-fn a_leader_that_panics_leaves_nobody_waiting() {
+fn a_leader_that_panics_wakes_all_waiters() {
     let group: Arc<Group<u32>> = Arc::default();
     let (begun, has_begun) = channel();
     let may_go_on = AtomicBool::new(false);
@@ -84,7 +84,7 @@ fn a_leader_that_panics_leaves_nobody_waiting() {
 }
 
 #[test]
-fn who_was_in_the_group_of_a_leader_that_panics_gets_its_item_back() {
+fn members_get_their_items_back_when_the_leader_panics() {
     let group: Arc<Group<u32>> = Arc::default();
     let clock = &SystemClock::default();
     let (begun, has_begun) = channel();

@@ -286,7 +286,7 @@ fn a_sector_that_cannot_be_read_is_refilled() {
 }
 
 #[test]
-fn a_disk_that_could_not_be_read_for_a_moment_does_no_harm() {
+fn a_transient_read_error_does_no_harm() {
     // The fault lasts for one read, until the damage is assessed, or throughout the repair.
     for reads in 0..3 {
         let (node, other, fs, path) = two_copies();
@@ -315,7 +315,7 @@ fn a_disk_that_could_not_be_read_for_a_moment_does_no_harm() {
 }
 
 #[test]
-fn only_tables_that_cannot_be_read_are_noted() {
+fn only_unreadable_tables_are_recorded() {
     let (node, _, fs, path) = two_copies();
     let file = path.to_string_lossy().into_owned();
     let read = |fault| Rule::new(fault).on(OpKind::Read);
@@ -343,7 +343,7 @@ fn only_tables_that_cannot_be_read_are_noted() {
 }
 
 #[test]
-fn a_lost_range_tombstone_over_many_keys_is_one_again() {
+fn a_lost_range_tombstone_is_restored_as_one_tombstone() {
     let (node, other, _, path) = two_copies();
     for node in [&node, &other] {
         let mut batch = WriteBatch::new();
@@ -380,7 +380,7 @@ fn a_lost_range_tombstone_over_many_keys_is_one_again() {
 }
 
 #[test]
-fn a_view_of_what_was_deleted_comes_in_portions() {
+fn a_view_of_deleted_keys_is_paginated() {
     let (_, other, ..) = two_copies();
     let mut batch = WriteBatch::new();
     for number in 0..99 {
@@ -426,7 +426,7 @@ impl EventListener for Told {
 }
 
 #[test]
-fn why_a_table_is_not_refilled_is_told_once_for_each_reason() {
+fn each_reason_for_a_failed_repair_is_reported_once() {
     let (node, _, _, path) = two_copies();
     let told = Arc::new(Told::default());
     node.db.set_listener(Arc::clone(&told) as _);
@@ -447,7 +447,7 @@ fn why_a_table_is_not_refilled_is_told_once_for_each_reason() {
 }
 
 #[test]
-fn nothing_is_taken_from_a_table_that_is_another_one() {
+fn nothing_is_salvaged_from_a_table_with_the_wrong_identity() {
     let stranger = Node::open_as(MemFs::new(), 3, many_blocks());
     let mut batch = WriteBatch::new();
     // Keys and sequence numbers lie within those of the real table, so they do not reveal the swap.

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_what_it_may_and_gives_back_what_nobody_needs() {
+    fn the_pool_is_bounded_and_frees_unused_chunks() {
         let clock = Arc::new(ManualClock::new(0));
         let exec = Arc::new(Stepper::new(1, clock.clone()));
         let pool = ChunkPool::new(4 * POOLED_BYTES, exec.clone());

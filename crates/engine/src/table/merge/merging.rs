@@ -787,7 +787,7 @@ mod tests {
 
     /// The keys share one long prefix, then another, and finally only one source is left.
     #[test]
-    fn keys_that_begin_alike() {
+    fn keys_with_a_common_prefix() {
         let mut entries = vec![];
         for i in 0..3000u64 {
             let path = ["shared/by/all/of/a/kind/", "shared/by/all/of/another/", "x"];

@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_allowed_bounds_the_steps_over_what_is_deleted() {
+    fn the_step_budget_bounds_skips_over_deleted_entries() {
         let put = |i: u64| entry(format!("{i:04}").as_bytes(), 1, b"v");
         let delete = |mut entry: Entry| {
             entry.trailer = Trailer::new(SeqNo(2), Kind::Delete);
@@ -621,7 +621,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn pages_of_few_steps_are_the_whole(
+        fn pages_with_a_small_step_budget_cover_all_entries(
             history in history(60, 15),
             cuts in proptest::collection::vec(0u64..62, 0..6),
             snapshot in 0u64..62,

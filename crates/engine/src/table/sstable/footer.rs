@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_told_from_damage() {
+    fn a_newer_version_is_distinguished_from_corruption() {
         let mut bytes = sample().encode();
         bytes[64] = 2;
         assert!(matches!(

@@ -272,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_compressed_comes_back(bytes in repetitive(), spare in 0..100_usize) {
+        fn compression_round_trips(bytes in repetitive(), spare in 0..100_usize) {
             let compressed = lz4_flex::block::compress(&bytes);
             prop_assert_eq!(ours(&compressed, bytes.len() + spare), Some(bytes.clone()));
             if let Some(short) = bytes.len().checked_sub(1) {
@@ -281,7 +281,7 @@ mod tests {
         }
 
         #[test]
-        fn it_stops_early_and_goes_on(bytes in repetitive(), step in 1..300_usize) {
+        fn decompression_stops_early_and_resumes(bytes in repetitive(), step in 1..300_usize) {
             let compressed = lz4_flex::block::compress(&bytes);
             let (mut out, mut reached) = (vec![0xee; bytes.len()], Progress::default());
             while reached.end < bytes.len() {
@@ -293,7 +293,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_are_refused_or_lead_where_they_say(
+        fn corrupt_input_is_refused_or_decoded_as_written(
             bytes in repetitive(),
             at: prop::sample::Index,
             byte: u8,

@@ -761,7 +761,7 @@ fn every_truncation_is_found() {
 }
 
 #[test]
-fn blocks_in_each_others_place_are_found() {
+fn swapped_blocks_are_detected() {
     let value = |i| firn_io::checksum::xxh3_64(&[i]).to_le_bytes().repeat(10);
     let items: Vec<Item> = (0..20)
         .map(|i| put(format!("key{i:03}"), 5, value(i)))

@@ -698,7 +698,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn what_was_encoded_is_decoded(
+        fn encoding_round_trips(
             ops in vec(any_op(), 0..6),
             numbers in proptest::array::uniform5(any::<Option<u64>>()),
             next_namespace: Option<u32>,

@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_current_that_names_nothing_is_damage() {
+    fn a_current_file_that_names_no_manifest_is_corruption() {
         let (fs, dir) = world();
         for content in [
             "",

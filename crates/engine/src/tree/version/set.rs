@@ -900,7 +900,7 @@ mod tests {
     }
 
     #[test]
-    fn new_files_of_an_edit_that_is_not_logged_go() {
+    fn new_files_of_an_unlogged_edit_are_removed() {
         let clock = Arc::new(ManualClock::new(7));
         let fs = FaultFs::new(Arc::new(MemFs::new()), 1);
         let env = Env {

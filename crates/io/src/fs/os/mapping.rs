@@ -436,7 +436,7 @@ mod tests {
 
     /// Truncating a mapped file makes stores fail in the same way as a full disk.
     #[test]
-    fn a_store_that_is_refused_is_told() {
+    fn a_failed_store_to_a_mapping_is_reported() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[1; 64 << 10]).unwrap();
         let map = map(&file, 64 << 10).expect("a temporary file can be mapped");
@@ -452,7 +452,7 @@ mod tests {
 
     /// A read past the end of a truncated file fails on all threads.
     #[test]
-    fn a_read_that_fails_is_told_to_all() {
+    fn a_failed_read_is_reported_to_all_readers() {
         let mut file = tempfile::tempfile().unwrap();
         let bytes: Vec<u8> = (0..64 << 10).map(|i| (i / 251) as u8).collect();
         file.write_all(&bytes).unwrap();

@@ -52,7 +52,7 @@ impl Trial {
 }
 
 #[test]
-fn what_finds_no_space_to_be_overwritten_leaves_nothing() {
+fn a_record_refused_for_lack_of_space_leaves_no_trace() {
     for (mapped, fault) in [
         (true, Fault::NoSpace),
         (true, Fault::TornNoSpace),
@@ -78,7 +78,7 @@ fn what_finds_no_space_to_be_overwritten_leaves_nothing() {
 }
 
 #[test]
-fn no_space_now_and_then_costs_nothing_that_was_taken() {
+fn intermittent_lack_of_space_loses_no_accepted_record() {
     for seed in 0..40 {
         let mut trial = Trial::new(seed % 2 == 0, seed);
         let mut rng = Rng::new(seed);

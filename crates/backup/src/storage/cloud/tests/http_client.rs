@@ -78,7 +78,7 @@ fn plain() -> ClientOptions {
 }
 
 #[test]
-fn answers_arrive() {
+fn a_response_is_returned() {
     let (listener, port) = listen();
     let server = serve(listener, |stream| {
         answer(stream, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
@@ -89,7 +89,7 @@ fn answers_arrive() {
 }
 
 #[test]
-fn a_refusal_is_read_though_the_object_was_not_sent() {
+fn an_early_rejection_of_an_upload_is_read() {
     let (listener, port) = listen();
     let server = serve(listener, |stream| {
         let text = "HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 2\r\n\r\nno";
@@ -102,7 +102,7 @@ fn a_refusal_is_read_though_the_object_was_not_sent() {
 }
 
 #[test]
-fn waiting_ends() {
+fn an_idle_connection_times_out() {
     // No response, then a truncated one.
     for half in ["", "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nha"] {
         let (listener, port) = listen();
@@ -136,7 +136,7 @@ fn a_stalled_tls_handshake_times_out() {
 }
 
 #[test]
-fn nobody_there_is_said() {
+fn a_refused_connection_is_reported() {
     let (_held, port) = refusing();
     let error = put(&format!("http://127.0.0.1:{port}/"), &[], plain(), 0);
     let error = error.unwrap_err().to_string();
@@ -158,7 +158,7 @@ fn http_needs_permission() {
 }
 
 #[test]
-fn tls_trusts_whom_it_was_told_to() {
+fn tls_trusts_only_the_configured_cas() {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     let cert = params.self_signed(&key).unwrap();
@@ -199,7 +199,7 @@ fn tls_trusts_whom_it_was_told_to() {
 }
 
 #[test]
-fn a_server_without_tls_is_told_apart() {
+fn a_server_without_tls_is_a_permanent_error() {
     let (listener, port) = listen();
     let server = serve(listener, |mut stream| {
         let _ = stream.read(&mut [0; 999]);

@@ -95,7 +95,7 @@ fn a_missing_object_is_no_missing_bucket() {
 }
 
 #[test]
-fn refused_credentials_are_not_tried_again() {
+fn rejected_credentials_are_not_retried() {
     let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>It differs.</Message></Error>";
     let (place, server) = bucket(Box::leak(Box::new([(
         "PUT /b/p/x ",
@@ -110,7 +110,7 @@ fn refused_credentials_are_not_tried_again() {
 }
 
 #[test]
-fn what_may_pass_is_tried_again() {
+fn transient_errors_are_retried() {
     let (place, server) = bucket([
         ("PUT /b/p/x ", "503 Slow Down", "", ""),
         ("PUT /b/p/x ", "", "", ""),
@@ -121,7 +121,7 @@ fn what_may_pass_is_tried_again() {
 }
 
 #[test]
-fn a_lost_answer_does_not_hide_who_created() {
+fn a_retried_create_recognizes_its_own_object() {
     // The retry finds the object, written either by this client or by another one.
     for (found, is_ours) in [("mine", true), ("his", false)] {
         let exchanges = [
@@ -137,7 +137,7 @@ fn a_lost_answer_does_not_hide_who_created() {
 }
 
 #[test]
-fn a_conflict_is_no_loss() {
+fn a_conflicting_conditional_write_is_retried() {
     let conflict = "<Error><Code>ConditionalRequestConflict</Code></Error>";
     let (place, server) = bucket([
         ("HEAD /b/p/x ", "404 Not Found", "", ""),
@@ -149,7 +149,7 @@ fn a_conflict_is_no_loss() {
 }
 
 #[test]
-fn servers_without_conditions_or_bulk_deletes_do() {
+fn servers_without_conditional_writes_or_bulk_delete_work() {
     let (place, server) = bucket([
         ("HEAD /b/p/x ", "404 Not Found", "", ""),
         ("PUT /b/p/x ", "501 Not Implemented", "", ""),
@@ -214,7 +214,7 @@ fn threads_of_a_runtime_may_use_and_drop_it() {
 
 #[test]
 #[ignore = "takes half a minute"]
-fn a_server_that_is_gone_is_given_up_in_time() {
+fn retries_of_an_unreachable_server_end() {
     let (_held, port) = refusing();
     let clock = SystemClock::new();
     let place = s3(&format!("http://127.0.0.1:{port}"));

@@ -106,7 +106,7 @@ fn all_calls_work() {
 
 #[test]
 #[ignore = "needs a server of tests/backup"]
-fn refusals_are_told() {
+fn rejections_are_reported() {
     let (bucket, given) = given();
     let place = open(&format!("{bucket}-missing/path"), &given).unwrap();
     for outcome in [

@@ -14,7 +14,7 @@ fn refusal(address: &str, pairs: &[(&str, &str)]) -> String {
 const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "s")];
 
 #[test]
-fn addresses_that_make_no_sense_are_refused() {
+fn invalid_addresses_are_refused() {
     for address in [
         "",
         "bucket",
@@ -31,7 +31,7 @@ fn addresses_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn without_credentials_nobody_is_asked_for_some() {
+fn missing_credentials_are_an_error() {
     let local = ("AWS_ENDPOINT_URL", "http://127.0.0.1:22999");
     let half = ("AWS_ACCESS_KEY_ID", "a");
     let empty = ("AWS_SECRET_ACCESS_KEY", "");
