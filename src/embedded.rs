@@ -46,10 +46,10 @@ fn failure(error: &firn_service::error::Error) -> Failure {
 /// Returns the type name and `DUMP` payload of a key that holds a non-string value.
 pub(crate) fn dump(db: &Db, ns: &Namespace, key: &[u8]) -> Result<Option<(&'static str, Vec<u8>)>> {
     let service = service(db);
-    let place = service
+    let scoped = service
         .scoped_namespace(ns.name())
         .map_err(|e| failure(&e))?;
-    service.dumped(&place, key).map_err(|e| failure(&e))
+    service.dumped(&scoped, key).map_err(|e| failure(&e))
 }
 
 /// Runs a Redis data command.

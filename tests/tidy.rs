@@ -1,5 +1,5 @@
-//! The rules of the house that no compiler knows: which crate may use which, which module may name
-//! which, what a source file may hold. Each failure names file and line.
+//! Checks the repository's conventions: dependencies between crates and between modules, the contents of source files,
+//! and links in documents. Each failure names the file and line.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the source tree, not the database"
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Crate, and the crates of ours that it may depend on (tests may look anywhere).
+/// Each crate, and the workspace crates that it may depend on. Dev-dependencies are not restricted.
 const CRATES: &[(&str, &[&str])] = &[
     ("firn-io", &[]),
     ("firn-engine", &["firn-io"]),
@@ -68,7 +68,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// Crates that a program embeds, and what it must never find below them.
+/// Crates that programs embed, and the dependencies that they must not have.
 const EMBEDDED: &[(&str, &[&str])] = &[
     (
         "crates/io",
@@ -96,8 +96,7 @@ const EMBEDDED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Crates whose modules stand in an order, which a comment in their `lib.rs` tells after the words
-/// "Module order": a module names only modules before it.
+/// Crates whose `lib.rs` has a "Module order" comment. A module may use only the modules listed before it.
 const ORDERED: &[&str] = &[
     "crates/backup",
     "crates/import",
@@ -110,8 +109,8 @@ const ORDERED: &[&str] = &[
     "crates/sim",
 ];
 
-/// Folders whose modules stand at several places of their crate's order: what decides or knows stands
-/// below what acts on it. The modules of every other folder stand together.
+/// Folders whose modules need not be adjacent in the module order, because their policy and state come before the code
+/// that uses them.
 const SPREAD: &[&str] = &[
     "crates/engine/src/compaction",
     "crates/engine/src/state_machine",
@@ -119,10 +118,10 @@ const SPREAD: &[&str] = &[
     "crates/server/src/net",
 ];
 
-/// Crates in which files that name each other in a circle are few.
+/// Crates whose import cycles are limited in size.
 const UNTANGLED: &[&str] = &["crates/server", "crates/service"];
-/// Files in such a circle, at most.
-const LONGEST_CIRCLE: usize = 3;
+/// Maximum number of files in an import cycle.
+const MAX_CYCLE_FILES: usize = 3;
 
 /// Libraries of which every public item is documented.
 const DOCUMENTED: &[&str] = &[
@@ -140,10 +139,10 @@ const DOCUMENTED: &[&str] = &[
     "crates/sim",
 ];
 
-/// Columns. The formatter keeps code within 100 where it can; strings may be longer.
-const LONGEST_LINE: usize = 120;
-/// Lines without the tests at the end. A file beyond this has more than one subject.
-const LONGEST_FILE: usize = 1400;
+/// The formatter keeps code within 100 where it can; strings may be longer.
+const MAX_LINE_COLUMNS: usize = 120;
+/// Does not count the tests at the end of the file.
+const MAX_FILE_LINES: usize = 1400;
 
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -257,7 +256,10 @@ fn embedded_crates_stay_light() {
         let manifest = fs::read_to_string(&path).unwrap();
         let used = section(&manifest, "dependencies");
         for name in forbidden.iter().filter(|name| used.contains(**name)) {
-            problems.push(format!("{}: {name} has no place here", shown(&path)));
+            problems.push(format!(
+                "{}: {name} is not allowed in an embedded crate",
+                shown(&path)
+            ));
         }
     }
     refuse(&problems);
@@ -303,8 +305,8 @@ impl Order {
         ))
     }
 
-    /// Where a path stands: by the longest listed beginning of it. A module of which only parts are
-    /// listed stands where the last of its parts does.
+    /// The position of the longest listed prefix of `path`. A module of which only submodules are listed has the
+    /// position of its last submodule.
     fn rank(&self, path: &str) -> Option<usize> {
         let mut head = path;
         loop {
@@ -320,8 +322,8 @@ impl Order {
         self.0.iter().rposition(|listed| listed.starts_with(&parts))
     }
 
-    /// Where a module stands. One in a folder of which only parts are listed must be listed too.
-    fn place(&self, module: &str) -> Option<usize> {
+    /// The position of a module. If its folder is listed by submodule, the module itself must be listed.
+    fn position(&self, module: &str) -> Option<usize> {
         let parts = format!("{module}::");
         let is_listed = |listed: &String| {
             let below = module.strip_prefix(listed.as_str());
@@ -331,7 +333,7 @@ impl Order {
         self.0.iter().any(is_listed).then(|| self.rank(module))?
     }
 
-    /// Folders whose modules stand at several places, but for those that may.
+    /// Folders whose modules are not adjacent in the order, except those that `may` allows.
     fn scattered(&self, may: impl Fn(&str) -> bool) -> Vec<&str> {
         let folders = self.0.iter().filter_map(|path| path.split("::").next());
         let mut folders: Vec<&str> = folders.filter(|folder| !may(folder)).collect();
@@ -355,7 +357,7 @@ fn module_of(path: &Path, src: &Path) -> String {
         .map_or(module.clone(), str::to_owned)
 }
 
-/// The lines before `#[cfg(test)]`, numbered from 1. Tests may look anywhere.
+/// The lines before `#[cfg(test)]`, numbered from 1. The rules for imports do not apply to tests.
 fn product_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines()
         .enumerate()
@@ -364,7 +366,7 @@ fn product_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 #[test]
-fn modules_name_only_what_is_below() {
+fn modules_follow_the_module_order() {
     let mut problems = Vec::new();
     for dir in ORDERED {
         let src = root().join(dir).join("src");
@@ -378,7 +380,7 @@ fn modules_name_only_what_is_below() {
             if module == "lib" || module.ends_with("tests") || module.contains("::tests::") {
                 continue;
             }
-            let Some(own) = order.place(&module) else {
+            let Some(own) = order.position(&module) else {
                 let list = format!("the module order of {dir}/src/lib.rs");
                 problems.push(format!("{}: {module} is not in {list}", shown(&path)));
                 continue;
@@ -386,15 +388,15 @@ fn modules_name_only_what_is_below() {
             let text = fs::read_to_string(&path).unwrap();
             for (number, line) in product_lines(&text) {
                 for named in named_paths(line) {
-                    let place = format!("{}:{number}", shown(&path));
+                    let location = format!("{}:{number}", shown(&path));
                     match order.rank(named) {
                         _ if named.is_empty() => problems
-                            .push(format!("{place}: one full path a line, not crate::{{...}}")),
+                            .push(format!("{location}: one full path a line, not crate::{{...}}")),
                         None => problems.push(format!(
-                            "{place}: crate::{named} is no module: name things by their full path"
+                            "{location}: crate::{named} is no module: name things by their full path"
                         )),
                         Some(other) if other > own => {
-                            problems.push(format!("{place}: {module} may not name {named}"));
+                            problems.push(format!("{location}: {module} may not use {named}"));
                         }
                         Some(_) => {}
                     }
@@ -409,7 +411,9 @@ fn modules_name_only_what_is_below() {
         let may = |folder: &str| SPREAD.contains(&format!("{dir}/src/{folder}").as_str());
         let scattered = order.scattered(may).into_iter();
         problems.extend(scattered.map(|folder| {
-            format!("{dir}/src/lib.rs: the modules of {folder} do not stand together")
+            format!(
+                "{dir}/src/lib.rs: the modules of {folder} must be adjacent in the module order"
+            )
         }));
     }
     refuse(&problems);
@@ -418,7 +422,7 @@ fn modules_name_only_what_is_below() {
 /// The paths in a source below `crate::`, those in braces one by one: `crate::a::{b, c::D}` gives
 /// `a::b` and `a::c::D`.
 fn named_items(code: &str) -> Vec<String> {
-    /// Takes the path that `code` begins with, and returns what is behind it.
+    /// Parses the path at the start of `code` into `items`, and returns the remaining code.
     fn take<'a>(code: &'a str, above: &str, items: &mut Vec<String>) -> &'a str {
         let word = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
         let (path, mut rest) = code.split_at(code.find(|c: char| !word(c)).unwrap_or(code.len()));
@@ -431,7 +435,7 @@ fn named_items(code: &str) -> Vec<String> {
             && !next.starts_with('}')
         {
             rest = take(next, &path, items);
-            // There may be `as name` behind it.
+            // Skip an `as name`.
             rest = &rest[rest.find([',', '}']).unwrap_or(rest.len())..];
         }
         &rest[rest.find('}').map_or(rest.len(), |end| end + 1)..]
@@ -446,7 +450,7 @@ fn named_items(code: &str) -> Vec<String> {
     items
 }
 
-/// Whether a source names something in `name`, a module of its own, as `name::x`.
+/// Whether `code` refers to its submodule `name` by a relative path, `name::x`.
 fn names_own(code: &str, name: &str) -> bool {
     code.match_indices(&format!("{name}::")).any(|(at, _)| {
         let before = code[..at].chars().next_back();
@@ -454,7 +458,7 @@ fn names_own(code: &str, name: &str) -> bool {
     })
 }
 
-/// Which file names which others. Files are known by their modules.
+/// Maps each module to the modules that it imports.
 fn imports(sources: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>> {
     let file_of = |path: &str| {
         let mut head = path;
@@ -481,8 +485,8 @@ fn imports(sources: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>>
     all
 }
 
-/// The circles of files that name each other.
-fn circles<'a>(imports: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTreeSet<BTreeSet<&'a str>> {
+/// The import cycles, each as a set of modules.
+fn cycles<'a>(imports: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTreeSet<BTreeSet<&'a str>> {
     let mut reached = BTreeMap::new();
     for &file in imports.keys() {
         let (mut found, mut next) = (BTreeSet::new(), vec![file]);
@@ -491,18 +495,18 @@ fn circles<'a>(imports: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTreeSet<BTree
         }
         reached.insert(file, found);
     }
-    let circle = |file: &&'a str| -> BTreeSet<&'a str> {
+    let cycle = |file: &&'a str| -> BTreeSet<&'a str> {
         let found = reached[file].iter().copied();
         found
             .filter(|other| reached[other].contains(file))
             .collect()
     };
-    let circles = reached.keys().map(circle);
-    circles.filter(|circle| !circle.is_empty()).collect()
+    let cycles = reached.keys().map(cycle);
+    cycles.filter(|cycle| !cycle.is_empty()).collect()
 }
 
 #[test]
-fn circles_of_files_are_small() {
+fn import_cycles_are_small() {
     let mut problems = Vec::new();
     for dir in UNTANGLED {
         let src = root().join(dir).join("src");
@@ -516,12 +520,12 @@ fn circles_of_files_are_small() {
             let code = product_lines(&text).filter_map(|(_, line)| line.split("//").next());
             sources.insert(module, code.collect::<Vec<_>>().join("\n"));
         }
-        for circle in circles(&imports(&sources)) {
-            let count = circle.len();
-            if count > LONGEST_CIRCLE {
-                let names = circle.into_iter().collect::<Vec<_>>().join(", ");
+        for cycle in cycles(&imports(&sources)) {
+            let count = cycle.len();
+            if count > MAX_CYCLE_FILES {
+                let names = cycle.into_iter().collect::<Vec<_>>().join(", ");
                 problems.push(format!(
-                    "{dir}/src: {count} files name each other, at most {LONGEST_CIRCLE} may: {names}"
+                    "{dir}/src: {count} files form an import cycle (limit {MAX_CYCLE_FILES}): {names}"
                 ));
             }
         }
@@ -546,30 +550,32 @@ fn sources_are_clean() {
     for path in sources() {
         let text = fs::read_to_string(&path).unwrap();
         for (i, line) in text.lines().enumerate() {
-            let place = format!("{}:{}", shown(&path), i + 1);
-            // Comments may draw; code that looks alike must be alike.
+            let location = format!("{}:{}", shown(&path), i + 1);
+            // Comments may contain diagrams. Code must be ASCII, which rules out lookalike characters.
             let code = line.split("//").next().unwrap_or_default();
             if let Some(c) = code.chars().find(|c| !c.is_ascii()) {
-                problems.push(format!("{place}: {c:?} is not ASCII: write \\u{{...}}"));
+                problems.push(format!("{location}: {c:?} is not ASCII: write \\u{{...}}"));
             }
             let width = line.chars().count();
-            if width > LONGEST_LINE && !line.contains('"') && !line.contains("://") {
-                problems.push(format!("{place}: {width} columns, at most {LONGEST_LINE}"));
+            if width > MAX_LINE_COLUMNS && !line.contains('"') && !line.contains("://") {
+                problems.push(format!(
+                    "{location}: {width} columns, at most {MAX_LINE_COLUMNS}"
+                ));
             }
             if let Some(word) = stray.iter().find(|word| line.contains(**word)) {
-                problems.push(format!("{place}: {word}: do it, or open an issue"));
+                problems.push(format!("{location}: {word}: do it, or open an issue"));
             }
             if let Some(word) = machine.iter().find(|word| line.contains(**word)) {
-                problems.push(format!("{place}: {word} is a machine-specific path"));
+                problems.push(format!("{location}: {word} is a machine-specific path"));
             }
         }
     }
     for path in sources() {
         let lines = product_lines(&fs::read_to_string(&path).unwrap()).count();
-        if lines > LONGEST_FILE {
-            let place = shown(&path);
+        if lines > MAX_FILE_LINES {
+            let location = shown(&path);
             problems.push(format!(
-                "{place}: {lines} lines, at most {LONGEST_FILE}: split it"
+                "{location}: {lines} lines, at most {MAX_FILE_LINES}: split it"
             ));
         }
     }
@@ -577,8 +583,8 @@ fn sources_are_clean() {
         let text = fs::read_to_string(&path).unwrap();
         for (i, line) in text.lines().enumerate() {
             if let Some(word) = machine.iter().find(|word| line.contains(**word)) {
-                let place = format!("{}:{}", shown(&path), i + 1);
-                problems.push(format!("{place}: {word} is a machine-specific path"));
+                let location = format!("{}:{}", shown(&path), i + 1);
+                problems.push(format!("{location}: {word} is a machine-specific path"));
             }
         }
     }
@@ -603,7 +609,7 @@ fn documents() -> Vec<PathBuf> {
     all
 }
 
-/// The targets of `[text](target)` in a line, with their column.
+/// The targets of `[text](target)` in a line.
 fn links(line: &str) -> Vec<&str> {
     let parts = line.split("](").skip(1);
     parts
@@ -631,8 +637,8 @@ fn links_in_documents_exist() {
                     continue;
                 }
                 if !path.parent().unwrap().join(file).exists() {
-                    let place = format!("{}:{}", shown(&path), i + 1);
-                    problems.push(format!("{place}: {target} does not exist"));
+                    let location = format!("{}:{}", shown(&path), i + 1);
+                    problems.push(format!("{location}: {target} does not exist"));
                 }
             }
         }
@@ -640,8 +646,7 @@ fn links_in_documents_exist() {
     refuse(&problems);
 }
 
-/// A link whose text is a name in code leads to a file that has a function of that name: a promise
-/// names the test that proves it.
+/// If the text of a link is a function name, the linked file defines that function. Documents link to tests this way.
 #[test]
 fn documents_name_functions_that_exist() {
     let mut problems = Vec::new();
@@ -660,8 +665,8 @@ fn documents_name_functions_that_exist() {
                 let file = fs::read_to_string(path.parent().unwrap().join(target));
                 let found = file.is_ok_and(|text| text.contains(&format!("fn {name}(")));
                 if !found {
-                    let place = format!("{}:{}", shown(&path), i + 1);
-                    problems.push(format!("{place}: {target} has no function {name}"));
+                    let location = format!("{}:{}", shown(&path), i + 1);
+                    problems.push(format!("{location}: {target} has no function {name}"));
                 }
             }
         }
@@ -669,9 +674,9 @@ fn documents_name_functions_that_exist() {
     refuse(&problems);
 }
 
-/// The map of the source has every module of the engine, and every folder.
+/// `docs/architecture.md` lists every module and folder of the engine.
 #[test]
-fn the_map_is_complete() {
+fn the_architecture_page_lists_every_engine_module() {
     let map = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
     let lib = fs::read_to_string(root().join("crates/engine/src/lib.rs")).unwrap();
     let order = Order::read(&lib).unwrap();
@@ -679,12 +684,12 @@ fn the_map_is_complete() {
     let problems: Vec<String> = modules
         .into_iter()
         .filter(|module| !map.contains(&format!("`{module}`")))
-        .map(|module| format!("docs/architecture.md: says nothing of {module}"))
+        .map(|module| format!("docs/architecture.md: does not mention {module}"))
         .collect();
     refuse(&problems);
 }
 
-/// Every `unsafe` is in a file that says why it may.
+/// A file that uses `unsafe` allows it explicitly, with a reason.
 #[test]
 fn unsafe_is_allowed_by_name() {
     let mut problems = Vec::new();
@@ -700,8 +705,10 @@ fn unsafe_is_allowed_by_name() {
         if let Some((number, _)) = uses
             && !allows_unsafe(&text)
         {
-            let place = format!("{}:{number}", shown(&path));
-            problems.push(format!("{place}: unsafe in a file that does not allow it"));
+            let location = format!("{}:{number}", shown(&path));
+            problems.push(format!(
+                "{location}: unsafe in a file that does not allow it"
+            ));
         }
     }
     refuse(&problems);
@@ -722,7 +729,7 @@ fn public_items_are_documented() {
         !lib.contains("#![deny(missing_docs)]")
     });
     let problems: Vec<String> = undocumented
-        .map(|dir| format!("{dir}/src/lib.rs: wants #![deny(missing_docs)]"))
+        .map(|dir| format!("{dir}/src/lib.rs: lacks #![deny(missing_docs)]"))
         .collect();
     refuse(&problems);
 }
@@ -737,7 +744,7 @@ fn no_source_is_left_out() {
         };
         let dir = path.parent().unwrap();
         let is_root = ["main", "lib", "build"].contains(&stem)
-            // What is generated is included.
+            // Generated files are loaded with `include!`.
             || ["examples", "benches", "tests", "fuzz_targets", "bin", "generated"]
                 .iter()
                 .any(|name| dir.ends_with(name));
@@ -792,8 +799,8 @@ fn the_checks_detect_violations() {
     assert_eq!(Order::read(comment).unwrap().0, ["a", "b"]);
     let ranks = ["a::T", "c::x::T", "c", "c::z", "d", "T"].map(|path| order.rank(path));
     assert_eq!(ranks, [Some(0), Some(1), Some(3), Some(3), None, None]);
-    let places = ["a::b", "c::x::y", "c", "c::z", "ab"].map(|module| order.place(module));
-    assert_eq!(places, [Some(0), Some(1), Some(3), None, None]);
+    let positions = ["a::b", "c::x::y", "c", "c::z", "ab"].map(|module| order.position(module));
+    assert_eq!(positions, [Some(0), Some(1), Some(3), None, None]);
     assert_eq!(order.scattered(|_| false), ["c"]);
     assert!(order.scattered(|folder| folder == "c").is_empty());
     let items = named_items("use crate::a::{b, c::{self, D}, E as F,\n};\ncrate::g(crate::h::i)");
@@ -809,7 +816,7 @@ fn the_checks_detect_violations() {
         ("d", "use crate::a::T;"),
     ];
     let sources = sources.map(|(module, code)| (module.to_owned(), code.to_owned()));
-    let found = circles(&imports(&sources.into())).len();
+    let found = cycles(&imports(&sources.into())).len();
     assert_eq!(found, 1);
     let found = links("see [a](b.md#c) and [d](https://e)");
     assert_eq!(found, ["b.md#c", "https://e"]);

@@ -106,16 +106,16 @@ pub(crate) fn segment(number: u32) -> Vec<u8> {
 
 fn frame(out: &mut Vec<u8>, segment: u32, head: (u8, u8, u32, u32), payload: &[u8]) {
     let (kind, flags, synced, len) = head;
-    let mut place = [0; 32];
-    place[..8].copy_from_slice(&u64::from(segment).to_le_bytes());
-    place[8..16].copy_from_slice(&SALT.to_le_bytes());
-    place[16..20].copy_from_slice(&(out.len() as u32).to_le_bytes());
-    place[20..24].copy_from_slice(&len.to_le_bytes());
-    place[24..28].copy_from_slice(&synced.to_le_bytes());
-    place[28..30].copy_from_slice(&[kind, flags]);
-    let sum = crc32c(&place);
+    let mut position = [0; 32];
+    position[..8].copy_from_slice(&u64::from(segment).to_le_bytes());
+    position[8..16].copy_from_slice(&SALT.to_le_bytes());
+    position[16..20].copy_from_slice(&(out.len() as u32).to_le_bytes());
+    position[20..24].copy_from_slice(&len.to_le_bytes());
+    position[24..28].copy_from_slice(&synced.to_le_bytes());
+    position[28..30].copy_from_slice(&[kind, flags]);
+    let sum = crc32c(&position);
     out.extend_from_slice(&mask(crc32c_append(sum, payload)).to_le_bytes());
-    out.extend_from_slice(&place[20..30]);
+    out.extend_from_slice(&position[20..30]);
     out.extend_from_slice(&((sum ^ sum >> 16) as u16).to_le_bytes());
     out.extend_from_slice(payload);
     out.resize(out.len().next_multiple_of(8), 0);

@@ -29,14 +29,14 @@ pub fn manifest_edits(data: &[u8]) {
     while !input.is_empty() {
         let payload = input.bytes();
         let (offset, len) = (file.len() as u64, payload.len() as u32);
-        let place = [
+        let position = [
             &ID.0.to_le_bytes()[..],
             &offset.to_le_bytes(),
             &len.to_le_bytes(),
         ]
         .concat();
         file.extend_from_slice(&len.to_le_bytes());
-        file.extend_from_slice(&checksum(&[&place, payload]));
+        file.extend_from_slice(&checksum(&[&position, payload]));
         file.extend_from_slice(payload);
     }
     recover(disk_with(FILE, &file).0);

@@ -17,8 +17,8 @@ pub fn mutate(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {
 
 fn range(rng: &mut Rng, len: usize) -> std::ops::Range<usize> {
     let start = rng.index(len + 1);
-    let most = if rng.one_in(4) { len } else { 16 };
-    start..start + rng.index((len - start).min(most) + 1)
+    let max_len = if rng.one_in(4) { len } else { 16 };
+    start..start + rng.index((len - start).min(max_len) + 1)
 }
 
 fn once(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {

@@ -252,7 +252,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<()> {
 }
 
 fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
-    let (pace, line) = (args.place.rate_limiter(env), ByteProgress::new("backup"));
+    let (limiter, line) = (args.place.rate_limiter(env), ByteProgress::new("backup"));
     let chain = names::chain(env.clock.unix_ms(), env.entropy.next_u64());
     // A manual backup starts its own chain, which has no log.
     let name = |version: SeqNo, time_ms| BaseName {
@@ -262,7 +262,7 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
         log_from: version,
     };
     let sent = std::cell::Cell::new(Sent::default());
-    let tell = |now: Sent| {
+    let on_progress = |now: Sent| {
         sent.set(now);
         line.update(now);
     };
@@ -280,7 +280,14 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
                 .and_then(|version| {
                     let base = name(version, env.clock.unix_ms());
                     let (files, level) = (LocalFiles { env, dir: &copy }, db.format_level());
-                    upload::upload_base(&repository, env, &files, (&base, level), &pace, &tell)?;
+                    upload::upload_base(
+                        &repository,
+                        env,
+                        &files,
+                        (&base, level),
+                        &limiter,
+                        &on_progress,
+                    )?;
                     Ok(base)
                 });
             scratch.remove()?;
@@ -297,8 +304,14 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
                 client: &client,
                 copy: &copy,
             };
-            let done =
-                upload::upload_base(&repository, env, &files, (&base, copy.level), &pace, &tell);
+            let done = upload::upload_base(
+                &repository,
+                env,
+                &files,
+                (&base, copy.level),
+                &limiter,
+                &on_progress,
+            );
             // If this fails, the server removes the checkpoint after a timeout.
             let _ = client.forget_copy(&copy.copy);
             done?;

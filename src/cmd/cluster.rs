@@ -243,12 +243,19 @@ fn index(index: Option<u64>) -> String {
 
 fn print_members(known: &ClusterReply) -> Result<()> {
     let head = [
-        "node", "role", "peer", "http", "resp", "lag", "heard", "knows",
+        "node",
+        "role",
+        "peer",
+        "http",
+        "resp",
+        "lag",
+        "last contact",
+        "max format",
     ];
     let mut table = output::Table::new(&head);
     let shown = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     for member in &known.members {
-        let heard = member.heard_ms.map_or("-".into(), |ms| format!("{ms}ms"));
+        let last_contact = member.heard_ms.map_or("-".into(), |ms| format!("{ms}ms"));
         table.row([
             member.node.to_string(),
             member.role.clone(),
@@ -256,10 +263,10 @@ fn print_members(known: &ClusterReply) -> Result<()> {
             shown(&member.http),
             shown(&member.resp),
             index(member.lag),
-            heard,
+            last_contact,
             member
                 .knows_level
-                .map_or("-".into(), |level| format!("level {level}")),
+                .map_or("-".into(), |version| version.to_string()),
         ]);
     }
     let mut out = output::stdout();
@@ -299,7 +306,12 @@ fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
             index(known.committed_index),
             index(known.applied_index)
         )?;
-        writeln!(out, "level      {}{}", known.level, upgrade_hint(&known))?;
+        writeln!(
+            out,
+            "format     version {}{}",
+            known.level,
+            upgrade_hint(&known)
+        )?;
         let trouble = known.trouble.as_deref();
         writeln!(out, "ready      {}", trouble.unwrap_or("yes"))?;
         writeln!(out)?;

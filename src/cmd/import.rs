@@ -487,8 +487,8 @@ mod tests {
     fn every_exported_line_is_read() {
         let mut line = Vec::new();
         let (key, value) = (vec![1; MAX_KEY_BYTES], vec![1; 1 << 20]);
-        let most = Some(u64::MAX);
-        crate::output::push_json(&mut line, &key, Some(&value), u64::MAX, most);
+        let max = Some(u64::MAX);
+        crate::output::push_json(&mut line, &key, Some(&value), u64::MAX, max);
         assert!(line.len() > 6 * (key.len() + value.len()));
         assert!(line.len() + 6 * (MAX_VALUE_BYTES - value.len()) + 1 < MAX_LINE_BYTES);
         let input = Input::new(Box::new(std::io::Cursor::new(line)));

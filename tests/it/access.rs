@@ -9,10 +9,10 @@ fn read(path: &std::path::Path) -> String {
 
 #[test]
 fn the_command_creates_users_and_logs_in() {
-    let place = TestDir::new();
-    let data = place.path("data");
+    let test_dir = TestDir::new();
+    let data = test_dir.path("data");
     let server = Server::start(&data, &["--access-control"]);
-    std::fs::write(place.path("ada.txt"), "s\u{e9}cret: 1\r\n").unwrap();
+    std::fs::write(test_dir.path("ada.txt"), "s\u{e9}cret: 1\r\n").unwrap();
     let secret = data.join("admin-secret");
     let at = ["--server", &server.address];
     let admin = [
@@ -21,7 +21,7 @@ fn the_command_creates_users_and_logs_in() {
         "--password-file",
         secret.to_str().unwrap(),
     ];
-    let run = |args: &[&str], who: &[&str]| place.run(&[args, &at, who].concat());
+    let run = |args: &[&str], who: &[&str]| test_dir.run(&[args, &at, who].concat());
     let refused = run(&["put", "a", "1"], &[]).fails(2);
     assert!(refused.stderr.contains("--user NAME"), "{refused:?}");
     let make = [
@@ -47,7 +47,7 @@ fn the_command_creates_users_and_logs_in() {
     .ok();
     run(&["user", "set", "bob", "--role", "reader"], &admin).ok();
     let token = run(&["user", "token", "bob", "ci"], &admin).ok();
-    std::fs::write(place.path("token"), token).unwrap();
+    std::fs::write(test_dir.path("token"), token).unwrap();
     let bob = ["--token-file", "token"];
     assert_eq!(run(&["get", "a"], &bob).ok(), b"1");
     run(&["get", "b"], &bob).fails(2);
@@ -63,11 +63,11 @@ fn the_command_creates_users_and_logs_in() {
 
 #[test]
 fn nodes_join_by_a_token_and_know_the_same_users() {
-    let place = TestDir::new();
-    std::fs::write(place.path("join"), "a secret that nobody guesses\n").unwrap();
-    let token = place.path("join").to_str().unwrap().to_owned();
-    let mut one = Node::new(&place, "n1");
-    let mut two = Node::new(&place, "n2");
+    let test_dir = TestDir::new();
+    std::fs::write(test_dir.path("join"), "a secret that nobody guesses\n").unwrap();
+    let token = test_dir.path("join").to_str().unwrap().to_owned();
+    let mut one = Node::new(&test_dir, "n1");
+    let mut two = Node::new(&test_dir, "n2");
     one.flags(&[
         "--access-control",
         "--init-cluster",
@@ -78,7 +78,7 @@ fn nodes_join_by_a_token_and_know_the_same_users() {
     one.wait_until_ready();
     two.flags(&["--access-control", "--join", &one.http]);
     two.start();
-    two.wait_until_it_says("join_token_file");
+    two.wait_for_log("join_token_file");
     assert_eq!(two.stop(), 0);
     two.flags(&[
         "--access-control",
@@ -99,7 +99,7 @@ fn nodes_join_by_a_token_and_know_the_same_users() {
         "--password-file",
         &of_one,
     ];
-    std::fs::write(place.path("pw"), "x").unwrap();
+    std::fs::write(test_dir.path("pw"), "x").unwrap();
     let make = [
         "user",
         "set",
@@ -111,21 +111,21 @@ fn nodes_join_by_a_token_and_know_the_same_users() {
         "--grant",
         "write",
     ];
-    let early = place.run(&[&make[..], &admin].concat());
+    let early = test_dir.run(&[&make[..], &admin].concat());
     assert!(early.stderr.contains("firn cluster upgrade"), "{early:?}");
     until("the cluster is not raised", || {
-        let raised = place.run(&[&["cluster", "upgrade", "--yes"][..], &admin].concat());
+        let raised = test_dir.run(&[&["cluster", "upgrade", "--yes"][..], &admin].concat());
         (raised.code == 0).then_some(())
     });
-    place.run(&[&make[..], &admin].concat()).ok();
+    test_dir.run(&[&make[..], &admin].concat()).ok();
     let ada = ["--user", "ada", "--password-file", "pw"];
-    place
+    test_dir
         .run(&[&["put", "a", "1", "--server", &one.http][..], &ada].concat())
         .ok();
     until("the other node does not know ada", || {
-        let got = place.run(&[&["get", "a", "--server", &two.http][..], &ada].concat());
+        let got = test_dir.run(&[&["get", "a", "--server", &two.http][..], &ada].concat());
         (got.stdout == b"1").then_some(())
     });
-    place.run(&["get", "a", "--server", &two.http]).fails(2);
-    assert!(read(&place.path("n1.log")).contains("admin-secret"));
+    test_dir.run(&["get", "a", "--server", &two.http]).fails(2);
+    assert!(read(&test_dir.path("n1.log")).contains("admin-secret"));
 }

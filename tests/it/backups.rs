@@ -1,66 +1,64 @@
 //! End-to-end tests of `firn backup` and `firn restore`.
 
-use std::time::Duration;
-
 use crate::process::{Server, TestDir};
 
 /// Runs a Redis command over HTTP and returns the reply as text.
-fn command(place: &TestDir, server: &Server, words: &[&str]) -> String {
+fn command(test_dir: &TestDir, server: &Server, words: &[&str]) -> String {
     let body = serde_json::to_vec(words).unwrap();
     let mut connection = crate::http::Connection::open(&server.address).unwrap();
     let reply = connection.request("POST", "/v1/command", &body).unwrap();
     assert!(
         reply.status < 300,
         "{words:?} in {:?}: {reply:?}",
-        place.dir
+        test_dir.dir
     );
     String::from_utf8(reply.body).unwrap()
 }
 
 #[test]
 fn a_store_is_backed_up_by_hand_and_restored() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("data"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("data"), &[]);
     let at = ["--server", &*server.address];
-    place.run(&[&["put", "a", "1"], &at[..]].concat()).ok();
-    place
+    test_dir.run(&[&["put", "a", "1"], &at[..]].concat()).ok();
+    test_dir
         .run(&[&["put", "session", "x", "--ttl", "1h"], &at[..]].concat())
         .ok();
     command(
-        &place,
+        &test_dir,
         &server,
         &["HSET", "user:7", "name", "Ada", "pin", "1234"],
     );
     command(
-        &place,
+        &test_dir,
         &server,
         &["HPEXPIRE", "user:7", "600000", "FIELDS", "1", "pin"],
     );
     // A hash field with a TTL is deleted, then recreated without one.
-    command(&place, &server, &["HSET", "again", "f", "1"]);
+    command(&test_dir, &server, &["HSET", "again", "f", "1"]);
     command(
-        &place,
+        &test_dir,
         &server,
         &["HPEXPIRE", "again", "600000", "FIELDS", "1", "f"],
     );
-    command(&place, &server, &["DEL", "again"]);
-    command(&place, &server, &["HSET", "again", "f", "2"]);
-    std::fs::write(place.path("key"), "a key of thirty-two characters..\r\n").unwrap();
+    command(&test_dir, &server, &["DEL", "again"]);
+    command(&test_dir, &server, &["HSET", "again", "f", "2"]);
+    std::fs::write(test_dir.path("key"), "a key of thirty-two characters..\r\n").unwrap();
     let key = ["--key-file", "key"];
-    let backup = |more: &[&str]| place.run(&[&["backup", "there"], more, &key[..]].concat());
+    let backup = |more: &[&str]| test_dir.run(&[&["backup", "there"], more, &key[..]].concat());
     let first = backup(&at);
     assert!(first.text().contains("of which"), "{first:?}");
     first.ok();
-    place.run(&[&["put", "a", "2"], &at[..]].concat()).ok();
+    test_dir.run(&[&["put", "a", "2"], &at[..]].concat()).ok();
     backup(&at).ok();
 
     // A missing or wrong encryption key is reported.
-    let refused = place.run(&["backup", "list", "there"]).fails(2);
+    let refused = test_dir.run(&["backup", "list", "there"]).fails(2);
     assert!(
         refused.stderr.contains("a key file is required"),
         "{refused:?}"
     );
-    let list = place.run(&[
+    let list = test_dir.run(&[
         "backup",
         "list",
         "there",
@@ -72,26 +70,26 @@ fn a_store_is_backed_up_by_hand_and_restored() {
     let list: serde_json::Value = serde_json::from_slice(&list.ok()).unwrap();
     let first_ms = list[0]["time_ms"].as_u64().unwrap();
     assert_eq!(list.as_array().unwrap().len(), 2);
-    let clean = place.run(&["backup", "verify", "there", "--key-file", "key"]);
+    let clean = test_dir.run(&["backup", "verify", "there", "--key-file", "key"]);
     assert!(clean.text().starts_with("clean: 2 backups"), "{clean:?}");
 
     let restore = |target: &str, more: &[&str]| {
-        place.run(&[&["restore", "there", target], more, &key[..]].concat())
+        test_dir.run(&[&["restore", "there", target], more, &key[..]].concat())
     };
     restore("new", &[]).ok();
     let again = restore("new", &[]).fails(2);
     assert!(again.stderr.contains("exists already"), "{again:?}");
-    let moment = chrono::DateTime::from_timestamp_millis(first_ms as i64);
-    let moment = moment.unwrap().to_rfc3339();
-    restore("old", &["--at", &moment]).ok();
+    let restore_point = chrono::DateTime::from_timestamp_millis(first_ms as i64);
+    let restore_point = restore_point.unwrap().to_rfc3339();
+    restore("old", &["--at", &restore_point]).ok();
     for (dir, value) in [("new", b"2"), ("old", b"1")] {
-        assert_eq!(place.run(&["get", "a", "--data-dir", dir]).ok(), value);
+        assert_eq!(test_dir.run(&["get", "a", "--data-dir", dir]).ok(), value);
     }
 
     // The restored store is an ordinary store, and its TTLs keep counting down.
-    let restored = Server::start(&place.path("old"), &[]);
+    let restored = Server::start(&test_dir.path("old"), &[]);
     let left = |words: &[&str]| -> u64 {
-        let reply = command(&place, &restored, words);
+        let reply = command(&test_dir, &restored, words);
         let digits: String = reply.chars().filter(char::is_ascii_digit).collect();
         digits.parse().unwrap()
     };
@@ -99,17 +97,31 @@ fn a_store_is_backed_up_by_hand_and_restored() {
     assert!((3_300_000..=3_600_000).contains(&session), "{session}");
     let pin = left(&["HPTTL", "user:7", "FIELDS", "1", "pin"]);
     assert!((300_000..=600_000).contains(&pin), "{pin}");
-    assert!(command(&place, &restored, &["HGET", "user:7", "name"]).contains("Ada"));
-    assert!(command(&place, &restored, &["HPTTL", "again", "FIELDS", "1", "f"]).contains("-1"));
+    assert!(command(&test_dir, &restored, &["HGET", "user:7", "name"]).contains("Ada"));
+    assert!(
+        command(
+            &test_dir,
+            &restored,
+            &["HPTTL", "again", "FIELDS", "1", "f"]
+        )
+        .contains("-1")
+    );
     drop(restored);
 
     // Restore an old version of one key into a separate namespace of the running store.
     let back = [
-        "restore", "there", "--at", &moment, "--prefix", "a", "--ns", "rescued",
+        "restore",
+        "there",
+        "--at",
+        &restore_point,
+        "--prefix",
+        "a",
+        "--ns",
+        "rescued",
     ];
-    place.run(&[&back[..], &at[..], &key[..]].concat()).ok();
+    test_dir.run(&[&back[..], &at[..], &key[..]].concat()).ok();
     let get = |ns: &str| {
-        place
+        test_dir
             .run(&[&["get", "a", "--ns", ns], &at[..]].concat())
             .ok()
     };
@@ -121,10 +133,10 @@ fn a_store_is_backed_up_by_hand_and_restored() {
 
 #[test]
 fn users_are_restored_only_on_request() {
-    let place = TestDir::new();
-    let data = place.path("data");
+    let test_dir = TestDir::new();
+    let data = test_dir.path("data");
     let server = Server::start(&data, &["--access-control"]);
-    std::fs::write(place.path("ada.txt"), "a long password\n").unwrap();
+    std::fs::write(test_dir.path("ada.txt"), "a long password\n").unwrap();
     let secret = data.join("admin-secret");
     let admin = [
         "--user",
@@ -142,25 +154,25 @@ fn users_are_restored_only_on_request() {
         "--grant",
         "read",
     ];
-    place.run(&[&make[..], &at, &admin].concat()).ok();
-    place
+    test_dir.run(&[&make[..], &at, &admin].concat()).ok();
+    test_dir
         .run(&[&["backup", "there"], &at[..]].concat())
         .fails(2);
-    place
+    test_dir
         .run(&[&["backup", "there"], &at[..], &admin].concat())
         .ok();
     drop(server);
-    let without = place.run(&["restore", "there", "without"]);
+    let without = test_dir.run(&["restore", "there", "without"]);
     assert!(
         without.stderr.contains("users and roles were not restored"),
         "{without:?}"
     );
-    place
+    test_dir
         .run(&["restore", "there", "with", "--with-users"])
         .ok();
     for (dir, code) in [("without", 0), ("with", 2)] {
-        let server = Server::start(&place.path(dir), &[]);
-        place
+        let server = Server::start(&test_dir.path(dir), &[]);
+        test_dir
             .run(&["scan", "--server", &server.address])
             .fails(code);
     }

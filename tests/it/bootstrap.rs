@@ -6,9 +6,9 @@ use crate::nodes::{Node, wait_until_whole};
 use crate::process::TestDir;
 
 /// Three nodes with identical flags, so each node's `--join` list includes itself.
-fn with_one_script(place: &TestDir) -> Vec<Node> {
+fn with_one_script(test_dir: &TestDir) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
-        .map(|at| Node::new(place, &format!("n{at}")))
+        .map(|at| Node::new(test_dir, &format!("n{at}")))
         .collect();
     let all: Vec<String> = nodes.iter().map(|node| node.http.clone()).collect();
     for node in &mut nodes {
@@ -24,16 +24,20 @@ fn clusters(nodes: &[Node]) -> BTreeSet<String> {
 
 #[test]
 fn nodes_that_are_started_together_are_one_cluster() {
-    let place = TestDir::new();
-    let mut nodes = with_one_script(&place);
+    let test_dir = TestDir::new();
+    let mut nodes = with_one_script(&test_dir);
     nodes[0].start();
     nodes[1].start();
     // Bootstrap waits for the third node, which might already be a member of a cluster with data.
     let third = nodes[2].http.clone();
-    let page = nodes[0].wait_until_it_says(&format!("waiting for: {third}"));
+    let page = nodes[0].wait_for_log(&format!("waiting for: {third}"));
     assert!(!page.contains(&nodes[1].http), "{page}");
-    nodes[1].wait_until_it_says(&third);
-    assert!(nodes[0].said().contains(&third), "{}", nodes[0].said());
+    nodes[1].wait_for_log(&third);
+    assert!(
+        nodes[0].log_text().contains(&third),
+        "{}",
+        nodes[0].log_text()
+    );
     let refused = nodes[0].ask("PUT", "/v1/keys/a", b"lost");
     assert_eq!(refused.status, 503);
     assert_eq!(nodes[0].ask("GET", "/livez", b"").status, 200);
@@ -52,7 +56,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     }
     std::fs::remove_dir_all(&nodes[0].dir).unwrap();
     nodes[0].start();
-    nodes[0].wait_until_it_says(&third);
+    nodes[0].wait_for_log(&third);
     assert_eq!(nodes[0].ask("PUT", "/v1/keys/b", b"lost").status, 503);
     nodes[1].start();
     nodes[2].start();
@@ -66,11 +70,11 @@ fn nodes_that_are_started_together_are_one_cluster() {
 
 #[test]
 fn a_node_that_waits_for_others_can_be_stopped() {
-    let place = TestDir::new();
-    let mut node = Node::new(&place, "n1");
+    let test_dir = TestDir::new();
+    let mut node = Node::new(&test_dir, "n1");
     node.flags(&["--init-cluster", "--join", "127.0.0.1:1"]);
     node.start();
-    node.wait_until_it_says("waiting for: 127.0.0.1:1");
+    node.wait_for_log("waiting for: 127.0.0.1:1");
     assert_eq!(node.stop(), 0);
     // Without `--join`, the node bootstraps immediately.
     node.flags(&["--init-cluster"]);
@@ -80,8 +84,8 @@ fn a_node_that_waits_for_others_can_be_stopped() {
 
 #[test]
 fn a_removed_node_reports_its_removal() {
-    let place = TestDir::new();
-    let mut nodes = crate::nodes::three(&place);
+    let test_dir = TestDir::new();
+    let mut nodes = crate::nodes::three(&test_dir);
     let id = nodes[2].json("/v1/cluster")["node"].to_string();
     nodes[2].kill();
     let remove = [
@@ -92,14 +96,14 @@ fn a_removed_node_reports_its_removal() {
         "--server",
         &nodes[0].http,
     ];
-    place.run(&remove).ok();
+    test_dir.run(&remove).ok();
     nodes[2].start();
-    let page = nodes[2].wait_until_it_says("was removed from the cluster");
+    let page = nodes[2].wait_for_log("was removed from the cluster");
     assert!(page.contains("empty its data_dir"), "{page}");
-    let said = nodes[2].said();
+    let log_text = nodes[2].log_text();
     assert!(
-        said.contains("ERROR") && said.contains("was removed"),
-        "{said}"
+        log_text.contains("ERROR") && log_text.contains("was removed"),
+        "{log_text}"
     );
     // Following the advice in the error lets the node rejoin.
     nodes[2].kill();
@@ -116,6 +120,6 @@ fn a_removed_node_reports_its_removal() {
         "--server",
         &nodes[0].http,
     ];
-    place.run(&remove).ok();
-    nodes[2].wait_until_it_says("was removed from the cluster");
+    test_dir.run(&remove).ok();
+    nodes[2].wait_for_log("was removed from the cluster");
 }

@@ -23,8 +23,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn place_with_odd_values() -> TestDir {
-    let place = TestDir::new();
+fn dir_with_odd_values() -> TestDir {
+    let test_dir = TestDir::new();
     for (key, value) in odd_values() {
         let args = [
             "put",
@@ -35,14 +35,14 @@ fn place_with_odd_values() -> TestDir {
             &hex(&key),
             "-",
         ];
-        place.run_with(&args, &value).ok();
+        test_dir.run_with(&args, &value).ok();
     }
-    place
+    test_dir
 }
 
 #[test]
 fn values_round_trip_byte_for_byte() {
-    let place = place_with_odd_values();
+    let test_dir = dir_with_odd_values();
     for (key, value) in odd_values() {
         let args = [
             "get",
@@ -52,54 +52,56 @@ fn values_round_trip_byte_for_byte() {
             "hex",
             &hex(&key),
         ];
-        assert_eq!(place.run(&args).ok(), value);
+        assert_eq!(test_dir.run(&args).ok(), value);
     }
-    fs::write(place.path("file"), b"from a file\0").unwrap();
-    place
+    fs::write(test_dir.path("file"), b"from a file\0").unwrap();
+    test_dir
         .run(&["put", "--data-dir", "d", "k", "--file", "file"])
         .ok();
     assert_eq!(
-        place.run(&["get", "--data-dir", "d", "k"]).ok(),
+        test_dir.run(&["get", "--data-dir", "d", "k"]).ok(),
         b"from a file\0"
     );
-    place.run(&["put", "--data-dir", "d", "k", "argument"]).ok();
+    test_dir
+        .run(&["put", "--data-dir", "d", "k", "argument"])
+        .ok();
     assert_eq!(
-        place.run(&["get", "--data-dir", "d", "k"]).ok(),
+        test_dir.run(&["get", "--data-dir", "d", "k"]).ok(),
         b"argument"
     );
 }
 
 #[test]
 fn a_missing_key_is_exit_code_one() {
-    let place = TestDir::new();
-    place.run(&["put", "--data-dir", "d", "a", "1"]).ok();
-    let ended = place.run(&["get", "--data-dir", "d", "b"]).fails(1);
+    let test_dir = TestDir::new();
+    test_dir.run(&["put", "--data-dir", "d", "a", "1"]).ok();
+    let ended = test_dir.run(&["get", "--data-dir", "d", "b"]).fails(1);
     assert!(ended.stdout.is_empty());
     assert!(ended.stderr.contains("no key b"), "{}", ended.stderr);
-    place
+    test_dir
         .run(&["del", "--data-dir", "d", "a", "never-there"])
         .ok();
-    place.run(&["get", "--data-dir", "d", "a"]).fails(1);
+    test_dir.run(&["get", "--data-dir", "d", "a"]).fails(1);
 }
 
 #[test]
 fn conditions() {
-    let place = TestDir::new();
-    let put = |args: &[&str]| place.run(&[&["put", "--data-dir", "d"], args].concat());
+    let test_dir = TestDir::new();
+    let put = |args: &[&str]| test_dir.run(&[&["put", "--data-dir", "d"], args].concat());
     put(&["k", "0", "--if-exists"]).fails(1);
     let version = put(&["k", "1", "--if-absent", "--print-version"]).ok();
     let version = String::from_utf8(version).unwrap().trim().to_owned();
     put(&["k", "2", "--if-absent"]).fails(1);
     put(&["k", "2", "--if-version", "999999"]).fails(1);
-    assert_eq!(place.run(&["get", "--data-dir", "d", "k"]).ok(), b"1");
+    assert_eq!(test_dir.run(&["get", "--data-dir", "d", "k"]).ok(), b"1");
     put(&["k", "2", "--if-version", &version]).ok();
     put(&["k", "3", "--if-exists"]).ok();
-    assert_eq!(place.run(&["get", "--data-dir", "d", "k"]).ok(), b"3");
+    assert_eq!(test_dir.run(&["get", "--data-dir", "d", "k"]).ok(), b"3");
 }
 
 #[test]
 fn wrong_command_lines_are_exit_code_two() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     for args in [
         &["steal"][..],
         &[],
@@ -117,31 +119,33 @@ fn wrong_command_lines_are_exit_code_two() {
         &["import", "--data-dir", "d"],
         &["serve", "--no-such-flag"],
     ] {
-        place.run(args).fails(2);
+        test_dir.run(args).fails(2);
     }
     // None of the failed commands stored data.
-    assert!(!place.path("d").exists() || place.run(&["scan", "--data-dir", "d"]).ok().is_empty());
+    assert!(
+        !test_dir.path("d").exists() || test_dir.run(&["scan", "--data-dir", "d"]).ok().is_empty()
+    );
 }
 
 #[test]
 fn reading_makes_no_store() {
-    let place = TestDir::new();
-    assert_ne!(place.run(&["get", "--data-dir", "d", "k"]).code, 0);
-    assert_ne!(place.run(&["scan", "--data-dir", "d"]).code, 0);
-    place.run(&["verify", "--data-dir", "d"]).fails(2);
-    place.run(&["inspect", "--data-dir", "d"]).fails(2);
-    assert!(!place.path("d").exists());
+    let test_dir = TestDir::new();
+    assert_ne!(test_dir.run(&["get", "--data-dir", "d", "k"]).code, 0);
+    assert_ne!(test_dir.run(&["scan", "--data-dir", "d"]).code, 0);
+    test_dir.run(&["verify", "--data-dir", "d"]).fails(2);
+    test_dir.run(&["inspect", "--data-dir", "d"]).fails(2);
+    assert!(!test_dir.path("d").exists());
 }
 
 #[test]
 fn scans() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let lines = b"a\t1\nb/1\t2\nb/2\t3\nb0\t4\nc\t5\n";
-    place
+    test_dir
         .run_with(&["import", "--data-dir", "d", "--from", "lines"], lines)
         .ok();
     let scan = |args: &[&str]| {
-        let ended = place.run(&[&["scan", "--data-dir", "d"], args].concat());
+        let ended = test_dir.run(&[&["scan", "--data-dir", "d"], args].concat());
         String::from_utf8(ended.ok()).unwrap()
     };
     assert_eq!(scan(&[]).as_bytes(), lines);
@@ -178,9 +182,9 @@ fn scans() {
 
 #[test]
 fn a_closed_pipe_is_no_failure() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let lines: String = (0..20_000).map(|i| format!("key{i:06}\tvalue\n")).collect();
-    place
+    test_dir
         .run_with(
             &["import", "--data-dir", "d", "--from", "lines"],
             lines.as_bytes(),
@@ -188,7 +192,7 @@ fn a_closed_pipe_is_no_failure() {
         .ok();
     let mut child = crate::process::command()
         .args(["scan", "--data-dir"])
-        .arg(place.path("d"))
+        .arg(test_dir.path("d"))
         .stdout(std::process::Stdio::piped())
         .stderr(std::process::Stdio::piped())
         .spawn()
@@ -204,8 +208,8 @@ fn a_closed_pipe_is_no_failure() {
 }
 
 /// Names of the temporary files of unfinished exports.
-fn partials(place: &TestDir) -> Vec<String> {
-    let names = fs::read_dir(place.dir.path()).unwrap();
+fn partials(test_dir: &TestDir) -> Vec<String> {
+    let names = fs::read_dir(test_dir.dir.path()).unwrap();
     names
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .filter(|name| name.ends_with(".partial"))
@@ -216,45 +220,45 @@ fn partials(place: &TestDir) -> Vec<String> {
 #[test]
 fn broken_exports_leave_nothing() {
     child::stop_ignoring_signals();
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     for (signal, code) in [("INT", 130), ("TERM", 143), ("HUP", 129)] {
         // A server that takes the request and never answers.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
         let mut export = command()
             .args(["export", "--server", &address, "--output", "out"])
-            .current_dir(place.dir.path())
+            .current_dir(test_dir.dir.path())
             .spawn()
             .unwrap();
         let _asked = silent.accept().unwrap();
-        while partials(&place).is_empty() {
+        while partials(&test_dir).is_empty() {
             std::thread::yield_now();
         }
         child::signal(&export, signal);
         assert_eq!(export.wait_or_kill().code(), Some(code));
-        assert!(partials(&place).is_empty() && !place.path("out").exists());
+        assert!(partials(&test_dir).is_empty() && !test_dir.path("out").exists());
     }
-    let nobody = ["export", "--server", "127.0.0.1:1", "--output", "out"];
-    place.run(&nobody).fails(3);
-    assert!(partials(&place).is_empty() && !place.path("out").exists());
+    let unreachable = ["export", "--server", "127.0.0.1:1", "--output", "out"];
+    test_dir.run(&unreachable).fails(3);
+    assert!(partials(&test_dir).is_empty() && !test_dir.path("out").exists());
 }
 
 #[test]
 fn exports_round_trip() {
-    let place = place_with_odd_values();
-    let all = place
+    let test_dir = dir_with_odd_values();
+    let all = test_dir
         .run(&["scan", "--data-dir", "d", "--format", "text"])
         .ok();
     for (format, kind) in [("ndjson", "ndjson"), ("dump", "dump")] {
-        let export = place
+        let export = test_dir
             .run(&["export", "--data-dir", "d", "--format", format])
             .ok();
         let copy = format!("copy-{kind}");
-        place
+        test_dir
             .run_with(&["import", "--data-dir", &copy, "--from", kind], &export)
             .ok();
         assert_eq!(
-            place.run(&["scan", "--data-dir", &copy]).ok(),
+            test_dir.run(&["scan", "--data-dir", &copy]).ok(),
             all,
             "{format}"
         );
@@ -267,23 +271,23 @@ fn exports_round_trip() {
             "--output",
             "out",
         ];
-        place.run(&file).ok();
-        assert_eq!(fs::read(place.path("out")).unwrap(), export);
+        test_dir.run(&file).ok();
+        assert_eq!(fs::read(test_dir.path("out")).unwrap(), export);
         // A truncated export is refused, or reported as having no trailer.
         let cut = &export[..export.len() - 10];
-        let ended = place.run_with(&["import", "--data-dir", "cut", "--from", kind], cut);
+        let ended = test_dir.run_with(&["import", "--data-dir", "cut", "--from", kind], cut);
         assert!(
             ended.code != 0 || ended.stderr.contains("no trailer"),
             "{ended:?}"
         );
     }
-    assert!(partials(&place).is_empty());
-    let mut damaged = place
+    assert!(partials(&test_dir).is_empty());
+    let mut damaged = test_dir
         .run(&["export", "--data-dir", "d", "--format", "dump"])
         .ok();
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
-    place
+    test_dir
         .run_with(&["import", "--data-dir", "x", "--from", "dump"], &damaged)
         .fails(5);
 }
@@ -292,12 +296,12 @@ fn exports_round_trip() {
 #[test]
 fn exports_follow_links_and_special_files() {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
-    let place = TestDir::new();
-    place.run(&["put", "--data-dir", "d", "k", "v"]).ok();
-    let export = |out: &str| place.run(&["export", "--data-dir", "d", "--output", out]);
-    let expected = place.run(&["export", "--data-dir", "d"]).ok();
+    let test_dir = TestDir::new();
+    test_dir.run(&["put", "--data-dir", "d", "k", "v"]).ok();
+    let export = |out: &str| test_dir.run(&["export", "--data-dir", "d", "--output", out]);
+    let expected = test_dir.run(&["export", "--data-dir", "d"]).ok();
 
-    let pipe = place.path("pipe");
+    let pipe = test_dir.path("pipe");
     let made = std::process::Command::new("mkfifo").arg(&pipe).status();
     assert!(made.unwrap().success());
     let reader = std::thread::spawn({
@@ -309,24 +313,30 @@ fn exports_follow_links_and_special_files() {
     assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
     export("/dev/null").ok();
 
-    fs::create_dir(place.path("sub")).unwrap();
-    fs::write(place.path("sub/old"), b"{\"end\":true,\"count\":0}\n").unwrap();
-    fs::set_permissions(place.path("sub/old"), fs::Permissions::from_mode(0o600)).unwrap();
-    symlink("sub/old", place.path("link")).unwrap();
-    symlink("sub/new", place.path("dangling")).unwrap();
+    fs::create_dir(test_dir.path("sub")).unwrap();
+    fs::write(test_dir.path("sub/old"), b"{\"end\":true,\"count\":0}\n").unwrap();
+    fs::set_permissions(test_dir.path("sub/old"), fs::Permissions::from_mode(0o600)).unwrap();
+    symlink("sub/old", test_dir.path("link")).unwrap();
+    symlink("sub/new", test_dir.path("dangling")).unwrap();
     for (link, target) in [("link", "sub/old"), ("dangling", "sub/new")] {
         export(link).ok();
-        assert_eq!(fs::read(place.path(target)).unwrap(), expected);
-        assert!(fs::symlink_metadata(place.path(link)).unwrap().is_symlink());
+        assert_eq!(fs::read(test_dir.path(target)).unwrap(), expected);
+        assert!(
+            fs::symlink_metadata(test_dir.path(link))
+                .unwrap()
+                .is_symlink()
+        );
     }
-    let mode = fs::metadata(place.path("sub/old")).unwrap().permissions();
+    let mode = fs::metadata(test_dir.path("sub/old"))
+        .unwrap()
+        .permissions();
     assert_eq!(mode.mode() & 0o777, 0o600);
     // An existing `.partial` file belongs to the user and is left unchanged.
-    fs::write(place.path("out.partial"), b"mine").unwrap();
+    fs::write(test_dir.path("out.partial"), b"mine").unwrap();
     export("out").ok();
-    assert_eq!(fs::read(place.path("out.partial")).unwrap(), b"mine");
+    assert_eq!(fs::read(test_dir.path("out.partial")).unwrap(), b"mine");
     export("sub").fails(2);
-    symlink("loop", place.path("loop")).unwrap();
+    symlink("loop", test_dir.path("loop")).unwrap();
     export("loop").fails(2);
 }
 
@@ -346,16 +356,16 @@ Version: 3
 
 #[test]
 fn stanzas_round_trip_byte_for_byte() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let import = ["import", "--data-dir", "d", "--from", "deb822", "-"];
-    let ended = place.run_with(&import, STANZAS.as_bytes());
+    let ended = test_dir.run_with(&import, STANZAS.as_bytes());
     assert!(
         ended.stderr.contains("1 duplicate keys, the first is zlib"),
         "{}",
         ended.stderr
     );
     ended.ok();
-    let values = place
+    let values = test_dir
         .run(&["scan", "--data-dir", "d", "--values", "--separator", "\\n"])
         .ok();
     let expected = "Package: apt\nVersion: 2\n\nPackage: zlib\nVersion: 3\n\n";
@@ -369,34 +379,34 @@ fn stanzas_round_trip_byte_for_byte() {
         "--key-field",
         "version",
     ];
-    place.run_with(&other, STANZAS.as_bytes()).ok();
+    test_dir.run_with(&other, STANZAS.as_bytes()).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "v", "--keys"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "v", "--keys"]).ok(),
         b"1\n2\n3\n"
     );
     // A stanza without the key field fails the import, or is skipped with `--skip-bad`.
     let bad = "Package: a\n\nNo: key\n\nPackage: b\n";
     let import = ["import", "--data-dir", "e", "--from", "deb822"];
-    let ended = place.run_with(&import, bad.as_bytes()).fails(2);
+    let ended = test_dir.run_with(&import, bad.as_bytes()).fails(2);
     assert!(ended.stderr.contains("line 3"), "{}", ended.stderr);
     // If the first stanza lacks the key field, the error suggests `--key`.
-    let other = place.run_with(&import, b"Name: a\nOf: b\n").fails(2);
+    let other = test_dir.run_with(&import, b"Name: a\nOf: b\n").fails(2);
     assert!(other.stderr.contains("--key"), "{}", other.stderr);
     let skip = [&import[..], &["--skip-bad"]].concat();
-    place.run_with(&skip, bad.as_bytes()).ok();
+    test_dir.run_with(&skip, bad.as_bytes()).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "e", "--keys"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "e", "--keys"]).ok(),
         b"a\nb\n"
     );
 }
 
 #[test]
 fn directories_are_imported() {
-    let place = TestDir::new();
-    fs::create_dir_all(place.path("tree/sub")).unwrap();
-    fs::write(place.path("tree/one"), b"1").unwrap();
-    fs::write(place.path("tree/sub/two"), b"\x00\xff").unwrap();
-    fs::write(place.path("tree/empty"), b"").unwrap();
+    let test_dir = TestDir::new();
+    fs::create_dir_all(test_dir.path("tree/sub")).unwrap();
+    fs::write(test_dir.path("tree/one"), b"1").unwrap();
+    fs::write(test_dir.path("tree/sub/two"), b"\x00\xff").unwrap();
+    fs::write(test_dir.path("tree/empty"), b"").unwrap();
     let import = [
         "import",
         "--data-dir",
@@ -407,21 +417,23 @@ fn directories_are_imported() {
         "--prefix",
         "p/",
     ];
-    place.run(&import).ok();
+    test_dir.run(&import).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--keys"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--keys"]).ok(),
         b"p/empty\np/one\np/sub/two\n"
     );
     assert_eq!(
-        place.run(&["get", "--data-dir", "d", "p/sub/two"]).ok(),
+        test_dir.run(&["get", "--data-dir", "d", "p/sub/two"]).ok(),
         b"\x00\xff"
     );
-    place.run(&[&import[..], &["--repeat", "3"]].concat()).ok();
+    test_dir
+        .run(&[&import[..], &["--repeat", "3"]].concat())
+        .ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--count"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"12\n"
     );
-    place
+    test_dir
         .run(&["import", "--data-dir", "d", "--from", "dir", "not-there"])
         .fails(2);
 }
@@ -430,58 +442,61 @@ fn directories_are_imported() {
 #[test]
 fn links_are_imported_and_other_files_are_reported() {
     use std::os::unix::fs::symlink;
-    let place = TestDir::new();
-    fs::create_dir_all(place.path("tree/sub")).unwrap();
-    fs::create_dir_all(place.path("old")).unwrap();
-    fs::write(place.path("elsewhere"), b"1").unwrap();
-    symlink("../elsewhere", place.path("tree/link")).unwrap();
-    symlink("nowhere", place.path("tree/broken")).unwrap();
-    symlink("sub", place.path("tree/to-sub")).unwrap();
+    let test_dir = TestDir::new();
+    fs::create_dir_all(test_dir.path("tree/sub")).unwrap();
+    fs::create_dir_all(test_dir.path("old")).unwrap();
+    fs::write(test_dir.path("elsewhere"), b"1").unwrap();
+    symlink("../elsewhere", test_dir.path("tree/link")).unwrap();
+    symlink("nowhere", test_dir.path("tree/broken")).unwrap();
+    symlink("sub", test_dir.path("tree/to-sub")).unwrap();
     let made = std::process::Command::new("mkfifo")
-        .arg(place.path("tree/pipe"))
+        .arg(test_dir.path("tree/pipe"))
         .status();
     assert!(made.unwrap().success());
-    let ended = place.run(&["import", "--data-dir", "d", "--from", "dir", "tree"]);
+    let ended = test_dir.run(&["import", "--data-dir", "d", "--from", "dir", "tree"]);
     assert!(
         ended.stderr.contains("3 paths") && ended.stderr.contains("tree/broken"),
         "{}",
         ended.stderr
     );
     ended.ok();
-    assert_eq!(place.run(&["scan", "--data-dir", "d"]).ok(), b"link\t1\n");
-    fs::write(place.path("elsewhere"), b"a:1\n").unwrap();
-    symlink("../elsewhere", place.path("old/wal_1.log")).unwrap();
+    assert_eq!(
+        test_dir.run(&["scan", "--data-dir", "d"]).ok(),
+        b"link\t1\n"
+    );
+    fs::write(test_dir.path("elsewhere"), b"a:1\n").unwrap();
+    symlink("../elsewhere", test_dir.path("old/wal_1.log")).unwrap();
     let old = ["import", "--data-dir", "e", "--from", "kv-json", "old"];
-    place.run(&old).ok();
-    assert_eq!(place.run(&["scan", "--data-dir", "e"]).ok(), b"a\t1\n");
+    test_dir.run(&old).ok();
+    assert_eq!(test_dir.run(&["scan", "--data-dir", "e"]).ok(), b"a\t1\n");
 }
 
 #[test]
 fn damaged_files_of_other_systems_are_reported() {
-    let place = TestDir::new();
-    fs::create_dir(place.path("old")).unwrap();
+    let test_dir = TestDir::new();
+    fs::create_dir(test_dir.path("old")).unwrap();
     let good = b"1700000000;1;1;a;1\n";
     let rest = b"1700000001;1;1;b;2\n";
     let file = [&good[..], b"1700000001;1;9;x;cut\n", rest].concat();
-    fs::write(place.path("old/1.dat"), &file).unwrap();
+    fs::write(test_dir.path("old/1.dat"), &file).unwrap();
     let import = ["import", "--data-dir", "d", "--from", "001", "old", "-q"];
-    let ended = place.run(&import).fails(5);
+    let ended = test_dir.run(&import).fails(5);
     assert!(
         ended.stderr.contains("1.dat: bytes 19 to 40 are damaged"),
         "{}",
         ended.stderr
     );
-    assert_eq!(place.run(&["scan", "--data-dir", "d"]).ok(), b"a\t1\n");
-    let ended = place.run(&[&import[..], &["--skip-bad"]].concat());
+    assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"a\t1\n");
+    let ended = test_dir.run(&[&import[..], &["--skip-bad"]].concat());
     assert!(ended.stderr.contains("are damaged"), "{}", ended.stderr);
     ended.ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d"]).ok(),
         b"a\t1\nb\t2\n"
     );
     // An incomplete last record is reported, but does not fail the import.
-    fs::write(place.path("old/1.dat"), &file[..35]).unwrap();
-    let ended = place.run(&import);
+    fs::write(test_dir.path("old/1.dat"), &file[..35]).unwrap();
+    let ended = test_dir.run(&import);
     assert!(
         ended.stderr.contains("incomplete last record at byte 19"),
         "{}",
@@ -491,16 +506,16 @@ fn damaged_files_of_other_systems_are_reported() {
     // The error for an oversized record names its file.
     let key = "k".repeat(70_000);
     let long = format!("1700000000;{};1;{key};1\n", key.len());
-    fs::write(place.path("old/1.dat"), long).unwrap();
-    let ended = place.run(&import).fails(4);
+    fs::write(test_dir.path("old/1.dat"), long).unwrap();
+    let ended = test_dir.run(&import).fails(4);
     assert!(ended.stderr.contains("in old/1.dat"), "{}", ended.stderr);
 }
 
 #[test]
 fn files_of_other_systems_are_imported() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let write = |name: &str, bytes: &[u8]| {
-        let path = place.path(name);
+        let path = test_dir.path(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     };
@@ -520,63 +535,64 @@ fn files_of_other_systems_are_imported() {
         "004/wal/wal-1.wal",
         b"{\"op\":\"put\",\"k\":\"ve\",\"v\":\"x\",\"ts\":1}\n",
     );
-    place
+    test_dir
         .run(&["put", "--data-dir", "d", "kept", "until 001 deletes it"])
         .ok();
     for kind in ["000", "001", "002", "003", "004"] {
-        place
+        test_dir
             .run(&["import", "--data-dir", "d", "--from", kind, kind])
             .ok();
     }
-    let all = place.run(&["scan", "--data-dir", "d"]).ok();
+    let all = test_dir.run(&["scan", "--data-dir", "d"]).ok();
     assert_eq!(all, b"kv\tx\npr\tx\nqu\tx\nv1\tx\nve\tx\n");
-    let none = place.run(&["import", "--data-dir", "d", "--from", "query", "001"]);
+    let none = test_dir.run(&["import", "--data-dir", "d", "--from", "query", "001"]);
     assert!(none.fails(2).stderr.contains("no file matches seg_*.dat"));
 }
 
 #[test]
 fn imports_resume_and_dry_run() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let import = ["import", "--data-dir", "d", "--from", "lines"];
-    let with = |args: &[&str]| place.run_with(&[&import[..], args].concat(), b"a\t1\nb\t2\nc\t3\n");
+    let with =
+        |args: &[&str]| test_dir.run_with(&[&import[..], args].concat(), b"a\t1\nb\t2\nc\t3\n");
     with(&["--dry-run"]).ok();
-    assert!(!place.path("d").exists());
+    assert!(!test_dir.path("d").exists());
     with(&["--skip", "2"]).ok();
-    assert_eq!(place.run(&["scan", "--data-dir", "d"]).ok(), b"c\t3\n");
-    let ended = place.run_with(&import, b"a\t1\nno tab\nc\t3\n").fails(2);
+    assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"c\t3\n");
+    let ended = test_dir.run_with(&import, b"a\t1\nno tab\nc\t3\n").fails(2);
     assert!(ended.stderr.contains("line 2"), "{}", ended.stderr);
-    let ended = place.run_with(&[&import[..], &["--quiet"]].concat(), b"a\t1\n");
+    let ended = test_dir.run_with(&[&import[..], &["--quiet"]].concat(), b"a\t1\n");
     assert!(ended.stderr.is_empty(), "{}", ended.stderr);
     let long = [b"k".repeat(70_000), b"\tv\n".to_vec()].concat();
-    let ended = place.run_with(&import, &long).fails(4);
+    let ended = test_dir.run_with(&import, &long).fails(4);
     assert!(ended.stderr.contains("key_bytes"), "{}", ended.stderr);
 }
 
 /// An import that ends early stores the complete records and prints how to resume.
 #[test]
 fn a_failed_import_explains_how_to_resume() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let import = |dir: &str, kind: &str, args: &[&str], input: &[u8]| {
         let all = [&["import", "--data-dir", dir, "--from", kind], args].concat();
-        place.run_with(&all, input)
+        test_dir.run_with(&all, input)
     };
-    let told = |ended: crate::process::Ended, stored: u64, skip: u64| {
-        let told = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
-        assert!(ended.stderr.contains(&told), "{}", ended.stderr);
+    let message = |ended: crate::process::Ended, stored: u64, skip: u64| {
+        let message = format!("{stored} entries are stored; to resume, pass --skip {skip}\n");
+        assert!(ended.stderr.contains(&message), "{}", ended.stderr);
     };
-    told(
+    message(
         import("a", "lines", &[], b"a\t1\nbad\nc\t3\n").fails(2),
         1,
         1,
     );
     // The resume position includes the skipped records, even after a failure in the first batch.
     let bad = b"a\t1\nb\t2\nbad\nd\t4\n";
-    told(import("b", "lines", &["--skip", "1"], bad).fails(2), 1, 2);
-    told(import("b", "lines", &["--skip", "2"], bad).fails(2), 0, 2);
+    message(import("b", "lines", &["--skip", "1"], bad).fails(2), 1, 2);
+    message(import("b", "lines", &["--skip", "2"], bad).fails(2), 0, 2);
     // Skipped records are not validated.
     import("b", "lines", &["--skip", "3"], bad).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "b"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "b"]).ok(),
         b"b\t2\nd\t4\n"
     );
     let ended = import("n", "lines", &["--dry-run"], bad).fails(2);
@@ -588,20 +604,20 @@ fn a_failed_import_explains_how_to_resume() {
         ended.stderr
     );
     // A truncated dump, and a wrong trailer.
-    let dump = place
+    let dump = test_dir
         .run(&["export", "--data-dir", "b", "--format", "dump"])
         .ok();
-    told(
+    message(
         import("c", "dump", &[], &dump[..dump.len() - 3]).fails(5),
         2,
         2,
     );
     assert_eq!(
-        place.run(&["scan", "--data-dir", "c"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "c"]).ok(),
         b"b\t2\nd\t4\n"
     );
     let short = b"{\"key\":\"a\",\"value\":\"1\"}\n{\"end\":true,\"count\":2}\n";
-    told(import("t", "ndjson", &[], short).fails(5), 1, 1);
+    message(import("t", "ndjson", &[], short).fails(5), 1, 1);
     // A missing directory yields no records, so there is no resume hint.
     let ended = import("x", "dir", &["nowhere"], b"").fails(2);
     assert!(!ended.stderr.contains("to resume"), "{}", ended.stderr);
@@ -612,11 +628,11 @@ fn a_failed_import_explains_how_to_resume() {
 fn an_interrupted_import_explains_how_to_resume() {
     use std::io::{Read as _, Write as _};
     use std::process::Stdio;
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let mut import = command()
         .args(["import", "--data-dir", "d", "--from", "lines"])
         .args(["--batch-size", "1", "--durability", "buffered"])
-        .current_dir(place.dir.path())
+        .current_dir(test_dir.dir.path())
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -631,20 +647,20 @@ fn an_interrupted_import_explains_how_to_resume() {
         .status();
     assert!(kill.unwrap().success());
     let mut stderr = String::new();
-    let mut told = import.stderr.take().unwrap();
-    told.read_to_string(&mut stderr).unwrap();
+    let mut message = import.stderr.take().unwrap();
+    message.read_to_string(&mut stderr).unwrap();
     assert_eq!(import.wait_or_kill().code(), Some(143), "{stderr}");
     let (_, skip) = stderr.trim().rsplit_once(' ').unwrap();
     let skip: u64 = skip.parse().expect(&stderr);
     assert!(skip > 0, "{stderr}");
-    let count = place.run(&["scan", "--data-dir", "d", "--count"]).ok();
+    let count = test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok();
     let count: u64 = String::from_utf8(count).unwrap().trim().parse().unwrap();
     assert!(count >= skip, "{count} of {skip}");
 }
 
 #[test]
 fn flags_of_other_formats_are_refused() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     for (args, words) in [
         (&["--from", "kv-json"][..], "pass a directory"),
         (&["--format", "dir", "-"], "pass a directory"),
@@ -652,22 +668,22 @@ fn flags_of_other_formats_are_refused() {
         (&["--from", "lines", "--key", "x"], "--key requires"),
     ] {
         let all = [&["import", "--data-dir", "d"], args].concat();
-        let ended = place.run(&all).fails(2);
+        let ended = test_dir.run(&all).fails(2);
         assert!(ended.stderr.contains(words), "{}", ended.stderr);
     }
 }
 
 #[test]
 fn batches_are_atomic() {
-    let place = TestDir::new();
-    let batch = |text: &str| place.run_with(&["batch", "--data-dir", "d"], text.as_bytes());
+    let test_dir = TestDir::new();
+    let batch = |text: &str| test_dir.run_with(&["batch", "--data-dir", "d"], text.as_bytes());
     batch(
         "{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n\n\
          {\"op\":\"put\",\"key_b64\":\"/w==\",\"value_b64\":\"AA==\"}\n",
     )
     .ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d"]).ok(),
         b"a\t1\n\\xff\t\\x00\n"
     );
     // If one condition fails, no part of the batch is written.
@@ -677,11 +693,11 @@ fn batches_are_atomic() {
     )
     .fails(1);
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--count"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"2\n"
     );
     batch("{\"op\":\"delete_range\"}\n{\"op\":\"put\",\"key\":\"z\",\"value\":\"\"}\n").ok();
-    assert_eq!(place.run(&["scan", "--data-dir", "d"]).ok(), b"z\t\n");
+    assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"z\t\n");
     let ended =
         batch("{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\"steal\",\"key\":\"a\"}\n");
     assert!(ended.fails(2).stderr.contains("line 2"));
@@ -690,12 +706,12 @@ fn batches_are_atomic() {
 
 #[test]
 fn ranges_are_deleted_only_with_yes() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let lines = b"a\t1\nb/1\t2\nb/2\t3\nc\t4\n";
-    place
+    test_dir
         .run_with(&["import", "--data-dir", "d", "--from", "lines"], lines)
         .ok();
-    let del = |args: &[&str]| place.run(&[&["del", "--data-dir", "d"], args].concat());
+    let del = |args: &[&str]| test_dir.run(&[&["del", "--data-dir", "d"], args].concat());
     del(&["--prefix", "b/"]).fails(2);
     let ended = del(&["--prefix", "b/", "--dry-run"]);
     assert!(
@@ -704,90 +720,96 @@ fn ranges_are_deleted_only_with_yes() {
         ended.stderr
     );
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--count"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"4\n"
     );
     del(&["--prefix", "b/", "--yes"]).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--keys"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--keys"]).ok(),
         b"a\nc\n"
     );
     del(&["--start", "b", "--yes"]).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--keys"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--keys"]).ok(),
         b"a\n"
     );
     del(&["--prefix", "", "--yes"]).ok();
     del(&["--prefix", "", "--yes"]).ok();
     assert_eq!(
-        place.run(&["scan", "--data-dir", "d", "--count"]).ok(),
+        test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"0\n"
     );
 }
 
 #[test]
 fn namespaces() {
-    let place = TestDir::new();
-    place.run(&["ns", "create", "one", "--data-dir", "d"]).ok();
-    place
+    let test_dir = TestDir::new();
+    test_dir
+        .run(&["ns", "create", "one", "--data-dir", "d"])
+        .ok();
+    test_dir
         .run(&["ns", "create", "one", "--data-dir", "d"])
         .fails(1);
-    place
+    test_dir
         .run(&["put", "--data-dir", "d", "--ns", "one", "k", "in one"])
         .ok();
-    place
+    test_dir
         .run(&["put", "--data-dir", "d", "k", "in default"])
         .ok();
     assert_eq!(
-        place
+        test_dir
             .run(&["get", "--data-dir", "d", "--ns", "one", "k"])
             .ok(),
         b"in one"
     );
     assert_eq!(
-        place.run(&["ns", "list", "--data-dir", "d"]).ok(),
+        test_dir.run(&["ns", "list", "--data-dir", "d"]).ok(),
         b"default\none\n"
     );
-    place
+    test_dir
         .run(&["get", "--data-dir", "d", "--ns", "two", "k"])
         .fails(1);
-    place
+    test_dir
         .run(&["ns", "drop", "one", "--data-dir", "d"])
         .fails(2);
-    place
+    test_dir
         .run(&["ns", "drop", "one", "--data-dir", "d", "--yes"])
         .ok();
-    place
+    test_dir
         .run(&["ns", "drop", "one", "--data-dir", "d", "--yes"])
         .fails(1);
-    place
+    test_dir
         .run(&["ns", "drop", "default", "--data-dir", "d", "--yes"])
         .fails(2);
     assert_eq!(
-        place.run(&["get", "--data-dir", "d", "k"]).ok(),
+        test_dir.run(&["get", "--data-dir", "d", "k"]).ok(),
         b"in default"
     );
 }
 
 #[test]
 fn checkpoints_open() {
-    let place = place_with_odd_values();
-    place.run(&["checkpoint", "--data-dir", "d", "copy"]).ok();
-    let all = place.run(&["scan", "--data-dir", "d"]).ok();
-    place.run(&["put", "--data-dir", "d", "later", "x"]).ok();
-    assert_eq!(place.run(&["scan", "--data-dir", "copy"]).ok(), all);
+    let test_dir = dir_with_odd_values();
+    test_dir
+        .run(&["checkpoint", "--data-dir", "d", "copy"])
+        .ok();
+    let all = test_dir.run(&["scan", "--data-dir", "d"]).ok();
+    test_dir.run(&["put", "--data-dir", "d", "later", "x"]).ok();
+    assert_eq!(test_dir.run(&["scan", "--data-dir", "copy"]).ok(), all);
     assert_ne!(
-        place.run(&["checkpoint", "--data-dir", "d", "copy"]).code,
+        test_dir
+            .run(&["checkpoint", "--data-dir", "d", "copy"])
+            .code,
         0
     );
-    place.run(&["verify", "--data-dir", "copy"]).ok();
+    test_dir.run(&["verify", "--data-dir", "copy"]).ok();
 }
 
 #[test]
 fn inspection_changes_nothing() {
-    let place = place_with_odd_values();
+    let test_dir = dir_with_odd_values();
     let names = || {
-        let mut names: Vec<_> = fs::read_dir(place.path("d"))
+        let mut names: Vec<_> = fs::read_dir(test_dir.path("d"))
             .unwrap()
             .map(|entry| entry.unwrap())
             .map(|entry| (entry.file_name(), entry.metadata().unwrap().len()))
@@ -796,7 +818,7 @@ fn inspection_changes_nothing() {
         names
     };
     let before = names();
-    let json = place
+    let json = test_dir
         .run(&["inspect", "--data-dir", "d", "--files", "--format", "json"])
         .ok();
     let report: serde_json::Value = serde_json::from_slice(&json).unwrap();
@@ -808,13 +830,13 @@ fn inspection_changes_nothing() {
         "{report}"
     );
     assert!(report["files"].as_array().unwrap().len() >= 2);
-    place.run(&["inspect", "--data-dir", "d"]).ok();
+    test_dir.run(&["inspect", "--data-dir", "d"]).ok();
     assert_eq!(names(), before);
 }
 
 #[test]
 fn the_load_generator_reports() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let mixes =
         "fillseq,overwrite,readrandom,readmissing,readseq,readreverse,seek,mixed,deleterandom";
     let ycsb = "ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f";
@@ -830,7 +852,7 @@ fn the_load_generator_reports() {
             "--format",
             "json",
         ];
-        let json = place
+        let json = test_dir
             .run(&[&args[..], &["--durability", "buffered"]].concat())
             .ok();
         let report: serde_json::Value = serde_json::from_slice(&json).unwrap();
@@ -857,20 +879,20 @@ fn the_load_generator_reports() {
         "1000",
         "--quiet",
     ];
-    let ended = place.run(&rate);
+    let ended = test_dir.run(&rate);
     assert!(
         ended.text().contains("open loop, 1,000 operations/s"),
         "{ended:?}"
     );
     // The command leaves no files in the working directory.
-    assert_eq!(fs::read_dir(place.dir.path()).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(test_dir.dir.path()).unwrap().count(), 0);
 }
 
 #[test]
 fn the_configuration_is_one_table() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     fs::write(
-        place.path("firn.toml"),
+        test_dir.path("firn.toml"),
         "memory = \"64MiB\"\nhttp = \"127.0.0.1:1\"\n",
     )
     .unwrap();
@@ -880,7 +902,7 @@ fn the_configuration_is_one_table() {
                 .args(["config", "print", "--effective"])
                 .args(args)
                 .envs(env.iter().copied())
-                .current_dir(place.dir.path()),
+                .current_dir(test_dir.dir.path()),
         );
         (
             output.status.code(),
@@ -895,58 +917,60 @@ fn the_configuration_is_one_table() {
     let flag = [file, &["--memory", "66MiB"]].concat();
     assert!(print(&flag, env).1.contains("memory = \"66MiB\""));
     // The printed configuration is a valid configuration file.
-    fs::write(place.path("printed.toml"), print(&flag, env).1).unwrap();
+    fs::write(test_dir.path("printed.toml"), print(&flag, env).1).unwrap();
     assert_eq!(
         print(&["--config", "printed.toml"], &[]).1,
         print(&flag, env).1
     );
     assert_eq!(print(&[], &[("FIRN_MEMROY", "1GiB")]).0, Some(2));
-    fs::write(place.path("bad.toml"), "memroy = \"64MiB\"\n").unwrap();
-    let ended = place
+    fs::write(test_dir.path("bad.toml"), "memroy = \"64MiB\"\n").unwrap();
+    let ended = test_dir
         .run(&["config", "check", "--config", "bad.toml"])
         .fails(2);
     assert!(ended.stderr.contains("memroy"), "{}", ended.stderr);
-    place
+    test_dir
         .run(&["config", "check", "--config", "not-there.toml"])
         .fails(2);
-    place.run(&["config", "check", "--memory", "lots"]).fails(2);
-    place
+    test_dir
+        .run(&["config", "check", "--memory", "lots"])
+        .fails(2);
+    test_dir
         .run(&["config", "check", "--config", "firn.toml"])
         .ok();
 }
 
 #[test]
 fn generated_pages() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     for shell in ["bash", "zsh", "fish"] {
-        let script = place.run(&["completions", shell]).ok();
+        let script = test_dir.run(&["completions", shell]).ok();
         assert!(
             String::from_utf8(script).unwrap().contains("checkpoint"),
             "{shell}"
         );
     }
-    place.run(&["man", "--dir", "man"]).ok();
-    assert!(place.path("man/firn.1").exists() && place.path("man/firn-serve.1").exists());
+    test_dir.run(&["man", "--dir", "man"]).ok();
+    assert!(test_dir.path("man/firn.1").exists() && test_dir.path("man/firn-serve.1").exists());
     for (page, args) in [
         ("docs/cli.md", &["reference"][..]),
         ("docs/configuration.md", &["reference", "--settings"]),
     ] {
-        let printed = place.run(args).ok();
+        let printed = test_dir.run(args).ok();
         let stored = fs::read(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
         assert!(printed == stored, "{page} is stale: run `cargo xtask docs`");
     }
     for verb in [
         "serve", "get", "put", "del", "scan", "batch", "import", "export", "bench",
     ] {
-        let help = place.run(&[verb, "--help"]).ok();
+        let help = test_dir.run(&[verb, "--help"]).ok();
         assert!(!help.is_empty());
     }
 }
 
 #[test]
 fn doctor_runs_its_checks() {
-    let place = TestDir::new();
-    let ended = place.run(&["doctor", "--data-dir", "not/yet/there", "--format", "json"]);
+    let test_dir = TestDir::new();
+    let ended = test_dir.run(&["doctor", "--data-dir", "not/yet/there", "--format", "json"]);
     assert!(ended.code == 0 || ended.code == 1, "{ended:?}");
     let findings: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
     let advised = findings
@@ -956,32 +980,32 @@ fn doctor_runs_its_checks() {
         .any(|f| !f["advice"].is_null());
     assert_eq!(advised, ended.code == 1);
     assert!(findings.as_array().unwrap().len() >= 4);
-    assert_eq!(fs::read_dir(place.dir.path()).unwrap().count(), 0);
-    place.run(&["doctor", "--memory", "900TiB"]).fails(1);
+    assert_eq!(fs::read_dir(test_dir.dir.path()).unwrap().count(), 0);
+    test_dir.run(&["doctor", "--memory", "900TiB"]).fails(1);
 }
 
 #[test]
 fn no_server_is_exit_code_three() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let address = free_address();
-    let ended = place.run(&["get", "k", "--server", &address]).fails(3);
+    let ended = test_dir.run(&["get", "k", "--server", &address]).fails(3);
     assert!(ended.stderr.contains("firn serve"), "{}", ended.stderr);
-    place.run(&["health", "--server", &address]).fails(3);
+    test_dir.run(&["health", "--server", &address]).fails(3);
 }
 
 #[test]
 fn a_zero_ttl_is_refused() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let put = ["put", "--data-dir", "d", "k", "v", "--ttl", "0s"];
-    let ended = place.run(&put).fails(2);
+    let ended = test_dir.run(&put).fails(2);
     assert!(ended.stderr.contains("more than 0"), "{}", ended.stderr);
 }
 
 #[test]
 fn broken_json_is_named_by_the_line_of_the_file_alone() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let input = b"{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\n";
-    let ended = place
+    let ended = test_dir
         .run_with(&["batch", "--data-dir", "d"], input)
         .fails(2);
     assert!(ended.stderr.contains("line 2: "), "{}", ended.stderr);
@@ -990,21 +1014,21 @@ fn broken_json_is_named_by_the_line_of_the_file_alone() {
 
 #[test]
 fn a_tilde_is_expanded_in_flags_and_variables() {
-    let place = TestDir::new();
-    std::fs::write(place.path("firn.toml"), "http = \"127.0.0.1:1\"\n").unwrap();
+    let test_dir = TestDir::new();
+    std::fs::write(test_dir.path("firn.toml"), "http = \"127.0.0.1:1\"\n").unwrap();
     let run = |args: &[&str]| {
         let ended = child::output(
             command()
                 .args(args)
-                .current_dir(place.path(""))
-                .env("HOME", place.path(""))
+                .current_dir(test_dir.path(""))
+                .env("HOME", test_dir.path(""))
                 .env("FIRN_CONFIG", "\"~/firn.toml\"\r"),
         );
         assert!(ended.status.success(), "{ended:?}");
         String::from_utf8(ended.stdout).unwrap()
     };
     run(&["put", "--data-dir=~/d", "a", "1"]);
-    assert!(place.path("d/CURRENT").exists() && !place.path("~").exists());
+    assert!(test_dir.path("d/CURRENT").exists() && !test_dir.path("~").exists());
     assert_eq!(run(&["get", "--data-dir=~/d", "a"]), "1");
     let print = run(&["config", "print", "--effective"]);
     assert!(print.contains("http = \"127.0.0.1:1\""), "{print}");

@@ -138,7 +138,7 @@ impl Drop for Wires {
 }
 
 pub(crate) struct Cluster {
-    pub(crate) place: TestDir,
+    pub(crate) test_dir: TestDir,
     pub(crate) http: Vec<String>,
     pub(crate) peer: Vec<String>,
     resp: Vec<String>,
@@ -168,7 +168,7 @@ impl Cluster {
             None => free_address(),
         };
         Self {
-            place: TestDir::new(),
+            test_dir: TestDir::new(),
             http: (0..3).map(|at| address(at, 8080)).collect(),
             peer: (0..3).map(|at| address(at, 7000)).collect(),
             resp: (0..3).map(|at| address(at, 6379)).collect(),
@@ -189,7 +189,7 @@ impl Cluster {
     }
 
     pub(crate) fn dir(&self, at: usize) -> PathBuf {
-        self.place.path(&format!("node{at}"))
+        self.test_dir.path(&format!("node{at}"))
     }
 
     pub(crate) fn start(&mut self, at: usize, extra: &[&str]) {
@@ -254,7 +254,7 @@ impl Cluster {
             let server = &self.http[self.leader()];
             // Leadership may have moved in the meantime, so a failure is retried.
             let args = ["cluster", "transfer", &node, "--server", server];
-            self.place.run(&args);
+            self.test_dir.run(&args);
             assert!(begun.elapsed() < CLUSTER_TIMEOUT, "node {at} does not lead");
         }
     }
@@ -358,9 +358,9 @@ fn number(reply: &Reply) -> u64 {
 /// Pads a number with up to 128 KiB of spaces, so that peer messages vary in size.
 fn padded(number: u64) -> Vec<u8> {
     let mut random = Rng::new(number);
-    let most = 1 << random.index(18);
+    let max = 1 << random.index(18);
     let mut value = number.to_string().into_bytes();
-    value.resize(value.len() + random.index(most), b' ');
+    value.resize(value.len() + random.index(max), b' ');
     value
 }
 
@@ -425,10 +425,10 @@ impl Load {
         if reply.status != 200 && reply.status != 404 {
             return None;
         }
-        let (found, most) = (number(&reply), it.attempted.load(Ordering::SeqCst));
-        if found < least || found > most || it.refused.lock().unwrap().contains(&found) {
+        let (found, max) = (number(&reply), it.attempted.load(Ordering::SeqCst));
+        if found < least || found > max || it.refused.lock().unwrap().contains(&found) {
             self.violation(format!(
-                "r{register} answered {found} where {least} to {most} may be, without those refused"
+                "r{register} answered {found} where {least} to {max} may be, without those refused"
             ));
         }
         it.seen.fetch_max(found, Ordering::SeqCst);
@@ -682,7 +682,7 @@ fn hand_over(cluster: &mut Cluster, load: &Load, phase: Duration) {
     while begun.elapsed() < phase {
         let server = cluster.http[cluster.leader()].clone();
         let args = ["cluster", "transfer", "--server", &server];
-        cluster.place.run(&args).ok();
+        cluster.test_dir.run(&args).ok();
         load.must_progress("the leader has changed");
         std::thread::sleep(Duration::from_millis(300));
     }
@@ -742,7 +742,7 @@ fn lose_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
     std::thread::sleep(phase);
     let server = cluster.http[leader].clone();
     let args = ["cluster", "remove", &node, "--yes", "--server", &server];
-    cluster.place.run(&args).ok();
+    cluster.test_dir.run(&args).ok();
     cluster.start(lost, &["--join", &server]);
     cluster.wait_until_whole();
     let again = cluster.ask(lost).unwrap()["node"].to_string();
@@ -854,8 +854,8 @@ fn a_surviving_node_recovers_the_cluster() {
     let dir = cluster.dir(2).to_str().unwrap().to_owned();
     let recover = ["cluster", "recover", "--data-dir", &dir];
     // Without a terminal to confirm on, recovery requires `--yes`.
-    cluster.place.run(&recover).fails(2);
-    let done = cluster.place.run(&[&recover[..], &["--yes"]].concat());
+    cluster.test_dir.run(&recover).fails(2);
+    let done = cluster.test_dir.run(&[&recover[..], &["--yes"]].concat());
     assert!(done.stderr.contains("no longer members"), "{done:?}");
     done.ok();
     cluster.start(2, &[]);
@@ -906,10 +906,10 @@ fn a_watch_goes_on_at_another_node() {
         let (from, count) = (from.to_string(), count.to_string());
         let server = &cluster.http[at];
         let flags = ["--from", &from, "--limit", &count, "--format", "ndjson"];
-        let told = cluster
-            .place
+        let reported = cluster
+            .test_dir
             .run(&[&["watch", "--server", server], &flags[..]].concat());
-        String::from_utf8(told.ok()).unwrap()
+        String::from_utf8(reported.ok()).unwrap()
     };
     let leader = cluster.leader();
     let (left, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -917,7 +917,7 @@ fn a_watch_goes_on_at_another_node() {
     let first = watch(leader, 1, 10);
     assert_eq!(first, watch(left, 1, 10));
     let ahead = ["watch", "--server", &cluster.http[left], "--from", "1000"];
-    let ended = cluster.place.run(&ahead).fails(2);
+    let ended = cluster.test_dir.run(&ahead).fails(2);
     assert!(
         ended.stderr.contains("beyond the next version"),
         "{ended:?}"
@@ -931,11 +931,11 @@ fn a_watch_goes_on_at_another_node() {
 
 #[test]
 fn cluster_commands_report_errors() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let none = ["cluster", "status", "--server", "127.0.0.1:1"];
-    place.run(&none).fails(3);
+    test_dir.run(&none).fails(3);
     let alone = ["serve", "--data-dir", "x", "--join", "127.0.0.1:1"];
-    let ended = place.run(&alone).fails(2);
+    let ended = test_dir.run(&alone).fails(2);
     assert!(ended.stderr.contains("peer_addr"), "{ended:?}");
     let join = [
         "cluster",
@@ -945,7 +945,7 @@ fn cluster_commands_report_errors() {
         "--peer-addr",
         "127.0.0.1:7",
     ];
-    let ended = place.run(&join).fails(2);
+    let ended = test_dir.run(&join).fails(2);
     assert!(ended.stderr.contains("--join"), "{ended:?}");
     let picked = [
         "cluster",
@@ -955,10 +955,10 @@ fn cluster_commands_report_errors() {
         "--peer-addr",
         "127.0.0.1:0",
     ];
-    let ended = place.run(&picked).fails(2);
+    let ended = test_dir.run(&picked).fails(2);
     assert!(ended.stderr.contains("port 0 is not allowed"), "{ended:?}");
     let recover = ["cluster", "recover", "--data-dir", "x", "--yes"];
-    let ended = place.run(&recover).fails(4);
+    let ended = test_dir.run(&recover).fails(4);
     assert!(ended.stderr.contains("of a cluster node"), "{ended:?}");
     let init = [
         "cluster",
@@ -968,15 +968,15 @@ fn cluster_commands_report_errors() {
         "--peer-addr",
         "127.0.0.1:7",
     ];
-    let first = place.run(&init).ok();
+    let first = test_dir.run(&init).ok();
     let text = String::from_utf8(first.clone()).unwrap();
     assert!(
         text.starts_with("cluster ") && text.ends_with(" node 1\n"),
         "{text}"
     );
-    assert_eq!(place.run(&init).ok(), first, "once is enough");
+    assert_eq!(test_dir.run(&init).ok(), first, "once is enough");
     let other = [&init[..], &["--cluster-id", "00000000000000ab"]].concat();
-    let ended = place.run(&other).fails(2);
+    let ended = test_dir.run(&other).fails(2);
     assert!(ended.stderr.contains("belongs to cluster"), "{ended:?}");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
@@ -989,11 +989,11 @@ fn cluster_commands_report_errors() {
         "--resp",
         "off",
     ];
-    let ended = place.run(&[&serve[..], &["--init-cluster", "--peer-addr", &taken]].concat());
+    let ended = test_dir.run(&[&serve[..], &["--init-cluster", "--peer-addr", &taken]].concat());
     let ended = ended.fails(2);
     assert!(ended.stderr.contains(&taken), "{ended:?}");
     let tls = [&init[..], &["--peer-cert", "c.pem"]].concat();
-    let ended = place.run(&tls).fails(2);
+    let ended = test_dir.run(&tls).fails(2);
     assert!(ended.stderr.contains("set together"), "{ended:?}");
 }
 

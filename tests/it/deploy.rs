@@ -67,8 +67,8 @@ fn samples(page: &str) -> BTreeSet<String> {
 
 /// The metrics that a cluster's first node exports after some requests.
 fn exported() -> BTreeSet<String> {
-    let place = TestDir::new();
-    let backups = place.path("backups");
+    let test_dir = TestDir::new();
+    let backups = test_dir.path("backups");
     let backups = backups.to_str().unwrap();
     let flags = [
         "--peer-addr",
@@ -77,7 +77,7 @@ fn exported() -> BTreeSet<String> {
         "--backup-to",
         backups,
     ];
-    let server = Server::start(&place.path("data"), &flags);
+    let server = Server::start(&test_dir.path("data"), &flags);
     let mut connection = Connection::open(&server.address).unwrap();
     for (method, target) in [("PUT", "/v1/keys/k"), ("GET", "/v1/keys/k")] {
         let reply = connection.request(method, target, b"v").unwrap();
@@ -91,10 +91,10 @@ fn exported() -> BTreeSet<String> {
 fn dashboards_and_alerts_name_metrics_that_exist() {
     let exported = exported();
     let mut missing = BTreeSet::new();
-    let mut check = |place: &str, expression: &str| {
+    let mut check = |test_dir: &str, expression: &str| {
         let unknown = metrics_in(expression).into_iter();
         for name in unknown.filter(|name| !exported.contains(name)) {
-            missing.insert(format!("{place}: there is no metric {name}"));
+            missing.insert(format!("{test_dir}: there is no metric {name}"));
         }
     };
     let dashboard: Value = serde_json::from_str(&deploy("grafana/dashboards/firn.json")).unwrap();

@@ -7,7 +7,7 @@ use crate::http::Connection;
 use crate::process::{Server, TestDir, command, spawn_by};
 
 /// Starts a server under these limits of `ulimit`.
-fn start_under(limits: &str, place: &TestDir) -> Server {
+fn start_under(limits: &str, test_dir: &TestDir) -> Server {
     let firn = command();
     let mut shell = Command::new("sh");
     for (name, value) in firn.get_envs() {
@@ -18,14 +18,14 @@ fn start_under(limits: &str, place: &TestDir) -> Server {
     }
     let script = format!("{limits}; exec \"$0\" \"$@\"");
     shell.args(["-c", &script]).arg(firn.get_program());
-    Server::of(spawn_by(shell, &place.path("d"), &[])).unwrap()
+    Server::of(spawn_by(shell, &test_dir.path("d"), &[])).unwrap()
 }
 
 #[test]
 fn a_server_does_with_few_open_files() {
     const TABLES: usize = 150;
-    let place = TestDir::new();
-    let mut server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let mut server = Server::start(&test_dir.path("d"), &[]);
     let mut http = Connection::open(&server.address).unwrap();
     for i in 0..TABLES {
         assert_eq!(
@@ -45,7 +45,7 @@ fn a_server_does_with_few_open_files() {
 
     // The server raises a low soft limit, and stays within a hard limit.
     for limits in ["ulimit -Sn 64", "ulimit -n 128"] {
-        let mut server = start_under(limits, &place);
+        let mut server = start_under(limits, &test_dir);
         // Idle clients use up all available connections.
         let idle: Vec<TcpStream> = (0..200)
             .filter_map(|_| TcpStream::connect(&server.address).ok())

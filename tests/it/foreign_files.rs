@@ -85,8 +85,8 @@ fn assert_unchanged(root: &Path, planted: &Files) {
 }
 
 /// Runs a command line whose words have no spaces.
-pub(crate) fn run(place: &TestDir, line: &str) -> Ended {
-    place.run(&line.split(' ').collect::<Vec<_>>())
+pub(crate) fn run(test_dir: &TestDir, line: &str) -> Ended {
+    test_dir.run(&line.split(' ').collect::<Vec<_>>())
 }
 
 fn mode(path: &Path) -> u32 {
@@ -95,28 +95,28 @@ fn mode(path: &Path) -> u32 {
 
 /// A backup destination: the directory `dest`, or a prefix in a bucket.
 struct Destination {
-    place: TestDir,
+    test_dir: TestDir,
     bucket: Option<Bucket>,
 }
 
 impl Destination {
     fn new(bucket: Option<Bucket>) -> Self {
-        let place = TestDir::new();
-        fs::write(place.path("key"), "a key of thirty-two characters..").unwrap();
-        run(&place, "put a 1 --data-dir data").ok();
-        Self { place, bucket }
+        let test_dir = TestDir::new();
+        fs::write(test_dir.path("key"), "a key of thirty-two characters..").unwrap();
+        run(&test_dir, "put a 1 --data-dir data").ok();
+        Self { test_dir, bucket }
     }
 
     fn address(&self) -> String {
         match self.bucket {
             Some(_) => "s3://b/dest".into(),
-            None => self.place.path("dest").display().to_string(),
+            None => self.test_dir.path("dest").display().to_string(),
         }
     }
 
     fn command(&self) -> Command {
         let mut command = command();
-        command.current_dir(self.place.dir.path());
+        command.current_dir(self.test_dir.dir.path());
         command.envs(self.bucket.iter().flat_map(Bucket::variables));
         command
     }
@@ -135,7 +135,7 @@ impl Destination {
 
     fn plant(&self, files: &Files) {
         let Some(bucket) = &self.bucket else {
-            return plant(&self.place.path("dest"), files);
+            return plant(&self.test_dir.path("dest"), files);
         };
         let files = files.clone().into_iter();
         let objects = files.map(|(name, bytes)| (format!("dest/{name}"), bytes));
@@ -145,14 +145,14 @@ impl Destination {
     fn clear(&self) {
         match &self.bucket {
             Some(bucket) => bucket.state.lock().unwrap().objects.clear(),
-            None => fs::remove_dir_all(self.place.path("dest")).unwrap(),
+            None => fs::remove_dir_all(self.test_dir.path("dest")).unwrap(),
         }
     }
 
     /// All files, and for a bucket the number of writing requests so far.
     fn contents(&self) -> (Files, u64) {
         let Some(bucket) = &self.bucket else {
-            return (read_tree(&self.place.path("dest")), 0);
+            return (read_tree(&self.test_dir.path("dest")), 0);
         };
         let state = bucket.state.lock().unwrap();
         let objects = state.objects.clone().into_iter();
@@ -251,7 +251,7 @@ fn check_destination(dest: &Destination, key: &str) {
     if !key.is_empty() {
         flags.extend(["--backup-key-file", "key"]);
     }
-    let child = spawn_by(dest.command(), &dest.place.path("data"), &flags);
+    let child = spawn_by(dest.command(), &dest.test_dir.path("data"), &flags);
     let mut server = Server::of(child).ok().unwrap();
     until("the server makes no backup", || {
         (run("backup list DEST").text().lines().count() == 3).then_some(())
@@ -279,7 +279,7 @@ fn foreign_objects_in_a_bucket_stay() {
 
 #[test]
 fn foreign_directories_with_scratch_names_stay() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let scratch_names = [
         "data.backup",
         "copy.partial",
@@ -304,9 +304,9 @@ fn foreign_directories_with_scratch_names_stay() {
         "dump.partial",
         "man/firn.1",
     ]));
-    plant(place.dir.path(), &planted);
-    symlink("data.backup", place.path("linked.partial")).unwrap();
-    symlink("data.backup", place.path("linked2.restoring")).unwrap();
+    plant(test_dir.dir.path(), &planted);
+    symlink("data.backup", test_dir.path("linked.partial")).unwrap();
+    symlink("data.backup", test_dir.path("linked2.restoring")).unwrap();
     for line in [
         "put a 1 --data-dir data",
         "backup dest --data-dir data",
@@ -323,73 +323,84 @@ fn foreign_directories_with_scratch_names_stay() {
         "man --dir pages",
         "man --dir pages",
     ] {
-        run(&place, line).ok();
-        assert_unchanged(place.dir.path(), &planted);
+        run(&test_dir, line).ok();
+        assert_unchanged(test_dir.dir.path(), &planted);
     }
-    run(&place, "man --dir man").fails(2);
+    run(&test_dir, "man --dir man").fails(2);
     // Its verdict depends on the machine.
-    run(&place, "doctor --data-dir data");
+    run(&test_dir, "doctor --data-dir data");
 
-    let dest = place.path("served").display().to_string();
-    let mut node = Node::new(&place, "data");
+    let dest = test_dir.path("served").display().to_string();
+    let mut node = Node::new(&test_dir, "data");
     let flags = ["--backup-to", &dest, "--backup-rehearse", "1h"];
     node.flags(&[&flags[..], &["--init-cluster"]].concat());
     for flags in [&[][..], &flags] {
-        let server = Server::start(&place.path("data"), flags);
+        let server = Server::start(&test_dir.path("data"), flags);
         let at = &server.address;
-        run(&place, &format!("backup dest --server {at}")).ok();
+        run(&test_dir, &format!("backup dest --server {at}")).ok();
     }
     node.start();
     until("no test restore", || {
-        node.said()
+        node.log_text()
             .contains("newest backup succeeded")
             .then_some(())
     });
-    run(&place, &format!("checkpoint monday --server {}", node.http)).ok();
+    run(
+        &test_dir,
+        &format!("checkpoint monday --server {}", node.http),
+    )
+    .ok();
     assert_eq!(node.stop(), 0);
-    assert_unchanged(place.dir.path(), &planted);
+    assert_unchanged(test_dir.dir.path(), &planted);
     // FirnDB's own scratch directories are gone, including those of the killed servers.
-    let left = read_tree(place.dir.path()).into_keys();
+    let left = read_tree(test_dir.dir.path()).into_keys();
     let left: Vec<_> = left.filter(|name| name.contains("SCRATCH")).collect();
     assert_eq!(left, ["data.backup-1/FIRN-SCRATCH"]);
 }
 
 #[test]
 fn a_destination_may_be_beside_or_inside_the_data_directory() {
-    let place = TestDir::new();
-    run(&place, "put a 1 --data-dir data").ok();
+    let test_dir = TestDir::new();
+    run(&test_dir, "put a 1 --data-dir data").ok();
     for dest in ["data.backup", "data/backups"] {
-        run(&place, &format!("backup {dest} --data-dir data")).ok();
+        run(&test_dir, &format!("backup {dest} --data-dir data")).ok();
     }
     for dest in ["data", "."] {
-        let refused = run(&place, &format!("backup {dest} --data-dir data")).fails(2);
+        let refused = run(&test_dir, &format!("backup {dest} --data-dir data")).fails(2);
         assert!(refused.stderr.contains("holds other data"), "{refused:?}");
     }
-    let outer = place.path("data.backup");
+    let outer = test_dir.path("data.backup");
     plant(&outer, &read_tree(&outer));
     // Another store's backups below `data/` of a destination, as earlier releases allowed.
-    run(&place, "put a 1 --data-dir other").ok();
-    run(&place, "put b 2 --data-dir other").ok();
-    run(&place, "backup inner --data-dir other").ok();
-    plant(&outer.join("data"), &read_tree(&place.path("inner")));
+    run(&test_dir, "put a 1 --data-dir other").ok();
+    run(&test_dir, "put b 2 --data-dir other").ok();
+    run(&test_dir, "backup inner --data-dir other").ok();
+    plant(&outer.join("data"), &read_tree(&test_dir.path("inner")));
     let dests = ["data.backup", "data/backups", "data.backup/data"];
-    run(&place, "backup prune data.backup --keep 1ms --keep-count 1").ok();
+    run(
+        &test_dir,
+        "backup prune data.backup --keep 1ms --keep-count 1",
+    )
+    .ok();
     for (at, dest) in dests.iter().enumerate() {
-        run(&place, &format!("restore {dest} r{at}")).ok();
-        assert_eq!(run(&place, &format!("get a --data-dir r{at}")).ok(), b"1");
+        run(&test_dir, &format!("restore {dest} r{at}")).ok();
+        assert_eq!(
+            run(&test_dir, &format!("get a --data-dir r{at}")).ok(),
+            b"1"
+        );
     }
 }
 
 #[test]
 fn no_database_is_created_over_foreign_files() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let mut cases: Vec<Files> = ENGINE_NAMES.map(|name| foreign([name])).into();
     // As LevelDB and RocksDB leave it.
     let mut other_engine = foreign(["000001.sst", "MANIFEST-000005", "LOCK", "TIMES"]);
     other_engine.insert("CURRENT".into(), b"MANIFEST-000005\n".into());
     cases.push(other_engine);
     for (at, files) in cases.iter().enumerate() {
-        let dir = place.path(&format!("d{at}"));
+        let dir = test_dir.path(&format!("d{at}"));
         plant(&dir, files);
         for line in [
             "put a 1",
@@ -400,7 +411,7 @@ fn no_database_is_created_over_foreign_files() {
             "backup dest",
             "bench --keys 10",
         ] {
-            let ended = run(&place, &format!("{line} --data-dir d{at}")).fails(2);
+            let ended = run(&test_dir, &format!("{line} --data-dir d{at}")).fails(2);
             assert!(ended.stderr.contains("database"), "{ended:?}");
         }
         let refused = Server::try_start(&dir, &[]).err().unwrap();
@@ -410,15 +421,15 @@ fn no_database_is_created_over_foreign_files() {
         );
         assert!(read_tree(&dir) == *files, "{:?}", files.keys());
     }
-    assert!(!place.path("dest").exists());
+    assert!(!test_dir.path("dest").exists());
 }
 
 #[test]
 fn no_node_is_created_over_foreign_files() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let flags = ["--init-cluster", "--peer-addr", "127.0.0.1:0"];
     for (at, name) in NODE_NAMES.iter().chain(&ENGINE_NAMES).enumerate() {
-        let (dir, files) = (place.path(&format!("d{at}")), foreign([name]));
+        let (dir, files) = (test_dir.path(&format!("d{at}")), foreign([name]));
         plant(&dir, &files);
         let refused = Server::try_start(&dir, &flags).err().expect(name);
         let top = name.split('/').next().unwrap();
@@ -429,15 +440,15 @@ fn no_node_is_created_over_foreign_files() {
 
 #[test]
 fn a_node_leaves_files_that_are_put_into_its_directory() {
-    let place = TestDir::new();
-    run(&place, "put a 1 --data-dir node").ok();
-    run(&place, "checkpoint copy --data-dir node").ok();
+    let test_dir = TestDir::new();
+    run(&test_dir, "put a 1 --data-dir node").ok();
+    run(&test_dir, "checkpoint copy --data-dir node").ok();
     // The log is on another disk, next to other files.
-    fs::rename(place.path("node/wal"), place.path("disk")).unwrap();
-    symlink(place.path("disk"), place.path("node/wal")).unwrap();
+    fs::rename(test_dir.path("node/wal"), test_dir.path("disk")).unwrap();
+    symlink(test_dir.path("disk"), test_dir.path("node/wal")).unwrap();
     let mut planted = foreign(["disk/notes", "disk/lost+found/#12"]);
-    plant(place.dir.path(), &planted);
-    let mut node = Node::new(&place, "node");
+    plant(test_dir.dir.path(), &planted);
+    let mut node = Node::new(&test_dir, "node");
     node.flags(&["--init-cluster"]);
     node.start();
     node.put("b", b"2");
@@ -450,26 +461,26 @@ fn a_node_leaves_files_that_are_put_into_its_directory() {
         "node/state-202612/notes",
     ]));
     // A user's checkpoint, whose name looks like that of a snapshot.
-    let copy = read_tree(&place.path("copy")).into_iter();
+    let copy = read_tree(&test_dir.path("copy")).into_iter();
     planted.extend(copy.map(|(name, bytes)| (format!("node/snapshots/2026-12-25/{name}"), bytes)));
-    plant(place.dir.path(), &planted);
+    plant(test_dir.dir.path(), &planted);
     node.start();
     assert_eq!((node.get("a"), node.get("b")), (b"1".into(), b"2".into()));
-    assert_unchanged(place.dir.path(), &planted);
+    assert_unchanged(test_dir.dir.path(), &planted);
 }
 
 #[test]
 fn repair_replaces_nothing_in_lost() {
-    let place = TestDir::new();
-    run(&place, "put a 1 --data-dir data").ok();
-    run(&place, "checkpoint db --data-dir data").ok();
-    let dir = place.path("db");
+    let test_dir = TestDir::new();
+    run(&test_dir, "put a 1 --data-dir data").ok();
+    run(&test_dir, "checkpoint db --data-dir data").ok();
+    let dir = test_dir.path("db");
     let mut names = read_tree(&dir).into_keys();
     let table = names.find(|name| name.ends_with(".sst")).unwrap();
     let planted = foreign([format!("lost/{table}")]);
     plant(&dir, &planted);
     fs::write(dir.join(&table), "damaged").unwrap();
-    run(&place, "repair --yes --data-dir db").fails(5);
+    run(&test_dir, "repair --yes --data-dir db").fails(5);
     assert_unchanged(&dir, &planted);
     let kept = fs::read(dir.join(format!("lost/{table}-2")));
     assert_eq!(kept.unwrap(), b"damaged");
@@ -477,9 +488,9 @@ fn repair_replaces_nothing_in_lost() {
 
 #[test]
 fn new_data_directories_are_private_and_existing_ones_keep_their_mode() {
-    let place = TestDir::new();
-    fs::create_dir(place.path("shared")).unwrap();
-    fs::set_permissions(place.path("shared"), fs::Permissions::from_mode(0o755)).unwrap();
+    let test_dir = TestDir::new();
+    fs::create_dir(test_dir.path("shared")).unwrap();
+    fs::set_permissions(test_dir.path("shared"), fs::Permissions::from_mode(0o755)).unwrap();
     for line in [
         "put a 1 --data-dir shared",
         "put a 1 --data-dir deep/embedded/",
@@ -487,16 +498,16 @@ fn new_data_directories_are_private_and_existing_ones_keep_their_mode() {
         "backup dest --data-dir shared",
         "restore dest restored",
     ] {
-        run(&place, line).ok();
+        run(&test_dir, line).ok();
     }
-    let server = Server::start(&place.path("served"), &[]);
+    let server = Server::start(&test_dir.path("served"), &[]);
     run(
-        &place,
+        &test_dir,
         &format!("checkpoint monday --server {}", server.address),
     )
     .ok();
-    let _guarded = Server::start(&place.path("guarded"), &["--access-control"]);
-    let mut node = Node::new(&place, "node");
+    let _guarded = Server::start(&test_dir.path("guarded"), &["--access-control"]);
+    let mut node = Node::new(&test_dir, "node");
     node.flags(&["--init-cluster"]);
     node.start();
     node.wait_until_ready();
@@ -509,9 +520,9 @@ fn new_data_directories_are_private_and_existing_ones_keep_their_mode() {
         "served.checkpoints/monday",
         "node",
     ] {
-        assert_eq!(mode(&place.path(dir)), 0o700, "{dir}");
+        assert_eq!(mode(&test_dir.path(dir)), 0o700, "{dir}");
     }
-    assert_eq!(mode(&place.path("shared")), 0o755);
+    assert_eq!(mode(&test_dir.path("shared")), 0o755);
 }
 
 #[test]
@@ -528,18 +539,26 @@ fn only_a_writer_removes_its_own_temporary_files() {
 
 #[test]
 fn an_export_replaces_only_an_earlier_export() {
-    let place = TestDir::new();
-    run(&place, "put a 1 --data-dir data").ok();
-    fs::write(place.path("notes"), "{\"key\":\"mine\",\"value\":\"1\"}\n").unwrap();
+    let test_dir = TestDir::new();
+    run(&test_dir, "put a 1 --data-dir data").ok();
+    fs::write(
+        test_dir.path("notes"),
+        "{\"key\":\"mine\",\"value\":\"1\"}\n",
+    )
+    .unwrap();
     for file in ["notes", "data/CURRENT"] {
-        let before = fs::read(place.path(file)).unwrap();
-        run(&place, &format!("export --data-dir data --output {file}")).fails(2);
-        assert_eq!(fs::read(place.path(file)).unwrap(), before);
+        let before = fs::read(test_dir.path(file)).unwrap();
+        run(
+            &test_dir,
+            &format!("export --data-dir data --output {file}"),
+        )
+        .fails(2);
+        assert_eq!(fs::read(test_dir.path(file)).unwrap(), before);
     }
-    fs::write(place.path("out"), "").unwrap();
+    fs::write(test_dir.path("out"), "").unwrap();
     for format in ["ndjson", "dump", "ndjson"] {
         run(
-            &place,
+            &test_dir,
             &format!("export --data-dir data --format {format} --output out"),
         )
         .ok();
@@ -549,36 +568,38 @@ fn an_export_replaces_only_an_earlier_export() {
 #[test]
 fn a_benchmark_changes_existing_keys_only_in_a_namespace_that_it_was_given() {
     const KEY: &str = "0000000000000001";
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let check = |store: &str| {
-        run(&place, &format!("put {KEY} mine {store}")).ok();
-        let namespaces = run(&place, &format!("ns list {store}"))
+        run(&test_dir, &format!("put {KEY} mine {store}")).ok();
+        let namespaces = run(&test_dir, &format!("ns list {store}"))
             .text()
             .lines()
             .count();
         let bench = format!("bench --keys 20 --ops 200 {store}");
-        run(&place, &format!("{bench} --mix fillseq,deleterandom")).ok();
-        run(&place, &format!("{bench} --mix deleterandom --no-load")).fails(2);
-        run(&place, &format!("{bench} --mix readrandom --no-load")).ok();
+        run(&test_dir, &format!("{bench} --mix fillseq,deleterandom")).ok();
+        run(&test_dir, &format!("{bench} --mix deleterandom --no-load")).fails(2);
+        run(&test_dir, &format!("{bench} --mix readrandom --no-load")).ok();
         assert_eq!(
-            run(&place, &format!("get {KEY} {store}")).text().trim_end(),
+            run(&test_dir, &format!("get {KEY} {store}"))
+                .text()
+                .trim_end(),
             "mine"
         );
         assert_eq!(
-            run(&place, &format!("ns list {store}"))
+            run(&test_dir, &format!("ns list {store}"))
                 .text()
                 .lines()
                 .count(),
             namespaces
         );
         run(
-            &place,
+            &test_dir,
             &format!("{bench} --mix deleterandom --no-load --ns default"),
         )
         .ok();
-        run(&place, &format!("get {KEY} {store}")).fails(1);
+        run(&test_dir, &format!("get {KEY} {store}")).fails(1);
     };
     check("--data-dir data");
-    let server = Server::start(&place.path("served"), &[]);
+    let server = Server::start(&test_dir.path("served"), &[]);
     check(&format!("--server {}", server.address));
 }

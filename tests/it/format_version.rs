@@ -1,5 +1,5 @@
 //! Format versions (levels) with real processes. The tests in `compat` add the first release, which supports only
-//! level 1.
+//! format version 1.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -31,7 +31,7 @@ fn put_and_get(cluster: &Cluster, key: &str) {
 fn upgrade(cluster: &Cluster, at: usize) -> Ended {
     let server = &cluster.http[at];
     cluster
-        .place
+        .test_dir
         .run(&["cluster", "upgrade", "--yes", "--server", server])
 }
 
@@ -67,7 +67,7 @@ fn raise(cluster: &Cluster) {
     }
 }
 
-/// A cluster stays at level 1 if its first node restarts before the others join.
+/// A cluster stays at format version 1 if its first node restarts before the others join.
 fn cluster_at_level_one() -> Cluster {
     let mut cluster = Cluster::alone();
     cluster.start(0, &["--init-cluster"]);
@@ -102,7 +102,7 @@ fn only_a_new_cluster_is_raised_automatically() {
     // This cluster becomes complete later, so the other one has had at least as long to raise itself.
     let mut new = Cluster::alone();
     new.start_all();
-    until("a new cluster stays at level 1", || {
+    until("a new cluster stays at format version 1", || {
         (new.ask(0)?["level"] == 3).then_some(())
     });
     assert_eq!(existing.ask(0).unwrap()["level"], 1);
@@ -138,8 +138,8 @@ fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
 /// A cluster that is bootstrapped from an existing database starts at the level of that database.
 #[test]
 fn a_database_keeps_its_format_version() {
-    let place = TestDir::new();
-    let dir = place.path("data");
+    let test_dir = TestDir::new();
+    let dir = test_dir.path("data");
     with_database(&dir, |db| {
         db.put(b"k", b"v").unwrap();
         db.need_format_level(2).unwrap();
@@ -178,8 +178,8 @@ mod compat {
         }
         put_and_get(&cluster, "c");
         let status = ["cluster", "status", "--server", &cluster.http[1]];
-        let status = cluster.place.run(&status);
-        assert!(status.text().contains("level      1"), "{status:?}");
+        let status = cluster.test_dir.run(&status);
+        assert!(status.text().contains("format     version 1"), "{status:?}");
         raise(&cluster);
 
         // The old build now refuses the node's directory and leaves it unchanged.
@@ -192,7 +192,7 @@ mod compat {
         assert_eq!(std::fs::read(cluster.dir(2).join("HOME")).unwrap(), home);
         // It cannot join as a new node either.
         let flags = ["--peer-addr", &peer, "--join", &cluster.http[0]];
-        let ended = refused(&old, &cluster.place.path("new"), &flags);
+        let ended = refused(&old, &cluster.test_dir.path("new"), &flags);
         let advice = "start it with the same build";
         assert!(ended.stderr.contains(advice), "{ended:?}");
         cluster.start(2, &[]);
@@ -203,8 +203,8 @@ mod compat {
     #[ignore = "needs an older release: cargo xtask compat"]
     fn the_first_release_opens_a_database_until_its_format_version_is_raised() {
         let old = Release::First.binary();
-        let place = TestDir::new();
-        let dir = place.path("data");
+        let test_dir = TestDir::new();
+        let dir = test_dir.path("data");
         with_database(&dir, |db| {
             db.put(b"k", b"v").unwrap();
         });

@@ -9,10 +9,10 @@ use crate::process::{Ended, TestDir};
 
 /// Imports into a new store. Returns the command's result and the output of `firn scan`.
 fn import(kind: &str, more: &[&str], input: &[u8]) -> (Ended, String) {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let args = [&["import", "--format", kind, "--data-dir", "d"], more].concat();
-    let ended = place.run_with(&args, input);
-    let stored = place.run(&["scan", "--data-dir", "d"]).stdout;
+    let ended = test_dir.run_with(&args, input);
+    let stored = test_dir.run(&["scan", "--data-dir", "d"]).stdout;
     (ended, String::from_utf8(stored).unwrap())
 }
 
@@ -23,9 +23,9 @@ fn stores(kind: &str, more: &[&str], input: &[u8], want: &str) {
 }
 
 #[track_caller]
-fn refuses(kind: &str, more: &[&str], input: &[u8], told: &str) {
+fn refuses(kind: &str, more: &[&str], input: &[u8], message: &str) {
     let (ended, stored) = import(kind, more, input);
-    assert!(ended.stderr.contains(told), "{}", ended.stderr);
+    assert!(ended.stderr.contains(message), "{}", ended.stderr);
     assert_eq!((ended.code, stored.as_str()), (2, ""));
 }
 
@@ -58,21 +58,21 @@ fn byte_order_marks_and_line_endings_are_accepted() {
     );
     let json = "{\"key\":\"a\",\"value\":\"\u{1f600}\"}\r\n\r\n";
     stores("ndjson", &[], &utf16(json), "a\t\u{1f600}\n");
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let ops = "\u{feff}{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\r\n";
     for input in [ops.as_bytes(), &utf16(&ops[3..]), &gzip(ops.as_bytes())] {
-        place.run_with(&["batch", "--data-dir", "d"], input).ok();
-        assert_eq!(place.run(&["get", "--data-dir", "d", "a"]).ok(), b"1");
-        place.run(&["del", "--data-dir", "d", "a"]).ok();
+        test_dir.run_with(&["batch", "--data-dir", "d"], input).ok();
+        assert_eq!(test_dir.run(&["get", "--data-dir", "d", "a"]).ok(), b"1");
+        test_dir.run(&["del", "--data-dir", "d", "a"]).ok();
     }
 }
 
 #[test]
 fn compressed_files_are_decompressed() {
-    let place = TestDir::new();
-    place.run(&["put", "--data-dir", "d", "a", "1"]).ok();
+    let test_dir = TestDir::new();
+    test_dir.run(&["put", "--data-dir", "d", "a", "1"]).ok();
     for format in ["ndjson", "dump"] {
-        let export = place
+        let export = test_dir
             .run(&["export", "--format", format, "--data-dir", "d"])
             .ok();
         let packed = gzip(&export);
@@ -96,12 +96,14 @@ fn compressed_files_are_decompressed() {
 
 #[test]
 fn lines_mean_what_they_mean_to_a_batch() {
-    let place = TestDir::new();
-    place.run(&["put", "--data-dir", "d", "old", "secret"]).ok();
+    let test_dir = TestDir::new();
+    test_dir
+        .run(&["put", "--data-dir", "d", "old", "secret"])
+        .ok();
     let lines = "{\"key\":\"session/1\",\"value\":\"x\",\"ttl\":\"30s\"}\n{\"op\":\"delete\",\"key\":\"old\"}\n";
     let import = ["import", "--format", "ndjson", "--data-dir", "d"];
-    place.run_with(&import, lines.as_bytes()).ok();
-    let scan = place
+    test_dir.run_with(&import, lines.as_bytes()).ok();
+    let scan = test_dir
         .run(&["scan", "--data-dir", "d", "--format", "ndjson"])
         .ok();
     let scan = String::from_utf8(scan).unwrap();
@@ -133,8 +135,8 @@ fn documents_of_other_stores_are_read() {
         br#"{"entries":[{"key":"app/name","value":"FirnDB"},{"key":"app/port","value":"8080"}],
         "count":2,"next_cursor":"ARL"}"#;
     stores("json", &[], page, pairs);
-    let told = import("json", &[], page).0.stderr;
-    assert!(told.contains("one page of several"), "{told}");
+    let message = import("json", &[], page).0.stderr;
+    assert!(message.contains("one page of several"), "{message}");
     let list =
         br#"[{"key":"app/name","value":"FirnDB"},{"key":"app/port","value":"8080","version":7}]"#;
     stores("json", &[], list, pairs);
@@ -223,15 +225,15 @@ fn values_of_redis_are_read() {
     assert!(ended.stderr.contains("--db 1"));
     stores("rdb", &["--db", "1"], &file, "c\t1\n");
     refuses("ndjson", &[], &file, "--format rdb");
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let import = ["import", "--format", "rdb", "--data-dir", "d"];
-    let expiring = place.run_with(&import, &file).ok();
+    let expiring = test_dir.run_with(&import, &file).ok();
     assert!(expiring.is_empty());
-    let b = place
+    let b = test_dir
         .run(&["get", "--data-dir", "d", "b", "--format", "json"])
         .ok();
-    let told = "\"expires_at_ms\":2199023255552";
-    assert!(String::from_utf8(b).unwrap().contains(told));
+    let message = "\"expires_at_ms\":2199023255552";
+    assert!(String::from_utf8(b).unwrap().contains(message));
     // An append-only file, with or without an RDB preamble, is refused: its newest writes are stored as commands.
     let commands = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n";
     for file in [&[&file[..], commands].concat()[..], commands] {

@@ -413,7 +413,7 @@ fn tend(address: &str, random: &mut Rng, counts: &Counts) -> Vec<String> {
 
 /// State shared by all rounds.
 struct Trial {
-    place: TestDir,
+    test_dir: TestDir,
     random: Rng,
     writers: Vec<Writer>,
     counts: Counts,
@@ -431,7 +431,7 @@ impl Trial {
             written: 0,
         };
         Self {
-            place: TestDir::new(),
+            test_dir: TestDir::new(),
             random: Rng::new(seed),
             writers: (0..WRITERS).map(writer).collect(),
             counts: Counts::default(),
@@ -441,7 +441,7 @@ impl Trial {
 
     fn start(&mut self) -> Result<Server, String> {
         let started = Instant::now();
-        let server = Server::try_start(&self.place.path("d"), &SETTINGS)
+        let server = Server::try_start(&self.test_dir.path("d"), &SETTINGS)
             .map_err(|ended| format!("the server does not start: {ended:?}"))?;
         self.start_took = started.elapsed();
         Ok(server)
@@ -460,7 +460,7 @@ impl Trial {
 
         let killed = AtomicBool::new(false);
         let longest = Duration::from_millis(self.random.between(20, 900));
-        let lull = Duration::from_micros(self.random.below(longest.as_micros() as u64));
+        let idle_time = Duration::from_micros(self.random.below(longest.as_micros() as u64));
         let polite = self.random.one_in(10);
         let mut tender = Rng::new(self.random.next_u64());
         let (writers, counts) = (&mut self.writers, &self.counts);
@@ -483,7 +483,7 @@ impl Trial {
                 })
                 .collect();
             let tending = scope.spawn(move || tend(address, &mut tender, counts));
-            std::thread::sleep(lull);
+            std::thread::sleep(idle_time);
             killed.store(true, Ordering::SeqCst);
             if polite {
                 server.signal("TERM");
@@ -508,7 +508,7 @@ impl Trial {
         sessions.into_iter().collect::<Result<(), String>>()?;
 
         for _ in 0..self.random.below(4) {
-            let mut child = spawn(&self.place.path("d"), &SETTINGS);
+            let mut child = spawn(&self.test_dir.path("d"), &SETTINGS);
             self.pause(self.start_took.mul_f64(1.2));
             let _ = child.kill();
             child.wait_or_kill();
@@ -541,7 +541,7 @@ impl Trial {
     }
 
     fn verify(&self, dir: &str) -> Result<(), String> {
-        let verified = self.place.run(&["verify", "--data-dir", dir]);
+        let verified = self.test_dir.run(&["verify", "--data-dir", dir]);
         if verified.code != 0 {
             return Err(format!("verify {dir}: {verified:?}"));
         }
@@ -561,7 +561,7 @@ fn no_acknowledged_write_is_lost_and_nothing_else_appears() {
     let mut trial = Trial::new(seed);
     for number in 0..rounds {
         if let Err(problem) = trial.round(number, number + 1 == rounds) {
-            let dir = trial.place.dir.keep();
+            let dir = trial.test_dir.dir.keep();
             panic!(
                 "round {number} of seed {seed}: {problem}\n{:?}\nthe files are in {}",
                 trial.counts,

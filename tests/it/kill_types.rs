@@ -62,9 +62,9 @@ fn check(address: &str, least: u64) -> u64 {
     wanted.sort();
     assert_eq!(all, wanted, "an element is gone, or there twice");
     let places = state["replies"][2].as_object().unwrap();
-    for (element, place) in places {
-        let is_there = if place == "a" { &a } else { &b };
-        assert!(is_there.contains(element), "{element} is not in {place}");
+    for (element, test_dir) in places {
+        let is_there = if test_dir == "a" { &a } else { &b };
+        assert!(is_there.contains(element), "{element} is not in {test_dir}");
     }
     assert_eq!(list(4).len(), places.len());
     assert_eq!(state["replies"][5], ELEMENTS);
@@ -78,9 +78,9 @@ fn check(address: &str, least: u64) -> u64 {
 
 #[test]
 fn elements_are_neither_lost_nor_doubled() {
-    let (place, mut random, mut tries) = (TestDir::new(), Rng::new(7), 0);
+    let (test_dir, mut random, mut tries) = (TestDir::new(), Rng::new(7), 0);
     for round in 0..6 {
-        let server = Server::try_start(&place.path("d"), &SETTINGS).unwrap();
+        let server = Server::try_start(&test_dir.path("d"), &SETTINGS).unwrap();
         if round == 0 {
             let mut http = Connection::open(&server.address).unwrap();
             let numbers: Vec<Value> = (0..ELEMENTS).map(|n| n.to_string().into()).collect();
@@ -99,7 +99,7 @@ fn elements_are_neither_lost_nor_doubled() {
         server.kill();
         tries += mover.join().unwrap();
     }
-    let server = Server::try_start(&place.path("d"), &SETTINGS).unwrap();
+    let server = Server::try_start(&test_dir.path("d"), &SETTINGS).unwrap();
     check(&server.address, tries);
     server.kill();
 }

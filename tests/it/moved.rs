@@ -26,8 +26,8 @@ fn wait_until_known(at: &Node, nodes: &[Node]) {
 
 #[test]
 fn a_node_that_moved_is_found_again() {
-    let place = TestDir::new();
-    let mut nodes = three(&place);
+    let test_dir = TestDir::new();
+    let mut nodes = three(&test_dir);
     // Change the peer address first, then only the client address.
     for peer in [true, false] {
         nodes[2].kill();
@@ -64,11 +64,11 @@ fn a_node_that_moved_is_found_again() {
 
 #[test]
 fn another_node_cannot_take_over_a_node_id() {
-    let place = TestDir::new();
-    let mut nodes = three(&place);
+    let test_dir = TestDir::new();
+    let mut nodes = three(&test_dir);
     nodes[2].kill();
     // An impostor with the node's cluster ID, node ID and data, but a different incarnation.
-    let mut other = Node::new(&place, "other");
+    let mut other = Node::new(&test_dir, "other");
     child::succeed(
         Command::new("cp")
             .arg("-r")
@@ -89,7 +89,7 @@ fn another_node_cannot_take_over_a_node_id() {
         let refused = nodes
             .iter()
             .take(2)
-            .any(|node| node.said().contains("wiped or"));
+            .any(|node| node.log_text().contains("wiped or"));
         refused.then_some(())
     });
     nodes[0].put("a", b"1");

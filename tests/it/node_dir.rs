@@ -33,29 +33,29 @@ fn commands(dir: &str) -> Vec<Vec<&str>> {
 
 #[test]
 fn only_the_node_opens_its_directory() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     // The first node starts from a standalone database, whose files stay in place.
-    place.run(&["put", "old", "1", "--data-dir", "n1"]).ok();
-    let mut nodes = three(&place);
+    test_dir.run(&["put", "old", "1", "--data-dir", "n1"]).ok();
+    let mut nodes = three(&test_dir);
     nodes[0].put("a", b"1");
-    let copy = place.path("copy").to_str().unwrap().to_owned();
+    let copy = test_dir.path("copy").to_str().unwrap().to_owned();
     let checkpoint = ["checkpoint", "monday", "--server", &nodes[0].http];
-    let made = String::from_utf8(place.run(&checkpoint).ok()).unwrap();
+    let made = String::from_utf8(test_dir.run(&checkpoint).ok()).unwrap();
     std::fs::rename(made.trim(), &copy).unwrap();
-    let clean = place.run(&["verify", "--server", &nodes[0].http]);
+    let clean = test_dir.run(&["verify", "--server", &nodes[0].http]);
     assert!(clean.text().starts_with("clean"), "{clean:?}");
-    let running = place.run(&["verify", "--data-dir", "n1"]).fails(4);
+    let running = test_dir.run(&["verify", "--data-dir", "n1"]).fails(4);
     assert!(running.stderr.contains("open"), "{running:?}");
     nodes.iter_mut().for_each(Node::kill);
 
     for dir in ["n1", "n2"] {
         for command in commands(dir) {
-            let ended = place.run(&command);
+            let ended = test_dir.run(&command);
             assert_eq!(ended.code, 2, "{command:?}: {ended:?}");
-            let says = ended.stderr.contains("node") && ended.stderr.contains("cluster");
-            assert!(says, "{command:?}: {ended:?}");
+            let names_cause = ended.stderr.contains("node") && ended.stderr.contains("cluster");
+            assert!(names_cause, "{command:?}: {ended:?}");
         }
-        let clean = place.run(&["verify", "--data-dir", dir]);
+        let clean = test_dir.run(&["verify", "--data-dir", dir]);
         assert!(clean.text().starts_with("clean"), "{dir}: {clean:?}");
     }
     // A node's state subdirectory is not a standalone database either.
@@ -70,11 +70,11 @@ fn only_the_node_opens_its_directory() {
         .iter()
         .filter(|command| command[0] != "verify")
     {
-        let ended = place.run(command).fails(2);
+        let ended = test_dir.run(command).fails(2);
         assert!(ended.stderr.contains("a node of a cluster"), "{ended:?}");
     }
     // A database in the nodes' parent directory is allowed, with a warning because it may be a mistake.
-    let ended = place.run(&["put", "a", "2", "--data-dir", "."]);
+    let ended = test_dir.run(&["put", "a", "2", "--data-dir", "."]);
     assert_eq!(ended.code, 0, "{ended:?}");
     assert!(
         ended.stderr.contains("an existing database is in"),
@@ -82,11 +82,11 @@ fn only_the_node_opens_its_directory() {
     );
     // A checkpoint is a standalone database.
     for (key, value) in [("old", "1"), ("a", "1")] {
-        let got = place.run(&["get", key, "--data-dir", &copy]).ok();
+        let got = test_dir.run(&["get", key, "--data-dir", &copy]).ok();
         assert_eq!(got, value.as_bytes(), "{key}");
     }
-    place.run(&["put", "a", "2", "--data-dir", &copy]).ok();
-    let clean = place.run(&["verify", "--data-dir", &copy]);
+    test_dir.run(&["put", "a", "2", "--data-dir", &copy]).ok();
+    let clean = test_dir.run(&["verify", "--data-dir", &copy]);
     assert!(clean.text().starts_with("clean"), "{clean:?}");
 
     // None of these commands damaged the nodes.
@@ -102,8 +102,8 @@ fn only_the_node_opens_its_directory() {
 
 #[test]
 fn damage_in_the_log_of_a_node_is_found() {
-    let place = TestDir::new();
-    let mut node = Node::new(&place, "n1");
+    let test_dir = TestDir::new();
+    let mut node = Node::new(&test_dir, "n1");
     node.flags(&["--init-cluster"]);
     node.start();
     node.wait_until_ready();
@@ -124,6 +124,6 @@ fn damage_in_the_log_of_a_node_is_found() {
         .unwrap();
     bytes[at] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
-    let found = place.run(&["verify", "--data-dir", "n1"]).fails(5);
+    let found = test_dir.run(&["verify", "--data-dir", "n1"]).fails(5);
     assert!(found.text().starts_with("DAMAGED"), "{found:?}");
 }

@@ -36,13 +36,13 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(place: &TestDir, name: &str) -> Self {
+    pub(crate) fn new(test_dir: &TestDir, name: &str) -> Self {
         Self {
-            dir: place.path(name),
+            dir: test_dir.path(name),
             http: free_address(),
             peer: free_address(),
             flags: Vec::new(),
-            log: place.path(&format!("{name}.log")),
+            log: test_dir.path(&format!("{name}.log")),
             child: None,
         }
     }
@@ -78,7 +78,7 @@ impl Node {
     }
 
     /// The node's log since its last start.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn log_text(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
@@ -107,7 +107,7 @@ impl Node {
 
     #[track_caller]
     pub(crate) fn wait_until_ready(&self) {
-        until(&format!("not ready: {}", self.said()), || {
+        until(&format!("not ready: {}", self.log_text()), || {
             let reply = self.try_ask("GET", "/readyz", b"")?;
             (reply.status == 200).then_some(())
         });
@@ -115,10 +115,11 @@ impl Node {
 
     /// Waits until the body of `/readyz` contains `part`, and returns the body.
     #[track_caller]
-    pub(crate) fn wait_until_it_says(&self, part: &str) -> String {
-        until(&format!("{part:?} is not said: {}", self.said()), || {
-            Some(self.readiness()).filter(|page| page.contains(part))
-        })
+    pub(crate) fn wait_for_log(&self, part: &str) -> String {
+        until(
+            &format!("{part:?} is not said: {}", self.log_text()),
+            || Some(self.readiness()).filter(|page| page.contains(part)),
+        )
     }
 
     /// Retries a write until the cluster accepts it.
@@ -148,9 +149,9 @@ impl Drop for Node {
 }
 
 /// Starts a cluster of three voters.
-pub(crate) fn three(place: &TestDir) -> Vec<Node> {
+pub(crate) fn three(test_dir: &TestDir) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..4)
-        .map(|at| Node::new(place, &format!("n{at}")))
+        .map(|at| Node::new(test_dir, &format!("n{at}")))
         .collect();
     nodes[0].flags(&["--init-cluster"]);
     let first = nodes[0].http.clone();

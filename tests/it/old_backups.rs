@@ -7,17 +7,17 @@ use crate::foreign_files::{plant, read_tree, run};
 use crate::process::TestDir;
 
 fn with_fixtures() -> TestDir {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/released_backups");
-    plant(place.dir.path(), &read_tree(&fixtures));
-    place
+    plant(test_dir.dir.path(), &read_tree(&fixtures));
+    test_dir
 }
 
 #[track_caller]
-fn assert_restores(place: &TestDir, source: &str, target: &str) {
-    run(place, &format!("backup verify {source}")).ok();
-    run(place, &format!("restore {source} {target}")).ok();
-    let get = |key: &str| run(place, &format!("get {key} --data-dir {target}")).ok();
+fn assert_restores(test_dir: &TestDir, source: &str, target: &str) {
+    run(test_dir, &format!("backup verify {source}")).ok();
+    run(test_dir, &format!("restore {source} {target}")).ok();
+    let get = |key: &str| run(test_dir, &format!("get {key} --data-dir {target}")).ok();
     let large: Vec<_> = (1..=2000).map(|number| number.to_string()).collect();
     assert_eq!(get("in-base"), b"one");
     assert_eq!(get("large"), large.join("\n").as_bytes());
@@ -26,37 +26,37 @@ fn assert_restores(place: &TestDir, source: &str, target: &str) {
 
 #[test]
 fn a_plain_backup_is_restored_even_without_its_header() {
-    let place = with_fixtures();
-    assert_restores(&place, "plain", "first");
-    std::fs::remove_file(place.path("plain/firn-backups")).unwrap();
-    assert_restores(&place, "plain", "second");
-    assert!(!place.path("plain/firn-backups").exists());
+    let test_dir = with_fixtures();
+    assert_restores(&test_dir, "plain", "first");
+    std::fs::remove_file(test_dir.path("plain/firn-backups")).unwrap();
+    assert_restores(&test_dir, "plain", "second");
+    assert!(!test_dir.path("plain/firn-backups").exists());
 }
 
 #[test]
 fn an_encrypted_backup_needs_only_the_key_after_the_next_backup() {
-    let place = with_fixtures();
+    let test_dir = with_fixtures();
     let (source, path) = (
         "encrypted --key-file key",
-        place.path("encrypted/firn-backups"),
+        test_dir.path("encrypted/firn-backups"),
     );
-    assert_restores(&place, source, "first");
+    assert_restores(&test_dir, source, "first");
 
     // The salt of these objects is only in the header, and no other salt is written in its place.
     let header = std::fs::read(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     let back_up = format!("backup {source} --data-dir first");
-    let refused = run(&place, &back_up).fails(5);
+    let refused = run(&test_dir, &back_up).fails(5);
     assert!(refused.stderr.contains("earlier release"), "{refused:?}");
     assert!(!path.exists());
     std::fs::write(&path, &header).unwrap();
 
-    run(&place, &back_up).ok();
+    run(&test_dir, &back_up).ok();
     std::fs::remove_file(&path).unwrap();
-    assert_restores(&place, source, "second");
+    assert_restores(&test_dir, source, "second");
     let old_chain = format!("restore {source} third --chain 0d2b1b81");
-    run(&place, &old_chain).ok();
-    assert_eq!(run(&place, "get in-log --data-dir third").ok(), b"two");
-    run(&place, &back_up).ok();
+    run(&test_dir, &old_chain).ok();
+    assert_eq!(run(&test_dir, "get in-log --data-dir third").ok(), b"two");
+    run(&test_dir, &back_up).ok();
     assert_eq!(std::fs::read(&path).unwrap(), header);
 }

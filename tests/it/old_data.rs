@@ -269,9 +269,9 @@ fn start(binary: Option<&Path>, dir: &Path, flags: &[&str]) -> Server {
 }
 
 fn create_users(binary: &Path, server: &Server) {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     for (name, password) in [ADMIN, READER] {
-        fs::write(place.path(name), password).unwrap();
+        fs::write(test_dir.path(name), password).unwrap();
     }
     for line in [
         "role set reader --grant read:default/flushed:",
@@ -281,7 +281,7 @@ fn create_users(binary: &Path, server: &Server) {
         let mut firn = command_of(Some(binary));
         firn.args(line.split(' '))
             .args(["--server", &server.address]);
-        child::succeed(firn.current_dir(place.dir.path()));
+        child::succeed(firn.current_dir(test_dir.dir.path()));
     }
 }
 
@@ -298,9 +298,9 @@ fn check_users(server: &Server) {
 
 /// Runs the release's binary, and packs what it wrote into `archive`.
 fn generate(release: Release, archive: &Path) {
-    let (binary, place) = (release.binary(), TestDir::new());
+    let (binary, test_dir) = (release.binary(), TestDir::new());
     for (name, flags) in [("single", &[][..]), ("node", &["--init-cluster"])] {
-        let server = start(Some(&binary), &place.path(name), flags);
+        let server = start(Some(&binary), &test_dir.path(name), flags);
         let mut client = Client::new(&server, None);
         client.ok("PUT", "/v1/ns/other", b"");
         FLUSHED.write(&mut client, release);
@@ -308,10 +308,10 @@ fn generate(release: Release, archive: &Path) {
         if name == "single" {
             let made = client.ok("POST", "/v1/admin/checkpoint", b"{}");
             let made: Value = serde_json::from_slice(&made).unwrap();
-            fs::rename(made["path"].as_str().unwrap(), place.path("checkpoint")).unwrap();
+            fs::rename(made["path"].as_str().unwrap(), test_dir.path("checkpoint")).unwrap();
             let mut export = command_of(Some(&binary));
             export.args(["export", "--format", "dump", "--server", &server.address]);
-            child::succeed(export.arg("--output").arg(place.path("dump")));
+            child::succeed(export.arg("--output").arg(test_dir.path("dump")));
         }
         let flushes = |client: &mut Client| {
             let stats = client.ok("GET", "/v1/admin/stats", b"");
@@ -332,19 +332,23 @@ fn generate(release: Release, archive: &Path) {
     // The ballast file only reserves disk space, and the server recreates it.
     tar.arg("-czf").arg(archive).arg("--exclude=BALLAST");
     tar.args(["single", "node", "checkpoint", "dump"]);
-    child::succeed(tar.current_dir(place.dir.path()));
+    child::succeed(tar.current_dir(test_dir.dir.path()));
 }
 
 /// Opens everything in the archive with this build.
 fn check(release: Release, archive: &Path) {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let mut tar = Command::new("tar");
-    child::succeed(tar.arg("-xzf").arg(archive).current_dir(place.dir.path()));
+    child::succeed(
+        tar.arg("-xzf")
+            .arg(archive)
+            .current_dir(test_dir.dir.path()),
+    );
     let admin = (release != Release::First).then_some(ADMIN);
     for name in ["single", "node"] {
         // The first start replays the old log. The second reads what this build made of it.
         for _ in 0..2 {
-            let server = start(None, &place.path(name), &[]);
+            let server = start(None, &test_dir.path(name), &[]);
             let mut client = Client::new(&server, admin);
             FLUSHED.check(&mut client, release);
             LOGGED.check(&mut client, release);
@@ -355,14 +359,14 @@ fn check(release: Release, archive: &Path) {
             client.ok("PUT", "/v1/keys/new", b"value");
             client.ok("POST", "/v1/admin/compact", b"");
         }
-        place.run(&["verify", "--data-dir", name]).ok();
+        test_dir.run(&["verify", "--data-dir", name]).ok();
     }
-    let server = start(None, &place.path("checkpoint"), &[]);
+    let server = start(None, &test_dir.path("checkpoint"), &[]);
     FLUSHED.check(&mut Client::new(&server, None), release);
-    place
+    test_dir
         .run(&["import", "dump", "--data-dir", "imported"])
         .ok();
-    let server = start(None, &place.path("imported"), &[]);
+    let server = start(None, &test_dir.path("imported"), &[]);
     FLUSHED.check_keys(&mut Client::new(&server, None), release);
 }
 
@@ -388,8 +392,8 @@ mod compat {
     #[ignore = "needs an older release: cargo xtask compat"]
     fn newly_written_data_of_each_release_opens() {
         for release in [Release::First, Release::Previous] {
-            let place = TestDir::new();
-            let archive = place.path("data.tar.gz");
+            let test_dir = TestDir::new();
+            let archive = test_dir.path("data.tar.gz");
             generate(release, &archive);
             check(release, &archive);
             if std::env::var_os("UPDATE").is_some() {

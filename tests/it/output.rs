@@ -35,10 +35,10 @@ fn work(server: &Server) {
 
 #[test]
 fn an_unwritable_log_does_not_affect_requests() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let args = ["--log-level", "debug"];
     // The log's reader has closed the pipe.
-    let mut child = spawn(&place.path("d"), &args);
+    let mut child = spawn(&test_dir.path("d"), &args);
     drop(child.stderr.take());
     let mut server = Server::of(child).unwrap();
     work(&server);
@@ -49,7 +49,7 @@ fn an_unwritable_log_does_not_affect_requests() {
     let child = command()
         .args(["serve", "--http", "127.0.0.1:0", "--resp", "off"])
         .arg("--data-dir")
-        .arg(place.path("d"))
+        .arg(test_dir.path("d"))
         .args(args)
         .stdout(Stdio::piped())
         .stderr(full)
@@ -62,10 +62,10 @@ fn an_unwritable_log_does_not_affect_requests() {
 
 #[test]
 fn an_unread_log_blocks_no_requests() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let args = ["--log-level", "debug"];
     let start = || {
-        let mut child = spawn(&place.path("d"), &args);
+        let mut child = spawn(&test_dir.path("d"), &args);
         let log = child.stderr.take().unwrap();
         (Server::of(child).unwrap(), log)
     };
@@ -78,22 +78,22 @@ fn an_unread_log_blocks_no_requests() {
     let (server, log) = start();
     work(&server);
     let mut lines = BufReader::new(log).lines().map(Result::unwrap);
-    let told = lines.find(|line| line.contains("log lines are missing here"));
-    assert!(told.is_some_and(|line| line.contains("WARN")));
+    let notice = lines.find(|line| line.contains("log lines are missing here"));
+    assert!(notice.is_some_and(|line| line.contains("WARN")));
 }
 
 #[test]
 fn a_closed_stdout_does_not_prevent_the_start() {
-    let place = TestDir::new();
-    let mut child = spawn(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let mut child = spawn(&test_dir.path("d"), &[]);
     drop(child.stdout.take());
     let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
-    let told = log.find(|line| {
+    let notice = log.find(|line| {
         line.as_ref()
             .unwrap()
             .contains("\"ready\" cannot be written")
     });
-    assert!(told.is_some());
+    assert!(notice.is_some());
     let mut server = Server {
         child,
         ready_line: String::new(),

@@ -22,22 +22,22 @@ fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
 fn the_commands_print_what_is_written() {
     // The README's examples need curl.
     child::succeed(Command::new("curl").arg("--version"));
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &[]);
     // The README uses the default address, but the test server listens on another.
     let script = format!(
         "#!/bin/sh\nverb=$1\nshift\nexec '{}' \"$verb\" --server {} \"$@\"\n",
         env!("CARGO_BIN_EXE_firn"),
         server.address
     );
-    std::fs::create_dir(place.path("bin")).unwrap();
-    std::fs::write(place.path("bin/firn"), script).unwrap();
+    std::fs::create_dir(test_dir.path("bin")).unwrap();
+    std::fs::write(test_dir.path("bin/firn"), script).unwrap();
     let mut chmod = Command::new("chmod");
-    chmod.arg("+x").arg(place.path("bin/firn"));
+    chmod.arg("+x").arg(test_dir.path("bin/firn"));
     child::succeed(&mut chmod);
     let path = format!(
         "{}:{}",
-        place.path("bin").display(),
+        test_dir.path("bin").display(),
         std::env::var("PATH").unwrap()
     );
     let mut run = 0;
@@ -49,7 +49,7 @@ fn the_commands_print_what_is_written() {
                 Command::new("sh")
                     .args(["-c", &command])
                     .env("PATH", &path)
-                    .current_dir(place.dir.path()),
+                    .current_dir(test_dir.dir.path()),
             );
             let printed = String::from_utf8(output.stdout).unwrap();
             let errors = String::from_utf8_lossy(&output.stderr);
@@ -66,11 +66,11 @@ fn the_commands_print_what_is_written() {
 
 #[test]
 fn the_example_configuration_is_valid() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let mut checked = 0;
     for block in blocks("toml") {
-        std::fs::write(place.path("firn.toml"), block).unwrap();
-        place
+        std::fs::write(test_dir.path("firn.toml"), block).unwrap();
+        test_dir
             .run(&["config", "check", "--config", "firn.toml"])
             .ok();
         checked += 1;

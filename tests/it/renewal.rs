@@ -35,11 +35,11 @@ fn start(dir: &Path, peer: &str, how: &[&str]) -> Node {
         .spawn()
         .unwrap();
     let stderr = BufReader::new(child.stderr.take().unwrap());
-    let (tell, log) = channel();
+    let (sender, log) = channel();
     std::thread::spawn(move || {
         for line in stderr.lines().map_while(Result::ok) {
             // The test may have dropped the receiver.
-            let _ = tell.send(line);
+            let _ = sender.send(line);
         }
     });
     let server = Server::of(child);
@@ -87,8 +87,8 @@ impl Node {
 
 #[test]
 fn certificates_change_without_a_restart() {
-    let place = TestDir::new();
-    let dirs = ["a", "b", "c"].map(|name| place.path(name));
+    let test_dir = TestDir::new();
+    let dirs = ["a", "b", "c"].map(|name| test_dir.path(name));
     let (old, new) = (authority(1), authority(2));
     let issue = |at: usize, by: &Authority, trusted: &[&Authority]| {
         std::fs::create_dir_all(&dirs[at]).unwrap();

@@ -11,8 +11,8 @@ use crate::process::{Server, TestDir, spawn};
 
 #[test]
 fn the_server_prints_ready_serves_and_drains() {
-    let place = TestDir::new();
-    let mut server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let mut server = Server::start(&test_dir.path("d"), &[]);
     assert!(server.ready_line.ends_with('\n'), "{:?}", server.ready_line);
     assert!(!server.address.ends_with(":0"), "{:?}", server.ready_line);
     let mut http = Connection::open(&server.address).unwrap();
@@ -25,19 +25,19 @@ fn the_server_prints_ready_serves_and_drains() {
     assert_eq!(server.wait(), 0);
     assert!(TcpStream::connect(&server.address).is_err());
     // The acknowledged write is in the data directory.
-    assert_eq!(place.run(&["get", "--data-dir", "d", "a"]).ok(), b"1");
+    assert_eq!(test_dir.run(&["get", "--data-dir", "d", "a"]).ok(), b"1");
 }
 
 #[test]
 fn listeners_speak_dialects() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let listen = [
         "--dialect",
         "kv-verbs/shop=127.0.0.1:0",
         "--dialect",
         "002=127.0.0.1:0",
     ];
-    let mut server = Server::start(&place.path("d"), &listen);
+    let mut server = Server::start(&test_dir.path("d"), &listen);
     let address = |name: &str| {
         let mut words = server.ready_line.split_whitespace();
         let found = words.find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
@@ -53,7 +53,7 @@ fn listeners_speak_dialects() {
     assert_eq!((reply.status, &reply.body[..]), (200, &b"1"[..]));
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
-    let run = place.run(&[
+    let run = test_dir.run(&[
         "serve",
         "--data-dir",
         "e",
@@ -66,8 +66,8 @@ fn listeners_speak_dialects() {
 
 #[test]
 fn shutdown_finishes_requests_in_flight() {
-    let place = TestDir::new();
-    let mut server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let mut server = Server::start(&test_dir.path("d"), &[]);
     // The signal arrives while a request is half sent.
     let mut stream = TcpStream::connect(&server.address).unwrap();
     stream
@@ -82,13 +82,16 @@ fn shutdown_finishes_requests_in_flight() {
     std::io::Read::read_to_string(&mut stream, &mut reply).unwrap();
     assert!(reply.starts_with("HTTP/1.1 20"), "{reply}");
     assert_eq!(server.wait(), 0);
-    assert_eq!(place.run(&["get", "--data-dir", "d", "slow"]).ok(), b"half");
+    assert_eq!(
+        test_dir.run(&["get", "--data-dir", "d", "slow"]).ok(),
+        b"half"
+    );
 }
 
 #[test]
 fn a_second_signal_ends_it_at_once() {
-    let place = TestDir::new();
-    let mut server = Server::start(&place.path("d"), &["--drain-timeout", "5m"]);
+    let test_dir = TestDir::new();
+    let mut server = Server::start(&test_dir.path("d"), &["--drain-timeout", "5m"]);
     let mut stream = TcpStream::connect(&server.address).unwrap();
     stream
         .write_all(b"PUT /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nha")
@@ -106,9 +109,9 @@ fn a_second_signal_ends_it_at_once() {
 
 #[test]
 fn one_process_holds_a_directory() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &[]);
-    let ended = match Server::try_start(&place.path("d"), &[]) {
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &[]);
+    let ended = match Server::try_start(&test_dir.path("d"), &[]) {
         Ok(_) => panic!("two servers on one directory"),
         Err(ended) => ended,
     };
@@ -117,47 +120,47 @@ fn one_process_holds_a_directory() {
         ended.stderr.contains("held open by another process"),
         "{ended:?}"
     );
-    let ended = place.run(&["put", "--data-dir", "d", "k", "v"]).fails(4);
+    let ended = test_dir.run(&["put", "--data-dir", "d", "k", "v"]).fails(4);
     assert!(ended.stderr.contains("--server"), "{}", ended.stderr);
     // A reader would race with the server's compactions, and mistake deleted files for corruption.
     for reader in [&["get", "k"][..], &["scan"], &["export"], &["inspect"]] {
         let args = [reader, &["--data-dir", "d"]].concat();
-        let ended = place.run(&args).fails(4);
+        let ended = test_dir.run(&args).fails(4);
         assert!(ended.stderr.contains("--server"), "{}", ended.stderr);
     }
     server.kill();
-    place.run(&["put", "--data-dir", "d", "k", "v"]).ok();
+    test_dir.run(&["put", "--data-dir", "d", "k", "v"]).ok();
 }
 
 #[test]
 fn a_port_in_use_is_reported() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let args = ["serve", "--data-dir", "d", "--http", &address];
-    let ended = place.run(&args);
+    let ended = test_dir.run(&args);
     assert_ne!(ended.code, 0);
     assert!(ended.stderr.contains("--http"), "{ended:?}");
 }
 
 #[test]
 fn a_bad_configuration_is_exit_code_two() {
-    let place = TestDir::new();
-    let mut child = spawn(&place.path("d"), &["--memory", "lots"]);
+    let test_dir = TestDir::new();
+    let mut child = spawn(&test_dir.path("d"), &["--memory", "lots"]);
     assert_eq!(child.wait_or_kill().code(), Some(2));
-    fs::write(place.path("bad.toml"), "memroy = \"1GiB\"\n").unwrap();
-    place.run(&["serve", "--config", "bad.toml"]).fails(2);
-    assert!(!place.path("d").exists());
+    fs::write(test_dir.path("bad.toml"), "memroy = \"1GiB\"\n").unwrap();
+    test_dir.run(&["serve", "--config", "bad.toml"]).fails(2);
+    assert!(!test_dir.path("d").exists());
 }
 
 #[test]
 fn commands_work_against_a_server() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &[]);
     let address = server.address.as_str();
     let run = |args: &[&str], input: &[u8]| {
         let all = [args, &["--server", address]].concat();
-        place.run_with(&all, input)
+        test_dir.run_with(&all, input)
     };
     let all: Vec<u8> = (0..=255).collect();
     run(&["put", "all", "-"], &all).ok();
@@ -215,8 +218,8 @@ fn commands_work_against_a_server() {
 fn an_export_is_a_consistent_snapshot() {
     use firn_client::ScanOptions;
     use firn_client::blocking::Client;
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &["--durability", "buffered"]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &["--durability", "buffered"]);
     let client = Client::connect(&server.address).unwrap();
     // More data than the buffers between server and client can hold.
     let (old, new) = (vec![b'o'; 64 << 10], vec![b'n'; 64 << 10]);
@@ -248,7 +251,7 @@ fn an_export_is_a_consistent_snapshot() {
 /// A stream without a valid trailer is truncated, so the export fails.
 #[test]
 fn a_cut_stream_is_no_export() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let line = "{\"key\":\"a\",\"value\":\"1\",\"version\":1}\n";
     for end in ["", "{\"end\":true,\"count\":2,\"next_cursor\":null}\n"] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -270,8 +273,8 @@ fn a_cut_stream_is_no_export() {
             String::from_utf8(head).unwrap()
         });
         let export = ["export", "--server", &address, "--output", "out"];
-        let ended = place.run(&export).fails(3);
-        assert!(!place.path("out").exists(), "{}", ended.stderr);
+        let ended = test_dir.run(&export).fails(3);
+        assert!(!test_dir.path("out").exists(), "{}", ended.stderr);
         let head = server.join().unwrap();
         assert!(head.contains("accept: application/x-ndjson"), "{head}");
     }
@@ -280,34 +283,34 @@ fn a_cut_stream_is_no_export() {
 /// A server's size limits may be lower than those of the storage engine.
 #[test]
 fn what_a_server_refuses_for_its_size_can_be_left_out() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &["--limits-value-bytes", "1KiB"]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &["--limits-value-bytes", "1KiB"]);
     let with = |args: &[&str]| {
         let long = "x".repeat(2000);
         let lines = format!("a\t1\nb\t{long}\nc\t3\nd\t{long}\n");
         let all = ["import", "--from", "lines", "--server", &server.address];
-        place.run_with(&[&all[..], args].concat(), lines.as_bytes())
+        test_dir.run_with(&[&all[..], args].concat(), lines.as_bytes())
     };
     let scan = || {
-        place
+        test_dir
             .run(&["scan", "--server", &server.address, "--keys"])
             .ok()
     };
     let ended = with(&[]).fails(4);
-    let (told, key) = (
+    let (message, key) = (
         "1 entries are stored; to resume, pass --skip 1",
         "the key is b",
     );
     assert!(
-        ended.stderr.contains(told) && ended.stderr.contains(key),
+        ended.stderr.contains(message) && ended.stderr.contains(key),
         "{}",
         ended.stderr
     );
     assert_eq!(scan(), b"a\n");
     for args in [&["--skip-bad"][..], &["--skip-bad", "--batch-size", "1"]] {
         let ended = with(args);
-        let told = "2 bad entries skipped";
-        assert!(ended.stderr.contains(told), "{}", ended.stderr);
+        let message = "2 bad entries skipped";
+        assert!(ended.stderr.contains(message), "{}", ended.stderr);
         ended.ok();
         assert_eq!(scan(), b"a\nc\n");
     }
@@ -315,12 +318,12 @@ fn what_a_server_refuses_for_its_size_can_be_left_out() {
 
 #[test]
 fn a_server_takes_its_settings_from_the_environment() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let mut child = crate::process::command()
         .arg("serve")
-        .env("FIRN_DATA_DIR", place.path("env"))
+        .env("FIRN_DATA_DIR", test_dir.path("env"))
         .env("FIRN_HTTP", "not an address")
-        .current_dir(place.dir.path())
+        .current_dir(test_dir.dir.path())
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null())
         .spawn()
@@ -330,7 +333,7 @@ fn a_server_takes_its_settings_from_the_environment() {
 
 #[test]
 fn a_time_to_live_begins_by_the_clock_of_the_server() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let batch = br#"{"op":"put","key":"k","value":"v","ttl":"30s"}"#;
     for (args, input) in [
         (&["put", "k", "v", "--ttl", "30s"][..], &b""[..]),
@@ -339,7 +342,7 @@ fn a_time_to_live_begins_by_the_clock_of_the_server() {
         // A server that takes one request and answers nothing.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let heard = std::thread::spawn(move || {
+        let reader = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let mut text = String::new();
             while !text.contains("30s") && !text.contains("expires") {
@@ -350,9 +353,9 @@ fn a_time_to_live_begins_by_the_clock_of_the_server() {
             }
             text
         });
-        let ended = place.run_with(&[args, &["--server", &address]].concat(), input);
+        let ended = test_dir.run_with(&[args, &["--server", &address]].concat(), input);
         assert_ne!(ended.code, 0);
-        let text = heard.join().unwrap();
+        let text = reader.join().unwrap();
         assert!(!text.contains("expires"), "{text}");
     }
 }
@@ -370,8 +373,8 @@ fn idle_connections() -> usize {
 
 #[test]
 fn idle_connections_and_slow_heads_disturb_nobody() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &[]);
     let idle: Vec<TcpStream> = (0..idle_connections())
         .map(|i| {
             let mut stream = TcpStream::connect(&server.address).unwrap();
@@ -409,15 +412,15 @@ fn idle_connections_and_slow_heads_disturb_nobody() {
 
 #[test]
 fn changes_are_watched_from_a_version_on() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("d"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &[]);
     let address = server.address.as_str();
     for (key, value) in [("a", "1"), ("user/b", "2"), ("user/c", "3")] {
-        place.run(&["put", "--server", address, key, value]).ok();
+        test_dir.run(&["put", "--server", address, key, value]).ok();
     }
     let watch = |more: &[&str]| {
         let all = [&["watch", "--server", address, "--from", "1"], more].concat();
-        place.run(&all)
+        test_dir.run(&all)
     };
     let ended = watch(&["--limit", "2", "--prefix", "user/"]);
     assert!(
@@ -435,36 +438,36 @@ fn changes_are_watched_from_a_version_on() {
         String::from_utf8(lines).unwrap(),
         "{\"op\":\"put\",\"version\":1,\"commit\":1,\"ns\":\"default\",\"key\":\"a\",\"value\":\"1\"}\n"
     );
-    place
+    test_dir
         .run(&["watch", "--server", address, "--from", "99"])
         .fails(2);
-    place
+    test_dir
         .run(&["watch", "--server", address, "--ns", "none"])
         .fails(1);
     let unreachable = ["watch", "--server", "127.0.0.1:1", "--patience", "100ms"];
-    place.run(&unreachable).fails(3);
+    test_dir.run(&unreachable).fails(3);
 }
 
 /// When a watch is refused, the server accepts the start version that the error suggests.
 #[test]
 fn a_refused_watch_names_a_version_that_is_taken() {
-    let place = TestDir::new();
-    let dir = place.path("d");
+    let test_dir = TestDir::new();
+    let dir = test_dir.path("d");
     let peer = free_address();
     let node = ["--peer-addr", &peer, "--init-cluster"];
     let mut server = Server::start(&dir, &node);
     let refused = |server: &Server, from: &str, code: i32| {
-        let ended = place
+        let ended = test_dir
             .run(&["watch", "--server", &server.address, "--from", from])
             .fails(code);
         assert!(!ended.stderr.contains("resume with"), "{ended:?}");
         ended.stderr
     };
     // A new store, which has no version yet.
-    let said = refused(&server, "99", 2);
-    assert!(said.contains("then watch from 1"), "{said}");
+    let refusal = refused(&server, "99", 2);
+    assert!(refusal.contains("then watch from 1"), "{refusal}");
     let put = |server: &Server, key: &str| {
-        place
+        test_dir
             .run(&["put", "--server", &server.address, key, "x"])
             .ok()
     };
@@ -479,7 +482,7 @@ fn a_refused_watch_names_a_version_that_is_taken() {
             "--from",
             from,
         ];
-        String::from_utf8(place.run(&watch).ok()).unwrap()
+        String::from_utf8(test_dir.run(&watch).ok()).unwrap()
     };
     put(&server, "a");
     assert_eq!(first(&server, "1"), "1\tput\tdefault\ta\n");
@@ -487,10 +490,10 @@ fn a_refused_watch_names_a_version_that_is_taken() {
     server.signal("TERM");
     server.wait();
     let server = Server::start(&dir, &node);
-    let said = refused(&server, "1", 1);
+    let refusal = refused(&server, "1", 1);
     assert!(
-        said.contains("--from 2 prints the retained changes"),
-        "{said}"
+        refusal.contains("--from 2 prints the retained changes"),
+        "{refusal}"
     );
     put(&server, "b");
     assert_eq!(first(&server, "2"), "2\tput\tdefault\tb\n");

@@ -18,8 +18,8 @@ fn run(mut command: Command) -> Ended {
 
 #[test]
 fn one_variable_names_the_server_for_all_verbs() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("data"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("data"), &[]);
     let firn = |words: &str| {
         let mut command = command();
         command
@@ -72,21 +72,21 @@ fn an_address_without_a_host_is_refused() {
 
 #[test]
 fn health_asks_where_the_server_listens() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("data"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("data"), &[]);
     let port = server.address.rsplit_once(':').unwrap().1;
     let mut of_container = command();
     of_container
         .arg("health")
         .env("FIRN_HTTP", format!("0.0.0.0:{port}"));
     run(of_container).ok();
-    let file = place.path("firn.toml");
+    let file = test_dir.path("firn.toml");
     fs::write(&file, format!("http = \"{}\"\n", server.address)).unwrap();
     let mut of_service = command();
     of_service.arg("health").env("FIRN_CONFIG", &file);
     run(of_service).ok();
     let dialect = ["--http-dialect", "kv-json"];
-    let server = Server::start(&place.path("old"), &dialect);
+    let server = Server::start(&test_dir.path("old"), &dialect);
     let mut of_dialect = command();
     of_dialect.arg("health").env("FIRN_HTTP", &server.address);
     of_dialect.env("FIRN_HTTP_DIALECT", "kv-json");
@@ -95,11 +95,16 @@ fn health_asks_where_the_server_listens() {
 
 #[test]
 fn directories_are_named_without_a_flag() {
-    let place = TestDir::new();
-    place.run(&["put", "a", "1", "--data-dir", "data"]).ok();
-    assert!(place.run(&["verify", "data"]).text().starts_with("clean"));
+    let test_dir = TestDir::new();
+    test_dir.run(&["put", "a", "1", "--data-dir", "data"]).ok();
     assert!(
-        place
+        test_dir
+            .run(&["verify", "data"])
+            .text()
+            .starts_with("clean")
+    );
+    assert!(
+        test_dir
             .run(&["inspect", "data"])
             .text()
             .contains("last_version")
@@ -108,23 +113,23 @@ fn directories_are_named_without_a_flag() {
 
 #[test]
 fn import_detects_the_file_format() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     for (name, text) in [
         ("people.csv", "key,value\nu/1,Ada\n"),
         ("object.json", "{\"u/2\": \"Grace\"}"),
         ("lines.ndjson", "{\"key\":\"u/3\",\"value\":\"Eve\"}\n"),
     ] {
-        fs::write(place.path(name), text).unwrap();
-        place.run(&["import", name, "--data-dir", "data"]).ok();
+        fs::write(test_dir.path(name), text).unwrap();
+        test_dir.run(&["import", name, "--data-dir", "data"]).ok();
     }
-    let all = place.run(&["scan", "--data-dir", "data"]).ok();
+    let all = test_dir.run(&["scan", "--data-dir", "data"]).ok();
     assert_eq!(all, b"u/1\tAda\nu/2\tGrace\nu/3\tEve\n");
-    fs::write(place.path("rows.tsv"), "a\t1\n").unwrap();
-    let either = place
+    fs::write(test_dir.path("rows.tsv"), "a\t1\n").unwrap();
+    let either = test_dir
         .run(&["import", "rows.tsv", "--data-dir", "data"])
         .fails(2);
     assert!(either.stderr.contains("--format lines"), "{either:?}");
-    let stdin = place
+    let stdin = test_dir
         .run_with(&["import", "--data-dir", "data"], b"{}")
         .fails(2);
     assert!(stdin.stderr.contains("--format"), "{stdin:?}");
@@ -133,15 +138,15 @@ fn import_detects_the_file_format() {
 /// However a benchmark ends, it leaves nothing on the server or in the temporary directory.
 #[test]
 fn a_measurement_leaves_nothing() {
-    let place = TestDir::new();
-    let server = Server::start(&place.path("data"), &[]);
-    fs::create_dir(place.path("tmp")).unwrap();
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("data"), &[]);
+    fs::create_dir(test_dir.path("tmp")).unwrap();
     let firn = |words: &[&str]| {
         let mut command = command();
         command
             .args(words)
             .env("FIRN_SERVER", &server.address)
-            .env("TMPDIR", place.path("tmp"));
+            .env("TMPDIR", test_dir.path("tmp"));
         command
     };
     let address = server.address.as_str();
@@ -155,7 +160,7 @@ fn a_measurement_leaves_nothing() {
             .unwrap();
         let has_begun = || {
             let names = run(firn(&["ns", "list"])).ok();
-            names != b"default\n" || fs::read_dir(place.path("tmp")).unwrap().count() > 0
+            names != b"default\n" || fs::read_dir(test_dir.path("tmp")).unwrap().count() > 0
         };
         until("the benchmark does not start", || has_begun().then_some(()));
         child::signal(&child, "TERM");
@@ -168,8 +173,8 @@ fn a_measurement_leaves_nothing() {
 #[test]
 fn a_second_signal_ends_a_measurement_at_once() {
     child::stop_ignoring_signals();
-    let place = TestDir::new();
-    let server = Server::start(&place.path("data"), &[]);
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("data"), &[]);
     let address = server.address.as_str();
     let mut bench = command();
     bench.args(["bench", "--keys", "100000000", "--server", address]);
@@ -177,11 +182,11 @@ fn a_second_signal_ends_a_measurement_at_once() {
     let bench = bench.stderr(std::process::Stdio::piped()).spawn().unwrap();
     // The benchmark installs its signal handler before it writes the first key.
     until("the benchmark writes nothing", || {
-        let listed = place.run(&["ns", "list", "--server", address]);
+        let listed = test_dir.run(&["ns", "list", "--server", address]);
         let mut names = listed.text().lines();
         let name = names.find(|name| name.starts_with("firn-bench-"))?;
         let scan = ["scan", "--limit", "1", "--ns", name, "--server", address];
-        (!place.run(&scan).ok().is_empty()).then_some(())
+        (!test_dir.run(&scan).ok().is_empty()).then_some(())
     });
     server.signal("STOP");
     child::signal(&bench, "INT");

@@ -17,32 +17,32 @@ fn start(dir: &Path, extra: &[&str]) -> Server {
 
 #[test]
 fn the_command_verifies_the_server_certificate() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let (ours, other) = (authority(1), authority(2));
-    issue(place.dir.path(), &ours, &[&ours], "127.0.0.1");
-    std::fs::write(place.path("other.crt"), other.pem()).unwrap();
-    let server = start(place.dir.path(), &[]);
+    issue(test_dir.dir.path(), &ours, &[&ours], "127.0.0.1");
+    std::fs::write(test_dir.path("other.crt"), other.pem()).unwrap();
+    let server = start(test_dir.dir.path(), &[]);
     let at = format!("https://{}", server.address);
     let trusted = ["--server", &at, "--ca", "ca.crt"];
-    let run = |args: &[&str]| place.run(&[args, &trusted].concat());
+    let run = |args: &[&str]| test_dir.run(&[args, &trusted].concat());
     run(&["put", "a", "1"]).ok();
     assert_eq!(run(&["get", "a"]).ok(), b"1");
     run(&["health"]).ok();
 
-    let wrong = place.run(&["get", "a", "--server", &at, "--ca", "other.crt"]);
+    let wrong = test_dir.run(&["get", "a", "--server", &at, "--ca", "other.crt"]);
     assert!(wrong.stderr.contains("--ca FILE"), "{wrong:?}");
     wrong.fails(2);
-    let plain = place.run(&["get", "a", "--server", &server.address]);
+    let plain = test_dir.run(&["get", "a", "--server", &server.address]);
     assert!(plain.stderr.contains("https://"), "{plain:?}");
 
-    let keyless = place.run(&[
+    let keyless = test_dir.run(&[
         "get", "a", "--server", &at, "--ca", "ca.crt", "--cert", "node.crt",
     ]);
     assert!(keyless.stderr.contains("--cert-key"), "{keyless:?}");
     keyless.fails(2);
 
     // Pass the CA in `FIRN_CA`, which the server's configuration ignores.
-    let ca = place.path("ca.crt");
+    let ca = test_dir.path("ca.crt");
     let mut get = command();
     get.args(["get", "a", "--server", &at]).env("FIRN_CA", &ca);
     assert_eq!(child::succeed(&mut get), b"1");
@@ -51,9 +51,9 @@ fn the_command_verifies_the_server_certificate() {
 
 #[test]
 fn nodes_join_each_other_under_tls() {
-    let place = TestDir::new();
+    let test_dir = TestDir::new();
     let ca = authority(1);
-    let dirs = ["a", "b"].map(|name| place.path(name));
+    let dirs = ["a", "b"].map(|name| test_dir.path(name));
     for dir in &dirs {
         std::fs::create_dir_all(dir).unwrap();
         issue(dir, &ca, &[&ca], "127.0.0.1");
@@ -71,14 +71,14 @@ fn nodes_join_each_other_under_tls() {
 
     let at = |server: &Server| format!("https://{}", server.address);
     let (first_at, second_at) = (at(&first), at(&second));
-    place
+    test_dir
         .run(&["put", "a", "1", "--server", &first_at, "--ca", of_first])
         .ok();
-    let got = place.run(&["get", "a", "--server", &second_at, "--ca", of_first]);
+    let got = test_dir.run(&["get", "a", "--server", &second_at, "--ca", of_first]);
     assert_eq!(got.ok(), b"1");
     // The second node refers the command to the leader.
     let promote = ["cluster", "promote", "2", "--server", &second_at];
-    place
+    test_dir
         .run(&[&promote[..], &["--ca", of_first]].concat())
         .ok();
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::{Result, cargo_command, file_error, run, target, tools};
+use crate::{Result, cargo_command, file_error, root, run, stdout, target, tools};
 
 /// The commits of the releases. `tests/it/releases.rs` names the same two.
 const FIRST_RELEASE: &str = "f80d08f";
@@ -47,10 +47,42 @@ fn public_api() -> Result {
     check
         .arg("--baseline-root")
         .arg(checkout(PREVIOUS_RELEASE)?);
+    check
+        .arg("--manifest-path")
+        .arg(unhidden_copy()?.join("Cargo.toml"));
     for name in PUBLIC_CRATES {
         check.args(["--package", name]);
     }
     run("public API", &mut check)
+}
+
+/// Copies the working tree below the target directory, without its `#[doc(hidden)]` attributes.
+///
+/// Renamed items keep their old paths as hidden re-exports. `cargo-semver-checks` would report each of those as a
+/// break, and would not compare its fields and methods.
+fn unhidden_copy() -> Result<PathBuf> {
+    let dir = target("compat").join("current");
+    let files = stdout(Command::new("git").args([
+        "ls-files",
+        "-z",
+        "--cached",
+        "--others",
+        "--exclude-standard",
+    ]))?;
+    for name in files
+        .split('\0')
+        .filter(|name| name.ends_with(".rs") || name.ends_with(".toml"))
+    {
+        let (from, to) = (root().join(name), dir.join(name));
+        if !from.exists() {
+            continue;
+        }
+        let text = fs::read_to_string(&from).map_err(file_error(&from))?;
+        let parent = to.parent().unwrap_or(&dir);
+        fs::create_dir_all(parent).map_err(file_error(parent))?;
+        fs::write(&to, text.replace("#[doc(hidden)]", "")).map_err(file_error(&to))?;
+    }
+    Ok(dir)
 }
 
 /// The absolute path of the `given` binary, or of one built from the commit.

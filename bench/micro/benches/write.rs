@@ -84,17 +84,17 @@ fn log_append(c: &mut Criterion) {
     group.finish();
 }
 
-/// Times `n` inserts, creating a fresh container with `new` after every `most` inserts.
+/// Times `n` inserts, creating a fresh container with `new` after every `max` inserts.
 fn inserts<T>(
     n: u64,
-    most: u64,
+    max: u64,
     new: impl Fn() -> T,
     mut insert: impl FnMut(&mut T, u64),
 ) -> Duration {
     let mut took = Duration::ZERO;
     let mut left = n;
     while left > 0 {
-        let count = left.min(most);
+        let count = left.min(max);
         left -= count;
         let mut into = new();
         let begin = Instant::now();
@@ -107,12 +107,12 @@ fn inserts<T>(
 }
 
 fn memtable_insert(c: &mut Criterion) {
-    const MOST: u64 = 400_000;
+    const MAX: u64 = 400_000;
     const VALUE: [u8; 100] = [7; 100];
     let mut group = c.benchmark_group("memtable insert");
     group.throughput(Throughput::Elements(1));
     for (name, scatter) in [("ascending", false), ("random", true)] {
-        let keys: Vec<[u8; 16]> = (0..MOST)
+        let keys: Vec<[u8; 16]> = (0..MAX)
             .map(|i| {
                 key(if scatter {
                     mix(i) % 10_000_000_000_000_000
@@ -123,14 +123,14 @@ fn memtable_insert(c: &mut Criterion) {
             .collect();
         group.bench_function(name, |b| {
             b.iter_custom(|n| {
-                inserts(n, MOST, Memtable::new, |memtable, i| {
+                inserts(n, MAX, Memtable::new, |memtable, i| {
                     memtable.insert(&keys[i as usize], SeqNo(i + 1), Kind::Put, &VALUE);
                 })
             });
         });
         group.bench_function(format!("floor: BTreeMap, {name}"), |b| {
             b.iter_custom(|n| {
-                inserts(n, MOST, BTreeMap::new, |map, i| {
+                inserts(n, MAX, BTreeMap::new, |map, i| {
                     map.insert(keys[i as usize], Box::<[u8]>::from(VALUE));
                 })
             });

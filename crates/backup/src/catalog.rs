@@ -72,8 +72,8 @@ pub fn log(repository: &Repository, chain: &str, from: SeqNo) -> Result<Vec<Obje
     let mut found = Vec::new();
     let before = from.0.checked_sub(1).map(SeqNo);
     let before = before.map(|before| names::log(chain, before));
-    let place = repository.storage();
-    place.list(&names::logs(chain), before.as_deref(), &mut |listed| {
+    let storage = repository.storage();
+    storage.list(&names::logs(chain), before.as_deref(), &mut |listed| {
         if names::parse_log(&listed.name).is_some() {
             found.push(listed);
         }
@@ -88,8 +88,8 @@ pub fn log(repository: &Repository, chain: &str, from: SeqNo) -> Result<Vec<Obje
 /// The destination failed.
 pub fn log_start(repository: &Repository, chain: &str) -> Result<Option<SeqNo>> {
     let mut first = None;
-    let place = repository.storage();
-    place.list(&names::logs(chain), None, &mut |listed| {
+    let storage = repository.storage();
+    storage.list(&names::logs(chain), None, &mut |listed| {
         first = names::parse_log(&listed.name);
         Ok(first.is_none())
     })?;

@@ -17,7 +17,7 @@ const MAX_COUNTED_GAP: Duration = Duration::from_secs(5);
 
 /// A server's current role in backing up its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum BackupRole {
     /// This server uploads the backups.
     Uploader {
         /// This node was elected recently, so other nodes may have changes that it lacks.
@@ -43,18 +43,21 @@ pub(crate) struct Handover {
 impl Handover {
     /// Starts an attempt and returns the effective duty. `by_role` is the duty that follows from the cluster role
     /// alone.
-    pub(crate) fn role(&mut self, by_role: Duty) -> Duty {
-        self.is_open |= matches!(by_role, Duty::Helper | Duty::Uploader { is_new: true });
+    pub(crate) fn role(&mut self, by_role: BackupRole) -> BackupRole {
+        self.is_open |= matches!(
+            by_role,
+            BackupRole::Helper | BackupRole::Uploader { is_new: true }
+        );
         let has_lacked = std::mem::take(&mut self.has_lacked);
         match by_role {
-            Duty::Uploader { .. } => Duty::Uploader {
+            BackupRole::Uploader { .. } => BackupRole::Uploader {
                 is_new: self.is_open && self.waited < HANDOVER_PERIOD,
             },
-            Duty::Idle if !self.is_open || has_lacked => {
+            BackupRole::Idle if !self.is_open || has_lacked => {
                 self.end();
-                Duty::Idle
+                BackupRole::Idle
             }
-            Duty::Idle | Duty::Helper => Duty::Helper,
+            BackupRole::Idle | BackupRole::Helper => BackupRole::Helper,
         }
     }
 

@@ -194,41 +194,43 @@ fn is_encrypted(object: &[u8]) -> bool {
     get_u16(object, 10).is_some_and(|form| form & ENCRYPTED != 0)
 }
 
-fn key_is_needless(place: &dyn Storage) -> Error {
+fn key_is_needless(storage: &dyn Storage) -> Error {
     Error::Usage(format!(
-        "the backups in {place:?} are not encrypted: omit the key, or use another destination"
+        "the backups in {storage:?} are not encrypted: omit the key, or use another destination"
     ))
 }
 
-fn key_is_missing(place: &dyn Storage) -> Error {
+fn key_is_missing(storage: &dyn Storage) -> Error {
     Error::Usage(format!(
-        "the backups in {place:?} are encrypted: a key file is required"
+        "the backups in {storage:?} are encrypted: a key file is required"
     ))
 }
 
-fn key_is_wrong(place: &dyn Storage) -> Error {
-    Error::Usage(format!("wrong key for the backups in {place:?}"))
+fn key_is_wrong(storage: &dyn Storage) -> Error {
+    Error::Usage(format!("wrong key for the backups in {storage:?}"))
 }
 
 /// Passes a few objects of each chain to `accept`, newest chain first, until it returns true. Returns whether it did.
 fn find_sample(
-    place: &dyn Storage,
+    storage: &dyn Storage,
     accept: &mut dyn FnMut(&str, Vec<u8>) -> Result<bool>,
 ) -> Result<bool> {
-    let chains = place.folders(names::CHAINS)?;
+    let chains = storage.folders(names::CHAINS)?;
     for chain in chains.iter().rev().filter(|name| names::is_chain(name)) {
         let mut samples = vec![names::part(chain)];
-        place.list(&names::logs(chain), None, &mut |listed| {
+        storage.list(&names::logs(chain), None, &mut |listed| {
             let is_log = names::parse_log(&listed.name).is_some();
             samples.extend(is_log.then_some(listed.name));
             Ok(!is_log)
         })?;
-        place.list(&names::bases(chain), None, &mut |listed| {
+        storage.list(&names::bases(chain), None, &mut |listed| {
             samples.extend(BaseName::parse(&listed.name).map(|_| listed.name));
             Ok(true)
         })?;
         for name in samples.iter().rev() {
-            let object = place.get(name)?.filter(|object| object.starts_with(MAGIC));
+            let object = storage
+                .get(name)?
+                .filter(|object| object.starts_with(MAGIC));
             if let Some(object) = object
                 && accept(name, object)?
             {
@@ -240,9 +242,9 @@ fn find_sample(
 }
 
 /// The name of an object that prevents claiming the destination.
-fn first_foreign(place: &dyn Storage) -> Result<Option<String>> {
+fn first_foreign(storage: &dyn Storage) -> Result<Option<String>> {
     let mut found = None;
-    place.list("", None, &mut |listed| {
+    storage.list("", None, &mut |listed| {
         let is_leftover = dir::is_temporary(&listed.name) && listed.len <= MAX_HEADER_BYTES;
         if !is_leftover && !is_system_entry(&listed.name) {
             found = Some(listed.name);
@@ -259,12 +261,12 @@ impl Repository {
     /// # Errors
     /// There are no backups, they are from a newer build, or the secret is wrong. The destination holds other data or
     /// is unreachable.
-    pub fn open(place: Arc<dyn Storage>, secret: Option<&[u8]>, create: bool) -> Result<Self> {
-        let stored = place.get(HEADER)?;
+    pub fn open(storage: Arc<dyn Storage>, secret: Option<&[u8]>, create: bool) -> Result<Self> {
+        let stored = storage.get(HEADER)?;
         if let Some(bytes) = stored.as_ref().filter(|bytes| has_header_checksum(bytes)) {
-            return Self::from_header(place, bytes, secret);
+            return Self::from_header(storage, bytes, secret);
         }
-        let repository = match (Self::from_objects(&place, secret)?, stored) {
+        let repository = match (Self::from_objects(&storage, secret)?, stored) {
             (Some(repository), Some(bytes)) => {
                 let problem = format!(
                     "{HEADER}: checksum mismatch. Remove this object: the next backup writes it again"
@@ -275,71 +277,71 @@ impl Repository {
                     ..repository
                 });
             }
-            (None, Some(bytes)) => return Self::from_header(place, &bytes, secret),
+            (None, Some(bytes)) => return Self::from_header(storage, &bytes, secret),
             (Some(repository), None) if !create => return Ok(repository),
             (Some(repository), None) => repository,
             (None, None) if !create => {
-                let detail = format!("there are no backups in {place:?}: is it mounted?");
+                let detail = format!("there are no backups in {storage:?}: is it mounted?");
                 return Err(Error::Usage(detail));
             }
             (None, None) => {
-                if let Some(name) = first_foreign(&*place)? {
+                if let Some(name) = first_foreign(&*storage)? {
                     // Another node may have claimed it meanwhile.
-                    return match place.get(HEADER)? {
-                        Some(bytes) => Self::from_header(place, &bytes, secret),
+                    return match storage.get(HEADER)? {
+                        Some(bytes) => Self::from_header(storage, &bytes, secret),
                         None => Err(Error::Usage(format!(
-                            "{place:?} holds other data, such as {name}, and no FirnDB backups. Nothing was changed. \
+                            "{storage:?} holds other data, such as {name}, and no FirnDB backups. Nothing was changed. \
                              Use a new or empty directory or prefix, for example a subdirectory of this one"
                         ))),
                     };
                 }
                 let key = secret.map(|secret| Key::derive(secret, new_salt()?));
-                Self::with_key(&place, key.transpose()?)
+                Self::with_key(&storage, key.transpose()?)
             }
         };
-        if place.create(HEADER, repository.header())? {
+        if storage.create(HEADER, repository.header())? {
             return Ok(repository);
         }
-        let bytes = place.get(HEADER)?.unwrap_or_default();
-        Self::from_header(place, &bytes, secret)
+        let bytes = storage.get(HEADER)?.unwrap_or_default();
+        Self::from_header(storage, &bytes, secret)
     }
 
-    fn with_key(place: &Arc<dyn Storage>, key: Option<Key>) -> Self {
+    fn with_key(storage: &Arc<dyn Storage>, key: Option<Key>) -> Self {
         Self {
-            storage: Arc::clone(place),
+            storage: Arc::clone(storage),
             key,
             damaged_header: None,
         }
     }
 
-    fn from_header(place: Arc<dyn Storage>, bytes: &[u8], secret: Option<&[u8]>) -> Result<Self> {
+    fn from_header(storage: Arc<dyn Storage>, bytes: &[u8], secret: Option<&[u8]>) -> Result<Self> {
         let key = match (read_header(bytes)?, secret) {
             (None, None) => None,
-            (None, Some(_)) => return Err(key_is_needless(&*place)),
-            (Some(_), None) => return Err(key_is_missing(&*place)),
+            (None, Some(_)) => return Err(key_is_needless(&*storage)),
+            (Some(_), None) => return Err(key_is_missing(&*storage)),
             (Some((salt, check)), Some(secret)) => {
                 let key = Key::derive(secret, salt)?;
                 if key.check != check {
-                    return Err(key_is_wrong(&*place));
+                    return Err(key_is_wrong(&*storage));
                 }
                 Some(key)
             }
         };
-        Ok(Self::with_key(&place, key))
+        Ok(Self::with_key(&storage, key))
     }
 
     /// Opens backups without their [`HEADER`]. Returns `None` if the destination has no FirnDB objects.
-    fn from_objects(place: &Arc<dyn Storage>, secret: Option<&[u8]>) -> Result<Option<Self>> {
+    fn from_objects(storage: &Arc<dyn Storage>, secret: Option<&[u8]>) -> Result<Option<Self>> {
         // One for each salt, because deriving a key is slow on purpose.
         let mut candidates: Vec<Self> = Vec::new();
         let (mut found, mut refusal) = (None, None);
-        find_sample(&**place, &mut |name, object| {
+        find_sample(&**storage, &mut |name, object| {
             let salt = salt_of(&object).filter(|_| is_encrypted(&object));
             let error = match (is_encrypted(&object), secret, salt) {
-                (true, None, _) => key_is_missing(&**place),
-                (false, Some(_), _) => key_is_needless(&**place),
+                (true, None, _) => key_is_missing(&**storage),
+                (false, Some(_), _) => key_is_needless(&**storage),
                 (true, Some(_), None) => Error::Damaged(format!(
-                    "{HEADER} is missing or damaged in {place:?}. An earlier release wrote these encrypted backups, \
+                    "{HEADER} is missing or damaged in {storage:?}. An earlier release wrote these encrypted backups, \
                      and stored their salt only there: restore that object from a copy or an older version of it"
                 )),
                 _ => {
@@ -351,14 +353,14 @@ impl Repository {
                         let key = secret
                             .zip(salt)
                             .map(|(secret, salt)| Key::derive(secret, salt));
-                        candidates.push(Self::with_key(place, key.transpose()?));
+                        candidates.push(Self::with_key(storage, key.transpose()?));
                     }
                     match candidates[at].unseal(name, object) {
                         Ok(_) => {
                             found = Some(candidates.swap_remove(at));
                             return Ok(true);
                         }
-                        Err(_) if salt.is_some() => key_is_wrong(&**place),
+                        Err(_) if salt.is_some() => key_is_wrong(&**storage),
                         Err(error) => error,
                     }
                 }

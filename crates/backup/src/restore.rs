@@ -77,8 +77,8 @@ fn fetch(
     repository: &Repository,
     env: &Env,
     (name, dir): (&BaseName, &Path),
-    pace: &RateLimiter,
-    tell: &dyn Fn(Progress),
+    limiter: &RateLimiter,
+    on_progress: &dyn Fn(Progress),
 ) -> Result<Base> {
     let object = name.object();
     let base = Base::decode(&repository.get_required(&object)?)
@@ -116,9 +116,9 @@ fn fetch(
         let out = io(fs.open(&aside, OpenMode::Create))?;
         let mut offset = 0;
         for &piece in pieces {
-            pace.acquire(CHUNK_BYTES.min(file.len.saturating_sub(offset)))?;
+            limiter.acquire(CHUNK_BYTES.min(file.len.saturating_sub(offset)))?;
             let content = read_chunk(repository, piece)?;
-            if pace.is_limited() {
+            if limiter.is_limited() {
                 // A rate limit suggests a live store on the same disk, as in a test restore.
                 io(out.write_gently(&content, offset))?;
             } else {
@@ -129,7 +129,7 @@ fn fetch(
             offset += content.len() as u64;
             progress.done += content.len() as u64;
             progress.sent += content.len() as u64;
-            tell(progress);
+            on_progress(progress);
         }
         if offset != file.len {
             let detail = format!(
@@ -142,7 +142,7 @@ fn fetch(
         io(fs.rename(&aside, &path))?;
     }
     io(fs.sync_dir(dir))?;
-    tell(progress);
+    on_progress(progress);
     Ok(base)
 }
 
@@ -157,12 +157,12 @@ fn replay_log(
     db: &Db,
     base: &BaseName,
     until_ms: u64,
-    pace: &RateLimiter,
+    limiter: &RateLimiter,
 ) -> Result<RestorePoint> {
     let mut applied = ReplayState::begin(base.version, base.time_ms);
     let mut is_reached = false;
     for listed in log_after(repository, base)? {
-        pace.acquire(listed.len)?;
+        limiter.acquire(listed.len)?;
         let bytes = repository.get_required(&listed.name)?;
         let segment = Segment::read_object(&listed.name, &bytes)?;
         if !segment.apply(db, &mut applied, until_ms)? {
@@ -256,8 +256,8 @@ pub fn restore(
     env: &Env,
     (bases, at_ms): (&[BaseName], Option<u64>),
     (target, options): (&Path, &Options),
-    pace: &RateLimiter,
-    tell: &dyn Fn(Progress),
+    limiter: &RateLimiter,
+    on_progress: &dyn Fn(Progress),
     finish: &mut Finish<'_>,
 ) -> Result<RestorePoint> {
     let fs = &env.fs;
@@ -271,7 +271,7 @@ pub fn restore(
     let mut skipped = Vec::new();
     let mut found = None;
     for (at, base) in bases.iter().enumerate() {
-        match fetch(repository, env, (base, &files), pace, tell) {
+        match fetch(repository, env, (base, &files), limiter, on_progress) {
             Err(Error::Damaged(what)) if at + 1 < bases.len() => skipped.push(what),
             list => {
                 found = Some((base, list?));
@@ -308,7 +308,7 @@ pub fn restore(
         ..options.clone()
     };
     let db = Db::open_with(frozen_env, &store, options)?;
-    let moment = replay_log(repository, &db, base, until_ms, pace)?;
+    let restored_ms = replay_log(repository, &db, base, until_ms, limiter)?;
     shift_expiry(&db, era.elapsed_ms)?;
     finish(&db, &era)?;
     db.flush()?;
@@ -319,7 +319,10 @@ pub fn restore(
         io(fs.sync_dir(parent))?;
     }
     io(scratch.remove())?;
-    Ok(RestorePoint { skipped, ..moment })
+    Ok(RestorePoint {
+        skipped,
+        ..restored_ms
+    })
 }
 
 impl RestorePoint {

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 
 use crate::catalog;
 use crate::error::{Error, Result};
-use crate::failover::{Duty, Handover};
+use crate::failover::{BackupRole, Handover};
 use crate::log::{Namespaces, Segment, SegmentBuilder};
 use crate::names::{self, BaseName};
 use crate::prune::{self, Retention};
@@ -44,7 +44,7 @@ pub trait Store: Send + Sync {
     /// The current database.
     fn db(&self) -> Db;
     /// The duty that follows from this server's role in the cluster.
-    fn role(&self) -> Duty;
+    fn role(&self) -> BackupRole;
     /// The time that decides expiry, in Unix milliseconds.
     fn time_ms(&self) -> u64;
     /// Reads the value stored by [`set_chain_marker`](Self::set_chain_marker). A restored store has none.
@@ -131,7 +131,7 @@ pub struct Shipper {
     store: Arc<dyn Store>,
     settings: Settings,
     /// Limits the rate of bases. Log uploads are not limited.
-    pace: RateLimiter,
+    limiter: RateLimiter,
     times: TimeIndex,
     /// The store's chain must not be continued.
     needs_new_chain: AtomicBool,
@@ -157,7 +157,7 @@ impl Shipper {
         env: Env,
         store: Arc<dyn Store>,
         settings: Settings,
-        pace: RateLimiter,
+        limiter: RateLimiter,
         open: Box<Open>,
     ) -> Self {
         let db = store.db();
@@ -176,7 +176,7 @@ impl Shipper {
             env,
             store,
             settings,
-            pace,
+            limiter,
             times,
             needs_new_chain: AtomicBool::new(false),
             open,
@@ -190,7 +190,7 @@ impl Shipper {
     /// Backup progress and failures.
     pub fn status(&self) -> Status {
         Status {
-            sends: matches!(self.store.role(), Duty::Uploader { .. }),
+            sends: matches!(self.store.role(), BackupRole::Uploader { .. }),
             ..self.status.lock().clone()
         }
     }
@@ -207,8 +207,8 @@ impl Shipper {
         let note = self.store.chain_marker()?;
         let note = note.and_then(|note| String::from_utf8(note).ok());
         Ok(note.and_then(|note| {
-            let (place, chain) = note.rsplit_once('\n')?;
-            (place == self.settings.destination).then(|| chain.to_owned())
+            let (destination, chain) = note.rsplit_once('\n')?;
+            (destination == self.settings.destination).then(|| chain.to_owned())
         }))
     }
 
@@ -277,7 +277,7 @@ impl Shipper {
         let mut cursor = self.cursor.lock();
         let mut handover = self.handover.lock();
         let role = handover.role(self.store.role());
-        if role == Duty::Idle {
+        if role == BackupRole::Idle {
             *cursor = None;
             return Ok(());
         }
@@ -294,7 +294,7 @@ impl Shipper {
             handover.record_gap(self.env.clock.monotonic());
             return Ok(());
         };
-        let sent = self.ship_log(open, all || role == Duty::Helper);
+        let sent = self.ship_log(open, all || role == BackupRole::Helper);
         match &sent {
             Ok(true) => handover.end(),
             // The next call finds the position again, or starts a new chain.
@@ -309,7 +309,7 @@ impl Shipper {
 
     /// Resumes the store's chain or starts a new one. Returns `None` if this server lacks the next changes and another
     /// node may upload them.
-    fn find_cursor(&self, repository: &Repository, role: Duty) -> Result<Option<LogCursor>> {
+    fn find_cursor(&self, repository: &Repository, role: BackupRole) -> Result<Option<LogCursor>> {
         let db = self.store.db();
         let own = match self.needs_new_chain.load(Ordering::Relaxed) {
             false => self.own_chain()?,
@@ -341,13 +341,14 @@ impl Shipper {
                 return Ok(Some(LogCursor::new(chain, watch, begun)));
             }
         }
-        if role == Duty::Helper || role == (Duty::Uploader { is_new: true }) && has_log {
+        if role == BackupRole::Helper || role == (BackupRole::Uploader { is_new: true }) && has_log
+        {
             return Ok(None);
         }
         let chain = names::chain(self.env.clock.unix_ms(), self.env.entropy.next_u64());
         // On a cluster node, start from the oldest change that the node still has.
         let watch = db.watch(match role {
-            Duty::Uploader { .. } if db.knows_another_log() => {
+            BackupRole::Uploader { .. } if db.knows_another_log() => {
                 WatchOptions::from(db.oldest_watchable()?)
             }
             _ => WatchOptions::default(),
@@ -411,7 +412,7 @@ impl Shipper {
                 self.update_safe_time(cursor.next(), begun_ms);
                 return Ok(true);
             }
-            self.pace.check()?;
+            self.limiter.check()?;
         }
     }
 
@@ -480,7 +481,7 @@ impl Shipper {
     /// # Errors
     /// The destination or the store failed. The next call uploads only what is missing.
     pub fn send_base(&self, now: bool) -> Result<bool> {
-        if !matches!(self.store.role(), Duty::Uploader { .. }) {
+        if !matches!(self.store.role(), BackupRole::Uploader { .. }) {
             return Ok(false);
         }
         // Writes from now on go into the segment that starts at `log_from`, or a later one.
@@ -545,7 +546,7 @@ impl Shipper {
             if time_ms.is_some() {
                 break;
             }
-            self.pace.sleep(TIME_POLL_INTERVAL)?;
+            self.limiter.sleep(TIME_POLL_INTERVAL)?;
             time_ms = self.times.last_seen_at(version);
         }
         let time_ms = time_ms.unwrap_or_else(|| self.store.time_ms());
@@ -573,7 +574,7 @@ impl Shipper {
                 &self.env,
                 &files,
                 (&name, level),
-                &self.pace,
+                &self.limiter,
                 &on_progress,
             )
         });

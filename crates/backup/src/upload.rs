@@ -153,7 +153,7 @@ pub fn upload_base(
     env: &Env,
     files: &dyn Files,
     (name, level): (&BaseName, u16),
-    pace: &RateLimiter,
+    limiter: &RateLimiter,
     on_progress: &dyn Fn(Progress),
 ) -> Result<()> {
     let chain = &name.chain;
@@ -205,10 +205,10 @@ pub fn upload_base(
                 if let Some(len) = known.replaced_len(piece) {
                     check_replaceable(repository, names::chunk(piece), len)?;
                 }
-                pace.acquire(len)?;
+                limiter.acquire(len)?;
                 progress.sent += repository.put_raw(&names::chunk(piece), object)?;
             } else {
-                pace.check()?;
+                limiter.check()?;
             }
             pieces.push(piece);
             offset += len;

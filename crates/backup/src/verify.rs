@@ -43,12 +43,12 @@ fn record_damage<T>(report: &mut Report, result: Result<T>) -> Result<Option<T>>
 /// The destination failed, or the verification was cancelled.
 pub fn verify(
     repository: &Repository,
-    pace: &RateLimiter,
+    limiter: &RateLimiter,
     on_progress: &dyn Fn(Progress),
 ) -> Result<Report> {
     let mut all = Check {
         repository,
-        pace,
+        limiter,
         on_progress,
         report: Report::default(),
         progress: Progress::default(),
@@ -78,7 +78,7 @@ pub fn verify(
 
 struct Check<'a> {
     repository: &'a Repository,
-    pace: &'a RateLimiter,
+    limiter: &'a RateLimiter,
     on_progress: &'a dyn Fn(Progress),
     report: Report,
     progress: Progress,
@@ -110,7 +110,7 @@ impl Check<'_> {
             if !self.seen.insert(piece) {
                 continue;
             }
-            self.pace.check()?;
+            self.limiter.check()?;
             let Some(content) =
                 record_damage(&mut self.report, read_chunk(self.repository, piece))?
             else {
@@ -119,7 +119,7 @@ impl Check<'_> {
             let len = content.len() as u64;
             self.report.chunks += 1;
             self.report.bytes += len;
-            self.pace.acquire(len)?;
+            self.limiter.acquire(len)?;
             self.progress.done += len;
             self.progress.total = self.progress.total.max(self.progress.done);
             (self.on_progress)(self.progress);
@@ -130,7 +130,7 @@ impl Check<'_> {
     fn log(&mut self, first: &BaseName) -> Result<()> {
         let mut last = Some(first.version);
         for listed in log_after(self.repository, first)? {
-            self.pace.acquire(listed.len)?;
+            self.limiter.acquire(listed.len)?;
             self.report.logs += 1;
             self.report.bytes += listed.len;
             let read = self.repository.get_required(&listed.name);

@@ -105,8 +105,8 @@ fn matching_files(paths: &[PathBuf], head: &str, tail: &str, root: &Path) -> Res
         .cloned()
         .collect();
     if found.is_empty() {
-        let place = root.display();
-        let message = format!("{place}: no file matches {head}*{tail}");
+        let location = root.display();
+        let message = format!("{location}: no file matches {head}*{tail}");
         return Err(Failure::usage(message));
     }
     found.sort_by_key(|path| (numbers(&name(path)), name(path)));
@@ -649,9 +649,9 @@ fn v1_raw(paths: &[PathBuf], root: &Path, emit: &mut OnChange<'_>) -> Result<()>
     let mut logs = matching_files(paths, "", ".compacting", root).unwrap_or_default();
     logs.extend(matching_files(paths, "", ".log", root).unwrap_or_default());
     if logs.is_empty() && snapshots.is_empty() {
-        let place = root.display();
+        let location = root.display();
         let message = format!(
-            "{place}: found neither snapshot.*.dat nor *.log; the log of a cluster (log.wal) cannot be imported"
+            "{location}: found neither snapshot.*.dat nor *.log; the log of a cluster (log.wal) cannot be imported"
         );
         return Err(Failure::usage(message));
     }
@@ -970,13 +970,13 @@ mod tests {
             }
             // A length that points past the end of the file.
             let mut bytes = records.concat();
-            let place = first.len()
+            let location = first.len()
                 + if system == LegacyFormat::PutRead {
                     11
                 } else {
                     0
                 };
-            bytes[place] = if system == LegacyFormat::PutRead {
+            bytes[location] = if system == LegacyFormat::PutRead {
                 b'9'
             } else {
                 0xff

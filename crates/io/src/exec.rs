@@ -720,8 +720,8 @@ mod tests {
             let wait = || {
                 let (see, done) = (Arc::clone(&see), done.clone());
                 Box::new(move || {
-                    let heard = see.lock().recv_timeout(LIMIT);
-                    done.send(heard.is_ok()).unwrap();
+                    let received = see.lock().recv_timeout(LIMIT);
+                    done.send(received.is_ok()).unwrap();
                 })
             };
             let timer = Box::new(move || fired.send(()).and_then(|()| fired.send(())).unwrap());

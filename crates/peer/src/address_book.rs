@@ -30,20 +30,20 @@ pub(crate) struct AddressBook(Mutex<(u64, BTreeMap<NodeId, Vec<PeerAddress>>)>);
 impl AddressBook {
     /// Records an address and returns its insertion number. A new address is tried first.
     fn insert(&self, node: NodeId, address: &str, is_official: bool) -> u64 {
-        let (count, places) = &mut *self.0.lock();
-        let places = places.entry(node).or_default();
-        if let Some(known) = places.iter_mut().find(|place| place.address == address) {
+        let (count, entries) = &mut *self.0.lock();
+        let entries = entries.entry(node).or_default();
+        if let Some(known) = entries.iter_mut().find(|entry| entry.address == address) {
             known.in_membership |= is_official;
             return known.order;
         }
         *count += 1;
-        let place = PeerAddress {
+        let entry = PeerAddress {
             address: address.to_owned(),
             in_membership: is_official,
             order: *count,
         };
-        places.insert(0, place);
-        places.truncate(MAX_ADDRESSES);
+        entries.insert(0, entry);
+        entries.truncate(MAX_ADDRESSES);
         *count
     }
 
@@ -59,18 +59,18 @@ impl AddressBook {
 
     /// Returns the address to try after `failures` consecutive failures (round robin).
     pub(crate) fn pick(&self, node: NodeId, failures: usize) -> Option<PeerAddress> {
-        let places = self.0.lock();
-        let places = places.1.get(&node).filter(|places| !places.is_empty())?;
-        places.get(failures % places.len()).cloned()
+        let entries = self.0.lock();
+        let entries = entries.1.get(&node).filter(|entries| !entries.is_empty())?;
+        entries.get(failures % entries.len()).cloned()
     }
 
     /// Moves an address to the front after a successful connection.
     pub(crate) fn move_to_front(&self, node: NodeId, address: &str) {
-        let places = &mut self.0.lock().1;
-        if let Some(places) = places.get_mut(&node)
-            && let Some(at) = places.iter().position(|place| place.address == address)
+        let entries = &mut self.0.lock().1;
+        if let Some(entries) = entries.get_mut(&node)
+            && let Some(at) = entries.iter().position(|entry| entry.address == address)
         {
-            places[..=at].rotate_right(1);
+            entries[..=at].rotate_right(1);
         }
     }
 }
@@ -81,22 +81,22 @@ mod tests {
 
     #[test]
     fn all_addresses_of_a_node_are_tried_in_turn() {
-        let places = AddressBook::default();
-        assert_eq!(places.pick(2, 0), None);
-        let old = places.add_from_membership(2, "a:1");
-        places.add_discovered(2, "b:1");
-        let at = |failures| places.pick(2, failures).unwrap().address;
+        let entries = AddressBook::default();
+        assert_eq!(entries.pick(2, 0), None);
+        let old = entries.add_from_membership(2, "a:1");
+        entries.add_discovered(2, "b:1");
+        let at = |failures| entries.pick(2, failures).unwrap().address;
         assert_eq!([at(0), at(1), at(2)], ["b:1", "a:1", "b:1"]);
-        places.move_to_front(2, "a:1");
+        entries.move_to_front(2, "a:1");
         assert_eq!([at(0), at(1)], ["a:1", "b:1"]);
-        assert!(!places.pick(2, 1).unwrap().in_membership);
-        assert!(places.add_from_membership(2, "b:1") > old);
-        assert!(places.pick(2, 1).unwrap().in_membership);
-        assert_eq!(places.add_from_membership(2, "a:1"), old, "it is no news");
+        assert!(!entries.pick(2, 1).unwrap().in_membership);
+        assert!(entries.add_from_membership(2, "b:1") > old);
+        assert!(entries.pick(2, 1).unwrap().in_membership);
+        assert_eq!(entries.add_from_membership(2, "a:1"), old, "it is no news");
         for port in 0..20 {
-            places.add_discovered(2, &format!("c:{port}"));
+            entries.add_discovered(2, &format!("c:{port}"));
         }
-        assert_eq!(places.pick(2, 0).unwrap().address, "c:19");
-        assert_eq!(places.pick(2, MAX_ADDRESSES), places.pick(2, 0));
+        assert_eq!(entries.pick(2, 0).unwrap().address, "c:19");
+        assert_eq!(entries.pick(2, MAX_ADDRESSES), entries.pick(2, 0));
     }
 }

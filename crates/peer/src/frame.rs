@@ -165,16 +165,16 @@ pub enum Decoded {
     More(usize),
 }
 
-/// Removes the first frame from `buffer`. `most` is the maximum body length in bytes.
+/// Removes the first frame from `buffer`. `max_bytes` is the maximum body length in bytes.
 ///
 /// # Errors
 /// The frame is invalid. The caller must discard the buffer.
-pub fn decode(buffer: &mut BytesMut, most: usize) -> Result<Decoded, FrameError> {
+pub fn decode(buffer: &mut BytesMut, max_bytes: usize) -> Result<Decoded, FrameError> {
     if buffer.len() < 4 {
         return Ok(Decoded::More(HEADER_BYTES - buffer.len()));
     }
     let len = u32_at(buffer, 0);
-    let limit = LEN_HEADER_BYTES + most.min(MAX_BODY_BYTES);
+    let limit = LEN_HEADER_BYTES + max_bytes.min(MAX_BODY_BYTES);
     if (len as usize) < LEN_HEADER_BYTES {
         return Err(FrameError::TooShort(len));
     }
@@ -247,8 +247,8 @@ mod tests {
         }
     }
 
-    fn decoded(bytes: &[u8], most: usize) -> Result<Decoded, FrameError> {
-        decode(&mut BytesMut::from(bytes), most)
+    fn decoded(bytes: &[u8], max_bytes: usize) -> Result<Decoded, FrameError> {
+        decode(&mut BytesMut::from(bytes), max_bytes)
     }
 
     #[test]

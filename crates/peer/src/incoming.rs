@@ -90,7 +90,7 @@ pub struct Listener {
     pub(crate) address: SocketAddr,
     pub(crate) options: Arc<PeerOptions>,
     pub(crate) known: Arc<Incarnations>,
-    pub(crate) spoken: Arc<PeerVersions>,
+    pub(crate) versions: Arc<PeerVersions>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) closed: watch::Receiver<bool>,
 }
@@ -109,12 +109,12 @@ type ConnectionTable = Mutex<BTreeMap<(NodeId, Class), Arc<Notify>>>;
 struct Acceptor {
     options: Arc<PeerOptions>,
     known: Arc<Incarnations>,
-    spoken: Arc<PeerVersions>,
+    versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
     handler: Arc<dyn Handler>,
     connection_table: ConnectionTable,
     /// When the last refusal was logged as a warning.
-    noted: Mutex<Option<Instant>>,
+    last_refusal_warning: Mutex<Option<Instant>>,
     closed: watch::Receiver<bool>,
 }
 
@@ -149,16 +149,16 @@ impl Listener {
         let acceptor = Arc::new(Acceptor {
             options: self.options,
             known: self.known,
-            spoken: self.spoken,
+            versions: self.versions,
             registry: self.registry,
             handler,
             connection_table: ConnectionTable::default(),
-            noted: Mutex::default(),
+            last_refusal_warning: Mutex::default(),
             closed: self.closed.clone(),
         });
-        let strangers = Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES));
+        let handshake_permits = Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES));
         let mut closed = self.closed;
-        let mut told: Option<Instant> = None;
+        let mut last_warning: Option<Instant> = None;
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
@@ -168,27 +168,27 @@ impl Listener {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Most likely out of file descriptors. Retry until one is freed.
-                    if told.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
-                        told = Some(Instant::now());
+                    if last_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+                        last_warning = Some(Instant::now());
                         tracing::warn!(%error, "cannot accept peer connections; retrying");
                     }
                     sleep(Duration::from_millis(50)).await;
                     continue;
                 }
             };
-            let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&handshake_permits).try_acquire_owned() else {
                 let why = format!("too many pending handshakes (limit {MAX_PENDING_HANDSHAKES})");
                 acceptor.log_refusal(from, &why);
                 continue;
             };
             let acceptor = Arc::clone(&acceptor);
             tokio::spawn(async move {
-                let most = acceptor.options.handshake_timeout;
-                let met = timeout(most, acceptor.handshake(stream, from)).await;
-                drop(stranger);
-                let late = |_| Err(format!("no hello within {} ms", most.as_millis()));
-                match met.unwrap_or_else(late) {
-                    Ok(guest) => acceptor.serve_connection(guest, from).await,
+                let time_limit = acceptor.options.handshake_timeout;
+                let handshake = timeout(time_limit, acceptor.handshake(stream, from)).await;
+                drop(permit);
+                let late = |_| Err(format!("no hello within {} ms", time_limit.as_millis()));
+                match handshake.unwrap_or_else(late) {
+                    Ok(connection) => acceptor.serve_connection(connection, from).await,
                     Err(error) => acceptor.log_refusal(from, &error),
                 }
             });
@@ -200,17 +200,17 @@ impl Listener {
 struct Accepted {
     wire: FramedConnection,
     hello: Hello,
-    place: ConnectionSlot,
+    slot: ConnectionSlot,
     counters: Arc<Counters>,
 }
 
 impl Acceptor {
     /// Logs a refusal. Warnings are rate-limited so that a remote party cannot flood the log.
     fn log_refusal(&self, from: SocketAddr, why: &str) {
-        let mut noted = self.noted.lock();
-        let is_new = noted.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
+        let mut last_refusal_warning = self.last_refusal_warning.lock();
+        let is_new = last_refusal_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
         if is_new {
-            *noted = Some(Instant::now());
+            *last_refusal_warning = Some(Instant::now());
             tracing::warn!(%from, "a peer connection was refused: {why}");
         } else {
             tracing::debug!(%from, "a peer connection was refused: {why}");
@@ -239,14 +239,14 @@ impl Acceptor {
         let frame = wire.frame().await.map_err(|error| error.to_string())?;
         let admitted = self.admit(&frame).await;
         match admitted {
-            Ok((hello, place)) => {
+            Ok((hello, slot)) => {
                 let class = hello.class;
                 let limits = self.options.limits(class);
-                let least = self.spoken.min_version();
+                let min_version = self.versions.min_version();
                 let version = hello
-                    .negotiate_version(least)
+                    .negotiate_version(min_version)
                     .map_err(|refusal| refusal.text)?;
-                self.spoken.record(hello.from, version);
+                self.versions.record(hello.from, version);
                 let welcome = Welcome {
                     version,
                     cluster: self.options.cluster,
@@ -262,7 +262,7 @@ impl Acceptor {
                 Ok(Accepted {
                     wire,
                     hello,
-                    place,
+                    slot,
                     counters,
                 })
             }
@@ -287,7 +287,7 @@ impl Acceptor {
             )
         };
         let hello = hello.ok_or_else(malformed)?;
-        hello.negotiate_version(self.spoken.min_version())?;
+        hello.negotiate_version(self.versions.min_version())?;
         let options = &self.options;
         if hello.cluster != options.cluster {
             let text = format!(
@@ -318,26 +318,26 @@ impl Acceptor {
         let end = Arc::new(Notify::new());
         {
             let mut connection_table = self.connection_table.lock();
-            let most = options.max_connections;
-            if connection_table.len() >= most && !connection_table.contains_key(&key) {
-                let text = format!("too many peer connections (limit {most})");
+            let max_connections = options.max_connections;
+            if connection_table.len() >= max_connections && !connection_table.contains_key(&key) {
+                let text = format!("too many peer connections (limit {max_connections})");
                 return Err(Refusal::new(Reason::Busy, text));
             }
             if let Some(before) = connection_table.insert(key, Arc::clone(&end)) {
                 before.notify_one();
             }
         }
-        let place = ConnectionSlot {
+        let slot = ConnectionSlot {
             acceptor: Arc::clone(self),
             key,
             end,
         };
-        Ok((hello, place))
+        Ok((hello, slot))
     }
 
     /// Serves requests until the connection ends.
-    async fn serve_connection(self: Arc<Self>, guest: Accepted, from: SocketAddr) {
-        let (hello, place, counters) = (guest.hello, guest.place, guest.counters);
+    async fn serve_connection(self: Arc<Self>, connection: Accepted, from: SocketAddr) {
+        let (hello, slot, counters) = (connection.hello, connection.slot, connection.counters);
         let (node, class) = (hello.from, hello.class);
         add(&counters.connects, 1);
         set(&counters.connected, 1);
@@ -347,7 +347,7 @@ impl Acceptor {
             class,
             limits: self.options.limits(class),
             handler: &*self.handler,
-            wire: guest.wire,
+            wire: connection.wire,
             running: FuturesUnordered::new(),
             in_flight_bytes: 0,
             in_flight: 0,
@@ -359,7 +359,7 @@ impl Acceptor {
         let mut closed = self.closed.clone();
         let ended = tokio::select! {
             ended = poll_fn(|cx| serving.poll(cx)) => ended,
-            () = place.end.notified() => {
+            () = slot.end.notified() => {
                 WireError::Protocol("replaced by a newer connection from the same node".into())
             }
             _ = closed.wait_for(|closed| *closed) => {
@@ -371,7 +371,7 @@ impl Acceptor {
         // longer holds `place.end` and the link is still connected.
         set(
             &counters.connected,
-            u64::from(Arc::strong_count(&place.end) == 1),
+            u64::from(Arc::strong_count(&slot.end) == 1),
         );
         match ended {
             WireError::Closed => tracing::debug!(node, %from, ?class, "peer disconnected"),
@@ -510,8 +510,8 @@ impl IncomingConnection<'_> {
             answer: self.handler.handle(self.from, self.class, frame.body),
         };
         // Poll once now so that requests start in order. `FuturesUnordered` polls the request again with a real waker.
-        let mut nobody = Context::from_waker(Waker::noop());
-        match Pin::new(&mut running).poll(&mut nobody) {
+        let mut noop_context = Context::from_waker(Waker::noop());
+        match Pin::new(&mut running).poll(&mut noop_context) {
             Poll::Ready((id, bytes, answer)) => self.answer(id, bytes, answer),
             Poll::Pending => self.running.push(running),
         }

@@ -110,12 +110,12 @@ struct Channel {
 pub(crate) struct ChannelPool {
     options: Arc<PeerOptions>,
     known: Arc<Incarnations>,
-    spoken: Arc<PeerVersions>,
+    versions: Arc<PeerVersions>,
     entropy: Arc<dyn Entropy>,
     runtime: Handle,
     registry: Arc<Registry>,
     lanes: Mutex<BTreeMap<(NodeId, Class), Arc<Channel>>>,
-    places: AddressBook,
+    address_book: AddressBook,
     closed: watch::Receiver<bool>,
 }
 
@@ -132,7 +132,7 @@ fn unreachable<T>(detail: impl Into<String>) -> Result<T, TransportError> {
 impl ChannelPool {
     pub(crate) fn new(
         options: Arc<PeerOptions>,
-        (known, spoken): (Arc<Incarnations>, Arc<PeerVersions>),
+        (known, versions): (Arc<Incarnations>, Arc<PeerVersions>),
         entropy: Arc<dyn Entropy>,
         registry: Arc<Registry>,
         (runtime, closed): (Handle, watch::Receiver<bool>),
@@ -140,12 +140,12 @@ impl ChannelPool {
         Self {
             options,
             known,
-            spoken,
+            versions,
             entropy,
             runtime,
             registry,
             lanes: Mutex::default(),
-            places: AddressBook::default(),
+            address_book: AddressBook::default(),
             closed,
         }
     }
@@ -156,7 +156,7 @@ impl ChannelPool {
         if let Some(lane) = known.filter(|lane| lane.peer.address == to.address) {
             return Arc::clone(lane);
         }
-        let order = self.places.add_from_membership(to.id, &to.address);
+        let order = self.address_book.add_from_membership(to.id, &to.address);
         if let Some(lane) = known {
             // This caller may still have an older address. Keep the lane with the newer one.
             if order < lane.order {
@@ -201,7 +201,7 @@ impl ChannelPool {
         Box::pin(async move {
             let answered = match queued {
                 Err(error) => Err(error),
-                Ok((state, mut told)) => match timeout_at(deadline, &mut told).await {
+                Ok((state, mut receiver)) => match timeout_at(deadline, &mut receiver).await {
                     Ok(Ok(answer)) => answer,
                     Ok(Err(_)) => Err(TransportError::Lost("this node is closing".into())),
                     Err(_) => {
@@ -271,7 +271,7 @@ impl ChannelPool {
                 limits.queue_bytes
             ));
         }
-        let (reply, told) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let waits = Arc::new(AtomicU8::new(QUEUED));
         state.queue.push_back(QueuedRequest {
             body,
@@ -281,7 +281,7 @@ impl ChannelPool {
         state.queued_bytes += bytes;
         set(&lane.counters.waiting_bytes, state.queued_bytes);
         lane.wakeup.wake();
-        Ok((waits, told))
+        Ok((waits, receiver))
     }
 
     /// The lane's task: connects and sends requests until the lane becomes idle or fails.
@@ -362,7 +362,7 @@ impl ChannelPool {
 
     /// Adds a candidate address for a node.
     pub(crate) fn learn(&self, node: NodeId, address: &str) {
-        self.places.add_discovered(node, address);
+        self.address_book.add_discovered(node, address);
         self.reset_backoff(node);
     }
 
@@ -383,34 +383,38 @@ impl ChannelPool {
             wakeup: AtomicWaker::new(),
             counters: Arc::default(),
         };
-        let place = PeerAddress {
+        let target = PeerAddress {
             address: at.address.clone(),
             in_membership: false,
             order: 0,
         };
-        let most = self.options.connect_timeout;
-        match timeout(most, self.connect_to(&lane, &place)).await {
+        let time_limit = self.options.connect_timeout;
+        match timeout(time_limit, self.connect_to(&lane, &target)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(why)) => unreachable(why),
-            Err(_) => unreachable(format!("no connection within {} ms", most.as_millis())),
+            Err(_) => unreachable(format!(
+                "no connection within {} ms",
+                time_limit.as_millis()
+            )),
         }
     }
 
     async fn connect(&self, lane: &Channel) -> Result<(FramedConnection, Welcome), String> {
         let refused = lane.state.lock().refused;
-        let place = self.places.pick(lane.peer.id, refused);
-        let place = place.ok_or("no known address")?;
-        let connected = self.connect_to(lane, &place).await?;
-        self.places.move_to_front(lane.peer.id, &place.address);
+        let target = self.address_book.pick(lane.peer.id, refused);
+        let target = target.ok_or("no known address")?;
+        let connected = self.connect_to(lane, &target).await?;
+        self.address_book
+            .move_to_front(lane.peer.id, &target.address);
         Ok(connected)
     }
 
     async fn connect_to(
         &self,
         lane: &Channel,
-        place: &PeerAddress,
+        target: &PeerAddress,
     ) -> Result<(FramedConnection, Welcome), String> {
-        let address = &place.address;
+        let address = &target.address;
         let found = lookup_host(address.as_str()).await;
         let found: Vec<SocketAddr> = found
             .map_err(|error| format!("cannot resolve {address}: {error}"))?
@@ -425,7 +429,7 @@ impl ChannelPool {
                 continue;
             }
             match TcpStream::connect(socket).await {
-                Ok(stream) => return self.handshake(lane, place, stream).await,
+                Ok(stream) => return self.handshake(lane, target, stream).await,
                 Err(error) => problem = format!("{socket}: {error}"),
             }
         }
@@ -436,7 +440,7 @@ impl ChannelPool {
     async fn handshake(
         &self,
         lane: &Channel,
-        place: &PeerAddress,
+        target: &PeerAddress,
         stream: TcpStream,
     ) -> Result<(FramedConnection, Welcome), String> {
         // Disable Nagle's algorithm, which would delay small requests.
@@ -444,14 +448,14 @@ impl ChannelPool {
         let stream: Box<dyn Stream> = match &self.options.tls {
             None => Box::new(stream),
             Some(tls) => {
-                let encrypted = tls.connect(&place.address, ALPN, stream).await;
+                let encrypted = tls.connect(&target.address, ALPN, stream).await;
                 Box::new(encrypted.map_err(|error| format!("TLS: {error}"))?)
             }
         };
         let mut wire = FramedConnection::new(stream, 0, Arc::clone(&lane.counters));
         let options = &self.options;
         let hello = Hello {
-            min: self.spoken.min_version(),
+            min: self.versions.min_version(),
             max: MAX_VERSION,
             class: lane.class,
             cluster: options.cluster,
@@ -463,7 +467,7 @@ impl ChannelPool {
         let failed = |error: WireError| format!("the handshake failed: {error}");
         wire.flush().await.map_err(failed)?;
         let frame = wire.frame().await.map_err(failed)?;
-        let welcomed = self.check_welcome(lane, place, &frame).await;
+        let welcomed = self.check_welcome(lane, target, &frame).await;
         let stream = u32::from(class_code(lane.class));
         wire.finish_handshake(stream, Arc::clone(&lane.counters));
         match welcomed {
@@ -483,7 +487,7 @@ impl ChannelPool {
     async fn check_welcome(
         &self,
         lane: &Channel,
-        place: &PeerAddress,
+        target: &PeerAddress,
         frame: &Frame,
     ) -> Result<Welcome, String> {
         match frame.kind {
@@ -510,7 +514,7 @@ impl ChannelPool {
                         welcome.node, lane.peer.id
                     ));
                 }
-                let least = self.spoken.min_version();
+                let least = self.versions.min_version();
                 if !(least..=MAX_VERSION).contains(&welcome.version) {
                     return Err(format!(
                         "the peer uses protocol version {}, but this node supports {least} to \
@@ -519,7 +523,7 @@ impl ChannelPool {
                     ));
                 }
                 let known = self.known.incarnation(welcome.node);
-                if known.is_none() && !place.in_membership && options.tls.is_none() {
+                if known.is_none() && !target.in_membership && options.tls.is_none() {
                     return Err(format!(
                         "cannot verify node {} without a certificate: it has never connected, and \
                          the membership lists another address for it",
@@ -532,7 +536,7 @@ impl ChannelPool {
                     let checked = tokio::task::spawn_blocking(check).await;
                     checked.map_err(|error| error.to_string())??;
                 }
-                self.spoken.record(welcome.node, welcome.version);
+                self.versions.record(welcome.node, welcome.version);
                 Ok(welcome)
             }
             other => Err(format!("unexpected {other:?} frame in response to a hello")),
@@ -562,8 +566,8 @@ impl Channel {
     /// Fails all queued requests and starts the backoff.
     fn fail(&self, why: &str, options: &PeerOptions, entropy: &dyn Entropy) {
         let state = &mut *self.state.lock();
-        let (first, most) = options.reconnect_backoff;
-        let pause = most.min(first.saturating_mul(1 << state.failures.min(16)));
+        let (first, max_backoff) = options.reconnect_backoff;
+        let pause = max_backoff.min(first.saturating_mul(1 << state.failures.min(16)));
         state.failures = state.failures.saturating_add(1);
         // Jitter: between 50% and 100% of the backoff.
         let half = pause / 2;
@@ -623,9 +627,9 @@ struct Connection<'a> {
     uncredited_bytes: u64,
     window: u64,
     requests: usize,
-    /// The negotiated protocol version, which must stay at or above the minimum in `spoken`.
+    /// The negotiated protocol version, which must stay at or above the minimum in `versions`.
     version: u16,
-    spoken: &'a PeerVersions,
+    versions: &'a PeerVersions,
     tick: Interval,
     ping_interval: Duration,
     silence: Duration,
@@ -657,7 +661,7 @@ impl<'a> Connection<'a> {
             window: welcome.window,
             requests: (welcome.requests as usize).max(1),
             version: welcome.version,
-            spoken: &lanes.spoken,
+            versions: &lanes.versions,
             tick,
             ping_interval: options.ping_interval,
             silence: options.read_timeout,
@@ -696,7 +700,7 @@ impl<'a> Connection<'a> {
     /// Fails if the cluster was upgraded past this connection's version. The peer may run an older build, which would
     /// halt on the newer formats.
     fn check_version(&self) -> Result<(), WireError> {
-        let (version, least) = (self.version, self.spoken.min_version());
+        let (version, least) = (self.version, self.versions.min_version());
         if version >= least {
             return Ok(());
         }

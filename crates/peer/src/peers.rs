@@ -23,7 +23,7 @@ use crate::versions::PeerVersions;
 pub struct Peers {
     options: Arc<PeerOptions>,
     known: Arc<Incarnations>,
-    spoken: Arc<PeerVersions>,
+    versions: Arc<PeerVersions>,
     registry: Arc<Registry>,
     lanes: Arc<ChannelPool>,
     close: watch::Sender<bool>,
@@ -53,12 +53,12 @@ impl Peers {
     ) -> Result<Arc<Self>, PeerError> {
         let options = Arc::new(options);
         let known = Arc::new(Incarnations::open(Arc::clone(&env.fs), root.to_path_buf())?);
-        let spoken = Arc::<PeerVersions>::default();
+        let versions = Arc::<PeerVersions>::default();
         let registry = Arc::<Registry>::default();
         let (close, closed) = watch::channel(false);
         let lanes = ChannelPool::new(
             Arc::clone(&options),
-            (Arc::clone(&known), Arc::clone(&spoken)),
+            (Arc::clone(&known), Arc::clone(&versions)),
             Arc::clone(&env.entropy),
             Arc::clone(&registry),
             (runtime, closed),
@@ -66,7 +66,7 @@ impl Peers {
         Ok(Arc::new(Self {
             options,
             known,
-            spoken,
+            versions,
             registry,
             lanes: Arc::new(lanes),
             close,
@@ -93,7 +93,7 @@ impl Peers {
             address,
             options: Arc::clone(&self.options),
             known: Arc::clone(&self.known),
-            spoken: Arc::clone(&self.spoken),
+            versions: Arc::clone(&self.versions),
             registry: Arc::clone(&self.registry),
             closed: self.close.subscribe(),
         })
@@ -128,7 +128,7 @@ impl Transport for Peers {
     }
 
     fn negotiated_version(&self, node: NodeId) -> Option<u16> {
-        self.spoken.negotiated(node)
+        self.versions.negotiated(node)
     }
 
     fn add_address(&self, node: NodeId, address: &str) {
@@ -141,10 +141,10 @@ impl Transport for Peers {
     }
 
     fn raise_min_version(&self, version: u16) {
-        self.spoken.raise_min_version(version);
+        self.versions.raise_min_version(version);
     }
 
     fn set_min_version(&self, version: u16) {
-        self.spoken.set_min_version(version);
+        self.versions.set_min_version(version);
     }
 }

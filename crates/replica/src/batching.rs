@@ -44,7 +44,7 @@ pub(crate) struct Batcher {
     in_flight: usize,
     expected_batch: usize,
     /// Cap on the number of writes to wait for.
-    most: usize,
+    limit: usize,
     failures: u32,
     /// Successful attempts since a failure last occurred or was cancelled.
     streak: u32,
@@ -59,7 +59,7 @@ impl Default for Batcher {
         Self {
             in_flight: 0,
             expected_batch: 0,
-            most: usize::MAX,
+            limit: usize::MAX,
             failures: 0,
             streak: 0,
             needed: MIN_STREAK,
@@ -82,9 +82,9 @@ impl Batcher {
         idle: Duration,
     ) -> Option<(usize, Duration)> {
         if idle > IDLE_RESET {
-            (self.expected_batch, self.most, self.needed) = (0, usize::MAX, MIN_STREAK);
+            (self.expected_batch, self.limit, self.needed) = (0, usize::MAX, MIN_STREAK);
         }
-        let expected_batch = self.expected_batch.min(self.most);
+        let expected_batch = self.expected_batch.min(self.limit);
         let is_wanted = self.backoff_entries == 0
             && expected_batch >= MIN_BATCH
             && (1..expected_batch).contains(&queued);
@@ -93,8 +93,8 @@ impl Batcher {
 
     /// Records that the wait timed out with only `queued` writes, which the caller proposes now.
     pub(crate) fn on_timeout(&mut self, queued: usize) {
-        let expected_batch = self.expected_batch.min(self.most);
-        self.most = queued;
+        let expected_batch = self.expected_batch.min(self.limit);
+        self.limit = queued;
         self.streak = 0;
         self.needed = (self.needed * 4).min(MAX_STREAK);
         if queued * 4 < expected_batch * 3 {
@@ -129,7 +129,7 @@ impl Batcher {
             self.streak = 0;
             self.needed = (self.needed / 2).max(MIN_STREAK);
             self.failures = self.failures.saturating_sub(1);
-            self.most = self.most.saturating_add(1 + self.most / 8);
+            self.limit = self.limit.saturating_add(1 + self.limit / 8);
         }
     }
 
@@ -213,21 +213,21 @@ mod tests {
                 queue.push(at);
             }
             let queued = queue.len();
-            let most = match may_gather && !gather.allows_pipelining(queued) {
+            let limit = match may_gather && !gather.allows_pipelining(queued) {
                 true => 1,
                 false => IN_FLIGHT,
             };
-            if queued == 0 || in_flight.len() >= most {
+            if queued == 0 || in_flight.len() >= limit {
                 continue;
             }
             match holding {
                 None => {
                     let idle = Duration::from_micros(now - done);
                     let wanted = gather.batch_target(queued, idle).filter(|_| may_gather);
-                    if let Some((expected_batch, most)) = wanted {
+                    if let Some((expected_batch, limit)) = wanted {
                         run.held += 1;
                         // Worst case for a timer with millisecond granularity.
-                        holding = Some((expected_batch, now + 2 * most.as_micros() as Time));
+                        holding = Some((expected_batch, now + 2 * limit.as_micros() as Time));
                         continue;
                     }
                 }
@@ -272,9 +272,9 @@ mod tests {
                 )
             };
             let (with, without) = (crowd(true), crowd(false));
-            let most = clients as f64;
+            let limit = clients as f64;
             assert!(
-                with.writes_an_entry() > 0.9 * most && without.writes_an_entry() < 0.7 * most,
+                with.writes_an_entry() > 0.9 * limit && without.writes_an_entry() < 0.7 * limit,
                 "{clients}: {} and {}",
                 with.writes_an_entry(),
                 without.writes_an_entry()

@@ -622,9 +622,12 @@ impl StateMachine {
             return Ok((applier.is_disk_full(), u64::MAX));
         }
         // Cap the reserve, or a small disk would always count as full.
-        let most = space.total / MAX_RESERVE_DIVISOR;
-        let needed = applier.flush_bytes().saturating_add(log_segment).min(most);
-        applier.keep_free(log_segment.saturating_mul(2).min(most));
+        let max_bytes = space.total / MAX_RESERVE_DIVISOR;
+        let needed = applier
+            .flush_bytes()
+            .saturating_add(log_segment)
+            .min(max_bytes);
+        applier.keep_free(log_segment.saturating_mul(2).min(max_bytes));
         if !applier.is_disk_full() && (space.available < needed || log_is_short) {
             let detail = format!(
                 "{} bytes are free, less than the {needed} that the log and the next flush may need",
@@ -849,8 +852,8 @@ impl StateMachine {
     }
 
     /// Closes the engine, limiting the time spent flushing.
-    pub(crate) fn close(&self, most: Duration) -> Result<()> {
-        Ok(self.shared.db.load().close_within(most)?)
+    pub(crate) fn close(&self, time_limit: Duration) -> Result<()> {
+        Ok(self.shared.db.load().close_within(time_limit)?)
     }
 }
 

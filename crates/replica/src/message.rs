@@ -395,8 +395,8 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     put_bytes(out, text.as_bytes());
 }
 
-fn get_text(r: &mut Reader<'_>, most: usize) -> Option<String> {
-    let bytes = r.bytes().filter(|bytes| bytes.len() <= most)?;
+fn get_text(r: &mut Reader<'_>, max_bytes: usize) -> Option<String> {
+    let bytes = r.bytes().filter(|bytes| bytes.len() <= max_bytes)?;
     Some(str::from_utf8(bytes).ok()?.to_owned())
 }
 

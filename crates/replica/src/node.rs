@@ -294,8 +294,8 @@ impl Node {
     pub async fn wait_applied(&self, index: u64) -> Result<()> {
         match self.inner.machine.watch().wait(index) {
             Some(applied) => {
-                let most = self.inner.options.request_timeout;
-                let waited = timeout(most, applied).await;
+                let time_limit = self.inner.options.request_timeout;
+                let waited = timeout(time_limit, applied).await;
                 waited
                     .map_err(|_| Error::NoQuorum)?
                     .map_err(|_| Error::Closed)
@@ -347,13 +347,13 @@ impl Node {
         self.shutdown_within(Duration::MAX).await
     }
 
-    /// Like [`Node::shutdown`], but flushes for at most `most`. Unflushed data is recovered from the log.
-    pub async fn shutdown_within(&self, most: Duration) -> Result<()> {
+    /// Like [`Node::shutdown`], but flushes for at most `time_limit`. Unflushed data is recovered from the log.
+    pub async fn shutdown_within(&self, time_limit: Duration) -> Result<()> {
         self.stop().await;
         let inner = Arc::clone(&self.inner);
         inner
             .run_blocking(move |inner| {
-                let machine = inner.machine.close(most);
+                let machine = inner.machine.close(time_limit);
                 machine.and(inner.log.close())
             })
             .await
@@ -494,11 +494,11 @@ impl Inner {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (tell, told) = oneshot::channel();
+        let (sender, told) = oneshot::channel();
         let inner = Arc::clone(self);
         let job = move || {
             // The caller may have dropped the receiver.
-            let _ = tell.send(work(&inner));
+            let _ = sender.send(work(&inner));
         };
         // High priority, because closing the engine waits for compactions, which need the low-priority threads.
         self.world.env.exec.submit(Priority::High, Box::new(job));
@@ -541,7 +541,7 @@ impl Inner {
             ServerState::Shutdown => Role::Stopped,
         };
         let progress = metrics.replication.iter().flatten();
-        let heard = metrics.heartbeat.iter().flatten();
+        let heartbeats = metrics.heartbeat.iter().flatten();
         Status {
             node: self.id,
             role,
@@ -556,7 +556,7 @@ impl Inner {
             progress: progress
                 .map(|(id, matched)| (*id, matched.as_ref().map(|id| id.index)))
                 .collect(),
-            last_contact: heard
+            last_contact: heartbeats
                 .map(|(id, at)| (*id, at.as_ref().map(|at| at.elapsed())))
                 .collect(),
         }
@@ -642,8 +642,10 @@ impl Replicator for Node {
                 }
                 Ok(())
             };
-            let most = inner.options.timing.election_max * 3;
-            timeout(most, leads).await.unwrap_or(Err(Error::NoQuorum))
+            let time_limit = inner.options.timing.election_max * 3;
+            timeout(time_limit, leads)
+                .await
+                .unwrap_or(Err(Error::NoQuorum))
         };
         Box::pin(self.on_runtime(work))
     }

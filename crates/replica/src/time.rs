@@ -54,14 +54,14 @@ struct State {
     /// How far the wall clocks were ahead of cluster time at `at`: the amount left to slew.
     gap: Micros,
     /// The latest time received from a leader.
-    last_told_ms: u64,
+    last_received_ms: u64,
 }
 
 impl State {
     fn now(&self, at: Micros) -> Option<Micros> {
         let passed = at.saturating_sub(self.at).max(0);
-        let most = passed / SLEW_DIVISOR;
-        let nearer = self.gap.clamp(-most, most);
+        let max_step = passed / SLEW_DIVISOR;
+        let nearer = self.gap.clamp(-max_step, max_step);
         Some(self.time?.saturating_add(passed).saturating_add(nearer))
     }
 
@@ -105,8 +105,8 @@ impl ClusterTime {
     pub(crate) fn sync_from_leader(&self, time_ms: u64) {
         let at = self.at();
         let mut state = self.state.lock();
-        if time_ms > state.last_told_ms {
-            state.last_told_ms = time_ms;
+        if time_ms > state.last_received_ms {
+            state.last_received_ms = time_ms;
             state.set(from_ms(time_ms), at);
         }
     }
@@ -124,11 +124,11 @@ impl ClusterTime {
     /// the median wall clock.
     pub(crate) fn initialize(&self, opinions: &[ClockSample]) {
         let at = self.at();
-        let told = opinions
+        let reported = opinions
             .iter()
             .filter_map(|opinion| opinion.sync_from_leader);
-        let told = told.map(|(time, then)| time.saturating_add(at.saturating_sub(then)));
-        let begin = told.max().or_else(|| {
+        let reported = reported.map(|(time, then)| time.saturating_add(at.saturating_sub(then)));
+        let begin = reported.max().or_else(|| {
             // Of two middle values take the earlier, which expires nothing early.
             median(opinions, Micros::MIN).map(|wall| wall.saturating_add(at))
         });

@@ -289,8 +289,8 @@ impl Sender {
             let source = source.map_err(|error| failed(error.into()))?;
             let mut offset = have;
             while offset < file.bytes {
-                let most = self.options.chunk_bytes.clamp(1, MAX_CHUNK_BYTES) as u64;
-                let bytes = self.read(&source, offset, most.min(file.bytes - offset));
+                let max_bytes = self.options.chunk_bytes.clamp(1, MAX_CHUNK_BYTES) as u64;
+                let bytes = self.read(&source, offset, max_bytes.min(file.bytes - offset));
                 let bytes = bytes.await.map_err(failed)?;
                 if let Some(rate) = Some(self.options.bytes_per_second).filter(|&rate| rate > 0) {
                     sleep_until(due).await;

@@ -13,13 +13,13 @@ use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError}
 use firn_replica::{Error, Member, Node, NodeEnv, NodeOptions, ReadLevel, Replicator, Write};
 
 #[derive(Debug)]
-struct Nobody;
+struct NoTransport;
 
-fn nobody<T: Send + 'static>() -> BoxFuture<'static, Result<T, TransportError>> {
+fn unreachable_peer<T: Send + 'static>() -> BoxFuture<'static, Result<T, TransportError>> {
     Box::pin(async { Err(TransportError::Unreachable("there is nobody".into())) })
 }
 
-impl Transport for Nobody {
+impl Transport for NoTransport {
     fn call(
         &self,
         _: &Peer,
@@ -27,7 +27,7 @@ impl Transport for Nobody {
         _: Bytes,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        nobody()
+        unreachable_peer()
     }
 }
 
@@ -45,7 +45,7 @@ fn a_node_on_a_thread_of_its_own() {
         let world = NodeEnv {
             env: Env::os(2),
             log_env: Env::os(1),
-            transport: Arc::new(Nobody),
+            transport: Arc::new(NoTransport),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::history::BackupBody;
-use firn_backup::failover::{Duty, HANDOVER_PERIOD};
+use firn_backup::failover::{BackupRole, HANDOVER_PERIOD};
 use firn_backup::prune::Retention;
 use firn_backup::rate_limit::RateLimiter;
 use firn_backup::shipper::{Settings, Shipper, Store};
@@ -56,9 +56,9 @@ impl Store for ServerStore {
         self.core.engine().clone()
     }
 
-    fn role(&self) -> Duty {
+    fn role(&self) -> BackupRole {
         let Some(cluster) = &self.cluster else {
-            return Duty::Uploader { is_new: false };
+            return BackupRole::Uploader { is_new: false };
         };
         let (status, now) = (cluster.node().status(), self.clock.monotonic());
         let mut term_since = self.term_since.lock();
@@ -68,9 +68,9 @@ impl Store for ServerStore {
         let is_new =
             now.saturating_sub(term_since.1) < HANDOVER_PERIOD && status.membership.nodes.len() > 1;
         match (cluster.is_leader(), is_new) {
-            (true, is_new) => Duty::Uploader { is_new },
-            (false, true) => Duty::Helper,
-            (false, false) => Duty::Idle,
+            (true, is_new) => BackupRole::Uploader { is_new },
+            (false, true) => BackupRole::Helper,
+            (false, false) => BackupRole::Idle,
         }
     }
 
@@ -163,8 +163,8 @@ impl Backups {
             Some((text(name)?, text(value)?))
         });
         let variables: Vec<_> = variables.collect();
-        let place = storage::open(env, &to, &variables);
-        let place = place.map_err(|error| refuse("backup.to", error))?;
+        let destination = storage::open(env, &to, &variables);
+        let destination = destination.map_err(|error| refuse("backup.to", error))?;
         let store = Arc::new(ServerStore {
             core: core.clone(),
             cluster: cluster.cloned(),
@@ -186,21 +186,21 @@ impl Backups {
             },
         };
         let stopped: Arc<AtomicBool> = Arc::default();
-        let pace = RateLimiter::new(
+        let limiter = RateLimiter::new(
             Arc::clone(&env.clock),
             config.backup.rate,
             Arc::clone(&stopped),
         );
         let open = move |is_new| {
             let secret = secret.as_ref().map(|secret| secret.as_bytes());
-            let repository = Repository::open(Arc::clone(&place), secret, is_new)?;
+            let repository = Repository::open(Arc::clone(&destination), secret, is_new)?;
             if is_new {
                 tracing::info!("starting backups of this store in {to}");
             }
             Ok(repository)
         };
         Ok(Some(Arc::new(Self {
-            sender: Shipper::new(env.clone(), store, settings, pace, Box::new(open)),
+            sender: Shipper::new(env.clone(), store, settings, limiter, Box::new(open)),
             env: env.clone(),
             config: config.clone(),
             stopped,
@@ -340,14 +340,14 @@ impl Backups {
     }
 
     fn try_restore(&self) -> Result<String, Error> {
-        let pace = RateLimiter::new(
+        let limiter = RateLimiter::new(
             Arc::clone(&self.env.clock),
             self.config.backup.rate,
             Arc::clone(&self.stopped),
         );
         let dir = self.config.checkpoint_dir().join(".rehearsal");
         let (repository, chain) = (self.sender.repository()?, self.sender.chain());
-        test_restore(&self.env, &dir, (&repository, chain.as_deref()), &pace)
+        test_restore(&self.env, &dir, (&repository, chain.as_deref()), &limiter)
     }
 
     /// Uploads the rest of the log at shutdown, waiting at most `timeout`.

@@ -260,11 +260,12 @@ impl Config {
 
     /// Returns the addresses that this node advertises: the `advertise_*` settings, or else the given listen addresses.
     pub fn member(&self, peer: &str, http: &str, resp: Option<&str>) -> Member {
-        let told = |given: &Option<String>, bound: &str| given.clone().unwrap_or(bound.into());
+        let advertised =
+            |given: &Option<String>, bound: &str| given.clone().unwrap_or(bound.into());
         Member {
-            address: told(&self.advertise_peer, peer),
-            http: told(&self.advertise_http, http),
-            resp: told(&self.advertise_resp, resp.unwrap_or_default()),
+            address: advertised(&self.advertise_peer, peer),
+            http: advertised(&self.advertise_http, http),
+            resp: advertised(&self.advertise_resp, resp.unwrap_or_default()),
         }
     }
 

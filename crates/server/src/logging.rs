@@ -107,10 +107,13 @@ impl Lines {
         self.changed.notify_all();
     }
 
-    /// Waits until all lines are written or dropped, for at most `most`.
-    fn flush(&self, most: Duration) {
+    /// Waits until all lines are written or dropped, for at most `time_limit`.
+    fn flush(&self, time_limit: Duration) {
         let busy = |state: &mut State| state.bytes > 0;
-        drop(self.changed.wait_timeout_while(self.lock(), most, busy));
+        drop(
+            self.changed
+                .wait_timeout_while(self.lock(), time_limit, busy),
+        );
     }
 
     /// Waits for lines and takes them, with the number dropped after them. If `unreported` drops are still unreported,
@@ -346,15 +349,15 @@ pub(crate) fn start(config: &Config) -> io::Result<()> {
 fn log_panic(info: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let thread = thread.name().unwrap_or("unnamed");
-    let place = info.location().map(ToString::to_string);
-    let place = place.unwrap_or_default();
+    let location = info.location().map(ToString::to_string);
+    let location = location.unwrap_or_default();
     let why = info.payload_as_str().unwrap_or("no message");
     let trace = Backtrace::capture();
     match trace.status() {
         BacktraceStatus::Captured => {
-            tracing::error!(thread, %trace, "panicked at {place}: {why}");
+            tracing::error!(thread, %trace, "panicked at {location}: {why}");
         }
-        _ => tracing::error!(thread, "panicked at {place}: {why}"),
+        _ => tracing::error!(thread, "panicked at {location}: {why}"),
     }
     flush_within(PANIC_FLUSH_TIMEOUT);
 }
@@ -374,9 +377,9 @@ pub(crate) fn flush() {
     flush_within(EXIT_FLUSH_TIMEOUT);
 }
 
-fn flush_within(most: Duration) {
+fn flush_within(time_limit: Duration) {
     if let Some(log) = LOG.get() {
-        log.flush(most);
+        log.flush(time_limit);
     }
 }
 

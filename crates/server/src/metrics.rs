@@ -243,10 +243,10 @@ struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(figures) = process::stats() else {
+        let Some(usage) = process::stats() else {
             return Ok(());
         };
-        let used = (figures.user + figures.system).as_secs_f64();
+        let used = (usage.user + usage.system).as_secs_f64();
         let (name, help) = ("process_cpu", "User and system CPU time");
         to.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Counter)?
             .encode_counter::<NoLabels, _, u64>(&used, None)?;
@@ -255,25 +255,25 @@ impl Collector for ProcessCollector {
             "Start time of the process, in Unix time",
         );
         to.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Gauge)?
-            .encode_gauge(&figures.started)?;
+            .encode_gauge(&usage.started)?;
         for (name, help, unit, value) in [
             (
                 "process_resident_memory",
                 "Resident memory size",
                 Some(&Unit::Bytes),
-                figures.resident_bytes,
+                usage.resident_bytes,
             ),
             (
                 "process_virtual_memory",
                 "Virtual memory size",
                 Some(&Unit::Bytes),
-                figures.virtual_bytes,
+                usage.virtual_bytes,
             ),
             (
                 "process_open_fds",
                 "Open file descriptors",
                 None,
-                figures.open_files,
+                usage.open_files,
             ),
         ] {
             to.encode_descriptor(name, help, unit, MetricType::Gauge)?

@@ -69,10 +69,10 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn process_stats_are_available() {
-        let figures = stats().unwrap();
-        assert!(figures.resident_bytes > 1 << 20, "{figures:?}");
-        assert!(figures.virtual_bytes >= figures.resident_bytes);
-        assert!(figures.open_files >= 3);
-        assert!(figures.started > 1.6e9);
+        let usage = stats().unwrap();
+        assert!(usage.resident_bytes > 1 << 20, "{usage:?}");
+        assert!(usage.virtual_bytes >= usage.resident_bytes);
+        assert!(usage.open_files >= 3);
+        assert!(usage.started > 1.6e9);
     }
 }

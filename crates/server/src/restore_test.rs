@@ -26,13 +26,13 @@ pub(crate) fn test_restore(
     env: &Env,
     name: &Path,
     (repository, chain): (&Repository, Option<&str>),
-    pace: &RateLimiter,
+    limiter: &RateLimiter,
 ) -> Result<String> {
     let bases = catalog::choose(repository, None, chain)?;
     let scratch = ScratchDir::create(&env.fs, name).map_err(disk)?;
     let dir = &scratch.path();
     let restored = check_disk_space(env, dir, repository, &bases)
-        .and_then(|()| restore_in(env, dir, (repository, &bases), pace));
+        .and_then(|()| restore_in(env, dir, (repository, &bases), limiter));
     // Free the space whether or not the restore succeeded.
     scratch.remove().map_err(disk)?;
     restored
@@ -63,29 +63,29 @@ fn restore_in(
     env: &Env,
     dir: &Path,
     (repository, bases): (&Repository, &[BaseName]),
-    pace: &RateLimiter,
+    limiter: &RateLimiter,
 ) -> Result<String> {
     let target = dir.join("store");
     let options = Options {
         memory_bytes: MEMORY_BYTES,
         ..Options::default()
     };
-    let place = (&*target, &options);
-    let moment = restore(
+    let destination = (&*target, &options);
+    let restored = restore(
         repository,
         env,
         (bases, None),
-        place,
-        pace,
+        destination,
+        limiter,
         &|_| {},
         &mut |_, _| Ok(()),
     )?;
-    if let Some(what) = moment.skipped.first() {
+    if let Some(what) = restored.skipped.first() {
         return Err(Error::Damaged(what.clone()));
     }
     let report = verify_dir(env, &target, &mut |_| {})?;
     match report.problems.first() {
         Some(problem) => Err(Error::Damaged(problem.detail.clone())),
-        None => Ok(moment.describe()),
+        None => Ok(restored.describe()),
     }
 }

@@ -122,7 +122,7 @@ impl Server {
         if let Some(backups) = &self.backups {
             backups.start(&stopping);
         }
-        let pace = self.config.timeouts();
+        let timeouts = self.config.timeouts();
         let mut builder = http1::Builder::new();
         builder
             .half_close(true)
@@ -168,7 +168,7 @@ impl Server {
                 accepted = accept(&self.sites, turn) => accepted,
             };
             let admitted = gate.admit(accepted, &site.handshake).await;
-            let Some((stream, peer, place)) = admitted else {
+            let Some((stream, peer, slot)) = admitted else {
                 continue;
             };
             let stream = match move_to(&home, stream) {
@@ -181,9 +181,9 @@ impl Server {
             let frontend = Arc::clone(&self.frontend);
             home.spawn(serve_connection(
                 builders.clone(),
-                (stream, peer, place),
+                (stream, peer, slot),
                 (frontend, site.speaker.clone(), Arc::clone(&site.handshake)),
-                pace,
+                timeouts,
                 stopping.clone(),
                 alive.clone(),
             ));
@@ -237,9 +237,9 @@ impl Server {
             backups.finish(Duration::from_secs(10)).await;
         }
         // Data that is not flushed in time is recovered from the log.
-        let most = config.drain_timeout.saturating_sub(draining.elapsed());
+        let remaining = config.drain_timeout.saturating_sub(draining.elapsed());
         if let Some(cluster) = cluster {
-            let closed = cluster.close(most).await;
+            let closed = cluster.close(remaining).await;
             if let Some(why) = failure {
                 return Err(ServeError::NodeFailed(why));
             }
@@ -247,7 +247,7 @@ impl Server {
         } else {
             let closing = tokio::task::spawn_blocking(move || {
                 let synced = core.engine().sync();
-                core.engine().close_within(most).and(synced)
+                core.engine().close_within(remaining).and(synced)
             });
             closing.await.map_err(io::Error::other)??;
         }

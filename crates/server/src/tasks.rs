@@ -12,8 +12,8 @@ use crate::telemetry::history;
 
 /// Spawns all periodic tasks.
 pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Phase>) {
-    tokio::spawn(sweep(frontend.core.clone(), phase.clone()));
-    tokio::spawn(fade(frontend.core.clone(), phase.clone()));
+    tokio::spawn(collect_garbage(frontend.core.clone(), phase.clone()));
+    tokio::spawn(expire_fields(frontend.core.clone(), phase.clone()));
     tokio::spawn(remember(Arc::clone(frontend), phase.clone()));
 }
 
@@ -57,7 +57,7 @@ async fn remember(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>
 }
 
 /// Deletes expired hash fields.
-async fn fade(core: Core, mut phase: watch::Receiver<Phase>) {
+async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>) {
     const INTERVAL: Duration = Duration::from_secs(1);
     let mut has_more = false;
     loop {
@@ -77,7 +77,7 @@ async fn fade(core: Core, mut phase: watch::Receiver<Phase>) {
 }
 
 /// Garbage-collects unreachable collections and removes stale checkpoint copies.
-async fn sweep(core: Core, mut phase: watch::Receiver<Phase>) {
+async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>) {
     const INTERVAL: Duration = Duration::from_secs(10);
     loop {
         tokio::select! {

@@ -274,18 +274,18 @@ mod tests {
     #[test]
     fn a_directory_implements_storage() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Directory::at(&Env::os(1), &dir.path().join("a/b"));
-        assert_eq!(place.get("x/1").unwrap(), None);
-        assert_eq!(place.folders("x").unwrap(), Vec::<String>::new());
-        place.put("x/1", b"one".to_vec()).unwrap();
-        place.put("x/1", b"uno".to_vec()).unwrap();
-        assert!(!place.create("x/1", b"two".to_vec()).unwrap());
-        assert!(place.create("x/y/2", b"two".to_vec()).unwrap());
-        assert!(place.create("x/y/3", Vec::new()).unwrap());
-        assert_eq!(place.get("x/1").unwrap().unwrap(), b"uno");
+        let storage = Directory::at(&Env::os(1), &dir.path().join("a/b"));
+        assert_eq!(storage.get("x/1").unwrap(), None);
+        assert_eq!(storage.folders("x").unwrap(), Vec::<String>::new());
+        storage.put("x/1", b"one".to_vec()).unwrap();
+        storage.put("x/1", b"uno".to_vec()).unwrap();
+        assert!(!storage.create("x/1", b"two".to_vec()).unwrap());
+        assert!(storage.create("x/y/2", b"two".to_vec()).unwrap());
+        assert!(storage.create("x/y/3", Vec::new()).unwrap());
+        assert_eq!(storage.get("x/1").unwrap().unwrap(), b"uno");
         let long: Vec<u8> = (0..1_300_000).map(|at| (at % 251) as u8).collect();
-        place.put("long", long.clone()).unwrap();
-        assert!(place.get("long").unwrap() == Some(long));
+        storage.put("long", long.clone()).unwrap();
+        assert!(storage.get("long").unwrap() == Some(long));
         let names = |after: Option<&str>| {
             let mut names = Vec::new();
             let mut each = |listed: ObjectInfo| {
@@ -293,7 +293,7 @@ mod tests {
                 names.push((listed.name, listed.len));
                 Ok(names.len() < 3)
             };
-            place.list("x", after, &mut each).unwrap();
+            storage.list("x", after, &mut each).unwrap();
             names
         };
         let all = [
@@ -303,11 +303,11 @@ mod tests {
         ];
         assert_eq!(names(None), all);
         assert_eq!(names(Some("x/y/2")), all[2..]);
-        assert_eq!(place.folders("x").unwrap(), ["x/y"]);
-        place
+        assert_eq!(storage.folders("x").unwrap(), ["x/y"]);
+        storage
             .remove(&["x/y/2".into(), "x/y/3".into(), "none".into()])
             .unwrap();
-        assert_eq!(place.folders("x").unwrap(), Vec::<String>::new());
+        assert_eq!(storage.folders("x").unwrap(), Vec::<String>::new());
         assert_eq!(names(None), all[..1]);
     }
 }

@@ -24,10 +24,10 @@ pub(crate) const OBJECT_MAGIC: &[u8; 8] = b"FIRNOBJ\0";
 ///
 /// # Errors
 /// The address is invalid, or credentials are missing.
-pub fn open(env: &Env, place: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
-    match place.contains("://") {
-        true => cloud::open(place, variables),
-        false => Ok(dir::Directory::at(env, Path::new(place))),
+pub fn open(env: &Env, location: &str, variables: &[(String, String)]) -> Result<Arc<dyn Storage>> {
+    match location.contains("://") {
+        true => cloud::open(location, variables),
+        false => Ok(dir::Directory::at(env, Path::new(location))),
     }
 }
 

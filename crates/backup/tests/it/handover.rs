@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use firn_backup::catalog;
-use firn_backup::failover::{Duty, HANDOVER_PERIOD};
+use firn_backup::failover::{BackupRole, HANDOVER_PERIOD};
 use firn_backup::shipper::Store as _;
 
 use crate::harness::{Harness, state};
 use crate::maintenance::{put, send};
 
-const NEW_LEADER: Duty = Duty::Uploader { is_new: true };
+const NEW_LEADER: BackupRole = BackupRole::Uploader { is_new: true };
 
 fn backed_up() -> Harness {
     let world = Harness::new(1, None);
@@ -21,7 +21,7 @@ fn backed_up() -> Harness {
 /// A node whose own log starts long after the end of the uploaded log.
 fn lacking() -> Harness {
     let world = backed_up();
-    *world.store.role.lock() = Duty::Idle;
+    *world.store.role.lock() = BackupRole::Idle;
     world.sender.send_log(true).unwrap();
     for at in 0..3_000 {
         put(&world, &format!("key{at}"));
@@ -31,19 +31,19 @@ fn lacking() -> Harness {
 }
 
 /// Uploads the log with this duty. Returns the resulting number of chains.
-fn chains_after(world: &Harness, role: Duty) -> usize {
+fn chains_after(world: &Harness, role: BackupRole) -> usize {
     *world.store.role.lock() = role;
     world.sender.send_log(true).unwrap();
     catalog::chains(&world.repository(None)).unwrap().len()
 }
 
 /// Makes the destination unreachable for longer than the handover period.
-fn outage(world: &Harness, role: Duty) {
+fn outage(world: &Harness, role: BackupRole) {
     *world.store.role.lock() = role;
-    world.place.failures.store(100, Ordering::Relaxed);
+    world.storage.failures.store(100, Ordering::Relaxed);
     assert!(world.sender.send_log(true).is_err());
     world.clock.advance(4 * HANDOVER_PERIOD);
-    world.place.failures.store(0, Ordering::Relaxed);
+    world.storage.failures.store(0, Ordering::Relaxed);
 }
 
 fn is_restored_as_it_is(world: &Harness) -> bool {
@@ -54,7 +54,12 @@ fn is_restored_as_it_is(world: &Harness) -> bool {
 #[test]
 fn one_election_after_another_does_not_stop_backups() {
     let world = lacking();
-    for role in [NEW_LEADER, Duty::Helper, NEW_LEADER, Duty::Helper] {
+    for role in [
+        NEW_LEADER,
+        BackupRole::Helper,
+        NEW_LEADER,
+        BackupRole::Helper,
+    ] {
         assert_eq!(chains_after(&world, role), 1);
         world.clock.advance(HANDOVER_PERIOD / 3);
     }
@@ -68,7 +73,7 @@ fn a_new_leader_waits_for_the_others_after_an_outage() {
     let world = lacking();
     assert_eq!(chains_after(&world, NEW_LEADER), 1);
     outage(&world, NEW_LEADER);
-    let leader = Duty::Uploader { is_new: false };
+    let leader = BackupRole::Uploader { is_new: false };
     for _ in 0..3 {
         assert_eq!(chains_after(&world, leader), 1);
         world.clock.advance(HANDOVER_PERIOD / 3);
@@ -80,11 +85,11 @@ fn a_new_leader_waits_for_the_others_after_an_outage() {
 fn a_follower_uploads_until_it_has_reached_the_storage() {
     let world = backed_up();
     put(&world, "b");
-    outage(&world, Duty::Helper);
-    assert_eq!(chains_after(&world, Duty::Idle), 1);
+    outage(&world, BackupRole::Helper);
+    assert_eq!(chains_after(&world, BackupRole::Idle), 1);
     assert!(is_restored_as_it_is(&world));
     put(&world, "c");
-    assert_eq!(chains_after(&world, Duty::Idle), 1);
+    assert_eq!(chains_after(&world, BackupRole::Idle), 1);
     assert!(
         !is_restored_as_it_is(&world),
         "only the leader uploads later writes"
@@ -96,13 +101,13 @@ fn a_late_helper_does_not_extend_an_abandoned_chain() {
     let world = backed_up();
     put(&world, "b");
     let then = state(&world.db(), world.now_ms());
-    outage(&world, Duty::Helper);
+    outage(&world, BackupRole::Helper);
     world
         .store
         .set_chain_marker(b"there\nchains/another")
         .unwrap();
     put(&world, "c");
-    assert_eq!(chains_after(&world, Duty::Idle), 1);
+    assert_eq!(chains_after(&world, BackupRole::Idle), 1);
     assert_eq!(
         world.at(&world.repository(None), world.now_ms()).unwrap().0,
         then
@@ -128,7 +133,7 @@ fn a_restore_point_before_the_first_base_of_a_new_chain_does_not_use_the_old_cha
     // The store forgets its chain after its whole log is uploaded, so the next chain starts without a gap.
     world.store.set_chain_marker(b"").unwrap();
     world.sender.send_log(true).unwrap();
-    chains_after(&world, Duty::Idle);
+    chains_after(&world, BackupRole::Idle);
     let (idle_ms, idle) = (world.now_ms() + 500, state(&world.db(), world.now_ms()));
     world.clock.advance(HANDOVER_PERIOD);
     assert_eq!(chains_after(&world, NEW_LEADER), 2);

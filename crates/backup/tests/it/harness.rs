@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use firn_backup::failover::Duty;
+use firn_backup::failover::BackupRole;
 use firn_backup::names::BaseName;
 use firn_backup::prune::Retention;
 use firn_backup::rate_limit::RateLimiter;
@@ -109,7 +109,7 @@ impl Storage for Flaky {
 pub(crate) struct Served {
     pub(crate) db: Mutex<Db>,
     pub(crate) clock: Arc<ManualClock>,
-    pub(crate) role: Mutex<Duty>,
+    pub(crate) role: Mutex<BackupRole>,
 }
 
 impl Store for Served {
@@ -117,7 +117,7 @@ impl Store for Served {
         self.db.lock().clone()
     }
 
-    fn role(&self) -> Duty {
+    fn role(&self) -> BackupRole {
         *self.role.lock()
     }
 
@@ -147,7 +147,7 @@ pub(crate) struct Harness {
     pub(crate) disk: MemFs,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) repository_disk: MemFs,
-    pub(crate) place: Arc<Flaky>,
+    pub(crate) storage: Arc<Flaky>,
     pub(crate) store: Arc<Served>,
     pub(crate) sender: Shipper,
     seed: u64,
@@ -173,7 +173,7 @@ pub(crate) fn options() -> Options {
     }
 }
 
-pub(crate) fn pace(clock: &Arc<ManualClock>) -> RateLimiter {
+pub(crate) fn limiter(clock: &Arc<ManualClock>) -> RateLimiter {
     RateLimiter::new(Arc::clone(clock) as _, 0, Arc::default())
 }
 
@@ -219,9 +219,9 @@ impl Harness {
         let store = Arc::new(Served {
             db: Mutex::new(db),
             clock: Arc::clone(&clock),
-            role: Mutex::new(Duty::Uploader { is_new: false }),
+            role: Mutex::new(BackupRole::Uploader { is_new: false }),
         });
-        let place = Arc::new(Flaky {
+        let storage = Arc::new(Flaky {
             inner: Directory::at(&env(&repository_disk, &clock, !seed), Path::new("/backups")),
             rng: Mutex::new(Rng::new(seed)),
             clock: Arc::clone(&clock),
@@ -237,15 +237,15 @@ impl Harness {
             times_file: Some("/db.times".into()),
             keep: Retention::default(),
         };
-        let there = Arc::clone(&place);
+        let there = Arc::clone(&storage);
         let open = move |is_new| Repository::open(Arc::clone(&there) as _, secret, is_new);
-        let (stored, sent) = (Arc::clone(&store) as _, pace(&clock));
+        let (stored, sent) = (Arc::clone(&store) as _, limiter(&clock));
         let sender = Shipper::new(own, stored, settings, sent, Box::new(open));
         Self {
             disk,
             clock,
             repository_disk,
-            place,
+            storage,
             store,
             sender,
             seed,
@@ -270,8 +270,8 @@ impl Harness {
     }
 
     pub(crate) fn repository(&self, secret: Option<&[u8]>) -> Repository {
-        self.place.failures.store(0, Ordering::Relaxed);
-        Repository::open(Arc::clone(&self.place) as _, secret, false).unwrap()
+        self.storage.failures.store(0, Ordering::Relaxed);
+        Repository::open(Arc::clone(&self.storage) as _, secret, false).unwrap()
     }
 
     /// Restores a point in time onto a new disk.
@@ -287,7 +287,7 @@ impl Harness {
             &env(&disk, &self.clock, 5),
             (bases, at_ms),
             (Path::new("/db"), &options()),
-            &pace(&self.clock),
+            &limiter(&self.clock),
             &|_| {},
             &mut |db, _| Ok(db.drop_namespace(NOTES)?),
         )?;

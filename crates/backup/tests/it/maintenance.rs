@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_backup::failover::Duty;
+use firn_backup::failover::BackupRole;
 use firn_backup::prune::{Retention, prune};
 use firn_backup::storage::{ObjectInfo, Storage as _};
 use firn_backup::verify::verify;
@@ -12,7 +12,7 @@ use firn_backup::{Error, Repository, catalog};
 use firn_io::fs::Fs as _;
 use firn_io::fs::mem::CrashMode;
 
-use crate::harness::{Harness, SECRET, pace, state};
+use crate::harness::{Harness, SECRET, limiter, state};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -78,7 +78,7 @@ fn pruning_keeps_the_oldest_restore_point_of_the_retention_period() {
         prune(&repository, &keep, now_ms, false).unwrap(),
         Default::default()
     );
-    let report = verify(&repository, &pace(&world.clock), &|_| {}).unwrap();
+    let report = verify(&repository, &limiter(&world.clock), &|_| {}).unwrap();
     assert_eq!(report.problems, Vec::<String>::new());
     for (at_ms, state) in states
         .iter()
@@ -145,7 +145,7 @@ fn damage_is_found_and_never_restored() {
                         .remove(std::slice::from_ref(&name))
                         .unwrap(),
                 }
-                let report = verify(&repository, &pace(&world.clock), &|_| {}).unwrap();
+                let report = verify(&repository, &limiter(&world.clock), &|_| {}).unwrap();
                 assert!(
                     report.problems.iter().any(|what| what.contains(&name)),
                     "{name}: {report:?}"
@@ -164,7 +164,7 @@ fn damage_is_found_and_never_restored() {
             if folder == "data" {
                 check(None);
             }
-            world.place.put(&name, whole).unwrap();
+            world.storage.put(&name, whole).unwrap();
         }
     }
     assert!(world.restored(&repository, &base, None).is_ok());
@@ -177,7 +177,7 @@ fn backups_are_read_only_with_their_key() {
     world.sender.send_log(true).unwrap();
     world.sender.send_base(true).unwrap();
     let open = |secret: Option<&[u8]>| {
-        let opened = Repository::open(world.place.clone(), secret, true);
+        let opened = Repository::open(world.storage.clone(), secret, true);
         opened.map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(open(Some(SECRET)), Ok(()));
@@ -271,13 +271,13 @@ fn a_restarted_server_continues_its_chain() {
     let repository = world.repository(None);
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
     // A follower uploads nothing, and a new leader resumes the chain.
-    *world.store.role.lock() = Duty::Idle;
+    *world.store.role.lock() = BackupRole::Idle;
     put(&world, "e");
     let logs = names(&repository, "chains").len();
     world.sender.send_log(true).unwrap();
     assert!(!world.sender.send_base(true).unwrap());
     assert_eq!(names(&repository, "chains").len(), logs);
-    *world.store.role.lock() = Duty::Uploader { is_new: false };
+    *world.store.role.lock() = BackupRole::Uploader { is_new: false };
     world.sender.send_log(true).unwrap();
     let base = catalog::choose(&repository, None, None).unwrap();
     let (found, _) = world.restored(&repository, &base, None).unwrap();
@@ -292,7 +292,7 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
     world.sender.send_base(true).unwrap();
     let repository = world.repository(None);
     let write = |many: usize| {
-        world.place.failures.store(100, Ordering::Relaxed);
+        world.storage.failures.store(100, Ordering::Relaxed);
         for at in 0..many {
             put(&world, &format!("key{at}"));
             world.clock.advance(HOUR);
@@ -305,7 +305,7 @@ fn log_is_kept_until_it_is_sent_or_too_long() {
         let status = world.sender.status();
         assert!(status.error.unwrap().contains("the connection broke"));
         assert!(status.safe_ms + (many as u64) * 3_600_000 < world.now_ms() + 5_000);
-        world.place.failures.store(0, Ordering::Relaxed);
+        world.storage.failures.store(0, Ordering::Relaxed);
         world.sender.send_log(true).unwrap();
         world.sender.send_log(true).unwrap();
         let is_new = world.sender.send_base(false).unwrap();
@@ -361,7 +361,7 @@ fn a_gap_between_two_chains_is_reported() {
     put(&world, "b");
     world.sender.send_log(true).unwrap();
     let repository = world.repository(None);
-    world.place.failures.store(100, Ordering::Relaxed);
+    world.storage.failures.store(100, Ordering::Relaxed);
     for at in 0..3_000 {
         put(&world, &format!("key{at}"));
         if at % 100 == 0 {
@@ -369,7 +369,7 @@ fn a_gap_between_two_chains_is_reported() {
         }
     }
     let lost_ms = world.now_ms() - 1_000_000;
-    world.place.failures.store(0, Ordering::Relaxed);
+    world.storage.failures.store(0, Ordering::Relaxed);
     for _ in 0..3 {
         world.sender.send_log(true).unwrap();
     }

@@ -13,7 +13,7 @@ use firn_engine::SeqNo;
 use firn_io::fs::Fs as _;
 use firn_io::fs::mem::CrashMode;
 
-use crate::harness::{Harness, SECRET, pace, state};
+use crate::harness::{Harness, SECRET, limiter, state};
 use crate::maintenance::{put, send};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -32,23 +32,23 @@ fn a_lost_header_stops_neither_restores_nor_the_server() {
         let mut world = Harness::new(1, secret);
         put(&world, "a");
         send(&world);
-        let header = world.place.get(HEADER).unwrap();
+        let header = world.storage.get(HEADER).unwrap();
         for restart in [false, true] {
-            world.place.remove(&[HEADER.into()]).unwrap();
+            world.storage.remove(&[HEADER.into()]).unwrap();
             assert_restores(&world, &world.repository(secret));
             let wrong = Repository::open(
-                world.place.clone(),
+                world.storage.clone(),
                 Some(b"another secret that is long"),
                 true,
             );
             assert!(matches!(wrong, Err(Error::Usage(_))), "{wrong:?}");
-            assert_eq!(world.place.get(HEADER).unwrap(), None);
+            assert_eq!(world.storage.get(HEADER).unwrap(), None);
             if restart {
                 world = world.crash(CrashMode::KeepAll, secret);
             }
             put(&world, "b");
             send(&world);
-            assert_eq!(world.place.get(HEADER).unwrap(), header);
+            assert_eq!(world.storage.get(HEADER).unwrap(), header);
         }
         let repository = world.repository(secret);
         assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
@@ -61,28 +61,28 @@ fn a_damaged_header_is_reported_and_not_replaced() {
     let world = Harness::new(2, Some(SECRET));
     put(&world, "a");
     send(&world);
-    world.place.put(HEADER, FOREIGN.into()).unwrap();
+    world.storage.put(HEADER, FOREIGN.into()).unwrap();
     let world = world.crash(CrashMode::KeepAll, Some(SECRET));
     put(&world, "b");
     send(&world);
     let repository = world.repository(Some(SECRET));
     assert_restores(&world, &repository);
-    let report = verify(&repository, &pace(&world.clock), &|_| {}).unwrap();
+    let report = verify(&repository, &limiter(&world.clock), &|_| {}).unwrap();
     assert!(
         matches!(&report.problems[..], [one] if one.starts_with(HEADER)),
         "{report:?}"
     );
-    assert_eq!(world.place.get(HEADER).unwrap().unwrap(), FOREIGN);
+    assert_eq!(world.storage.get(HEADER).unwrap().unwrap(), FOREIGN);
 }
 
 #[test]
 fn golden_head_of_an_encrypted_object() {
     let world = Harness::new(3, Some(SECRET));
     let repository = world.sender.repository().unwrap();
-    let header = world.place.get(HEADER).unwrap().unwrap();
+    let header = world.storage.get(HEADER).unwrap().unwrap();
     let head = || {
         repository.put("object", b"body").unwrap();
-        world.place.get("object").unwrap().unwrap()[..40].to_vec()
+        world.storage.get("object").unwrap().unwrap()[..40].to_vec()
     };
     let (first, second) = (head(), head());
     assert_eq!(
@@ -133,11 +133,11 @@ fn prune_removes_leftovers_and_no_lookalikes() {
             // FirnDB's header, but the checksum or tag belongs to another name.
             (
                 names::log(&foreign_base.chain, SeqNo(1)),
-                world.place.get(&old_log).unwrap().unwrap(),
+                world.storage.get(&old_log).unwrap().unwrap(),
             ),
         ];
         for (name, bytes) in &lookalikes {
-            world.place.put(name, bytes.clone()).unwrap();
+            world.storage.put(name, bytes.clone()).unwrap();
         }
         world.clock.advance(2 * DAY);
         let keep = Retention {
@@ -147,10 +147,10 @@ fn prune_removes_leftovers_and_no_lookalikes() {
         let pruned = prune(&repository, &keep, world.now_ms(), false).unwrap();
         assert_eq!((pruned.bases, pruned.logs, pruned.chunks), (0, 1, 1));
         for name in [&orphan, &old_log] {
-            assert_eq!(world.place.get(name).unwrap(), None);
+            assert_eq!(world.storage.get(name).unwrap(), None);
         }
         for (name, bytes) in lookalikes {
-            assert_eq!(world.place.get(&name).unwrap(), Some(bytes), "{name}");
+            assert_eq!(world.storage.get(&name).unwrap(), Some(bytes), "{name}");
         }
     }
 }

@@ -68,14 +68,17 @@ fn check(seed: u64) -> (usize, usize) {
     let secret = seed.is_multiple_of(2).then_some(SECRET);
     let mut world = Harness::new(seed, secret);
     let mut rng = Rng::new(seed);
-    let mut moments: Vec<(u64, SeqNo, State)> = Vec::new();
-    world.place.failures.store(seed % 3 * 10, Ordering::Relaxed);
+    let mut points: Vec<(u64, SeqNo, State)> = Vec::new();
+    world
+        .storage
+        .failures
+        .store(seed % 3 * 10, Ordering::Relaxed);
     for step in 0..600 {
         let db = world.db();
         write(&db, &mut rng, world.now_ms());
         world.sender.sample_time();
         if rng.below(12) == 0 {
-            moments.push((world.now_ms(), version(&db), state(&db, world.now_ms())));
+            points.push((world.now_ms(), version(&db), state(&db, world.now_ms())));
         }
         world
             .clock
@@ -98,31 +101,34 @@ fn check(seed: u64) -> (usize, usize) {
             if mode == CrashMode::DropUnsynced {
                 // A power loss may take the writes that were not backed up, or their timestamps.
                 let safe_ms = world.sender.status().safe_ms;
-                moments.retain(|moment| moment.0 < safe_ms);
+                points.retain(|point| point.0 < safe_ms);
                 // Machines take longer to start than processes.
                 let later = world.now_ms() + 100_000;
                 world.clock.set_unix_ms(later);
             }
             world = world.crash(mode, secret);
-            world.place.failures.store(seed % 3 * 10, Ordering::Relaxed);
+            world
+                .storage
+                .failures
+                .store(seed % 3 * 10, Ordering::Relaxed);
             world.clock.advance(Duration::from_millis(150));
             world.sender.sample_time();
         }
     }
-    world.place.failures.store(0, Ordering::Relaxed);
+    world.storage.failures.store(0, Ordering::Relaxed);
     world.db().sync().unwrap();
     world.sender.send_log(true).unwrap();
     world.sender.send_base(true).unwrap();
     let repository = world.repository(secret.map(|secret| secret as _));
     let mut restored = 0;
-    for (at_ms, version, state) in &moments {
-        let (found, moment) = match world.at(&repository, *at_ms) {
+    for (at_ms, version, state) in &points {
+        let (found, point) = match world.at(&repository, *at_ms) {
             // This state precedes the first base.
             Err(Error::Usage(why)) if why.contains("no backup is that old") => continue,
             done => done.unwrap(),
         };
         restored += 1;
-        let what = format!("seed {seed}, version {}, {moment:?}", version.0);
+        let what = format!("seed {seed}, version {}, {point:?}", version.0);
         for (key, entry) in state {
             // An empty namespace is recorded only with the next log segment.
             if key.1.is_empty() && !found.contains_key(key) {
@@ -135,10 +141,10 @@ fn check(seed: u64) -> (usize, usize) {
     }
     // Restore the latest state too.
     let base = firn_backup::catalog::choose(&repository, None, None).unwrap();
-    let (found, moment) = world.restored(&repository, &base, None).unwrap();
-    assert_eq!(moment.version, version(&world.db()));
+    let (found, point) = world.restored(&repository, &base, None).unwrap();
+    assert_eq!(point.version, version(&world.db()));
     assert!(!found.is_empty());
-    (moments.len(), restored)
+    (points.len(), restored)
 }
 
 #[test]

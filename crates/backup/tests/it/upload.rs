@@ -9,7 +9,7 @@ use firn_backup::verify::verify;
 use firn_backup::{Error, Repository, Result};
 use firn_engine::SeqNo;
 
-use crate::harness::{Harness, env, pace};
+use crate::harness::{Harness, env, limiter};
 
 const FILE_BYTES: usize = 10_000;
 
@@ -46,9 +46,9 @@ fn back_up(world: &Harness, repository: &Repository, unreadable: Option<u64>) ->
         time_ms: world.now_ms(),
         log_from: SeqNo(1),
     };
-    let (env, pace) = (env(&world.disk, &world.clock, 1), pace(&world.clock));
+    let (env, limiter) = (env(&world.disk, &world.clock, 1), limiter(&world.clock));
     let (files, sent) = (Five { unreadable }, Cell::new(0));
-    upload_base(repository, &env, &files, (&name, 1), &pace, &|now| {
+    upload_base(repository, &env, &files, (&name, 1), &limiter, &|now| {
         sent.set(now.sent);
     })?;
     Ok(sent.get() / FILE_BYTES as u64)
@@ -70,7 +70,7 @@ fn a_chunk_missing_from_the_storage_is_uploaded_again() {
     assert_eq!(back_up(&world, &repository, None).unwrap(), 0);
     let lost = names::chunk(repository.chunk_id(&[3; FILE_BYTES]));
     repository.storage().remove(&[lost]).unwrap();
-    let check = || verify(&repository, &pace(&world.clock), &|_| {}).unwrap();
+    let check = || verify(&repository, &limiter(&world.clock), &|_| {}).unwrap();
     assert!(!check().problems.is_empty());
     assert_eq!(back_up(&world, &repository, None).unwrap(), 1);
     // The upload repairs the older backups too.

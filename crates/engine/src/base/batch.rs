@@ -326,8 +326,8 @@ impl WriteBatch {
             value_len
         };
         check("value_bytes", MAX_VALUE_BYTES, user_len)?;
-        let most = 1 + 5 + 5 + key.len() + 5 + value_len;
-        check("batch_bytes", MAX_BATCH_BYTES, self.encoded.len() + most)?;
+        let max_len = 1 + 5 + 5 + key.len() + 5 + value_len;
+        check("batch_bytes", MAX_BATCH_BYTES, self.encoded.len() + max_len)?;
         check(
             "batch_operations",
             u32::MAX as usize - 1,
@@ -685,8 +685,8 @@ mod tests {
             let lifetimes: Vec<Ttl> = batch.lifetimes().collect();
             let record = batch.seal(SeqNo(1)).to_vec();
             let found = lifetimes.iter().map(|lifetime| {
-                let (moment, _) = record[lifetime.position..].split_first_chunk().unwrap();
-                (lifetime.ms, u64::from_le_bytes(*moment))
+                let (expiry_bytes, _) = record[lifetime.position..].split_first_chunk().unwrap();
+                (lifetime.ms, u64::from_le_bytes(*expiry_bytes))
             });
             assert_eq!(found.collect::<Vec<_>>(), [(5, 77), (6, 78)]);
             batch.clear();

@@ -105,11 +105,11 @@ impl Core {
             return 0;
         }
         let trees = self.trees.load();
-        let most = MAX_APPEND_BYTES.min(self.settings.log_segment_bytes / SEGMENT_DIVISOR);
+        let max_bytes = MAX_APPEND_BYTES.min(self.settings.log_segment_bytes / SEGMENT_DIVISOR);
         let mut bytes = 0;
         let goes = |write: &&Write| {
             bytes += write.batch.encoded_len() as u64;
-            bytes <= most
+            bytes <= max_bytes
                 && write.batch.requirements().is_empty()
                 && self.admit(&trees, &write.batch).is_ok()
         };

@@ -96,7 +96,7 @@ pub struct Written {
 
 /// Writes the files of one flush or compaction.
 pub struct Outputs<'a> {
-    place: OutputContext<'a>,
+    context: OutputContext<'a>,
     options: OutputOptions,
     /// All surviving range tombstones.
     tombstones: RangeTombstones,
@@ -125,12 +125,12 @@ impl std::fmt::Debug for Outputs<'_> {
 impl<'a> Outputs<'a> {
     /// Creates an empty set of outputs that will carry the range tombstones in `tombstones`.
     pub fn new(
-        place: OutputContext<'a>,
+        context: OutputContext<'a>,
         options: OutputOptions,
         tombstones: RangeTombstones,
     ) -> Self {
         Self {
-            place,
+            context,
             options,
             tombstones,
             table: None,
@@ -161,8 +161,8 @@ impl<'a> Outputs<'a> {
             if self.blob.is_none() && self.blob_is_shared {
                 let id = FileId::from_contents(trailer.seqno());
                 // A failed job may have left this file behind. In that case `write_blob` uses a fresh number.
-                let path = filenames::blob_path(self.place.dir, id);
-                if !self.place.env.fs.exists(&path)? {
+                let path = filenames::blob_path(self.context.dir, id);
+                if !self.context.env.fs.exists(&path)? {
                     self.begin_blob(id)?;
                 }
             }
@@ -203,7 +203,7 @@ impl<'a> Outputs<'a> {
     /// Puts a value into the blob file.
     pub fn write_blob(&mut self, key: &[u8], value: &[u8]) -> Result<BlobPointer> {
         if self.blob.is_none() {
-            self.begin_blob((self.place.next_file)())?;
+            self.begin_blob((self.context.next_file)())?;
         }
         // Unreachable: the blob file was opened above.
         let Some(blob) = &mut self.blob else {
@@ -214,8 +214,8 @@ impl<'a> Outputs<'a> {
     }
 
     fn begin_blob(&mut self, id: FileId) -> Result<()> {
-        let path = filenames::blob_path(self.place.dir, id);
-        let file = self.place.env.fs.open(&path, OpenMode::CreateNew)?;
+        let path = filenames::blob_path(self.context.dir, id);
+        let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         // Record the path only after creating the file, so that cleanup never deletes an existing one.
         self.paths.push(path);
         let writer = BlobWriter::new(file, id, self.options.table.compression)?;
@@ -260,9 +260,9 @@ impl<'a> Outputs<'a> {
     }
 
     fn begin_table(&mut self) -> Result<()> {
-        let id = (self.place.next_file)();
-        let path = filenames::sstable_path(self.place.dir, id);
-        let file = self.place.env.fs.open(&path, OpenMode::CreateNew)?;
+        let id = (self.context.next_file)();
+        let path = filenames::sstable_path(self.context.dir, id);
+        let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         self.paths.push(path);
         let mut writer = TableWriter::new(file, self.options.table)?;
         writer.set_namespace(self.options.namespace, &self.options.namespace_name);
@@ -312,7 +312,7 @@ impl<'a> Outputs<'a> {
             });
         }
         if !self.paths.is_empty() {
-            self.place.env.fs.sync_dir(self.place.dir)?;
+            self.context.env.fs.sync_dir(self.context.dir)?;
         }
         self.paths.clear();
         Ok(std::mem::take(&mut self.written))
@@ -322,7 +322,7 @@ impl<'a> Outputs<'a> {
 impl Drop for Outputs<'_> {
     fn drop(&mut self) {
         for path in &self.paths {
-            remove_quietly(self.place.env, path);
+            remove_quietly(self.context.env, path);
         }
     }
 }

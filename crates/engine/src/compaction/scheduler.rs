@@ -51,8 +51,9 @@ pub fn schedule(core: &Arc<Core>) {
             }
         }
     }
-    let most = core.env.exec.threads().saturating_sub(1).max(1);
-    while work.compactions < most && work.compaction_paused == 0 && !work.compaction.must_rest() {
+    let max_jobs = core.env.exec.threads().saturating_sub(1).max(1);
+    while work.compactions < max_jobs && work.compaction_paused == 0 && !work.compaction.must_rest()
+    {
         let Some(job) = run::pick(core, work.flushes > 0) else {
             break;
         };
@@ -80,7 +81,7 @@ fn submit_flush(core: &Arc<Core>, work: &mut WorkState, tree: &Arc<Tree>) -> boo
     };
     if work
         .flush_only_up_to
-        .is_some_and(|most| oldest.last_seqno > most)
+        .is_some_and(|max_seqno| oldest.last_seqno > max_seqno)
     {
         return false;
     }
@@ -441,7 +442,7 @@ pub fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Resu
                     let state = tree.state();
                     state.immutables.last().is_some_and(|oldest| {
                         work.flush_only_up_to
-                            .is_none_or(|most| oldest.last_seqno <= most)
+                            .is_none_or(|max_seqno| oldest.last_seqno <= max_seqno)
                     })
                 });
         if until.is_some_and(|until| core.env.clock.monotonic() >= until) {

@@ -59,17 +59,17 @@ fn evict_inputs(core: &Core, plan: &Plan<TableSlot>) -> Vec<Vec<u8>> {
     let deepest = plan.inputs.last().map(|(level, _)| *level);
     let open = |(level, file)| Some((level, open(file)?));
     let tables: Vec<(usize, Arc<Table>)> = plan.files_with_levels().filter_map(open).collect();
-    let mut places = Vec::new();
+    let mut locations = Vec::new();
     let mut blocks = Vec::new();
     for (level, table) in &tables {
         let index = table.index();
         for block in (0..index.len()).filter(|&block| index.hint(block).was_cached()) {
-            places.push((level, index, block));
+            locations.push((level, index, block));
             blocks.push((table.id(), index.block(block).0));
         }
     }
     let found = core.cache.remove(&blocks).into_iter();
-    let found = found.map(|place| places[place]);
+    let found = found.map(|position| locations[position]);
     found
         .filter(|(level, ..)| Some(**level) == deepest)
         .map(|(_, index, block)| index.separator(block))

@@ -71,9 +71,9 @@ struct GroupSignals<T> {
 }
 
 impl<T> GroupSignals<T> {
-    /// Waits until the group is done, then takes the item at index `place`.
-    fn take(&self, place: usize) -> T {
-        let item = self.done.wait().get(place).and_then(|i| i.lock().take());
+    /// Waits until the group is done, then takes the item at index `slot`.
+    fn take(&self, slot: usize) -> T {
+        let item = self.done.wait().get(slot).and_then(|i| i.lock().take());
         #[expect(
             clippy::expect_used,
             reason = "a group returns its items in order, and each member takes its own exactly once"
@@ -116,22 +116,22 @@ impl<T> Group<T> {
     /// Queues `item` and returns it once a leader has processed it. If this thread becomes the leader, it calls `work`
     /// with the group's items in arrival order.
     pub(crate) fn run(&self, item: T, clock: &dyn Clock, work: impl FnOnce(&mut [T])) -> T {
-        let (round, place, has_leader) = {
+        let (round, slot, has_leader) = {
             let mut queue = self.queue.lock();
-            let place = queue.items.len();
+            let slot = queue.items.len();
             queue.items.push(item);
-            self.waiting.store(place + 1, Ordering::Relaxed);
+            self.waiting.store(slot + 1, Ordering::Relaxed);
             let has_leader = std::mem::replace(&mut queue.has_leader, true);
-            (Arc::clone(&queue.round), place, has_leader)
+            (Arc::clone(&queue.round), slot, has_leader)
         };
-        if place == 0 {
+        if slot == 0 {
             if has_leader {
                 round.turn.wait();
             }
             let mut turn = self.begin(&round, clock);
             work(&mut turn.items);
         }
-        round.take(place)
+        round.take(slot)
     }
 
     fn begin<'a>(&'a self, round: &'a GroupSignals<T>, clock: &dyn Clock) -> LeaderGuard<'a, T> {

@@ -412,10 +412,10 @@ impl Core {
         &self,
         files: impl IntoIterator<Item = &'f Arc<TableFile>>,
     ) -> Result<bool> {
-        let most = MAX_PRELOADED_TABLES.min(self.tables.share.tables / 2);
+        let max_tables = MAX_PRELOADED_TABLES.min(self.tables.share.tables / 2);
         for file in files {
             if self.tables.bytes.load(Ordering::Relaxed) >= self.settings.cache_bytes / 4
-                || self.tables.ring.lock().len() >= most
+                || self.tables.ring.lock().len() >= max_tables
                 || self.closed.load(Ordering::Relaxed)
             {
                 return Ok(false);
@@ -473,8 +473,8 @@ impl Core {
             table.is_some()
         });
         let mut chances = 2 * ring.len();
-        let most = self.tables.share.tables;
-        while (bytes > limit || ring.len() > most) && chances > 0 && ring.len() > 1 {
+        let max_tables = self.tables.share.tables;
+        while (bytes > limit || ring.len() > max_tables) && chances > 0 && ring.len() > 1 {
             chances -= 1;
             let Some(weak) = ring.pop_front() else { break };
             let Some(file) = weak.upgrade() else { continue };

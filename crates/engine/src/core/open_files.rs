@@ -35,7 +35,7 @@ impl FileLimits {
     /// The limits for a process that may open `most_open_files` files; `None` for no limit.
     pub(crate) fn of(most_open_files: Option<u64>) -> Self {
         let part = |part| match most_open_files {
-            Some(most) => usize::try_from(most / part)
+            Some(max_files) => usize::try_from(max_files / part)
                 .unwrap_or(usize::MAX)
                 .max(MIN_OPEN_FILES),
             None => usize::MAX,
@@ -62,16 +62,16 @@ pub(crate) struct OpenBlobs {
 }
 
 impl OpenBlobs {
-    /// Adds a file and closes others until at most `most` are open. Recently read files get a second chance.
-    fn add(&self, file: &Arc<BlobHandle>, most: usize) {
+    /// Adds a file and closes others until at most `max_files` are open. Recently read files get a second chance.
+    fn add(&self, file: &Arc<BlobHandle>, max_files: usize) {
         let mut ring = self.ring.lock();
         ring.push_back(Arc::downgrade(file));
-        self.shrink(&mut ring, most);
+        self.shrink(&mut ring, max_files);
     }
 
-    fn shrink(&self, ring: &mut VecDeque<Weak<BlobHandle>>, most: usize) {
+    fn shrink(&self, ring: &mut VecDeque<Weak<BlobHandle>>, max_files: usize) {
         let mut chances = 2 * ring.len();
-        while ring.len() > most && chances > 0 {
+        while ring.len() > max_files && chances > 0 {
             chances -= 1;
             let Some(weak) = ring.pop_front() else { break };
             let Some(file) = weak.upgrade() else { continue };

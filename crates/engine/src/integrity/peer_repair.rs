@@ -135,9 +135,14 @@ pub enum RepairOutcome {
 /// Maximum keys and tombstones, visible or not, that one view examines. Bounds the work in a mostly deleted range.
 const MAX_VIEW_STEPS: u64 = if cfg!(test) { 8 } else { 64 << 10 };
 
-/// Returns the visible entries in `range`, up to about `most` bytes of keys and values. The view always advances by at
+/// Returns the visible entries in `range`, up to about `limit` bytes of keys and values. The view always advances by at
 /// least one key, but may have no entries.
-pub fn view(core: &Arc<Core>, tree: &Arc<Tree>, range: KeyRange, most: usize) -> Result<RangeView> {
+pub fn view(
+    core: &Arc<Core>,
+    tree: &Arc<Tree>,
+    range: KeyRange,
+    limit: usize,
+) -> Result<RangeView> {
     // Pin the sequence number first, so that the state contains everything up to it and compaction preserves it. Read
     // the time last, so that no entry with a later expiry has been dropped.
     let seqno = core.snapshots.pin();
@@ -159,7 +164,7 @@ pub fn view(core: &Arc<Core>, tree: &Arc<Tree>, range: KeyRange, most: usize) ->
         if moved == StepResult::Ended {
             break;
         }
-        if moved == StepResult::Spent || (bytes >= most && !found.entries.is_empty()) {
+        if moved == StepResult::Spent || (bytes >= limit && !found.entries.is_empty()) {
             let next = scan.key().to_vec();
             found.range.end = Some(next.clone());
             found.range.end_exclusive = true;

@@ -329,7 +329,7 @@ impl<'a> Repair<'a> {
     ) -> Outputs<'a> {
         let numbers = Arc::clone(&self.next_file);
         let next_file = Box::new(move || FileId(numbers.fetch_add(1, Ordering::Relaxed)));
-        let place = OutputContext {
+        let context = OutputContext {
             env: self.env,
             dir: self.dir,
             next_file,
@@ -341,7 +341,7 @@ impl<'a> Repair<'a> {
             namespace,
             namespace_name: name.into(),
         };
-        Outputs::new(place, options, tombstones)
+        Outputs::new(context, options, tombstones)
     }
 
     // ---- with a manifest ------------------------------------------------------------------------

@@ -1047,13 +1047,13 @@ impl OpenTable {
             .iter()
             .map(|(&file, &(count, bytes))| (file, count, bytes))
             .collect();
-        let said = self
+        let recorded = self
             .walk
             .parts()
             .properties
             .as_ref()
             .map(|properties| &properties.blob_refs);
-        if said.is_some_and(|said| *said != refs) {
+        if recorded.is_some_and(|recorded| *recorded != refs) {
             let detail =
                 "the blob references of the properties do not match the entries".to_string();
             checker.table_problem(self.id, None, detail);
@@ -1101,21 +1101,25 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &SalvagedTable)
     let (Some(properties), Some(tombstones)) = (&parts.properties, &parts.range_tombstones) else {
         return;
     };
-    let said = FileMeta::of_table(meta.id, parts.file_bytes, properties, tombstones);
+    let recorded = FileMeta::of_table(meta.id, parts.file_bytes, properties, tombstones);
     let numbers = [
-        ("entries", meta.entry_count, said.entry_count),
-        ("tombstones", meta.tombstone_count, said.tombstone_count),
+        ("entries", meta.entry_count, recorded.entry_count),
+        ("tombstones", meta.tombstone_count, recorded.tombstone_count),
         (
             "range tombstones",
             meta.range_tombstone_count,
-            said.range_tombstone_count,
+            recorded.range_tombstone_count,
         ),
-        ("uncompressed bytes", meta.raw_bytes, said.raw_bytes),
-        ("lowest sequence number", meta.min_seqno.0, said.min_seqno.0),
+        ("uncompressed bytes", meta.raw_bytes, recorded.raw_bytes),
+        (
+            "lowest sequence number",
+            meta.min_seqno.0,
+            recorded.min_seqno.0,
+        ),
         (
             "highest sequence number",
             meta.max_seqno.0,
-            said.max_seqno.0,
+            recorded.max_seqno.0,
         ),
     ];
     for (what, manifest, table) in numbers {
@@ -1123,25 +1127,25 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &SalvagedTable)
             differ(what, manifest.to_string(), table.to_string());
         }
     }
-    if meta.smallest != said.smallest {
+    if meta.smallest != recorded.smallest {
         differ(
             "smallest key",
             show_key(&meta.smallest),
-            show_key(&said.smallest),
+            show_key(&recorded.smallest),
         );
     }
-    if (&meta.largest, meta.largest_exclusive) != (&said.largest, said.largest_exclusive) {
+    if (&meta.largest, meta.largest_exclusive) != (&recorded.largest, recorded.largest_exclusive) {
         differ(
             "largest key",
             show_key(&meta.largest),
-            show_key(&said.largest),
+            show_key(&recorded.largest),
         );
     }
-    if meta.blob_refs != said.blob_refs {
+    if meta.blob_refs != recorded.blob_refs {
         differ(
             "blob files",
             format!("{:?}", meta.blob_refs),
-            format!("{:?}", said.blob_refs),
+            format!("{:?}", recorded.blob_refs),
         );
     }
 }

@@ -69,13 +69,13 @@ impl Core {
         let memtables: Vec<_> = memtables.filter(|m| !m.is_empty()).collect();
         // Keys not yet found in a memtable, each with its result index and its newest covering range tombstone.
         let mut left: Vec<&[u8]> = keys.to_vec();
-        let mut places: Vec<(usize, SeqNo)> = (0..keys.len())
+        let mut lookups: Vec<(usize, SeqNo)> = (0..keys.len())
             .map(|result_index| (result_index, SeqNo::ZERO))
             .collect();
         let mut ways = Vec::new();
         for memtable in &memtables {
             if memtable.has_range_tombstones() {
-                for (key, (_, covered)) in left.iter().zip(&mut places) {
+                for (key, (_, covered)) in left.iter().zip(&mut lookups) {
                     let covering = memtable.covering(key, snapshot);
                     *covered = (*covered).max(covering.unwrap_or_default());
                 }
@@ -88,7 +88,7 @@ impl Core {
                     misses.push(at);
                     return;
                 };
-                let (result_index, covered) = places[at];
+                let (result_index, covered) = lookups[at];
                 if trailer.seqno() > covered {
                     let found = StoredVersion::Memtable(trailer, value);
                     match self.materialize(&state.levels, keys[result_index], found, &now) {
@@ -101,18 +101,18 @@ impl Core {
                 return Err(error);
             }
             for at in misses {
-                (left[kept], places[kept]) = (left[at], places[at]);
+                (left[kept], lookups[kept]) = (left[at], lookups[at]);
                 kept += 1;
             }
             left.truncate(kept);
-            places.truncate(kept);
+            lookups.truncate(kept);
             if left.is_empty() {
                 break;
             }
         }
         open.extend(
             left.into_iter()
-                .zip(places)
+                .zip(lookups)
                 .map(|(key, (result_index, covered))| PendingKey {
                     result_index,
                     key,

@@ -181,15 +181,17 @@ impl Applier {
         }
         let time_ms = external.clock.advance(time_ms);
         let mut outcomes = Vec::with_capacity(changes.len());
-        let mut told = Vec::new();
+        let mut feed_batches = Vec::new();
         for change in changes {
             let outcome = match change {
                 Change::Write {
                     requirements,
                     batch,
-                } => self.write(&mut commit, requirements, batch, &mut told),
+                } => self.write(&mut commit, requirements, batch, &mut feed_batches),
                 Change::CreateNamespace(name) => Ok(self.create(external, name)),
-                Change::DropNamespace(name) => self.drop(external, &mut commit, name, &mut told),
+                Change::DropNamespace(name) => {
+                    self.drop(external, &mut commit, name, &mut feed_batches)
+                }
             };
             // On error, earlier changes of this entry may already be in the memtables.
             outcomes.push(outcome.inspect_err(|_| external.fail())?);
@@ -198,13 +200,13 @@ impl Applier {
         if core.snapshots.published() < commit.last_seqno {
             core.snapshots.number().set(commit.last_seqno);
         }
-        let has_news = !told.is_empty();
+        let has_news = !feed_batches.is_empty();
         if has_news {
             let limit = core.history_limit();
             // Keep the whole entry however large it is, so that an up-to-date watch misses nothing.
-            let least = told.len();
+            let least = feed_batches.len();
             let mut history = external.history.lock();
-            for mut committed in told {
+            for mut committed in feed_batches {
                 committed.time_ms = time_ms;
                 history.push(Arc::new(committed), limit, least);
             }
@@ -254,7 +256,7 @@ impl Applier {
         commit: &mut CommitState,
         requirements: &[Requirement],
         batch: &BatchReader<'_>,
-        told: &mut Vec<Committed>,
+        feed_batches: &mut Vec<Committed>,
     ) -> Result<Outcome> {
         let core = &self.core;
         let trees = core.trees.load();
@@ -334,7 +336,7 @@ impl Applier {
         counters.write_bytes.add(bytes);
         let first = SeqNo(before.0 + u64::from(batch.count > 0));
         if batch.count > 0 {
-            told.push(Committed {
+            feed_batches.push(Committed {
                 first,
                 last,
                 end: Lsn::ZERO,
@@ -371,7 +373,7 @@ impl Applier {
         external: &External,
         commit: &mut CommitState,
         name: &str,
-        told: &mut Vec<Committed>,
+        feed_batches: &mut Vec<Committed>,
     ) -> Result<Outcome> {
         let trees = self.core.trees.load();
         let Some(tree) = trees.by_name(name) else {
@@ -384,7 +386,7 @@ impl Applier {
         let seqno = seqno_after(commit.last_seqno, 1)?;
         commit.last_seqno = seqno;
         let names = vec![(tree.id, Arc::clone(&tree.name))];
-        told.push(Committed {
+        feed_batches.push(Committed {
             first: seqno,
             last: seqno,
             end: Lsn::ZERO,

@@ -165,7 +165,7 @@ fn history(rng: &mut Rng, len: usize) -> Vec<Entry> {
         .map(|_| {
             time_ms += rng.below(50);
             // Entry timestamps can go backwards, as from a leader whose clock is behind.
-            let told = time_ms - rng.below(40);
+            let reported = time_ms - rng.below(40);
             let steps = (0..rng.between(0, 3))
                 .map(|_| match rng.below(12) {
                     0 => Step::Create(format!("n{}", rng.below(3))),
@@ -206,7 +206,7 @@ fn history(rng: &mut Rng, len: usize) -> Vec<Entry> {
                 })
                 .collect();
             Entry {
-                time_ms: told,
+                time_ms: reported,
                 steps,
             }
         })
@@ -437,17 +437,17 @@ fn an_entry_that_failed_half_way_is_not_kept() {
 }
 
 /// The events available from version `next` on, as (version, text). Advances `next` past them.
-fn told(node: &Node, next: &mut u64) -> Vec<(u64, String)> {
+fn reported(node: &Node, next: &mut u64) -> Vec<(u64, String)> {
     let mut watch = node.db.watch(WatchOptions::from(SeqNo(*next))).unwrap();
     let mut out = Vec::new();
     loop {
         match watch.step().unwrap() {
             WatchStep::Batch(batch) => {
-                let told = batch.events().map(|event| {
+                let reported = batch.events().map(|event| {
                     let (namespace, change) = (event.namespace, event.change);
                     (event.version.0, format!("{namespace} {change:?}"))
                 });
-                out.extend(told);
+                out.extend(reported);
             }
             WatchStep::Passed => panic!("nothing is filtered"),
             WatchStep::CaughtUp => break,
@@ -485,7 +485,7 @@ fn watches_of_two_copies_tell_the_same_across_crashes() {
             node.exec.run_one();
             let behind = node.next() < calm.next();
             if !behind && rng.one_in(4) {
-                of_node.extend(told(&node, &mut at));
+                of_node.extend(reported(&node, &mut at));
             }
             if rng.one_in(20) {
                 let disk = node.disk.crash(rng.next_u64(), CrashMode::DropUnsynced);
@@ -500,13 +500,13 @@ fn watches_of_two_copies_tell_the_same_across_crashes() {
                 } else if version >= at {
                     let old = node.db.watch(WatchOptions::from(SeqNo(at)));
                     assert!(matches!(old, Err(Error::WatchTooOld { .. })), "{old:?}");
-                    of_node.extend(told(&calm, &mut at));
+                    of_node.extend(reported(&calm, &mut at));
                 }
             }
         }
-        of_node.extend(told(&node, &mut at));
+        of_node.extend(reported(&node, &mut at));
         let mut from = 1;
-        let of_calm = told(&calm, &mut from);
+        let of_calm = reported(&calm, &mut from);
         assert_eq!(of_node, of_calm, "seed {seed}");
         let versions = of_calm.iter().map(|(version, _)| *version);
         assert!(versions.eq(1..=written), "seed {seed}");
@@ -551,7 +551,7 @@ fn watch_history_is_limited_by_its_memory_budget() {
     let opened = node.db.watch(WatchOptions::from(SeqNo(oldest.0 - 1)));
     assert!(matches!(opened, Err(Error::WatchTooOld { .. })));
     let mut from = oldest.0;
-    assert_eq!(told(&node, &mut from).len() as u64, 101 - oldest.0);
+    assert_eq!(reported(&node, &mut from).len() as u64, 101 - oldest.0);
     let stats = node.db.stats().watch;
     assert!(
         (100 << 10..=128 << 10).contains(&stats.memory_bytes),

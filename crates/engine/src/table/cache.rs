@@ -266,14 +266,14 @@ impl Shard {
     #[inline]
     fn probe(&self, tag: u32) -> impl Iterator<Item = usize> {
         let mask = self.mask();
-        let mut place = tag as usize & mask;
+        let mut position = tag as usize & mask;
         std::iter::from_fn(move || {
             loop {
-                let entry = self.index[place];
+                let entry = self.index[position];
                 if entry == FREE {
                     return None;
                 }
-                place = (place + 1) & mask;
+                position = (position + 1) & mask;
                 if (entry >> 32) as u32 == tag {
                     return Some((entry as u32 - 1) as usize);
                 }
@@ -369,11 +369,11 @@ impl Shard {
 
     fn index_insert(&mut self, tag: u32, slot: u32) {
         let mask = self.mask();
-        let mut place = tag as usize & mask;
-        while self.index[place] != FREE {
-            place = (place + 1) & mask;
+        let mut position = tag as usize & mask;
+        while self.index[position] != FREE {
+            position = (position + 1) & mask;
         }
-        self.index[place] = u64::from(tag) << 32 | u64::from(slot + 1);
+        self.index[position] = u64::from(tag) << 32 | u64::from(slot + 1);
     }
 
     /// Removes a slot from the index by backward-shift deletion, so that no probe sequence ends early.
@@ -388,18 +388,18 @@ impl Shard {
             }
             hole = (hole + 1) & mask;
         }
-        let mut place = hole;
+        let mut position = hole;
         loop {
-            place = (place + 1) & mask;
-            let entry = self.index[place];
+            position = (position + 1) & mask;
+            let entry = self.index[position];
             if entry == FREE {
                 break;
             }
             let home = (entry >> 32) as usize & mask;
             // The entry can move into the hole unless its home bucket is after the hole.
-            if place.wrapping_sub(home) & mask >= place.wrapping_sub(hole) & mask {
+            if position.wrapping_sub(home) & mask >= position.wrapping_sub(hole) & mask {
                 self.index[hole] = entry;
-                hole = place;
+                hole = position;
             }
         }
         self.index[hole] = FREE;
@@ -486,7 +486,7 @@ impl Shard {
         removed: &mut Vec<Block>,
         mut found: impl FnMut(usize),
     ) {
-        for &(key, tag, place) in blocks {
+        for &(key, tag, position) in blocks {
             let Some(slot) = self.find(key, tag) else {
                 continue;
             };
@@ -496,7 +496,7 @@ impl Shard {
             // There are fewer than 2^32 slots.
             self.free.push(slot as u32);
             self.index_remove(tag, slot as u32);
-            found(place);
+            found(position);
         }
         let slots = &self.slots;
         self.queue
@@ -627,9 +627,9 @@ const HARD_MAX_SHARDS: u64 = 16 << 10;
 impl BlockCache {
     /// A cache that holds at most `capacity_bytes`; 0 holds nothing.
     pub fn new(capacity_bytes: u64) -> Self {
-        let most = capacity_bytes.div_ceil(MAX_SHARD_BYTES).next_power_of_two();
-        let most = most.clamp(SOFT_MAX_SHARDS, HARD_MAX_SHARDS);
-        let shards = (capacity_bytes / MIN_SHARD_BYTES).clamp(1, most);
+        let max_shards = capacity_bytes.div_ceil(MAX_SHARD_BYTES).next_power_of_two();
+        let max_shards = max_shards.clamp(SOFT_MAX_SHARDS, HARD_MAX_SHARDS);
+        let shards = (capacity_bytes / MIN_SHARD_BYTES).clamp(1, max_shards);
         let shards = 1 << shards.ilog2();
         let cache = Self {
             shards: (0..shards).map(|_| RwLock::new(Shard::new(0))).collect(),
@@ -764,17 +764,17 @@ impl BlockCache {
     /// those that were cached. Also takes time proportional to the size of the cache.
     pub(crate) fn remove(&self, blocks: &[(FileId, u64)]) -> Vec<usize> {
         let mut by_shard = vec![Vec::new(); self.shards.len()];
-        for (place, &(file, offset)) in blocks.iter().enumerate() {
+        for (position, &(file, offset)) in blocks.iter().enumerate() {
             let key = Key { file, offset };
             let hash = key.hash();
-            by_shard[self.shard_number(hash)].push((key, hash as u32, place));
+            by_shard[self.shard_number(hash)].push((key, hash as u32, position));
         }
         let mut found = Vec::new();
         for (shard, blocks) in self.shards.iter().zip(by_shard) {
             if !blocks.is_empty() {
                 let mut removed = Vec::new();
                 let mut shard = shard.write();
-                shard.remove(&blocks, &mut removed, |place| found.push(place));
+                shard.remove(&blocks, &mut removed, |position| found.push(position));
                 drop(shard);
             }
         }
@@ -1007,11 +1007,11 @@ mod tests {
                 }
             }
             let before = cache.stats();
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             cache.get_many(FileId(1), &blocks, |i, found| {
-                told.push((i, found.map(|b| b.image().len())));
+                reported.push((i, found.map(|b| b.image().len())));
             });
-            assert_eq!(told, expected);
+            assert_eq!(reported, expected);
             let after = cache.stats();
             assert_eq!(
                 (after.hits - before.hits, after.misses - before.misses),
@@ -1038,11 +1038,11 @@ mod tests {
             let (cache, blocks) = (&cache, &blocks);
             let reader = scope.spawn(move || {
                 asks.send(()).unwrap();
-                let mut told = Vec::new();
+                let mut reported = Vec::new();
                 cache.get_many(FileId(1), blocks, |i, found| {
-                    told.push((i, found.map(|b| b.image().len())));
+                    reported.push((i, found.map(|b| b.image().len())));
                 });
-                told
+                reported
             });
             asked.recv().unwrap();
             // The reader waits without holding the other shard's lock.
@@ -1115,7 +1115,7 @@ mod tests {
                         let here = keys.iter().filter(|(key, tag, _)| shard.find(*key, *tag).is_some());
                         let here: Vec<_> = here.map(|key| key.2).collect();
                         let (mut removed, mut found) = (Vec::new(), Vec::new());
-                        shard.remove(&keys, &mut removed, |place| found.push(place));
+                        shard.remove(&keys, &mut removed, |position| found.push(position));
                         prop_assert_eq!(removed.len(), here.len());
                         prop_assert_eq!(found, here);
                     }

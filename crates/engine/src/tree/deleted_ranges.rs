@@ -213,8 +213,8 @@ pub struct Discovery<'a>(Option<&'a DeletedRanges>);
 impl Discovery<'_> {
     /// Ends the discovery. `walked` is the range found to have no live key, or `None` to record nothing.
     pub fn end(mut self, walked: Option<Range>) {
-        if let Some(voids) = self.0.take() {
-            voids.end(walked);
+        if let Some(deleted) = self.0.take() {
+            deleted.end(walked);
         }
     }
 }
@@ -222,8 +222,8 @@ impl Discovery<'_> {
 impl Drop for Discovery<'_> {
     fn drop(&mut self) {
         // Do nothing after `end`: a discovery in progress by then belongs to another scan.
-        if let Some(voids) = self.0.take() {
-            voids.end(None);
+        if let Some(deleted) = self.0.take() {
+            deleted.end(None);
         }
     }
 }
@@ -366,7 +366,7 @@ mod tests {
         /// not pass over a live key.
         #[test]
         fn no_scan_skips_a_live_key(steps in proptest::collection::vec(step(), 1..80)) {
-            let voids = DeletedRanges::default();
+            let deleted = DeletedRanges::default();
             let mut keys = std::collections::BTreeSet::new();
             let mut walk: Option<(Discovery<'_>, Range)> = None;
             for (seqno, step) in steps.into_iter().enumerate() {
@@ -374,12 +374,12 @@ mod tests {
                 match step {
                     Step::Put(at) => {
                         keys.insert(at);
-                        if voids.any() {
-                            voids.fill(&key(at));
+                        if deleted.any() {
+                            deleted.fill(&key(at));
                         }
                     }
                     Step::Begin(at, reverse) => {
-                        let learning = voids.begin(&key(at), reverse, seqno, 0);
+                        let learning = deleted.begin(&key(at), reverse, seqno, 0);
                         prop_assert_eq!(learning.is_some(), walk.is_none());
                         if let Some(learning) = learning {
                             let range = match reverse {
@@ -397,9 +397,9 @@ mod tests {
                             learning.end(Some(range));
                         }
                     }
-                    Step::Clear => voids.clear(),
+                    Step::Clear => deleted.clear(),
                     Step::Read(at, reverse) => {
-                        let leap = voids.leap(&key(at), reverse, seqno, 0);
+                        let leap = deleted.leap(&key(at), reverse, seqno, 0);
                         let over: Vec<u8> = match (leap, reverse) {
                             (None, _) => continue,
                             (Some(SkipTarget::End), false) => (at..=255).collect(),
@@ -422,39 +422,39 @@ mod tests {
 
     #[test]
     fn later_writes_and_earlier_readers_are_seen() {
-        let voids = DeletedRanges::default();
-        assert!(!voids.any());
-        let learning = voids.begin(b"b", false, SeqNo(7), 100).unwrap();
-        assert!(voids.begin(b"c", false, SeqNo(7), 100).is_none());
-        voids.fill(b"x");
+        let deleted = DeletedRanges::default();
+        assert!(!deleted.any());
+        let learning = deleted.begin(b"b", false, SeqNo(7), 100).unwrap();
+        assert!(deleted.begin(b"c", false, SeqNo(7), 100).is_none());
+        deleted.fill(b"x");
         learning.end(Some((b"b".to_vec(), None)));
-        let leap = |seqno, now_ms| voids.leap(b"c", false, SeqNo(seqno), now_ms);
+        let leap = |seqno, now_ms| deleted.leap(b"c", false, SeqNo(seqno), now_ms);
         assert_eq!(leap(7, 100), Some(SkipTarget::To(b"x".to_vec())));
         assert_eq!((leap(6, 100), leap(7, 99)), (None, None));
         // The next range is adjacent: a reader that can use both skips them in one call.
-        let learning = voids.begin(b"x", false, SeqNo(9), 100).unwrap();
+        let learning = deleted.begin(b"x", false, SeqNo(9), 100).unwrap();
         learning.end(Some((b"x".to_vec(), Some(b"z".to_vec()))));
         assert_eq!(leap(8, 100), Some(SkipTarget::To(b"x".to_vec())));
         assert_eq!(leap(9, 100), Some(SkipTarget::To(b"z".to_vec())));
-        voids.clear();
-        assert!(!voids.any());
+        deleted.clear();
+        assert!(!deleted.any());
     }
 
     #[test]
     fn sequential_puts_do_not_split_a_range_forever() {
-        let voids = DeletedRanges::default();
-        let learning = voids.begin(&key(1), false, SeqNo(7), 100).unwrap();
+        let deleted = DeletedRanges::default();
+        let learning = deleted.begin(&key(1), false, SeqNo(7), 100).unwrap();
         learning.end(Some((key(1), None)));
-        assert!(voids.is_known(&key(2), 100) && !voids.is_known(&key(2), 99));
+        assert!(deleted.is_known(&key(2), 100) && !deleted.is_known(&key(2), 99));
         assert_eq!(
-            voids.leap(&key(1), false, SeqNo(7), 100),
+            deleted.leap(&key(1), false, SeqNo(7), 100),
             Some(SkipTarget::End)
         );
         for n in 50..250 {
-            voids.fill(&key(n));
+            deleted.fill(&key(n));
         }
-        assert!(voids.inner.lock().known.len() < 4);
-        let leap = voids.leap(&key(1), false, SeqNo(300), 100);
+        assert!(deleted.inner.lock().known.len() < 4);
+        let leap = deleted.leap(&key(1), false, SeqNo(300), 100);
         assert_eq!(leap, Some(SkipTarget::To(key(50))));
     }
 }

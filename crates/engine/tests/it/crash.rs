@@ -41,7 +41,7 @@ struct Progress {
     /// Index in `states` of the last write acknowledged as durable.
     durable: usize,
     /// The last version delivered to the watch.
-    told: u64,
+    reported: u64,
     /// Index in `states` of the checkpoint's contents, once the checkpoint exists.
     checkpoint: Option<usize>,
 }
@@ -51,7 +51,7 @@ struct Image {
     disk: MemFs,
     /// `Progress::durable` when the image was taken.
     durable: usize,
-    told: u64,
+    reported: u64,
     /// The number of states, including one in flight, when the image was taken.
     known: usize,
     checkpoint: Option<usize>,
@@ -83,7 +83,9 @@ impl Script<'_> {
         }
         loop {
             match self.watch.step() {
-                Ok(Step::Batch(batch)) => self.progress.lock().unwrap().told = batch.version().0,
+                Ok(Step::Batch(batch)) => {
+                    self.progress.lock().unwrap().reported = batch.version().0
+                }
                 Ok(Step::Passed) => {}
                 Ok(Step::CaughtUp) => break,
                 // No WAL is retained for watches here, and a flush trimmed it before the watch read it.
@@ -215,7 +217,7 @@ fn images(seed: u64, every: u64, options: &Options) -> (Vec<Image>, Arc<Mutex<Pr
             operation,
             disk: watched.crash(seed ^ operation, mode),
             durable: progress.durable,
-            told: progress.told,
+            reported: progress.reported,
             known: progress.states.len(),
             checkpoint: progress.checkpoint,
         });
@@ -280,9 +282,9 @@ fn check(seed: u64, image: Image, progress: &Progress, options: &Options) {
     );
     let last = db.stats().last_seqno.0;
     assert!(
-        last >= image.told,
+        last >= image.reported,
         "{context}: a watch was told {} and the last version is {last}",
-        image.told
+        image.reported
     );
     if options.changefeed_bytes > 0 {
         let replayed = replay(&db).unwrap_or_else(|e| panic!("{context}: the changefeed: {e}"));

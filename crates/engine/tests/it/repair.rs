@@ -249,8 +249,8 @@ fn a_missing_table_is_reported_with_its_key_range() {
         let report = repair(&disk);
         let context = path.display().to_string();
         assert_eq!(report.tables_lost, 1, "{context}");
-        let told = report.losses.iter().find(|loss| loss.path == path).unwrap();
-        assert!(told.detail.contains("keys from"), "{told}");
+        let reported = report.losses.iter().find(|loss| loss.path == path).unwrap();
+        assert!(reported.detail.contains("keys from"), "{reported}");
         let found = contents(&disk, &context);
         assert_eq!(
             found.keys().collect::<Vec<_>>(),

@@ -210,19 +210,19 @@ fn only_what_came_after_a_failed_sync_was_certainly_not_written() {
     let (world, faults) = faulty(9);
     let db = world.open(tiny()).unwrap();
     db.put(b"before", b"1").unwrap();
-    let told = Arc::new(Mutex::new(None));
+    let reported = Arc::new(Mutex::new(None));
     let options = WriteOptions::sync();
     let waits = db.submit(put(&db, b"waits", b"1"), &options).unwrap();
     let asks = db.submit(put(&db, b"asks", b"1"), &options).unwrap();
     // The fsync fails, but the data still reaches the disk.
     let rule = Rule::new(Fault::Io).on(OpKind::Sync).path_ends(".wal");
     faults.add_rule(rule.times(1));
-    let tell = Arc::clone(&told);
-    asks.on_ack(Box::new(move |result| *tell.lock() = result.err()));
+    let report = Arc::clone(&reported);
+    asks.on_ack(Box::new(move |result| *report.lock() = result.err()));
     let errors = [
         db.put(b"writes", b"1").unwrap_err(),
         waits.wait().unwrap_err(),
-        told.lock().take().unwrap(),
+        reported.lock().take().unwrap(),
     ];
     for error in &errors {
         assert!(error.is_outcome_unknown(), "{error}");

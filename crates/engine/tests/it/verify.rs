@@ -532,11 +532,11 @@ pub(crate) fn upside_down() -> MemFs {
 fn older_data_above_newer_data_is_found() {
     let disk = upside_down();
     let report = verify(&disk);
-    let told = report
+    let reported = report
         .problems
         .iter()
         .filter(|p| p.detail.contains("is newer than the one in L0"));
-    assert_eq!(told.count(), 20, "{:?}", report.problems);
+    assert_eq!(reported.count(), 20, "{:?}", report.problems);
     assert_eq!(report.problems.len(), 20);
 }
 

@@ -18,7 +18,7 @@ use crate::world::{World, tiny};
 
 /// An owned copy of a watch event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Told {
+struct Reported {
     version: u64,
     commit: u64,
     namespace: String,
@@ -33,7 +33,7 @@ enum Owned {
     Drop,
 }
 
-fn told(batch: &WatchBatch) -> Vec<Told> {
+fn reported(batch: &WatchBatch) -> Vec<Reported> {
     let own = |change: Change<'_>| match change {
         Change::Put {
             key,
@@ -53,7 +53,7 @@ fn told(batch: &WatchBatch) -> Vec<Told> {
             "a place leads elsewhere after {event:?}"
         );
     }
-    let events = batch.events().map(|event| Told {
+    let events = batch.events().map(|event| Reported {
         version: event.version.0,
         commit: batch.version().0,
         namespace: event.namespace.to_owned(),
@@ -63,11 +63,11 @@ fn told(batch: &WatchBatch) -> Vec<Told> {
 }
 
 /// Up to `most` batches, without waiting.
-fn take(watch: &mut Watch, most: usize) -> Result<Vec<Told>, Error> {
+fn take(watch: &mut Watch, most: usize) -> Result<Vec<Reported>, Error> {
     let mut out = Vec::new();
     for _ in 0..most {
         match watch.step()? {
-            Step::Batch(batch) => out.extend(told(&batch)),
+            Step::Batch(batch) => out.extend(reported(&batch)),
             Step::Passed => {}
             Step::CaughtUp => break,
         }
@@ -75,7 +75,7 @@ fn take(watch: &mut Watch, most: usize) -> Result<Vec<Told>, Error> {
     Ok(out)
 }
 
-fn all(watch: &mut Watch) -> Vec<Told> {
+fn all(watch: &mut Watch) -> Vec<Reported> {
     take(watch, usize::MAX).unwrap()
 }
 
@@ -96,7 +96,7 @@ fn kept() -> Options {
 struct History {
     db: Db,
     rng: Rng,
-    expected: Vec<Told>,
+    expected: Vec<Reported>,
     namespaces: Vec<String>,
 }
 
@@ -156,7 +156,7 @@ impl History {
         };
         let commit = self.db.write(batch, &options).unwrap();
         for (index, (namespace, change)) in events.into_iter().enumerate() {
-            self.expected.push(Told {
+            self.expected.push(Reported {
                 version: commit.first.0 + index as u64,
                 commit: commit.last.0,
                 namespace,
@@ -171,7 +171,7 @@ impl History {
             self.db.drop_namespace(&name).unwrap();
             self.namespaces.remove(index);
             let version = self.db.stats().last_seqno.0;
-            self.expected.push(Told {
+            self.expected.push(Reported {
                 version,
                 commit: version,
                 namespace: name,
@@ -184,21 +184,21 @@ impl History {
     }
 
     /// The events that a watch with these options must deliver.
-    fn expected(&self, options: &WatchOptions) -> Vec<Told> {
+    fn expected(&self, options: &WatchOptions) -> Vec<Reported> {
         let first = options.from.unwrap().0;
         let start = options.start.clone().unwrap_or_default();
         let before_end = |key: &[u8]| options.end.as_deref().is_none_or(|end| key < end);
-        let wanted = |told: &&Told| {
+        let wanted = |reported: &&Reported| {
             let named = options
                 .namespace
                 .as_ref()
-                .is_none_or(|ns| *ns == told.namespace);
-            let touched = match &told.change {
+                .is_none_or(|ns| *ns == reported.namespace);
+            let touched = match &reported.change {
                 Owned::Put(key, ..) | Owned::Delete(key) => *key >= start && before_end(key),
                 Owned::DeleteRange(from, to) => *to > start && before_end(from),
                 Owned::Drop => true,
             };
-            told.version >= first && named && touched
+            reported.version >= first && named && touched
         };
         self.expected.iter().filter(wanted).cloned().collect()
     }
@@ -211,7 +211,7 @@ fn a_watch_tells_exactly_what_was_committed() {
     for seed in 0..12 {
         let mut world = World::new(seed);
         let mut history = History::new(world.open(kept()).unwrap(), seed);
-        let mut watches: Vec<(WatchOptions, Option<Watch>, Vec<Told>)> = Vec::new();
+        let mut watches: Vec<(WatchOptions, Option<Watch>, Vec<Reported>)> = Vec::new();
         for step in 0..400 {
             match history.rng.below(40) {
                 0 => history.namespace(),
@@ -349,7 +349,10 @@ fn resting_watches_share_what_is_large() {
             watch.rest();
             held.push(batch);
         }
-        assert!(held.iter().all(|batch| told(batch) == told(&held[0])));
+        assert!(
+            held.iter()
+                .all(|batch| reported(batch) == reported(&held[0]))
+        );
     }
     assert_eq!(
         db.stats().counters.watch_records - read,
@@ -378,7 +381,7 @@ fn a_watch_can_begin_inside_a_batch() {
     db.put(b"x", b"").unwrap();
     let versions: Vec<_> = all(&mut watch)
         .iter()
-        .map(|told| (told.version, told.commit))
+        .map(|reported| (reported.version, reported.commit))
         .collect();
     assert_eq!(versions, [(3, 5), (4, 5), (5, 5), (6, 6)]);
 }
@@ -451,8 +454,8 @@ fn retention_by_bytes_and_a_defined_answer_behind_it() {
         match error {
             Error::WatchTooOld {
                 wanted: 1,
-                oldest: told,
-            } => assert_eq!(told, oldest.0),
+                oldest: reported,
+            } => assert_eq!(reported, oldest.0),
             error => panic!("{error}"),
         }
     }
@@ -644,7 +647,7 @@ fn a_failed_read_ends_it_and_it_goes_on_where_it_was() {
     assert!(error.to_string().contains(".wal"), "{error}");
     faults.clear_rules();
     got.extend(all(&mut watch));
-    let versions: Vec<_> = got.iter().map(|told| told.version).collect();
+    let versions: Vec<_> = got.iter().map(|reported| reported.version).collect();
     assert_eq!(versions, (1..=800).collect::<Vec<_>>());
 }
 
@@ -714,13 +717,13 @@ fn watches_on_threads_see_every_write_once() {
                 let mut next = first;
                 let mut keys = BTreeMap::new();
                 for batch in watch {
-                    for told in told(&batch.unwrap()) {
-                        assert_eq!(told.version, next);
+                    for reported in reported(&batch.unwrap()) {
+                        assert_eq!(reported.version, next);
                         next += 1;
-                        let Owned::Put(key, ..) = told.change else {
+                        let Owned::Put(key, ..) = reported.change else {
                             panic!()
                         };
-                        assert!(keys.insert(key, told.version).is_none(), "told twice");
+                        assert!(keys.insert(key, reported.version).is_none(), "told twice");
                     }
                     if next > 3 * WRITES {
                         break;

@@ -279,10 +279,10 @@ impl FaultFs {
         self.shared.fail_from.store(number, Ordering::SeqCst);
     }
 
-    /// Makes opening a file and listing or syncing a directory fail with `EMFILE` while `most` files are open.
+    /// Makes opening a file and listing or syncing a directory fail with `EMFILE` while `max_files` files are open.
     /// [`Fs::most_open_files`] reports the limit.
-    pub fn limit_open_files(&self, most: u64) {
-        self.shared.max_open.store(most, Ordering::SeqCst);
+    pub fn limit_open_files(&self, max_files: u64) {
+        self.shared.max_open.store(max_files, Ordering::SeqCst);
     }
 
     /// The number of open files.
@@ -546,8 +546,8 @@ impl Fs for FaultFs {
     }
 
     fn most_open_files(&self) -> Option<u64> {
-        let most = self.shared.max_open.load(Ordering::SeqCst);
-        (most < u64::MAX).then_some(most)
+        let max_files = self.shared.max_open.load(Ordering::SeqCst);
+        (max_files < u64::MAX).then_some(max_files)
     }
 }
 

@@ -429,7 +429,7 @@ pub(crate) fn read_log<E: From<Error>>(
         if walk.chain.is_empty() {
             walk.began = offset;
         }
-        let mut told = offset;
+        let mut reported = offset;
         loop {
             let Some(frame) = reader.frame_at(offset)? else {
                 let broken = match classifier.classify(&mut reader, offset) {
@@ -471,9 +471,9 @@ pub(crate) fn read_log<E: From<Error>>(
             walk.report.bytes += frame.end() - frame.offset;
             let stated = frame.header.synced.position(number, header.previous);
             walk.report.stated = walk.report.stated.max(stated);
-            if offset - told >= PROGRESS_BYTES {
+            if offset - reported >= PROGRESS_BYTES {
                 read(&header, offset, walk.report.stated)?;
-                told = offset;
+                reported = offset;
             }
             match frame.header.kind {
                 KIND_END => {

@@ -513,10 +513,10 @@ impl Pool {
 
     fn publish_spare_stats(&self) {
         let sizes = self.spares.iter().map(|spare| spare.bytes);
-        let told = &self.spare_stats;
-        told.bytes.store(sizes.clone().sum(), Ordering::Relaxed);
+        let stats = &self.spare_stats;
+        stats.bytes.store(sizes.clone().sum(), Ordering::Relaxed);
         let largest = sizes.max().unwrap_or(0);
-        told.largest.store(largest, Ordering::Relaxed);
+        stats.largest.store(largest, Ordering::Relaxed);
     }
 
     fn take_number(&mut self) -> Result<u32> {

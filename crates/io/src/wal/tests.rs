@@ -894,8 +894,8 @@ fn a_failed_sync_poisons_for_good() {
         let faulty = FaultFs::new(Arc::new(fs.clone()), 1);
         let w = world(faulty.clone(), 1);
         let (log, _) = open(&w.env, small(mapped)).unwrap();
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let sink = Arc::clone(&told);
+        let reported = Arc::new(Mutex::new(Vec::new()));
+        let sink = Arc::clone(&reported);
         log.set_sync_listener(Arc::new(move |result| {
             sink.lock().push(result.map_err(|error| error.to_string()));
         }));
@@ -923,9 +923,9 @@ fn a_failed_sync_poisons_for_good() {
         log.request_sync();
         w.stepper.run_all();
         assert_eq!(log.synced(), first);
-        let told = told.lock();
-        assert_eq!(told[0], Ok(first));
-        assert_eq!(told[1], Err(failed.to_string()));
+        let reported = reported.lock();
+        assert_eq!(reported[0], Ok(first));
+        assert_eq!(reported[1], Err(failed.to_string()));
         assert!(log.poison().is_some());
         assert!(log.close().is_err() || kind == OpKind::Write);
         assert_eq!(payloads(&read(&fs).unwrap())[0], b"kept");
@@ -1111,8 +1111,8 @@ fn a_background_sync_is_one_at_a_time() {
     };
     let (log, _) = open(&w.env, options).unwrap();
     w.stepper.run_all();
-    let told = Arc::new(AtomicU64::new(0));
-    let sink = Arc::clone(&told);
+    let reported = Arc::new(AtomicU64::new(0));
+    let sink = Arc::clone(&reported);
     log.set_sync_listener(Arc::new(move |result| {
         sink.store(result.unwrap().0, Ordering::SeqCst);
     }));
@@ -1122,7 +1122,7 @@ fn a_background_sync_is_one_at_a_time() {
     }
     assert_eq!(w.stepper.run_all(), 1);
     assert_eq!(log.synced(), log.appended());
-    assert_eq!(told.load(Ordering::SeqCst), log.appended().0);
+    assert_eq!(reported.load(Ordering::SeqCst), log.appended().0);
     log.append(1, &[b"x"]).unwrap();
     log.request_sync();
     w.stepper.run_all();

@@ -18,9 +18,9 @@ async fn two_builds_negotiate_their_common_version() {
         class: Class::Bulk,
         ..hello()
     };
-    let said = framed(Kind::Hello, 0, 0, old.encode());
+    let sent = framed(Kind::Hello, 0, 0, old.encode());
     // Send the hello twice so that the server closes the connection.
-    let frames = talk(&address, &said.repeat(2)).await;
+    let frames = talk(&address, &sent.repeat(2)).await;
     let welcome = Welcome::decode(&frames[0].body).unwrap();
     assert_eq!(
         (welcome.version, server.peers.negotiated_version(1)),

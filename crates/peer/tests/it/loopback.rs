@@ -190,18 +190,18 @@ async fn an_unreachable_node_is_reconnected() {
     let to = peer(2, &address);
     assert_eq!(client.ask(&to, Class::Urgent, b"1").await.unwrap(), "1");
     // A request in flight when the connection closes fails with `Lost`: it may have been executed.
-    let (tell, told) = oneshot::channel();
-    let tell = Mutex::new(Some(tell));
+    let (sender, receiver) = oneshot::channel();
+    let sender = Mutex::new(Some(sender));
     let second = End::new(options(3));
     let handler = FnHandler(move |_: Bytes| -> BoxFuture<'static, Bytes> {
-        let _ = tell.lock().take().unwrap().send(());
+        let _ = sender.lock().take().unwrap().send(());
         Box::pin(std::future::pending())
     });
     let (other, _) = second.serve("127.0.0.1:0", Arc::new(handler)).await;
     let to_other = peer(3, &other);
     let request = Bytes::from_static(b"x");
     let call = client.peers.call(&to_other, Class::Log, request, LONG);
-    told.await.unwrap();
+    receiver.await.unwrap();
     second.peers.close();
     assert!(matches!(call.await, Err(TransportError::Lost(_))));
 
@@ -243,7 +243,9 @@ async fn a_connection_without_requests_is_closed_and_made_again() {
     let to = peer(2, &address);
     for round in 1..=3 {
         assert_eq!(client.ask(&to, Class::Bulk, b"x").await.unwrap(), "x");
+        let begun = tokio::time::Instant::now();
         loop {
+            assert!(begun.elapsed() < LONG, "the idle connection stays open");
             let link = client.peers.stats()[0].3.clone();
             assert_eq!((link.connects, link.losses), (round, 0));
             if link.connected == 0 {
@@ -263,7 +265,9 @@ async fn round_trips_are_measured() {
     let client = End::new(quick);
     let to = peer(2, &address);
     client.ask(&to, Class::Urgent, b"x").await.unwrap();
+    let begun = tokio::time::Instant::now();
     while client.peers.stats()[0].3.round_trip.is_none() {
+        assert!(begun.elapsed() < LONG, "no round trip was measured");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

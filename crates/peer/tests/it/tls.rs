@@ -101,12 +101,12 @@ async fn certificates_are_reloaded() {
     assert_eq!(witness.ask(&to, Class::Log, b"x").await.unwrap(), "x");
     // Use a new node each time to force a new connection.
     let mut number = 10;
-    let mut ask_anew = async || {
+    let mut ask_on_new_connection = async || {
         number += 1;
         let client = End::new(encrypted(number, &client_tls));
         client.ask(&to, Class::Log, b"x").await
     };
-    assert_eq!(ask_anew().await.unwrap(), "x");
+    assert_eq!(ask_on_new_connection().await.unwrap(), "x");
     // Rotate the CA: trust both, switch to certificates of the new CA, then remove the old CA.
     for (by, trusted) in [
         (&old, &[&old, &new][..]),
@@ -115,19 +115,19 @@ async fn certificates_are_reloaded() {
     ] {
         issue(0, by, trusted);
         server_tls.reload().unwrap();
-        assert_eq!(ask_anew().await.unwrap(), "x");
+        assert_eq!(ask_on_new_connection().await.unwrap(), "x");
         issue(1, by, trusted);
         client_tls.reload().unwrap();
-        assert_eq!(ask_anew().await.unwrap(), "x");
+        assert_eq!(ask_on_new_connection().await.unwrap(), "x");
     }
     // The old CA no longer works, either for verifying the server or as the issuer of a client certificate.
     issue(1, &old, &[&old]);
     client_tls.reload().unwrap();
-    let error = why(ask_anew().await);
+    let error = why(ask_on_new_connection().await);
     assert!(error.contains("invalid peer certificate"), "{error}");
     issue(1, &old, &[&old, &new]);
     client_tls.reload().unwrap();
-    let error = why(ask_anew().await);
+    let error = why(ask_on_new_connection().await);
     assert!(error.contains("handshake failed"), "{error}");
     assert_eq!(witness.ask(&to, Class::Log, b"x").await.unwrap(), "x");
     let connects = |end: &End| -> u64 { end.peers.stats().iter().map(|l| l.3.connects).sum() };

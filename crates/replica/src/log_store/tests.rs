@@ -386,8 +386,8 @@ fn damage_to_the_last_entry_that_was_read_is_no_torn_tail() {
     let error = store.entries(2, 3, 1).unwrap_err().to_string();
     assert!(error.contains("checksum mismatch"), "{error}");
     exec.run_all();
-    let told = disk.crash(1, CrashMode::DropUnsynced);
-    let error = open(Arc::new(told), 2).0.unwrap_err().to_string();
+    let crashed = disk.crash(1, CrashMode::DropUnsynced);
+    let error = open(Arc::new(crashed), 2).0.unwrap_err().to_string();
     assert!(error.contains("no valid record here"), "{error}");
 }
 

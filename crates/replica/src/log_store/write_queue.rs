@@ -209,9 +209,9 @@ impl Shared {
             match self.append_batch(&piece) {
                 Ok(end) => {
                     let needs_sync = !matches!(piece.then, AfterWrite::Nothing);
-                    let told = inner.record_written(self, piece, end);
+                    let callbacks = inner.record_written(self, piece, end);
                     drop(inner);
-                    if let Some(flushed) = told {
+                    if let Some(flushed) = callbacks {
                         flushed(Ok(()));
                     }
                     if needs_sync {
@@ -284,9 +284,9 @@ impl Shared {
             match appended {
                 Ok(end) => {
                     inner.behind.is_short = false;
-                    let told = inner.record_written(self, piece, end);
+                    let callbacks = inner.record_written(self, piece, end);
                     drop(inner);
-                    if let Some(flushed) = told {
+                    if let Some(flushed) = callbacks {
                         flushed(Ok(()));
                     }
                     if needs_sync {

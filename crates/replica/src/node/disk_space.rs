@@ -157,9 +157,12 @@ impl Inner {
         let request: Bytes = Request::DiskSpace(self.room.cluster.get()).encode().into();
         let timeout = self.options.timing.election_max;
         // Builds that do not support the request are assumed to have space.
-        let knows = |id: &NodeId| self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
+        let supports_protocol =
+            |id: &NodeId| self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
         let others = status.voters().into_iter();
-        let others: Vec<NodeId> = others.filter(|id| *id != self.id && knows(id)).collect();
+        let others: Vec<NodeId> = others
+            .filter(|id| *id != self.id && supports_protocol(id))
+            .collect();
         // Forget the reports of nodes that are no longer queried.
         self.room.others.lock().retain(|id, _| others.contains(id));
         let calls: Vec<_> = others
@@ -229,8 +232,8 @@ impl Inner {
             if *id == self.id {
                 return Some(if is_full { 0 } else { self.room.own.get() });
             }
-            let heard = status.last_contact.get(id).copied().flatten();
-            heard.filter(|ago| *ago < fresh)?;
+            let last_contact = status.last_contact.get(id).copied().flatten();
+            last_contact.filter(|ago| *ago < fresh)?;
             Some(others.get(id).copied().unwrap_or(u64::MAX))
         };
         let sets = status.membership.voters.iter();
@@ -238,9 +241,9 @@ impl Inner {
         let majority = majority.unwrap_or(u64::MAX);
         // New entries would block in the leader's own log, even if the followers accepted them.
         let is_stuck = is_full && self.log.is_out_of_space();
-        let most = if is_stuck { 0 } else { majority };
-        self.room.cluster.set(most);
-        self.room.left.set(most);
+        let max_bytes = if is_stuck { 0 } else { majority };
+        self.room.cluster.set(max_bytes);
+        self.room.left.set(max_bytes);
         self.room.looked.notify_waiters();
         if !is_full {
             return None;
@@ -248,8 +251,8 @@ impl Inner {
         // Choose only nodes that have reported space, or leadership would rotate among full nodes. Older builds never
         // report, so they qualify too.
         let says_so = |id: &NodeId| {
-            let says = self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
-            others.contains_key(id) || !says
+            let reports_space = self.world.transport.negotiated_version(*id) >= Some(PROTOCOL);
+            others.contains_key(id) || !reports_space
         };
         let voters = status.voters().into_iter();
         let able = voters.filter(|id| *id != self.id && says_so(id));
@@ -285,13 +288,13 @@ impl Inner {
             true
         });
         for pending in refused {
-            let told = match pending.only_deletes() {
+            let write_kind = match pending.only_deletes() {
                 // Retryable: purging flushed entries will make space in the log for the deletes.
                 true => Error::Overloaded,
                 false => Error::DiskFull,
             };
             // The caller may have dropped the receiver.
-            let _ = pending.answer.send(Err(told));
+            let _ = pending.answer.send(Err(write_kind));
         }
         let left = self.room.left.get();
         self.room.left.set(left.saturating_sub(bytes as u64));
@@ -333,16 +336,16 @@ mod tests {
 
     #[test]
     fn a_majority_decides_how_large_a_write_may_be() {
-        let most = |room: &[Option<u64>]| {
+        let max_bytes = |room: &[Option<u64>]| {
             let voters = (0..room.len() as u64).collect();
             quorum_limit(&voters, |id| room[*id as usize])
         };
-        assert_eq!(most(&[Some(5), Some(0), Some(9)]), 5);
-        assert_eq!(most(&[Some(0), Some(0), Some(9)]), 0);
-        assert_eq!(most(&[Some(5), None, Some(9)]), 5, "both are needed");
-        assert_eq!(most(&[Some(0), None, Some(9)]), 0);
-        assert_eq!(most(&[Some(0), None, None]), u64::MAX, "no majority");
-        assert_eq!(most(&[Some(4), Some(8)]), 4);
-        assert_eq!(most(&[Some(3)]), 3);
+        assert_eq!(max_bytes(&[Some(5), Some(0), Some(9)]), 5);
+        assert_eq!(max_bytes(&[Some(0), Some(0), Some(9)]), 0);
+        assert_eq!(max_bytes(&[Some(5), None, Some(9)]), 5, "both are needed");
+        assert_eq!(max_bytes(&[Some(0), None, Some(9)]), 0);
+        assert_eq!(max_bytes(&[Some(0), None, None]), u64::MAX, "no majority");
+        assert_eq!(max_bytes(&[Some(4), Some(8)]), 4);
+        assert_eq!(max_bytes(&[Some(3)]), 3);
     }
 }

@@ -76,13 +76,13 @@ impl Inner {
     /// Fails unless every member is reachable and supports `level`. Waits a while for their responses, because the
     /// leader may be new.
     async fn check_builds(&self, level: u16) -> Result<()> {
-        let (begun, most) = (Instant::now(), self.options.timing.election_max * 2);
+        let (begun, time_limit) = (Instant::now(), self.options.timing.election_max * 2);
         loop {
             let lacking = self.upgrade_blockers(level, begun.elapsed());
             if lacking.is_empty() {
                 return Ok(());
             }
-            if begun.elapsed() >= most {
+            if begun.elapsed() >= time_limit {
                 return Err(Error::InvalidArgument(format!(
                     "the cluster stays at format version {}: {}; start each of these nodes with a \
                      build that supports version {level}, or remove it from the cluster",
@@ -101,9 +101,9 @@ impl Inner {
         let others = others.filter(|(id, _)| **id != self.id);
         others
             .filter_map(|(id, member)| {
-                let heard = status.last_contact.get(id).copied().flatten();
-                let heard = heard.is_some_and(|ago| ago < within);
-                let why = match self.knows(*id).filter(|_| heard) {
+                let contact = status.last_contact.get(id).copied().flatten();
+                let contact = contact.is_some_and(|ago| ago < within);
+                let why = match self.knows(*id).filter(|_| contact) {
                     None => "cannot be reached".to_owned(),
                     Some(known) if known < level => {
                         format!("runs a build that supports only format version {known}")
@@ -117,15 +117,15 @@ impl Inner {
 
     /// Proposes the upgrade entry and waits until this node has applied it.
     async fn propose_upgrade(&self, level: u16) -> Result<()> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
             // The caller may have dropped the receiver.
-            let _ = tell.send(result);
+            let _ = sender.send(result);
         }));
         let data = Data(command::upgrade(level));
         let proposed = self.raft.client_write_ff(data, Some(reply)).await;
         proposed.map_err(|error| Error::Failed(error.to_string()))?;
-        match timeout(self.options.request_timeout, told).await {
+        match timeout(self.options.request_timeout, receiver).await {
             Ok(Ok(result)) => result.map(drop).map_err(client_error),
             Ok(Err(_)) => Err(Error::Unknown("the node stopped".into())),
             Err(_) => Err(Error::Unknown("timed out".into())),

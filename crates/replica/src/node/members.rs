@@ -38,17 +38,17 @@ impl Inner {
         within: Duration,
     ) -> Result<()> {
         let status = self.status();
-        let is_heard = |id: &NodeId| {
+        let is_reachable = |id: &NodeId| {
             *id == self.id
                 || status
                     .last_contact
                     .get(id)
                     .is_some_and(|ago| ago.is_some_and(|ago| ago < within))
         };
-        let heard = voters.iter().filter(|id| is_heard(id)).count();
-        if heard <= voters.len() / 2 {
+        let reachable = voters.iter().filter(|id| is_reachable(id)).count();
+        if reachable <= voters.len() / 2 {
             return Err(Error::InvalidArgument(format!(
-                "no quorum after this change: only {heard} of {} voters can be reached",
+                "no quorum after this change: only {reachable} of {} voters can be reached",
                 voters.len()
             )));
         }
@@ -83,9 +83,9 @@ impl Inner {
                     )));
                 }
                 if status.membership.nodes.len() >= crate::types::MAX_NODES {
-                    let most = crate::types::MAX_NODES;
+                    let max_nodes = crate::types::MAX_NODES;
                     return Err(Error::InvalidArgument(format!(
-                        "the cluster already has the maximum of {most} nodes"
+                        "the cluster already has the maximum of {max_nodes} nodes"
                     )));
                 }
                 (ChangeMembers::AddNodes([(id, member)].into()), true)
@@ -166,9 +166,9 @@ impl Inner {
             id.filter(|_| is_mine && is_joint)?
         };
         if before == Some(joint) {
-            let nobody = ChangeMembers::AddVoterIds(BTreeSet::new());
+            let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
             // On failure the next round retries.
-            let _ = self.raft.change_membership(nobody, true).await;
+            let _ = self.raft.change_membership(no_change, true).await;
         }
         Some(joint)
     }

@@ -49,19 +49,19 @@ pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Task that repairs corrupt tables while the node runs.
 pub(super) async fn refill(inner: Arc<Inner>) {
-    let mut pace = RepairBackoff::default();
+    let mut backoff = RepairBackoff::default();
     let mut tries = 0;
     let mut too_much = OversizedRepairs::default();
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(CHECK_INTERVAL).await;
         let db = inner.machine.db();
-        if !pace.is_due(db.damaged_files()) {
+        if !backoff.is_due(db.damaged_files()) {
             continue;
         }
         tries += 1;
         // Errors can be ignored: the corruption has been reported and stays recorded for the next attempt.
-        let all = inner.refill_all(db, tries, &mut too_much).await;
-        pace.record_result(all.unwrap_or(false));
+        let all = inner.repair_all(db, tries, &mut too_much).await;
+        backoff.record_result(all.unwrap_or(false));
     }
 }
 
@@ -159,7 +159,7 @@ impl RepairError {
 
 impl Inner {
     /// Tries to repair every corrupt table. Returns whether all repairs succeeded.
-    async fn refill_all(
+    async fn repair_all(
         self: &Arc<Self>,
         db: Db,
         tries: usize,
@@ -174,7 +174,7 @@ impl Inner {
                 all = false;
                 continue;
             }
-            let Err(not) = self.refill_one(&db, &damage, tries).await else {
+            let Err(not) = self.repair_one(&db, &damage, tries).await else {
                 continue;
             };
             all = false;
@@ -193,7 +193,7 @@ impl Inner {
         Ok(all)
     }
 
-    async fn refill_one(
+    async fn repair_one(
         self: &Arc<Self>,
         db: &Db,
         damage: &Damage,
@@ -206,8 +206,8 @@ impl Inner {
         let mut last = RepairOutcome::NotYet;
         for _ in 0..MAX_POLLS {
             let (engine, damage, views) = (db.clone(), Arc::clone(&damage), Arc::clone(&views));
-            let refilled = self.run_blocking(move |_| Ok(engine.refill(&damage, &views)?));
-            last = refilled.await?;
+            let repaired = self.run_blocking(move |_| Ok(engine.refill(&damage, &views)?));
+            last = repaired.await?;
             match last {
                 RepairOutcome::Done(_) | RepairOutcome::Gone => return Ok(()),
                 // Flush once, as soon as this node has applied everything in the peers' views.
@@ -324,11 +324,11 @@ mod tests {
     #[test]
     fn the_backoff_grows_until_there_is_new_damage() {
         let files = |ids: &[u64]| -> BTreeSet<FileId> { ids.iter().copied().map(FileId).collect() };
-        let mut pace = RepairBackoff::default();
+        let mut backoff = RepairBackoff::default();
         // Counts the checks until the next attempt, and fails that attempt.
         let mut wait = |ids: &[u64]| {
-            let looks = (1..1000).find(|_| pace.is_due(files(ids)));
-            pace.record_result(false);
+            let looks = (1..1000).find(|_| backoff.is_due(files(ids)));
+            backoff.record_result(false);
             looks
         };
         let alone: Vec<_> = (0..11).filter_map(|_| wait(&[1])).collect();
@@ -337,9 +337,9 @@ mod tests {
         assert_eq!(wait(&[1, 2]), Some(2));
         assert_eq!(wait(&[2]), Some(4), "one of them was repaired");
         assert_eq!(wait(&[]), None);
-        assert!(pace.is_due(files(&[3])));
-        pace.record_result(true);
-        assert!(pace.is_due(files(&[3])), "it is damaged again");
+        assert!(backoff.is_due(files(&[3])));
+        backoff.record_result(true);
+        assert!(backoff.is_due(files(&[3])), "it is damaged again");
     }
 
     #[test]

@@ -120,7 +120,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
             Leader::Unknown | Leader::Isolated => (Err(inner.no_leader_error()), false),
         };
         for read in waiting {
-            let told = match &result {
+            let outcome = match &result {
                 // The sender mistook this node for the leader. It must ask the leader itself.
                 _ if passed_on && read.is_forwarded => Err(Error::NotLeader { leader: None }),
                 Ok(index) => Ok(*index),
@@ -129,7 +129,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
                 Err(_) => Err(Error::NoQuorum),
             };
             // The caller may have dropped the receiver.
-            let _ = read.handle_request.send(told);
+            let _ = read.handle_request.send(outcome);
         }
     }
 }

@@ -20,7 +20,7 @@ const RECOVERY_TICKS: u32 = 2;
 /// State of the stall detector.
 pub(super) struct StallDetector {
     /// When the last entries or heartbeat arrived from a leader.
-    heard: Mutex<Option<LocalInstant>>,
+    last_heard_at: Mutex<Option<LocalInstant>>,
     /// On-time ticks since the last late one.
     looks: AtomicU32,
 }
@@ -28,7 +28,7 @@ pub(super) struct StallDetector {
 impl Default for StallDetector {
     fn default() -> Self {
         Self {
-            heard: Mutex::default(),
+            last_heard_at: Mutex::default(),
             looks: AtomicU32::new(RECOVERY_TICKS),
         }
     }
@@ -37,7 +37,7 @@ impl Default for StallDetector {
 impl StallDetector {
     /// Records a message from a leader.
     pub(super) fn record_leader_contact(&self, now: LocalInstant) {
-        *self.heard.lock() = Some(now);
+        *self.last_heard_at.lock() = Some(now);
     }
 
     /// Whether the node has caught up on its messages since the last stall.
@@ -57,7 +57,9 @@ impl StallDetector {
 
     /// Time since the last message from a leader.
     pub(super) fn silence(&self, now: LocalInstant) -> Duration {
-        self.heard.lock().map_or(Duration::MAX, |heard| now - heard)
+        self.last_heard_at
+            .lock()
+            .map_or(Duration::MAX, |last_heard_at| now - last_heard_at)
     }
 }
 

@@ -175,14 +175,14 @@ impl Node {
         world: NodeEnv,
         runtime: Runtime,
     ) -> Result<NodeThread> {
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let run = move || {
             runtime.block_on(async {
                 let started = Self::start(options, world).await;
                 let is_running = started.is_ok();
                 // The caller blocks on the receiver, so the send cannot fail.
-                let _ = tell.send(started);
+                let _ = sender.send(started);
                 if is_running {
                     // Completes when the `NodeThread` is dropped.
                     let _ = stopped.await;
@@ -193,7 +193,7 @@ impl Node {
         };
         let thread = ThreadPool::new(1);
         thread.submit(Priority::High, Box::new(run));
-        let started = told.recv();
+        let started = receiver.recv();
         let node = started.unwrap_or(Err(Error::Failed("the node's thread exited".into())))?;
         Ok(NodeThread {
             node,

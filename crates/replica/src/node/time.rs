@@ -36,10 +36,10 @@ impl Inner {
         self.time.now_ms().unwrap_or(0).max(self.machine.time_ms())
     }
 
-    /// Handles a time request. `told` is the sender's cluster time, if it knows it.
-    pub(super) async fn answer_time(&self, told: Option<u64>) -> Response {
+    /// Handles a time request. `leader_time` is the sender's cluster time, if it knows it.
+    pub(super) async fn answer_time(&self, leader_time: Option<u64>) -> Response {
         // The current leader ignores a stale leader's time.
-        if let Some(time_ms) = told
+        if let Some(time_ms) = leader_time
             && !matches!(self.leader(), Leader::Me)
         {
             self.time.sync_from_leader(time_ms);
@@ -68,15 +68,15 @@ impl Inner {
         if !self.lag.has_changed(wall_ms, time_ms) {
             return;
         }
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let lag = Arc::clone(&self.lag);
         let job = move || {
             let _ = lag.save(wall_ms, time_ms);
-            let _ = tell.send(());
+            let _ = sender.send(());
         };
         let exec = &self.world.env.exec;
         exec.submit(Priority::High, Box::new(job));
-        let _ = told.await;
+        let _ = receiver.await;
     }
 
     /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a
@@ -86,7 +86,7 @@ impl Inner {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
         let request: bytes::Bytes = Request::Time(self.time.now_ms()).encode().into();
-        let most = self.options.timing.election_max * 2;
+        let time_limit = self.options.timing.election_max * 2;
         let (wall_ms, time_ms) = self.local_clocks();
         let mut opinions = vec![self.time.sample(wall_ms, time_ms)];
         let (mut answers, mut calls) = (1, FuturesUnordered::new());
@@ -97,7 +97,7 @@ impl Inner {
             } else if let Some(member) = status.membership.nodes.get(&id) {
                 let address = member.address.clone();
                 let peer = Peer { id, address };
-                calls.push(transport.call(&peer, Class::Urgent, request.clone(), most));
+                calls.push(transport.call(&peer, Class::Urgent, request.clone(), time_limit));
             }
         }
         let has_majority = |answers: usize| answers > voters.len() / 2;
@@ -105,7 +105,7 @@ impl Inner {
             let max_wait = match has_majority(answers) {
                 true if waits => self.options.timing.heartbeat,
                 true => break,
-                false => most,
+                false => time_limit,
             };
             let Ok(Some(answer)) = timeout(max_wait, calls.next()).await else {
                 break;
@@ -203,8 +203,8 @@ impl Inner {
         if self.is_time_fresh() || now() < *self.time_stuck.lock() {
             return index;
         }
-        let most = self.options.timing.election_max;
-        match timeout(most, self.submit(Vec::new(), true)).await {
+        let time_limit = self.options.timing.election_max;
+        match timeout(time_limit, self.submit(Vec::new(), true)).await {
             Ok(Ok((id, _))) => index.max(id.index),
             // A leader that cannot write still serves reads. Spare later reads the same wait.
             _ => {
@@ -223,16 +223,16 @@ impl Inner {
     /// Gets the time of a leader that does not support TTLs, by proposing an empty entry and reading its timestamp.
     pub(super) async fn legacy_leader_time(&self, leader: &Peer) -> Result<u64> {
         let request = Request::Propose(Vec::new()).encode().into();
-        let most = self.options.timing.election_max * 2;
+        let time_limit = self.options.timing.election_max * 2;
         let call = self
             .world
             .transport
-            .call(leader, Class::Log, request, most)
+            .call(leader, Class::Log, request, time_limit)
             .await;
         match Response::decode(&call.map_err(|_| Error::NoQuorum)?)? {
             Response::Propose(id, _) => {
                 if let Some(applied) = self.machine.watch().wait(id.index) {
-                    let applied = timeout(most, applied).await;
+                    let applied = timeout(time_limit, applied).await;
                     applied
                         .map_err(|_| Error::NoQuorum)?
                         .map_err(|_| Error::Closed)?;

@@ -173,11 +173,11 @@ impl Inner {
     async fn wait_for_slot(&self) {
         let is_next = || {
             let gather = self.writes.gather.lock();
-            let most = match gather.allows_pipelining(self.writes.count()) {
+            let limit = match gather.allows_pipelining(self.writes.count()) {
                 true => ENTRIES_IN_FLIGHT,
                 false => 1,
             };
-            self.writes.in_flight.load(Ordering::Acquire) < most
+            self.writes.in_flight.load(Ordering::Acquire) < limit
         };
         while !is_next() && self.is_leader() {
             // Wake up periodically, because the entries of a partitioned leader never complete.
@@ -193,7 +193,7 @@ impl Inner {
             .lock()
             .map_or(Duration::MAX, |done| LocalInstant::now() - done);
         let wanted = writes.gather.lock().batch_target(writes.count(), idle);
-        let Some((crowd, most)) = wanted else { return };
+        let Some((crowd, limit)) = wanted else { return };
         let is_there = || {
             let bytes = writes.bytes.load(Ordering::Acquire);
             writes.count() >= crowd || is_batch_full(bytes, writes.count())
@@ -203,7 +203,7 @@ impl Inner {
                 writes.queue.came.notified().await;
             }
         };
-        let _ = timeout(most, all).await;
+        let _ = timeout(limit, all).await;
         // Check the queue and not the timeout result: the batch may have filled as the timer fired.
         if !is_there() {
             writes.gather.lock().on_timeout(writes.count());
@@ -275,10 +275,10 @@ impl Inner {
         };
         let data = Data(builder.finish());
         let entering = self.reserve_log_bytes(data.0.len() as u64);
-        let (tell, told) = oneshot::channel();
+        let (sender, outcome) = oneshot::channel();
         let reply = Reply(Box::new(move |result| {
             // The task below holds the receiver unless the node has stopped.
-            let _ = tell.send(result);
+            let _ = sender.send(result);
         }));
         if let Err(error) = self.raft.client_write_ff(data, Some(reply)).await {
             for pending in pending {
@@ -290,7 +290,7 @@ impl Inner {
         self.writes.in_flight.fetch_add(1, Ordering::AcqRel);
         let inner = Arc::clone(self);
         self.spawn(async move {
-            let result = told.await;
+            let result = outcome.await;
             drop(entering);
             let writes = &inner.writes;
             writes.gather.lock().done(sent, writes.count());
@@ -314,11 +314,11 @@ impl Inner {
                         _ => None,
                     };
                     for pending in pending {
-                        let told = match leader {
+                        let outcome = match leader {
                             Some(leader) => Error::NotLeader { leader },
                             None => Error::Unknown(error.to_string()),
                         };
-                        let _ = pending.answer.send(Err(told));
+                        let _ = pending.answer.send(Err(outcome));
                     }
                 }
                 Err(_) => {
@@ -374,11 +374,11 @@ impl Inner {
             .into_iter()
             .partition(|pending| !pending.is_forwarded);
         for pending in forwarded {
-            let told = Error::NotLeader {
+            let outcome = Error::NotLeader {
                 leader: Some(leader.id),
             };
             // The caller may have dropped the receiver.
-            let _ = pending.answer.send(Err(told));
+            let _ = pending.answer.send(Err(outcome));
         }
         if own.is_empty() {
             return;
@@ -434,11 +434,11 @@ impl Inner {
                         // The leader reports full disks as `Overloaded`, which older builds understand.
                         let has_no_room = refusal == Refusal::Overloaded
                             && inner.room.is_too_large(pending.bytes);
-                        let told = match has_no_room {
+                        let outcome = match has_no_room {
                             true => Error::DiskFull,
                             false => refused(refusal.clone()),
                         };
-                        let _ = pending.answer.send(Err(told));
+                        let _ = pending.answer.send(Err(outcome));
                     }
                 }
             }

@@ -43,14 +43,14 @@ impl RaftLog {
         let entries = if self.log.bytes_to_read(start, end, max_bytes) <= INLINE_BYTES {
             self.log.entries(start, end, max_bytes)
         } else {
-            let (tell, told) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             let log = self.log.clone();
             let job = move || {
                 // The caller may have dropped the receiver.
-                let _ = tell.send(log.entries(start, end, max_bytes));
+                let _ = sender.send(log.entries(start, end, max_bytes));
             };
             self.exec.submit(Priority::High, Box::new(job));
-            told.await.unwrap_or(Err(Error::Closed))
+            receiver.await.unwrap_or(Err(Error::Closed))
         };
         let entries = entries.map_err(io_error)?.into_iter().map(raft_entry);
         entries.collect::<Result<_, _>>().map_err(io_error)
@@ -134,10 +134,10 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_vote(&mut self, new: &RaftVote) -> Result<(), io::Error> {
-        let (tell, durable) = oneshot::channel();
+        let (sender, durable) = oneshot::channel();
         let flushed = Box::new(move |result| {
             // The receiver is gone if the node has stopped.
-            let _ = tell.send(result);
+            let _ = sender.send(result);
         });
         self.log.save_vote(vote(new), flushed).map_err(io_error)?;
         let gone = |_| Err(io::Error::other("the log was closed"));

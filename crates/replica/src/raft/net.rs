@@ -280,13 +280,13 @@ impl RaftPeer {
         let request = match bytes <= INLINE_BYTES {
             true => Some(encode()),
             false => {
-                let (tell, told) = oneshot::channel();
+                let (sender, receiver) = oneshot::channel();
                 let job = move || {
                     // The receiver is gone if the node has stopped.
-                    let _ = tell.send(encode());
+                    let _ = sender.send(encode());
                 };
                 self.env.exec.submit(Priority::High, Box::new(job));
-                told.await.ok()
+                receiver.await.ok()
             }
         };
         Prepared {

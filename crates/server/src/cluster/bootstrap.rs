@@ -295,14 +295,14 @@ impl Bootstrap {
                     continue;
                 }
             };
-            let Ok(place) = Arc::clone(&permits).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 continue;
             };
-            let (lobby, handshake) = (Arc::clone(self), Arc::clone(&self.handshake));
+            let (bootstrap, handshake) = (Arc::clone(self), Arc::clone(&self.handshake));
             tokio::spawn(async move {
                 let answer = move |request| {
-                    let lobby = Arc::clone(&lobby);
-                    async move { Ok::<_, Infallible>(lobby.reply(request).await) }
+                    let bootstrap = Arc::clone(&bootstrap);
+                    async move { Ok::<_, Infallible>(bootstrap.reply(request).await) }
                 };
                 let serve = async {
                     let stream = handshake.begin(stream).await.ok()?;
@@ -315,7 +315,7 @@ impl Bootstrap {
                 };
                 // A client that disconnected or timed out will retry.
                 let _ = timeout(CONNECTION_TIMEOUT, serve).await;
-                drop(place);
+                drop(permit);
             });
         }
     }
@@ -327,7 +327,7 @@ mod tests {
 
     use super::*;
 
-    fn lobby(claim: Option<u64>) -> Bootstrap {
+    fn bootstrap(claim: Option<u64>) -> Bootstrap {
         Bootstrap {
             claim,
             peer: String::new(),
@@ -341,8 +341,8 @@ mod tests {
     #[test]
     fn the_lower_claim_bootstraps() {
         let now = Instant::now();
-        let yields = |lobby: &Bootstrap, claim| lobby.answer(claim, now).yields;
-        let (low, high) = (lobby(Some(1)), lobby(Some(2)));
+        let yields = |bootstrap: &Bootstrap, claim| bootstrap.answer(claim, now).yields;
+        let (low, high) = (bootstrap(Some(1)), bootstrap(Some(2)));
         assert!(!yields(&high, low.claim()), "the claim is not known yet");
         low.set_claims(vec![2]);
         high.set_claims(vec![1]);
@@ -364,7 +364,7 @@ mod tests {
         assert!(!yields(&low, Some(0)));
         // Neither the node's own request nor a node without a claim blocks the bootstrap.
         assert!(yields(&low, low.claim()));
-        let joins = lobby(None);
+        let joins = bootstrap(None);
         joins.set_claims(vec![1, 2]);
         assert!(yields(&joins, low.claim()));
         assert!(!yields(&joins, high.claim()));
@@ -376,7 +376,7 @@ mod tests {
 
     /// A simulated node and the requests and responses of its current round.
     struct Asking {
-        lobby: Bootstrap,
+        bootstrap: Bootstrap,
         asks: Vec<usize>,
         round: Round,
         asked: Vec<bool>,
@@ -385,12 +385,12 @@ mod tests {
 
     impl Asking {
         fn new(rng: &mut Rng, asks: Vec<usize>, now: Instant) -> Self {
-            let lobby = lobby(Some(rng.next_u64()));
+            let bootstrap = bootstrap(Some(rng.next_u64()));
             Self {
-                round: lobby.begin_at(now),
+                round: bootstrap.begin_at(now),
                 asked: vec![false; asks.len()],
                 answers: vec![None; asks.len()],
-                lobby,
+                bootstrap,
                 asks,
             }
         }
@@ -400,9 +400,9 @@ mod tests {
             let answers = self.answers.iter().flatten();
             let claims = answers.clone().filter_map(|answer| answer.claim).collect();
             let all = answers.clone().all(|answer| answer.yields);
-            self.lobby.set_claims(claims);
-            let founds = all && self.lobby.decide_at(self.round, now);
-            self.round = self.lobby.begin_at(now);
+            self.bootstrap.set_claims(claims);
+            let founds = all && self.bootstrap.decide_at(self.round, now);
+            self.round = self.bootstrap.begin_at(now);
             self.asked.fill(false);
             self.answers.fill(None);
             founds
@@ -434,12 +434,12 @@ mod tests {
                 if rng.index(100) == 0 && !founders.contains(&at) {
                     all[at] = Asking::new(&mut rng, asks(at), now);
                 }
-                let place = rng.index(all[at].asks.len());
-                let claim = all[at].lobby.claim();
-                if !all[at].asked[place] {
-                    let answer = all[all[at].asks[place]].lobby.answer(claim, now);
-                    all[at].answers[place] = Some(answer);
-                    all[at].asked[place] = true;
+                let index = rng.index(all[at].asks.len());
+                let claim = all[at].bootstrap.claim();
+                if !all[at].asked[index] {
+                    let answer = all[all[at].asks[index]].bootstrap.answer(claim, now);
+                    all[at].answers[index] = Some(answer);
+                    all[at].asked[index] = true;
                 }
                 let has_all = all[at].answers.iter().all(Option::is_some);
                 if has_all && rng.index(2) == 0 && all[at].end_round(now) && !founders.contains(&at)

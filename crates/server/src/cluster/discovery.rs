@@ -98,7 +98,7 @@ impl OwnAddresses {
 #[derive(Debug, Default)]
 struct TaskState {
     /// The addresses last announced to each node.
-    told: BTreeMap<u64, Member>,
+    announced: BTreeMap<u64, Member>,
     /// Nodes whose build does not support the announcement, with the term. A restart may bring a newer build.
     unsupported: BTreeSet<(u64, u64)>,
     /// Consecutive rounds in which the node was not ready.
@@ -152,7 +152,7 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
         memory.troubled += 1;
         if memory.troubled % (4 * UNREADY_ROUNDS) == UNREADY_ROUNDS {
             // Peers may have lost the announcement, or moved.
-            memory.told.clear();
+            memory.announced.clear();
         }
     } else {
         (memory.troubled, memory.unknown) = (0, 0);
@@ -166,18 +166,18 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
             tracing::debug!(%error, "cannot update this node's address in the membership");
         }
     }
-    let is_to_be_told = |id: &u64| {
+    let needs_announcement = |id: &u64| {
         let leads = is_moved
             && status.leader == Some(*id)
             && !memory.unsupported.contains(&(*id, status.term));
-        *id != me && (leads || memory.told.get(id) != Some(&here))
+        *id != me && (leads || memory.announced.get(id) != Some(&here))
     };
-    let ids: Vec<u64> = members.keys().copied().filter(is_to_be_told).collect();
-    let tell = ids
+    let ids: Vec<u64> = members.keys().copied().filter(needs_announcement).collect();
+    let recipients = ids
         .iter()
         .map(|&id| cluster.node.announce_address(id, here.clone()));
     let mut away = BTreeSet::new();
-    for (id, answer) in ids.iter().copied().zip(join_all(tell).await) {
+    for (id, answer) in ids.iter().copied().zip(join_all(recipients).await) {
         match answer {
             Ok(Some(AddressUpdateResponse::Refused(why))) => {
                 let known = known.map_or("", |known| &known.address);
@@ -187,10 +187,10 @@ async fn round(cluster: &Arc<Cluster>, join: &[String], memory: &mut TaskState) 
                 ));
             }
             Ok(Some(_)) => {
-                memory.told.insert(id, here.clone());
+                memory.announced.insert(id, here.clone());
             }
             Ok(None) => {
-                memory.told.insert(id, here.clone());
+                memory.announced.insert(id, here.clone());
                 memory.unsupported.insert((id, status.term));
             }
             Err(error) => {
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn an_unroutable_address_is_not_advertised() {
-        for (bound, known, says) in [
+        for (bound, known, expected) in [
             ("0.0.0.0:7001", "node1:7001", false),
             ("[::]:7001", "10.0.0.1:7001", false),
             ("127.0.0.1:7001", "10.0.0.1:7001", false),
@@ -286,7 +286,7 @@ mod tests {
             ("127.0.0.1:6379", "", true),
             ("", "127.0.0.1:6379", true),
         ] {
-            assert_eq!(is_usable(bound, known), says, "{bound} {known}");
+            assert_eq!(is_usable(bound, known), expected, "{bound} {known}");
         }
         let member = |port: u16| Member {
             address: format!("0.0.0.0:{port}"),
@@ -299,8 +299,11 @@ mod tests {
         };
         let known = member(1);
         assert_eq!(here.to_advertise(None), member(2));
-        let told = here.to_advertise(Some(&known));
-        assert_eq!((&*told.address, &*told.http), ("0.0.0.0:1", "10.0.0.1:2"));
+        let announced = here.to_advertise(Some(&known));
+        assert_eq!(
+            (&*announced.address, &*announced.http),
+            ("0.0.0.0:1", "10.0.0.1:2")
+        );
         here.is_given[0] = true;
         assert_eq!(here.to_advertise(Some(&known)), member(2));
     }

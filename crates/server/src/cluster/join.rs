@@ -140,11 +140,11 @@ async fn probe_socket(
 /// Probes every IP address of one `--join` entry, some of which may be unused. Returns the most significant state and
 /// all claims seen.
 async fn probe(ask: &NodeClient, address: &str, claim: Option<u64>) -> (Probed, Vec<u64>) {
-    let nobody = |detail| (Probed::Unreachable(detail), Vec::new());
+    let unreachable = |detail| (Probed::Unreachable(detail), Vec::new());
     let sockets: Vec<SocketAddr> = match timeout(PROBE_TIMEOUT, lookup_host(address)).await {
         Ok(Ok(sockets)) => sockets.collect(),
-        Ok(Err(error)) => return nobody(format!("cannot resolve {address}: {error}")),
-        Err(_) => return nobody(format!("cannot resolve {address}: timed out")),
+        Ok(Err(error)) => return unreachable(format!("cannot resolve {address}: {error}")),
+        Err(_) => return unreachable(format!("cannot resolve {address}: timed out")),
     };
     let probes = sockets
         .iter()
@@ -158,7 +158,7 @@ async fn probe(ask: &NodeClient, address: &str, claim: Option<u64>) -> (Probed, 
     let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
     match found.into_iter().min_by_key(rank) {
         Some(found) => (found, claims.into_iter().flatten().collect()),
-        None => nobody(format!("{address} has no address")),
+        None => unreachable(format!("{address} has no address")),
     }
 }
 
@@ -171,7 +171,7 @@ pub async fn join(
     addresses: &[String],
     member: &Member,
     requested_id: Option<u64>,
-    lobby: &Bootstrap,
+    bootstrap: &Bootstrap,
 ) -> Result<Option<Identity>, String> {
     let body = JoinBody {
         peer: member.address.clone(),
@@ -180,11 +180,11 @@ pub async fn join(
         node: requested_id,
     };
     loop {
-        let round = lobby.begin();
-        let ask = lobby.ask();
-        let probes = addresses.iter().map(|at| probe(ask, at, lobby.claim()));
+        let round = bootstrap.begin();
+        let ask = bootstrap.ask();
+        let probes = addresses.iter().map(|at| probe(ask, at, bootstrap.claim()));
         let (found, claims): (Vec<_>, Vec<_>) = join_all(probes).await.into_iter().unzip();
-        lobby.set_claims(claims.concat());
+        bootstrap.set_claims(claims.concat());
         let (mut waits, mut others) = (Vec::new(), Vec::new());
         for (address, found) in addresses.iter().zip(found) {
             match found {
@@ -212,10 +212,10 @@ pub async fn join(
                 }
             }
         }
-        if waits.is_empty() && others.is_empty() && lobby.decide(round) {
+        if waits.is_empty() && others.is_empty() && bootstrap.decide(round) {
             return Ok(None);
         }
-        lobby.set_wait_reason(match (waits.is_empty(), lobby.claim()) {
+        bootstrap.set_wait_reason(match (waits.is_empty(), bootstrap.claim()) {
             (true, None) => "no node in join is a cluster member".into(),
             (true, Some(_)) if others.is_empty() => "another node will bootstrap the cluster".into(),
             (true, Some(_)) => others.join("; "),

@@ -373,8 +373,8 @@ impl Cluster {
                     status.progress.get(&id).copied().flatten()
                 };
                 let lag = status.last_index.zip(has);
-                let heard = status.last_contact.get(&id).copied().flatten();
-                let knows = status.role == Role::Leader;
+                let contact = status.last_contact.get(&id).copied().flatten();
+                let is_leader = status.role == Role::Leader;
                 MemberReply {
                     node: id,
                     role: if status.leader == Some(id) {
@@ -389,10 +389,10 @@ impl Cluster {
                     http: member.http.clone(),
                     resp: member.resp.clone(),
                     lag: lag
-                        .filter(|_| knows)
+                        .filter(|_| is_leader)
                         .map(|(last, has)| last.saturating_sub(has)),
-                    heard_ms: heard
-                        .filter(|_| knows && !is_me)
+                    heard_ms: contact
+                        .filter(|_| is_leader && !is_me)
                         .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
                     knows_level: self.node.supported_version(id),
                 }
@@ -466,9 +466,9 @@ impl Cluster {
             ("http", &member.http),
             ("resp", &member.resp),
         ] {
-            let most = firn_replica::types::MAX_ADDRESS_BYTES;
-            if address.len() > most {
-                let detail = format!("{name} has {} bytes, more than {most}", address.len());
+            let max_bytes = firn_replica::types::MAX_ADDRESS_BYTES;
+            if address.len() > max_bytes {
+                let detail = format!("{name} has {} bytes, more than {max_bytes}", address.len());
                 return Err(Error::invalid(detail));
             }
             let is_some = |(host, port): (&str, &str)| {
@@ -577,10 +577,10 @@ impl Cluster {
             Some(to) => to,
             None => {
                 let others = status.membership.nodes.keys().copied();
-                let heard = |id: &u64| status.last_contact.get(id).copied().flatten();
+                let contact = |id: &u64| status.last_contact.get(id).copied().flatten();
                 let best = others
                     .filter(|&id| id != status.node && status.membership.is_voter(id))
-                    .filter(|id| heard(id).is_some_and(|ago| ago < PROBE_TIMEOUT))
+                    .filter(|id| contact(id).is_some_and(|ago| ago < PROBE_TIMEOUT))
                     .max_by_key(|id| (status.progress.get(id).copied().flatten(), u64::MAX - id));
                 best.ok_or_else(|| Error::invalid("no other voter can be reached"))?
             }
@@ -634,9 +634,12 @@ impl Cluster {
     ///
     /// # Errors
     /// The log or the engine could not be closed cleanly. Acknowledged writes are still safe.
-    pub async fn close(&self, most: Duration) -> std::result::Result<(), firn_replica::Error> {
+    pub async fn close(
+        &self,
+        time_limit: Duration,
+    ) -> std::result::Result<(), firn_replica::Error> {
         self.network.detach();
-        let closed = self.node.shutdown_within(most).await;
+        let closed = self.node.shutdown_within(time_limit).await;
         // Dropping the handle joins the node's thread.
         let thread = self.thread.lock().take();
         let dropped = tokio::task::spawn_blocking(move || drop(thread)).await;

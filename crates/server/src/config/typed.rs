@@ -153,8 +153,8 @@ mod tests {
         assert_eq!(unquote_variable("\""), "\"");
         assert_eq!(unquote_variable("it's"), "it's");
         // An older build may have created a directory with this name.
-        let place = tempfile::tempdir().unwrap();
-        let odd = place.path().join("data\r");
+        let temp = tempfile::tempdir().unwrap();
+        let odd = temp.path().join("data\r");
         let odd = odd.to_str().unwrap();
         assert_eq!(unquote_variable(odd), odd.trim_end());
         #[allow(clippy::disallowed_methods, reason = "the test makes a directory")]

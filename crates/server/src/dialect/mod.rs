@@ -157,15 +157,23 @@ impl<'a> Call<'a> {
     /// Reads the body, up to the smaller of `limit` and `limits.body_bytes`.
     async fn body(&mut self, name: &str, limit: u64) -> Result<Bytes> {
         let frontend = self.frontend;
-        let (most, code) = (frontend.service.limits().body_bytes, Code::BodyTooLarge);
-        let (name, limit) = if most < limit {
-            ("limits.body_bytes", most)
+        let (max_bytes, code) = (frontend.service.limits().body_bytes, Code::BodyTooLarge);
+        let (name, limit) = if max_bytes < limit {
+            ("limits.body_bytes", max_bytes)
         } else {
             (name, limit)
         };
         if self.received.is_none() {
-            let pace = frontend.body_timeout;
-            let body = receive(&frontend.service, self.incoming, pace, code, name, limit).await?;
+            let body_timeout = frontend.body_timeout;
+            let body = receive(
+                &frontend.service,
+                self.incoming,
+                body_timeout,
+                code,
+                name,
+                limit,
+            )
+            .await?;
             self.received = Some(body);
         }
         let bytes = self.received.as_ref().map(|r| r.bytes.clone());

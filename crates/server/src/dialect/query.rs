@@ -151,8 +151,8 @@ async fn batch(call: &mut Call<'_>) -> DialectReply {
     };
     let broken = || status_only(Code::InvalidJson, StatusCode::INTERNAL_SERVER_ERROR);
     let uneven = || status_only(Code::InvalidArgument, StatusCode::BAD_REQUEST);
-    let most = |count| call.fits_batch(count);
-    let read = lists(&mut Json::new(&body, Utf8::Refuse), &most);
+    let check_count = |count| call.fits_batch(count);
+    let read = lists(&mut Json::new(&body, Utf8::Refuse), &check_count);
     call.forget(body);
     match read {
         Err(_) | Ok(Lists::Wrong) => broken(),

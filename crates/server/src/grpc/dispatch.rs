@@ -125,12 +125,12 @@ impl GrpcFrontend {
         // A connection opened before the first user was created has a stale caller, and open methods need no caller.
         let stranger = (method.need == Requirement::Open)
             .then(|| frontend.core.serve(Caller::unauthenticated()));
-        let (service, pace) = (
+        let (service, body_timeout) = (
             stranger.as_ref().unwrap_or(&frontend.service),
             frontend.body_timeout,
         );
         let mut body = Upload::from(body);
-        let received = receive(service, &mut body, pace, code, name, limit).await;
+        let received = receive(service, &mut body, body_timeout, code, name, limit).await;
         running.waited(body.waited());
         let received = received?;
         let reply = Self::answer(frontend, parts, received.bytes.clone(), method, running);

@@ -85,26 +85,26 @@ impl Health for Probe {
     type WatchStream = Changes;
 
     async fn watch(&self, call: Call<HealthCheckRequest>) -> Result<Answer<Changes>, Status> {
-        let (say, changes) = mpsc::channel(1);
+        let (sender, changes) = mpsc::channel(1);
         let frontend = Arc::clone(&self.0);
         let known = is_known(&call.get_ref().service);
         tokio::spawn(async move {
-            let mut said = None;
+            let mut last_sent = None;
             loop {
                 let draining = frontend.core.is_leaving();
                 let now = match known {
                     true => status(&frontend).await,
                     false => ServingStatus::ServiceUnknown,
                 };
-                if said != Some(now) && say.send(message(now)).await.is_err() {
+                if last_sent != Some(now) && sender.send(message(now)).await.is_err() {
                     return;
                 }
-                said = Some(now);
+                last_sent = Some(now);
                 if draining {
                     return;
                 }
                 tokio::select! {
-                    () = say.closed() => return,
+                    () = sender.closed() => return,
                     () = frontend.core.draining() => {}
                     () = tokio::time::sleep(INTERVAL) => {}
                 }

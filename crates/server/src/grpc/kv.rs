@@ -212,9 +212,9 @@ pub(crate) async fn multi_get(
 pub(crate) async fn batch(frontend: &RequestHandler, asked: BatchRequest) -> Result<BatchResponse> {
     let service = &frontend.service;
     let durability = durability(service, asked.durability)?;
-    let most = service.limits().batch_ops;
+    let max_ops = service.limits().batch_ops;
     let name = "limits.batch_ops";
-    firn_service::limits::within(Code::LimitExceeded, name, most, asked.ops.len() as u64)?;
+    firn_service::limits::within(Code::LimitExceeded, name, max_ops, asked.ops.len() as u64)?;
     let mut ops = Vec::with_capacity(asked.ops.len());
     for (index, op) in asked.ops.into_iter().enumerate() {
         ops.push(operation(service, op).map_err(|e| e.at(index))?);

@@ -258,17 +258,17 @@ impl Body for GrpcBody {
 /// [`MAX_SMALL_BYTES`].
 pub(crate) struct LimitedRequestStream {
     body: Incoming,
-    pace: Duration,
+    idle_timeout: Duration,
     timer: Pin<Box<Sleep>>,
     left: u64,
 }
 
 impl LimitedRequestStream {
-    fn new(body: Incoming, pace: Duration) -> Self {
+    fn new(body: Incoming, idle_timeout: Duration) -> Self {
         Self {
             body,
-            pace,
-            timer: Box::pin(tokio::time::sleep(pace)),
+            idle_timeout,
+            timer: Box::pin(tokio::time::sleep(idle_timeout)),
             left: MAX_SMALL_BYTES,
         }
     }
@@ -290,7 +290,9 @@ impl Body for LimitedRequestStream {
             let error = Error::new(Code::RequestTimeout, "see limits.body_timeout");
             return Poll::Ready(Some(Err(status::from_error(&error))));
         };
-        this.timer.as_mut().reset(Instant::now() + this.pace);
+        this.timer
+            .as_mut()
+            .reset(Instant::now() + this.idle_timeout);
         let Some(Ok(frame)) = frame else {
             return Poll::Ready(
                 frame.map(|frame| frame.map_err(|e| Status::unknown(e.to_string()))),

@@ -227,7 +227,7 @@ mod tests {
             last_version: 0,
             ended: None,
         };
-        let mut tell = |version, change| {
+        let mut emit = |version, change| {
             let change = ChangeRef {
                 version,
                 commit: 300,
@@ -243,8 +243,8 @@ mod tests {
             value: b"",
             expires_at_ms: Some(0),
         };
-        tell(298, put);
-        tell(300, Change::DropNamespace);
+        emit(298, put);
+        emit(300, Change::DropNamespace);
         let message = WatchResponse::decode(renderer.take().unwrap().unwrap()).unwrap();
         assert_eq!(message.progress, 300);
         let event = |version, change| WatchEvent {

@@ -79,20 +79,20 @@ impl Received {
 const DRAIN_BYTES: usize = 64 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// Reads a body of at most `limit` bytes. Each frame must arrive within `pace`.
+/// Reads a body of at most `limit` bytes. Each frame must arrive within `idle_timeout`.
 ///
 /// A client can draw this out, so the request fails if its login has ended or its user has lost a permission since the
 /// head was authenticated.
 pub(crate) async fn receive(
     service: &Service,
     body: &mut Upload,
-    pace: Duration,
+    idle_timeout: Duration,
     code: Code,
     name: &str,
     limit: u64,
 ) -> Result<Received> {
     let begin = service.clock().monotonic();
-    let received = receive_all(service, body, pace, code, name, limit).await;
+    let received = receive_all(service, body, idle_timeout, code, name, limit).await;
     body.waited += service.clock().monotonic().saturating_sub(begin);
     let received = received?;
     match service.access().renewed(service.caller())? {
@@ -107,7 +107,7 @@ pub(crate) async fn receive(
 async fn receive_all(
     service: &Core,
     body: &mut Upload,
-    pace: Duration,
+    idle_timeout: Duration,
     code: Code,
     name: &str,
     limit: u64,
@@ -120,10 +120,10 @@ async fn receive_all(
     let mut pieces = BytesMut::new();
     let mut total = 0;
     loop {
-        let Ok(frame) = tokio::time::timeout(pace, body.frame()).await else {
+        let Ok(frame) = tokio::time::timeout(idle_timeout, body.frame()).await else {
             let detail = format!(
                 "no byte of the body arrived for {} s (limits.body_timeout)",
-                pace.as_secs_f64()
+                idle_timeout.as_secs_f64()
             );
             return Err(Error::new(Code::RequestTimeout, detail));
         };

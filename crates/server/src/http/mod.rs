@@ -176,8 +176,8 @@ impl RequestHandler {
     ) -> Result<(U, Received)> {
         let limit = self.service.limits().body_bytes;
         let (code, name) = (Code::BodyTooLarge, "limits.body_bytes");
-        let pace = self.body_timeout;
-        let mut received = receive(&self.service, body, pace, code, name, limit).await?;
+        let body_timeout = self.body_timeout;
+        let mut received = receive(&self.service, body, body_timeout, code, name, limit).await?;
         let bytes = received.take();
         let len = bytes.len();
         let parse = move |core: &Core| {

@@ -38,13 +38,13 @@ pub struct Parameter {
 
 const fn parameter(
     name: &'static str,
-    place: &'static str,
+    location: &'static str,
     kind: &'static str,
     help: &'static str,
 ) -> Parameter {
     Parameter {
         name,
-        location: place,
+        location,
         kind,
         help,
     }

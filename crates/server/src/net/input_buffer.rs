@@ -34,15 +34,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct InputBuffer {
     service: Core,
-    pieces: VecDeque<Piece>,
+    chunks: VecDeque<Chunk>,
     /// The client has closed its sending side.
     ended: bool,
     /// Retry timer, set while no memory is available.
-    waits: Option<Pin<Box<Sleep>>>,
+    retry_timer: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Debug)]
-struct Piece {
+struct Chunk {
     bytes: Vec<u8>,
     /// Number of bytes already consumed.
     taken: usize,
@@ -66,9 +66,9 @@ impl InputBuffer {
     pub(crate) fn new(service: Core) -> Self {
         Self {
             service,
-            pieces: VecDeque::new(),
+            chunks: VecDeque::new(),
             ended: false,
-            waits: None,
+            retry_timer: None,
         }
     }
 
@@ -81,34 +81,34 @@ impl InputBuffer {
         while !self.ended {
             // Allocate only once there is input.
             ready!(stream.poll_read_ready(cx))?;
-            let Some(piece) = self.room() else {
+            let Some(chunk) = self.room() else {
                 let again = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
-                ready!(self.waits.get_or_insert_with(again).as_mut().poll(cx));
-                self.waits = None;
+                ready!(self.retry_timer.get_or_insert_with(again).as_mut().poll(cx));
+                self.retry_timer = None;
                 continue;
             };
-            match stream.try_read_buf(&mut piece.bytes) {
+            match stream.try_read_buf(&mut chunk.bytes) {
                 // The next reader of the socket sees the end of stream again.
                 Ok(0) => self.ended = true,
                 Ok(_) => return Poll::Ready(Ok(())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
-            self.pieces.pop_back_if(|piece| piece.bytes.is_empty());
+            self.chunks.pop_back_if(|chunk| chunk.bytes.is_empty());
         }
         Poll::Pending
     }
 
     /// Returns a chunk with spare capacity, or `None` if a memory limit is reached.
-    fn room(&mut self) -> Option<&mut Piece> {
-        let has_room = |piece: &Piece| piece.bytes.len() < piece.bytes.capacity();
-        if !self.pieces.back().is_some_and(has_room) {
-            let most = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
-            let (bytes, room) = match self.pieces.front() {
+    fn room(&mut self) -> Option<&mut Chunk> {
+        let has_room = |chunk: &Chunk| chunk.bytes.len() < chunk.bytes.capacity();
+        if !self.chunks.back().is_some_and(has_room) {
+            let max_bytes = usize::try_from(self.service.limits().body_bytes).unwrap_or(usize::MAX);
+            let (bytes, room) = match self.chunks.front() {
                 None => (FIRST_CHUNK_BYTES, None),
                 Some(first) => {
-                    let counted = self.pieces.len() - usize::from(first.room.is_none());
-                    if counted * CHUNK_BYTES >= most {
+                    let counted = self.chunks.len() - usize::from(first.room.is_none());
+                    if counted * CHUNK_BYTES >= max_bytes {
                         return None;
                     }
                     (
@@ -117,26 +117,26 @@ impl InputBuffer {
                     )
                 }
             };
-            self.pieces.push_back(Piece {
+            self.chunks.push_back(Chunk {
                 bytes: Vec::with_capacity(bytes),
                 taken: 0,
                 room,
             });
         }
-        self.pieces.back_mut()
+        self.chunks.back_mut()
     }
 
-    /// Passes up to `most` buffered bytes to `into`, in order. Does nothing if the buffer is empty.
-    pub(crate) fn take(&mut self, most: usize, into: impl FnOnce(&[u8])) {
-        let Some(piece) = self.pieces.front_mut() else {
+    /// Passes up to `max_bytes` buffered bytes to `into`, in order. Does nothing if the buffer is empty.
+    pub(crate) fn take(&mut self, max_bytes: usize, into: impl FnOnce(&[u8])) {
+        let Some(chunk) = self.chunks.front_mut() else {
             return;
         };
-        let rest = &piece.bytes[piece.taken..];
-        let bytes = &rest[..rest.len().min(most)];
-        piece.taken += bytes.len();
+        let rest = &chunk.bytes[chunk.taken..];
+        let bytes = &rest[..rest.len().min(max_bytes)];
+        chunk.taken += bytes.len();
         into(bytes);
-        if piece.taken == piece.bytes.len() {
-            self.pieces.pop_front();
+        if chunk.taken == chunk.bytes.len() {
+            self.chunks.pop_front();
         }
     }
 
@@ -157,13 +157,13 @@ impl InputBuffer {
             Ok(0) | Err(_) => Peer::Gone,
             Ok(_) if self.room().is_none() => Peer::Overflowing,
             Ok(_) => {
-                self.pieces.pop_back_if(|piece| piece.bytes.is_empty());
+                self.chunks.pop_back_if(|chunk| chunk.bytes.is_empty());
                 Peer::Sending
             }
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.chunks.is_empty()
     }
 }

@@ -87,7 +87,7 @@ impl Drop for ConnectionSlot {
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     metrics: Arc<Metrics>,
-    most: u64,
+    max_connections: u64,
     /// The error sent to a client when the limit is reached.
     refusal: Arc<str>,
     refusals: Arc<Semaphore>,
@@ -95,11 +95,11 @@ pub(crate) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    /// Creates a gate that sends `refusal` to clients once `most` connections are open.
-    pub(crate) fn new(metrics: &Arc<Metrics>, most: u64, refusal: &str) -> Self {
+    /// Creates a gate that sends `refusal` to clients once `max_connections` connections are open.
+    pub(crate) fn new(metrics: &Arc<Metrics>, max_connections: u64, refusal: &str) -> Self {
         Self {
             metrics: Arc::clone(metrics),
-            most,
+            max_connections,
             refusal: refusal.into(),
             refusals: Arc::new(Semaphore::new(MAX_REFUSALS)),
             failures: AcceptErrors::default(),
@@ -120,7 +120,7 @@ impl ConnectionLimiter {
                 return None;
             }
         };
-        if metrics.connections.get() >= i64::try_from(self.most).unwrap_or(i64::MAX) {
+        if metrics.connections.get() >= i64::try_from(self.max_connections).unwrap_or(i64::MAX) {
             metrics.refused_connections.inc();
             if let Ok(turn) = Arc::clone(&self.refusals).try_acquire_owned() {
                 let (handshake, refusal) = (Arc::clone(handshake), Arc::clone(&self.refusal));

@@ -160,7 +160,7 @@ pub struct TimeoutStream {
     stream: Stream,
     core: Core,
     activity: Arc<Activity>,
-    pace: Timeouts,
+    timeouts: Timeouts,
     reading: Option<ReadTimer>,
     writing: Option<Pin<Box<Sleep>>>,
     /// A write has been blocked long enough that the client may be blocked on its own write.
@@ -238,12 +238,12 @@ content-type: application/problem+json\r\ncontent-length: 157\r\n\r\n\
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TimeoutStream {
-    /// Wraps a socket with the timeouts in `pace`.
-    pub fn new(stream: Stream, activity: Arc<Activity>, pace: Timeouts, service: Core) -> Self {
+    /// Wraps a socket with the timeouts in `timeouts`.
+    pub fn new(stream: Stream, activity: Arc<Activity>, timeouts: Timeouts, service: Core) -> Self {
         Self {
             stream,
             activity,
-            pace,
+            timeouts,
             reading: None,
             writing: None,
             is_stuck: false,
@@ -288,8 +288,8 @@ impl TimeoutStream {
         }
         let now = self.activity.now();
         let allowed = match now & PHASE {
-            IDLE => self.pace.idle,
-            HEAD => self.pace.header,
+            IDLE => self.timeouts.idle,
+            HEAD => self.timeouts.header,
             _ => return Poll::Pending,
         };
         let timer = self
@@ -329,7 +329,7 @@ impl TimeoutStream {
                 continue;
             }
             let allowed = match self.is_stuck {
-                true => self.pace.write,
+                true => self.timeouts.write,
                 false => AHEAD_AFTER,
             };
             let timer = self

@@ -104,13 +104,13 @@ pub(super) struct Builders {
 
 pub(super) async fn serve_connection(
     builders: Builders,
-    (stream, peer, _place): (TcpStream, SocketAddr, ConnectionSlot),
+    (stream, peer, _slot): (TcpStream, SocketAddr, ConnectionSlot),
     (frontend, speaker, handshake): (
         Arc<HttpFrontend>,
         Option<Arc<DialectHandler>>,
         Arc<Handshake>,
     ),
-    pace: Timeouts,
+    timeouts: Timeouts,
     mut phase: watch::Receiver<Phase>,
     alive: mpsc::Sender<()>,
 ) {
@@ -130,7 +130,12 @@ pub(super) async fn serve_connection(
         user,
     ));
     let activity = Arc::new(Activity::of(peer.ip(), stream.certified()));
-    let mut io = TimeoutStream::new(stream, Arc::clone(&activity), pace, frontend.core.clone());
+    let mut io = TimeoutStream::new(
+        stream,
+        Arc::clone(&activity),
+        timeouts,
+        frontend.core.clone(),
+    );
     let protocol = match &speaker {
         // Dialects support only HTTP/1.
         Some(_) => Ok(Protocol::Http1),
@@ -171,7 +176,9 @@ pub(super) async fn serve_connection(
                 }
             }
         }
-        Ok(Protocol::Http2) => serve_http2(builders, io, guest, activity, pace, &mut phase).await,
+        Ok(Protocol::Http2) => {
+            serve_http2(builders, io, guest, activity, timeouts, &mut phase).await
+        }
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "connection ended");
@@ -185,7 +192,7 @@ async fn serve_http2(
     io: TimeoutStream,
     guest: Arc<RequestHandler>,
     activity: Arc<Activity>,
-    pace: Timeouts,
+    timeouts: Timeouts,
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
     let replies = Arc::new(Replies::default());
@@ -210,9 +217,9 @@ async fn serve_http2(
     let builder = http2::builder(&builders.config, streams.executor());
     let connection = builder.serve_connection(TokioIo::new(io), service);
     tokio::pin!(connection);
-    let mut look = tokio::time::interval(pace.write.max(Duration::from_millis(1)));
+    let mut look = tokio::time::interval(timeouts.write.max(Duration::from_millis(1)));
     look.reset();
-    let rest = tokio::time::sleep(pace.idle);
+    let rest = tokio::time::sleep(timeouts.idle);
     tokio::pin!(rest);
     let mut rested = activity.idle_counter();
     let (mut awaited, mut leaving) = (Phase::Draining, false);
@@ -237,14 +244,14 @@ async fn serve_http2(
                 let now = activity.idle_counter();
                 let idle = now.is_some() && now == rested;
                 rested = now;
-                let mut next = pace.idle;
+                let mut next = timeouts.idle;
                 if idle && leaving {
                     // The client got a GOAWAY and did not close in time.
                     return Ok(());
                 } else if idle {
                     leaving = true;
                     connection.as_mut().graceful_shutdown();
-                    next = pace.header;
+                    next = timeouts.header;
                 }
                 rest.as_mut().reset(tokio::time::Instant::now() + next);
             }

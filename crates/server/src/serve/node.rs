@@ -61,7 +61,7 @@ async fn identify(
     config: &Config,
     engine: &Options,
     member: &Member,
-    lobby: &Bootstrap,
+    bootstrap: &Bootstrap,
 ) -> Result<(Identity, bool), ServeError> {
     let dir = &config.data_dir;
     let known = Identity::read(env, dir).map_err(|detail| misconfigured("data_dir", detail))?;
@@ -87,7 +87,8 @@ async fn identify(
                     return Err(misconfigured("join", detail.into()));
                 }
                 let requested_id = (config.node_id != 0).then_some(config.node_id);
-                let joined = cluster::join::join(&config.join, member, requested_id, lobby).await;
+                let joined =
+                    cluster::join::join(&config.join, member, requested_id, bootstrap).await;
                 joined.map_err(|detail| misconfigured("join", detail))?
             };
             match joined {
@@ -178,7 +179,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         .build()?;
     let engine = engine_options(config);
     let tls = certificates(&env, config)?;
-    let lobby = Bootstrap::new(&env, config, &member.address, tls);
+    let bootstrap = Bootstrap::new(&env, config, &member.address, tls);
     let identified = async {
         // Respond to other bootstrapping nodes, unless a server already has the address.
         let listener = match config.join.is_empty() {
@@ -186,21 +187,21 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
             false => prepare("http", &config.http, config).await.ok(),
         };
         let listener = listener.and_then(|socket| socket.listen().ok());
-        let identified = Box::pin(identify(&env, config, &engine, &member, &lobby));
-        lobby.serve_during(listener.as_ref(), identified).await
+        let identified = Box::pin(identify(&env, config, &engine, &member, &bootstrap));
+        bootstrap.serve_during(listener.as_ref(), identified).await
     };
     let (identity, _) = runtime.block_on(identified)?;
     Ok(identity)
 }
 
-/// Starts the cluster node. `told` builds the advertised addresses from the peer address that `wiring` binds. While a
+/// Starts the cluster node. `advertised_member` builds the advertised addresses from the peer address that `wiring` binds. While a
 /// new node waits to join, the HTTP socket already listens and reports that state.
 pub(super) async fn start_node(
     env: &Env,
     config: &Config,
     engine: Options,
     (peer_addr, wiring): (&String, &dyn NetworkBuilder),
-    told: impl Fn(&str) -> Member,
+    advertised_member: impl Fn(&str) -> Member,
     (http, tls): (Socket, Option<Arc<Tls>>),
 ) -> Result<(Cluster, Socket), ServeError> {
     let bound = wiring.bind(peer_addr).map_err(|cause| ServeError::Bind {
@@ -208,12 +209,12 @@ pub(super) async fn start_node(
         address: peer_addr.clone(),
         cause,
     })?;
-    let member = told(&bound);
+    let member = advertised_member(&bound);
     let known = Identity::read(env, &config.data_dir);
     let known = known.map_err(|detail| misconfigured("data_dir", detail))?;
-    let lobby = Bootstrap::new(env, config, &member.address, tls);
+    let bootstrap = Bootstrap::new(env, config, &member.address, tls);
     let is_new = known.is_none();
-    let starting = start_as(env, config, engine, wiring, member, (&lobby, is_new));
+    let starting = start_as(env, config, engine, wiring, member, (&bootstrap, is_new));
     let starting = Box::pin(starting);
     if known.is_some() || config.join.is_empty() {
         return Ok((starting.await?, http));
@@ -223,7 +224,7 @@ pub(super) async fn start_node(
         address: config.http.clone(),
         cause,
     })?;
-    let cluster = lobby.serve_during(Some(&listener), starting).await?;
+    let cluster = bootstrap.serve_during(Some(&listener), starting).await?;
     Ok((cluster, Socket::Listening(listener)))
 }
 
@@ -248,10 +249,10 @@ async fn start_as(
     engine: Options,
     wiring: &dyn NetworkBuilder,
     member: Member,
-    (lobby, is_new): (&Bootstrap, bool),
+    (bootstrap, is_new): (&Bootstrap, bool),
 ) -> Result<Cluster, ServeError> {
     let dir = &config.data_dir;
-    let (identity, is_first) = identify(env, config, &engine, &member, lobby).await?;
+    let (identity, is_first) = identify(env, config, &engine, &member, bootstrap).await?;
     let network = wiring.connect(env, identity, dir);
     let network = network.map_err(|detail| misconfigured("peer_addr", detail))?;
     let cache = usize::try_from(config.memory_bytes / 8).unwrap_or(usize::MAX);
@@ -276,7 +277,7 @@ async fn start_as(
     let who = (
         identity,
         OwnAddresses::new(config, member.clone()),
-        lobby.ask().clone(),
+        bootstrap.ask().clone(),
     );
     let starting =
         tokio::task::spawn_blocking(move || cluster::start(env, log_env, options, who, network));

@@ -40,13 +40,13 @@ pub(super) async fn reload_on_sighup(
     }
 }
 
-/// Reloads the certificates for connections with `whom`, and logs the result.
-async fn renewed(whom: &str, renew: impl FnOnce() -> Result<(), String> + Send + 'static) {
+/// Reloads the certificates for connections with `subject`, and logs the result.
+async fn renewed(subject: &str, renew: impl FnOnce() -> Result<(), String> + Send + 'static) {
     let renewing = tokio::task::spawn_blocking(renew).await;
     match renewing.unwrap_or_else(|error| Err(error.to_string())) {
-        Ok(()) => tracing::info!("reloaded certificates for new connections with {whom}"),
+        Ok(()) => tracing::info!("reloaded certificates for new connections with {subject}"),
         Err(error) => tracing::error!(
-            "cannot reload certificates for {whom}, keeping the previous ones: {error}"
+            "cannot reload certificates for {subject}, keeping the previous ones: {error}"
         ),
     }
 }

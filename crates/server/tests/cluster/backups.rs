@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::nodes::Cluster;
 
 fn repository(env: &Env, to: &Path) -> Option<Repository> {
-    let place = storage::open(env, to.to_str().unwrap(), &[]).unwrap();
-    Repository::open(place, None, false).ok()
+    let destination = storage::open(env, to.to_str().unwrap(), &[]).unwrap();
+    Repository::open(destination, None, false).ok()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,7 +67,7 @@ async fn a_new_leader_continues_the_backups() {
     let repository = repository(&env, &to).unwrap();
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
     let base = catalog::choose(&repository, None, None).unwrap();
-    let (target, pace) = (
+    let (target, limiter) = (
         scratch.path().join("store"),
         RateLimiter::new(env.clock.clone(), 0, Default::default()),
     );
@@ -80,7 +80,7 @@ async fn a_new_leader_continues_the_backups() {
         &env,
         (&base, None),
         (&target, &options),
-        &pace,
+        &limiter,
         &|_| {},
         &mut |_, _| Ok(()),
     )

@@ -116,7 +116,7 @@ impl Transport for Plug {
         to: &Peer,
         _: Class,
         request: Bytes,
-        most: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let node = self.reach(to);
         let (plug, to) = (self.clone(), to.clone());
@@ -130,7 +130,7 @@ impl Transport for Plug {
             // The request was delivered, so a cut connection must not look like `Unreachable`.
             let lost = TransportError::Lost(to.address.clone());
             tokio::select! {
-                answer = timeout(most, node.handle(request)) => match plug.reach(&to) {
+                answer = timeout(time_limit, node.handle(request)) => match plug.reach(&to) {
                     Ok(_) => answer.map_err(|_| TransportError::Timeout),
                     Err(_) => Err(lost),
                 },
@@ -640,8 +640,8 @@ async fn an_isolated_leader_serves_no_requests_and_loses_no_writes() {
     // A transaction on the partitioned node cannot scan its stale data either.
     let mut client = cluster.resp(old).await;
     client.pipeline(&["MULTI", "KEYS *"]).await;
-    let told = client.line("EXEC").await;
-    assert!(matches!(told, Reply::Error(_)), "{told:?}");
+    let executed = client.line("EXEC").await;
+    assert!(matches!(executed, Reply::Error(_)), "{executed:?}");
     cluster.plug(old, node);
     cluster.ready(&[0, 1, 2]).await;
     let got = cluster.send(old, "GET", "/v1/keys/a", &[], b"").await;

@@ -1,12 +1,10 @@
 //! Permissions on a follower: forwarded requests are checked on the node that executes them.
 
-use std::time::Duration;
-
 use firn_api::text::base64_encode;
-use tokio::time::sleep;
 
 use crate::nodes::Cluster;
-use crate::protocols::{OTHER, User, Whom};
+use crate::protocols::{OTHER, User, UserSelection};
+use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_enforces_the_same_permissions_as_the_leader() {
@@ -44,14 +42,12 @@ async fn a_follower_enforces_the_same_permissions_as_the_leader() {
     }
     // The follower admits every client until it learns of the users, which takes at most a second.
     let protocols = cluster.protocols(follower);
-    let knows = async || {
-        let by_nobody = cluster.send(follower, "GET", "/v1/ns", &[], b"").await;
-        by_nobody.status == 401 && users[3].send(protocols.http, "GET", "/v1/ns").await == 200
+    let has_users = async || {
+        let anonymous = cluster.send(follower, "GET", "/v1/ns", &[], b"").await;
+        anonymous.status == 401 && users[3].send(protocols.http, "GET", "/v1/ns").await == 200
     };
-    while !knows().await {
-        sleep(Duration::from_millis(10)).await;
-    }
-    protocols.check(&users, Whom::Refused).await;
+    until("the follower has the users", has_users).await;
+    protocols.check(&users, UserSelection::Refused).await;
     protocols.check_transactions(&users).await;
     protocols.check_rewritten(&split).await;
     assert_eq!(cluster.leader().await, leader);

@@ -109,7 +109,7 @@ impl Script {
         let (mut except, mut lasting, mut has_command) = (Vec::new(), 0, false);
         let (mut pause, mut time_limit) = (Duration::ZERO, None);
         for (at, line) in fs::read_to_string(path).unwrap().lines().enumerate() {
-            let place = format!("{name}:{}", at + 1);
+            let location = format!("{name}:{}", at + 1);
             let last = steps.last_mut();
             if line.is_empty() {
                 if has_command {
@@ -117,7 +117,7 @@ impl Script {
                 }
                 (lasting, has_command) = (except.len(), false);
             } else if let Some(mark) = line.strip_prefix('[') {
-                let (mark, why) = mark.split_once(']').expect(&place);
+                let (mark, why) = mark.split_once(']').expect(&location);
                 match mark.split(' ').collect::<Vec<_>>()[..] {
                     ["wait", ms, "ms"] => pause = Duration::from_millis(ms.parse().unwrap()),
                     ["within", ms, "ms"] => {
@@ -125,15 +125,15 @@ impl Script {
                     }
                     ["since", from] => except.push(Except::Before(version(from))),
                     ["not", side @ ("alone" | "cluster" | "redis" | "multi")] => {
-                        assert!(!why.trim().is_empty(), "{place}: a reason is required");
+                        assert!(!why.trim().is_empty(), "{location}: a reason is required");
                         except.push(Except::Side(side.to_owned()));
                     }
-                    _ => panic!("{place}: unknown marker [{mark}]"),
+                    _ => panic!("{location}: unknown marker [{mark}]"),
                 }
             } else if let Some((connection, text)) = command(line) {
                 has_command = true;
                 if let Some(step) = last.filter(|step| step.replies.is_empty()) {
-                    assert_eq!(step.connection, connection, "{place}: no reply before");
+                    assert_eq!(step.connection, connection, "{location}: no reply before");
                     step.commands.push(text.to_owned());
                     continue;
                 }
@@ -147,7 +147,7 @@ impl Script {
                     replies: Vec::new(),
                 });
             } else if !line.starts_with('#') {
-                last.expect(&place).replies.push(line.to_owned());
+                last.expect(&location).replies.push(line.to_owned());
             }
         }
         let silent = steps.iter().find(|step| step.replies.is_empty());

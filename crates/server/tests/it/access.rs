@@ -500,8 +500,8 @@ async fn allowed_origins_can_read_authentication_errors() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_may_come_from_a_file() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("users.toml");
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("users.toml");
     let hash = firn_service::access::secret::hash(b"pw").unwrap();
     let text = format!(
         "[role.reader]\ngrants = [\"read\"]\n[user.ada]\npasswords = [\"{hash}\"]\nroles = [\"reader\"]\n"

@@ -10,7 +10,7 @@ use firn_engine::{Db, Options};
 use firn_io::Env;
 use firn_server::config::Config;
 
-use crate::support::Running;
+use crate::support::{Running, until};
 
 fn backed_up(to: &Path) -> impl FnOnce(&mut Config) + use<> {
     let to = to.display().to_string();
@@ -35,23 +35,24 @@ async fn put_and_wait(server: &Running, path: &str, value: &[u8]) {
     let sent = "firn_backup_sent_bytes_total";
     let before = gauge(server, sent).await;
     server.put(path, value).await;
-    while gauge(server, sent).await <= before {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("the write is backed up", async || {
+        gauge(server, sent).await > before
+    })
+    .await;
 }
 
 /// The value of a key in the newest backup.
 fn restored(to: &Path, target: &Path, key: &[u8]) -> Option<Vec<u8>> {
     let env = Env::os(2);
-    let place = storage::open(&env, to.to_str().unwrap(), &[]).unwrap();
-    let repository = Repository::open(place, None, false).unwrap();
+    let destination = storage::open(&env, to.to_str().unwrap(), &[]).unwrap();
+    let repository = Repository::open(destination, None, false).unwrap();
     assert_eq!(
         catalog::chains(&repository).unwrap().len(),
         1,
         "a restart begins no new one"
     );
     let base = catalog::choose(&repository, None, None).unwrap();
-    let pace = RateLimiter::new(env.clock.clone(), 0, Default::default());
+    let limiter = RateLimiter::new(env.clock.clone(), 0, Default::default());
     let options = Options {
         memory_bytes: 16 << 20,
         ..Options::default()
@@ -62,7 +63,7 @@ fn restored(to: &Path, target: &Path, key: &[u8]) -> Option<Vec<u8>> {
         &env,
         (&base, None),
         to,
-        &pace,
+        &limiter,
         &|_| {},
         &mut |_, _| Ok(()),
     )
@@ -79,9 +80,10 @@ async fn a_running_server_is_backed_up() {
     let to = scratch.path().join("backups");
     let server = Running::start_with(backed_up(&to)).await;
     server.put("/v1/keys/a", b"1").await;
-    while gauge(&server, "firn_backup_age_seconds").await < 0.0 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("there is a base backup", async || {
+        gauge(&server, "firn_backup_age_seconds").await >= 0.0
+    })
+    .await;
     put_and_wait(&server, "/v1/keys/c", b"3").await;
     assert!(gauge(&server, "firn_backup_lag_seconds").await < 60.0);
     let dir = server.stop().await;

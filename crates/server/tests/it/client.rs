@@ -177,7 +177,7 @@ const REFUSED: &str = concat!(
     "HTTP/1.1 503 Error\r\nconnection: close\r\n\r\n",
     r#"{"type":"","title":"","status":503,"detail":"no","code":"log_poisoned"}"#
 );
-const NOBODY_KNOWS: &str = concat!(
+const OUTCOME_UNKNOWN: &str = concat!(
     "HTTP/1.1 500 Error\r\nconnection: close\r\n\r\n",
     r#"{"type":"","title":"","status":500,"detail":"perhaps","code":"outcome_unknown"}"#
 );
@@ -212,7 +212,7 @@ async fn only_safe_requests_are_retried() {
     let error = twice.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     assert!(error.to_string().contains("log_poisoned"), "{error}");
-    let twice = client(&[NOBODY_KNOWS, REFUSED]).await;
+    let twice = client(&[OUTCOME_UNKNOWN, REFUSED]).await;
     let error = twice.put("a", "x").await.unwrap_err();
     assert_eq!(error.code(), Some(Code::OutcomeUnknown), "{error}");
     let error = client(&[REFUSED]).await.put("a", "x").await.unwrap_err();

@@ -149,8 +149,8 @@ async fn answer(stream: &mut TcpStream, head_only: bool) -> Reply {
             bytes.extend_from_slice(&chunk[..read]);
         }
     };
-    let most = Duration::from_secs(30);
-    tokio::time::timeout(most, reading)
+    let time_limit = Duration::from_secs(30);
+    tokio::time::timeout(time_limit, reading)
         .await
         .expect("an answer")
 }
@@ -320,11 +320,11 @@ async fn what_did_not_change_is_not_sent_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overload_is_reported_in_the_dialect() {
     let server = Running::start_with(speaking("kv-verbs")).await;
-    let most = server.service.limits().inflight_bytes;
+    let max_bytes = server.service.limits().inflight_bytes;
     let all = server
         .service
         .budget()
-        .reserve_body(usize::try_from(most).unwrap())
+        .reserve_body(usize::try_from(max_bytes).unwrap())
         .unwrap();
     let case = case("kv-verbs", "overloaded-put");
     let mut stream = server.connect().await;

@@ -163,14 +163,14 @@ async fn filtered_changes_are_reported_as_progress() {
         }
     };
     // The watch receives progress messages even while other keys are written continuously.
-    let heard = async {
+    let received = async {
         while watch.progress < 10 {
             assert_eq!(watch.message().await.unwrap().unwrap().events, []);
         }
     };
     tokio::select! {
         () = busy => unreachable!(),
-        () = heard => {}
+        () = received => {}
     }
     let asked = WatchRequest {
         from_version: Some(watch.progress + 1),

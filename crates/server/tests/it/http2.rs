@@ -280,16 +280,16 @@ async fn cancelled_calls_do_not_end_other_calls() {
     };
     // GET http://localhost/livez, in HPACK.
     let head = b"\x82\x86\x04\x06/livez\x41\x09localhost";
-    let mut said = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    said.extend(frame(4, 0, 0, b""));
+    let mut input = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    input.extend(frame(4, 0, 0, b""));
     for stream in (1..600).step_by(2) {
-        said.extend(frame(HEADERS, 5, stream, head));
-        said.extend(frame(3, 0, stream, &8_u32.to_be_bytes()));
+        input.extend(frame(HEADERS, 5, stream, head));
+        input.extend(frame(3, 0, stream, &8_u32.to_be_bytes()));
     }
-    said.extend(frame(HEADERS, 5, 601, head));
+    input.extend(frame(HEADERS, 5, 601, head));
     let server = Running::start().await;
     let mut stream = server.connect().await;
-    stream.write_all(&said).await.unwrap();
+    stream.write_all(&input).await.unwrap();
     loop {
         let mut begin = [0; 9];
         stream.read_exact(&mut begin).await.unwrap();

@@ -12,7 +12,7 @@ use firn_service::access::Requirement;
 use tonic::Code;
 
 use crate::access::asking;
-use crate::protocols::{KEY, OTHER, Protocols, User, Whom, deletes, is_refused};
+use crate::protocols::{KEY, OTHER, Protocols, User, UserSelection, deletes, is_refused};
 use crate::resp_client::{Reply, bulk, ok};
 use crate::rpc::Rpc;
 use crate::support::{Running, request};
@@ -38,7 +38,7 @@ fn what_needs_no_permission_is_listed() {
         .map(|(method, path, need)| (format!("{} {path}", method.to_uppercase()), need));
     let methods = methods::permissions().map(|(path, need)| (path.to_owned(), need));
     let commands = commands().map(|command| (command.name.to_owned(), need(command)));
-    let is_free = |need: &Requirement| {
+    let needs_nothing = |need: &Requirement| {
         matches!(
             need,
             Requirement::Open | Requirement::Metrics | Requirement::Authenticated
@@ -46,7 +46,7 @@ fn what_needs_no_permission_is_listed() {
     };
     let rows = routes.chain(methods).chain(commands);
     let free: BTreeSet<_> = rows
-        .filter(|(_, need)| is_free(need))
+        .filter(|(_, need)| needs_nothing(need))
         .map(|(name, _)| name)
         .collect();
     let listed: BTreeSet<_> = FOR_ALL_USERS
@@ -85,7 +85,7 @@ async fn the_tables_say_who_is_refused() {
         "write:db7/77",
     ];
     users.push(User::make(protocols.http, &admin, "part", &part, &[]).await);
-    protocols.check(&users, Whom::All).await;
+    protocols.check(&users, UserSelection::All).await;
     server.stop().await;
 }
 
@@ -237,8 +237,8 @@ async fn a_dry_run_says_what_would_happen() {
         ("COPY r a", true),
         ("COPY a r", false),
     ] {
-        let said = resp.line(&format!("ACL DRYRUN pen {line}")).await;
-        assert_eq!(said == ok(), is_allowed, "{line}: {said:?}");
+        let dry_run = resp.line(&format!("ACL DRYRUN pen {line}")).await;
+        assert_eq!(dry_run == ok(), is_allowed, "{line}: {dry_run:?}");
         let done = pen.line(line).await;
         assert_eq!(!is_refused(&done), is_allowed, "{line}: {done:?}");
     }

@@ -112,7 +112,7 @@ pub(crate) struct Protocols {
 
 /// Selects the users that send requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Whom {
+pub(crate) enum UserSelection {
     /// All users, including authorized ones.
     All,
     /// Only users who must be denied, so that no request takes effect.
@@ -122,13 +122,13 @@ pub(crate) enum Whom {
 impl Protocols {
     /// Sends each request as each user and anonymously. Checks that exactly the callers who lack the permission in the
     /// tables are denied.
-    pub(crate) async fn check(self, users: &[User], whom: Whom) {
-        self.check_http(users, whom).await;
-        self.check_grpc(users, whom).await;
-        self.check_resp(users, whom).await;
+    pub(crate) async fn check(self, users: &[User], selection: UserSelection) {
+        self.check_http(users, selection).await;
+        self.check_grpc(users, selection).await;
+        self.check_resp(users, selection).await;
     }
 
-    async fn check_http(self, users: &[User], whom: Whom) {
+    async fn check_http(self, users: &[User], selection: UserSelection) {
         for (method, path, need) in openapi::permissions() {
             let (method, path) = (method.to_uppercase(), path.as_str());
             let head = (method == "GET" && !path.ends_with("/watch")).then_some("HEAD");
@@ -141,7 +141,7 @@ impl Protocols {
                     "{method} {path} by nobody: {unknown}"
                 );
                 for user in users {
-                    if whom == Whom::Refused && user.has(need) {
+                    if selection == UserSelection::Refused && user.has(need) {
                         continue;
                     }
                     let status = self.status(method, path, Some(user)).await;
@@ -197,7 +197,7 @@ impl Protocols {
         std::str::from_utf8(&first[9..]).unwrap().parse().unwrap()
     }
 
-    async fn check_grpc(self, users: &[User], whom: Whom) {
+    async fn check_grpc(self, users: &[User], selection: UserSelection) {
         let rpc = Rpc::at(&format!("http://{}", self.http)).await;
         for (path, need) in methods::permissions() {
             let unknown = called(&rpc, path, message(path), None).await;
@@ -208,7 +208,7 @@ impl Protocols {
                 "{path} by nobody: {unknown:?}"
             );
             for user in users {
-                if whom == Whom::Refused && user.has(need) {
+                if selection == UserSelection::Refused && user.has(need) {
                     continue;
                 }
                 let code = called(&rpc, path, message(path), Some(user)).await;
@@ -219,11 +219,11 @@ impl Protocols {
         }
     }
 
-    async fn check_resp(self, users: &[User], whom: Whom) {
+    async fn check_resp(self, users: &[User], selection: UserSelection) {
         for command in commands() {
             let (words, need) = (words(command), need(command));
-            let mut nobody = Resp::connect(self.resp).await;
-            let unknown = nobody.run(&strs(&words)).await;
+            let mut anonymous = Resp::connect(self.resp).await;
+            let unknown = anonymous.run(&strs(&words)).await;
             let is_asked = matches!(&unknown, Reply::Error(text) if text.starts_with("NOAUTH"));
             // `HELLO` also replies `NOAUTH`.
             let is_open = need == Requirement::Open && command.name != "hello";
@@ -233,7 +233,7 @@ impl Protocols {
                 continue;
             }
             for user in users {
-                if whom == Whom::Refused && user.has(need) {
+                if selection == UserSelection::Refused && user.has(need) {
                     continue;
                 }
                 let reply = self.resp(user).await.run(&strs(&words)).await;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use firn_engine::Durability;
 use firn_io::Env;
 use firn_io::clock::ManualClock;
-use tokio::io::AsyncReadExt;
 
 use crate::resp_client::{Reply, Resp, bulk, encode, ok};
 use crate::support::Running;

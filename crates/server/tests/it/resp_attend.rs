@@ -59,12 +59,12 @@ async fn a_tracked_key_is_invalidated_by_writes_over_any_protocol() {
         .run(&["EVAL", "return redis.call('get', KEYS[1])", "1", "b"])
         .await;
     other.line("MSET a 5 b 5").await;
-    let mut told = Vec::new();
-    while told.len() < 2 {
-        told.extend(changed(&mut client).await.items().to_vec());
+    let mut invalidated = Vec::new();
+    while invalidated.len() < 2 {
+        invalidated.extend(changed(&mut client).await.items().to_vec());
     }
-    told.sort_by_key(Reply::text);
-    assert_eq!(told, [bulk("a"), bulk("b")]);
+    invalidated.sort_by_key(Reply::text);
+    assert_eq!(invalidated, [bulk("a"), bulk("b")]);
     client.line("GET a").await;
     other.line("FLUSHALL").await;
     assert_eq!(changed(&mut client).await, Reply::Null);

@@ -193,7 +193,7 @@ async fn replay(name: &str, server: &Running, steps: &[Step], piece: usize) {
         }
         for reply in *replies {
             loop {
-                let told = || String::from_utf8_lossy(&got).into_owned();
+                let describe = || String::from_utf8_lossy(&got).into_owned();
                 match fits(reply, &got) {
                     Ok(Some(used)) => {
                         got.drain(..used);
@@ -205,7 +205,7 @@ async fn replay(name: &str, server: &Running, steps: &[Step], piece: usize) {
                         let read = tokio::time::timeout(limit, reading).await;
                         assert_ne!(read.expect("no answer").unwrap(), 0, "{name}: closed");
                     }
-                    Err(()) => panic!("{name}: {sent:?}: wanted {reply:?}, got {:?}", told()),
+                    Err(()) => panic!("{name}: {sent:?}: wanted {reply:?}, got {:?}", describe()),
                 }
             }
         }

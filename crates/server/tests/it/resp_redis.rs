@@ -492,19 +492,25 @@ async fn compare(seed: u64, commands: usize, version: u8, redis: &Redis, server:
         let words = choice.command();
         let texts: Vec<&str> = words.iter().map(String::as_str).collect();
         let (a, b) = (ours.run(&texts).await, theirs.run(&texts).await);
-        let told = || format!("seed {seed}, command {number}: {words:?}: ours {a:?}, theirs {b:?}");
+        let describe =
+            || format!("seed {seed}, command {number}: {words:?}: ours {a:?}, theirs {b:?}");
         match (&a, &b, words[0].as_str()) {
             (Reply::Array(x), Reply::Array(y), "EXEC") => {
                 let list = queued.take().unwrap();
-                assert_eq!((x.len(), y.len()), (list.len(), list.len()), "{}", told());
+                assert_eq!(
+                    (x.len(), y.len()),
+                    (list.len(), list.len()),
+                    "{}",
+                    describe()
+                );
                 for ((x, y), words) in x.iter().zip(y).zip(&list) {
-                    assert!(same(words, x, y), "within EXEC, {words:?}: {}", told());
+                    assert!(same(words, x, y), "within EXEC, {words:?}: {}", describe());
                 }
             }
             _ => {
                 if !same(&words, &a, &b) {
                     // The servers' state may still agree, so collect a few more differences before failing.
-                    differences.push(told());
+                    differences.push(describe());
                     assert!(differences.len() < 8, "{differences:#?}");
                 }
                 if a == Reply::Simple("QUEUED".into()) {

@@ -77,11 +77,11 @@ async fn a_stalled_connection_resumes_when_memory_is_released() {
     let value = vec![b'v'; PIECE];
     assert_eq!(server.put("/v1/keys/a", &value).await.status, 204);
     // Reserve all of the budget except 1 MiB, which is left for one more request.
-    let most = server.service.limits().inflight_bytes - (1 << 20);
+    let reserved = server.service.limits().inflight_bytes - (1 << 20);
     let taken = server
         .service
         .budget()
-        .reserve_body(usize::try_from(most).unwrap());
+        .reserve_body(usize::try_from(reserved).unwrap());
     let request = format!(
         "GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nX-Padding: {}\r\n\r\n",
         "x".repeat(PIECE)

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::Running;
+use crate::support::{Running, until};
 
 /// A streamed response, read line by line as it arrives.
 struct Lines {

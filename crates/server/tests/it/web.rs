@@ -72,17 +72,17 @@ async fn pages_of_named_origins_may_use_the_api() {
             ("access-control-request-headers", "authorization, if-match"),
         ]
     };
-    let told = server
+    let response = server
         .send("OPTIONS", "/v1/keys/k", &asks(PAGE, "PUT"), b"")
         .await;
-    assert_eq!(told.status, 204);
-    assert_eq!(told.header("access-control-allow-origin"), Some(PAGE));
-    let methods = told.header("access-control-allow-methods").unwrap();
+    assert_eq!(response.status, 204);
+    assert_eq!(response.header("access-control-allow-origin"), Some(PAGE));
+    let methods = response.header("access-control-allow-methods").unwrap();
     assert!(
         methods.contains("PUT") && methods.contains("DELETE"),
         "{methods}"
     );
-    let headers = told.header("access-control-allow-headers");
+    let headers = response.header("access-control-allow-headers");
     assert_eq!(headers, Some("authorization, if-match"));
 
     let put = server
@@ -119,8 +119,8 @@ async fn the_origin_is_checked_before_credentials() {
     let server = Running::start_with(set).await;
     let page = ("origin", "http://localhost:3000");
     let asks = [page, ("access-control-request-method", "GET")];
-    let told = server.send("OPTIONS", "/v1/keys/k", &asks, b"").await;
-    assert_eq!(told.status, 204);
+    let response = server.send("OPTIONS", "/v1/keys/k", &asks, b"").await;
+    assert_eq!(response.status, 204);
     let refused = server.send("GET", "/v1/keys/k", &[page], b"").await;
     assert!(refused.header("access-control-allow-origin").is_some());
     refused.problem(401, "unauthenticated");

@@ -34,7 +34,7 @@ struct Identity {
     name: Arc<str>,
     user: Arc<User>,
     grants: Vec<Grant>,
-    is_free: bool,
+    has_all_rights: bool,
     is_admin: bool,
     scopes: RwLock<Vec<(Box<str>, Scope)>>,
 }
@@ -62,16 +62,16 @@ impl Caller {
     /// A user with the given grants, which must include those of its roles.
     pub fn of(name: &str, user: Arc<User>, grants: Vec<Grant>) -> Self {
         let all = Right::ALL.map(Grant::everywhere);
-        let is_free = all.iter().all(|grant| grants.contains(grant));
-        let known = Identity {
+        let has_all_rights = all.iter().all(|grant| grants.contains(grant));
+        let identity = Identity {
             is_admin: grants.contains(&Grant::everywhere(Right::Admin)),
             name: name.into(),
             user,
             grants,
-            is_free,
+            has_all_rights,
             scopes: RwLock::default(),
         };
-        Self(Some(Arc::new(known)), None)
+        Self(Some(Arc::new(identity)), None)
     }
 
     /// Returns a copy of this caller that is bound to a credential.
@@ -91,7 +91,7 @@ impl Caller {
 
     /// The user name, or `default` when access control is off, as in Redis.
     pub fn name(&self) -> &str {
-        self.0.as_ref().map_or("default", |known| &known.name)
+        self.0.as_ref().map_or("default", |identity| &identity.name)
     }
 
     /// Another node of the cluster, or a node that asks to join.
@@ -101,18 +101,20 @@ impl Caller {
 
     /// Whether the caller is a node; see [`Caller::node`].
     pub fn is_node(&self) -> bool {
-        self.0.as_ref().is_some_and(|known| &*known.name == NODE)
+        self.0
+            .as_ref()
+            .is_some_and(|identity| &*identity.name == NODE)
     }
 
     /// Encodes the name and grants for another node, which trusts this node.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let Some(known) = &self.0 else {
+        let Some(identity) = &self.0 else {
             return put_u8(out, 0);
         };
         put_u8(out, 1);
-        put_bytes(out, known.name.as_bytes());
-        put_varint_u64(out, known.grants.len() as u64);
-        for grant in &known.grants {
+        put_bytes(out, identity.name.as_bytes());
+        put_varint_u64(out, identity.grants.len() as u64);
+        for grant in &identity.grants {
             put_bytes(out, grant.to_string().as_bytes());
         }
     }
@@ -133,7 +135,7 @@ impl Caller {
 
     /// The user's record, or `None` when access control is off.
     pub fn user(&self) -> Option<&User> {
-        self.0.as_ref().map(|known| &*known.user)
+        self.0.as_ref().map(|identity| &*identity.user)
     }
 
     /// Whether the user has command rules or channel patterns that apply. [`Caller::encode`] omits both.
@@ -147,9 +149,9 @@ impl Caller {
     pub fn covers(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (None, _) => true,
-            (Some(this), None) => this.is_free && this.user.commands.is_empty(),
+            (Some(this), None) => this.has_all_rights && this.user.commands.is_empty(),
             (Some(this), Some(other)) => {
-                let has = |grant| this.is_free || this.grants.contains(grant);
+                let has = |grant| this.has_all_rights || this.grants.contains(grant);
                 this.user.commands == other.user.commands && other.grants.iter().all(has)
             }
         }
@@ -157,18 +159,21 @@ impl Caller {
 
     /// Whether the caller has every permission in every namespace.
     pub fn is_unrestricted(&self) -> bool {
-        self.0.as_ref().is_none_or(|known| known.is_free)
+        self.0
+            .as_ref()
+            .is_none_or(|identity| identity.has_all_rights)
     }
 
     /// Whether the caller has this right on any key.
     pub(crate) fn has_anywhere(&self, right: Right) -> bool {
-        let has = |known: &Arc<Identity>| known.grants.iter().any(|grant| grant.right == right);
+        let has =
+            |identity: &Arc<Identity>| identity.grants.iter().any(|grant| grant.right == right);
         self.0.as_ref().is_none_or(has)
     }
 
     /// Whether the caller has the permission `admin` everywhere.
     pub fn is_admin(&self) -> bool {
-        self.0.as_ref().is_none_or(|known| known.is_admin)
+        self.0.as_ref().is_none_or(|identity| identity.is_admin)
     }
 
     /// The caller's permissions in a namespace.
@@ -176,7 +181,7 @@ impl Caller {
     pub fn scope(&self, namespace: &str) -> Scope {
         match &self.0 {
             None => Scope::EVERYTHING,
-            Some(known) => known.scope(namespace),
+            Some(identity) => identity.scope(namespace),
         }
     }
 
@@ -185,23 +190,23 @@ impl Caller {
     /// # Errors
     /// Permission denied.
     pub fn require_global(&self, right: Right) -> Result<()> {
-        let Some(known) = &self.0 else {
+        let Some(identity) = &self.0 else {
             return Ok(());
         };
-        if known.is_free || known.grants.contains(&Grant::everywhere(right)) {
+        if identity.has_all_rights || identity.grants.contains(&Grant::everywhere(right)) {
             return Ok(());
         }
         let what = match right {
             Right::Admin => "administer the server".to_owned(),
             right => format!("{right} in every namespace"),
         };
-        Err(Error::denied(format!("{} may not {what}", known.name)))
+        Err(Error::denied(format!("{} may not {what}", identity.name)))
     }
 }
 
 impl Identity {
     fn scope(&self, namespace: &str) -> Scope {
-        if self.is_free {
+        if self.has_all_rights {
             return Scope::EVERYTHING;
         }
         let of = |scopes: &[(Box<str>, Scope)]| {

@@ -68,8 +68,8 @@ impl Grant {
     /// # Errors
     /// A message that quotes the invalid text.
     pub fn parse(text: &str) -> std::result::Result<Self, String> {
-        let (name, place) = match text.split_once(':') {
-            Some((name, place)) => (name, Some(place)),
+        let (name, target) = match text.split_once(':') {
+            Some((name, target)) => (name, Some(target)),
             None => (text, None),
         };
         let Some(right) = Right::ALL.into_iter().find(|right| right.name() == name) else {
@@ -78,13 +78,13 @@ impl Grant {
                  :NAMESPACE or :NAMESPACE/PREFIX"
             ));
         };
-        let Some(place) = place else {
+        let Some(target) = target else {
             return Ok(Self::everywhere(right));
         };
         let decode = |part: &str| {
             firn_api::text::percent_decode(part).map_err(|error| format!("{text:?}: {error}"))
         };
-        let (namespace, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let (namespace, prefix) = target.split_once('/').unwrap_or((target, ""));
         let namespace = String::from_utf8(decode(namespace)?)
             .map_err(|_| format!("{text:?}: the namespace name is not valid UTF-8"))?;
         let prefix = decode(prefix)?;

@@ -51,12 +51,12 @@ impl Service {
     /// Namespace not found, I/O.
     pub async fn compact(&self, namespace: &str, range: Range) -> Result<()> {
         self.scope_of(namespace)?.need_admin()?;
-        let (service, place) = (self.clone(), self.scoped_namespace(namespace)?);
+        let (service, scoped) = (self.clone(), self.scoped_namespace(namespace)?);
         self.blocking(move || {
             let (start, end) = (range.start.as_deref(), range.end.as_deref());
             Ok(service
                 .engine()
-                .compact_range(&place.namespace, start, end)?)
+                .compact_range(&scoped.namespace, start, end)?)
         })
         .await
     }

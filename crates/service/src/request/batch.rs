@@ -123,8 +123,8 @@ impl Service {
             .commit(bytes, has_conditions, durability, move || {
                 let all = bytes + resolved.len() * OPERATION_BYTES;
                 let mut batch = Batch::with_capacity(all);
-                for (index, (op, place)) in resolved.iter().enumerate() {
-                    op.add_to(&mut batch, place).map_err(|e| e.at(index))?;
+                for (index, (op, scoped)) in resolved.iter().enumerate() {
+                    op.add_to(&mut batch, scoped).map_err(|e| e.at(index))?;
                 }
                 Ok(batch)
             })
@@ -210,16 +210,16 @@ impl Action {
 }
 
 impl Op {
-    fn add_to(&self, batch: &mut Batch, place: &ScopedNamespace) -> Result<()> {
+    fn add_to(&self, batch: &mut Batch, scoped: &ScopedNamespace) -> Result<()> {
         if let Some(condition) = self.condition {
-            batch.require(place, &self.key, condition.to_engine())?;
+            batch.require(scoped, &self.key, condition.to_engine())?;
         }
         match &self.action {
-            Action::Put { value, expiry } => batch.put(place, &self.key, value, *expiry),
-            Action::Delete => batch.delete(place, &self.key),
+            Action::Put { value, expiry } => batch.put(scoped, &self.key, value, *expiry),
+            Action::Delete => batch.delete(scoped, &self.key),
             Action::DeleteRange(range) => {
                 let start = range.start.as_deref().unwrap_or_default();
-                batch.delete_range(place, start, range.end.as_deref())
+                batch.delete_range(scoped, start, range.end.as_deref())
             }
             Action::Check => Ok(()),
         }

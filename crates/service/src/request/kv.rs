@@ -118,8 +118,8 @@ impl Service {
                 .read_replicated(&**node, consistency, namespace, false, work)
                 .await;
         }
-        let (core, place) = (Core::clone(self), self.scoped_namespace(namespace)?);
-        self.blocking(move || core.multi_get_now(&core.engine(), &place.namespace, keys))
+        let (core, scoped) = (Core::clone(self), self.scoped_namespace(namespace)?);
+        self.blocking(move || core.multi_get_now(&core.engine(), &scoped.namespace, keys))
             .await
     }
 
@@ -180,8 +180,8 @@ impl Service {
             self.limits(),
             write.value.as_ref().map_or(0, Bytes::len) as u64,
         )?;
-        let place = self.place_to_write(namespace).await?;
-        place.need(Right::Write, &write.key)?;
+        let scoped = self.place_to_write(namespace).await?;
+        scoped.need(Right::Write, &write.key)?;
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();
         let durability = self.effective_durability(write.durability);
@@ -189,11 +189,11 @@ impl Service {
             .commit(bytes, has_condition, durability, move || {
                 let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES);
                 if let Some(condition) = write.condition {
-                    batch.require(&place, &write.key, condition.to_engine())?;
+                    batch.require(&scoped, &write.key, condition.to_engine())?;
                 }
                 match &write.value {
-                    Some(value) => batch.put(&place, &write.key, value, write.expiry)?,
-                    None => batch.delete(&place, &write.key)?,
+                    Some(value) => batch.put(&scoped, &write.key, value, write.expiry)?,
+                    None => batch.delete(&scoped, &write.key)?,
                 }
                 Ok(batch)
             })

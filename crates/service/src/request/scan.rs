@@ -203,7 +203,7 @@ impl Service {
     fn walk<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
         let scope = self.scope_of(&query.namespace)?;
         let namespace = self.inner.store.namespace(&query.namespace)?;
-        let place = ScopedNamespace { namespace, scope };
+        let scoped = ScopedNamespace { namespace, scope };
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
             limits::key(self.limits(), bound)?;
         }
@@ -226,11 +226,11 @@ impl Service {
             keys_only: query.keys_only,
         };
         let (steps, shown) = match query.keys_only {
-            true => (self.iter_range(&place, options, Vec::new())?, None),
+            true => (self.iter_range(&scoped, options, Vec::new())?, None),
             false => {
-                let frozen = self.freeze(&place)?;
-                let steps = self.iter_snapshot(&place, options, &frozen)?;
-                (steps, Some(SnapshotDumper::new(self, &place, frozen)))
+                let frozen = self.freeze(&scoped)?;
+                let steps = self.iter_snapshot(&scoped, options, &frozen)?;
+                (steps, Some(SnapshotDumper::new(self, &scoped, frozen)))
             }
         };
         Ok(RangeScan {

@@ -118,7 +118,7 @@ pub struct Feed<S> {
     /// without gaps or duplicates.
     progress: u64,
     permit: Permit,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Permit {
@@ -210,11 +210,11 @@ impl<S: Sink> Feed<S> {
 
     /// Resolves when there may be more than the last [`Feed::fill`] found.
     pub async fn changed(&self) {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.watch.on_ready(Box::new(move || {
-            let _ = tell.send(());
+            let _ = sender.send(());
         }));
-        let _ = told.await;
+        let _ = receiver.await;
     }
 }
 
@@ -372,7 +372,7 @@ impl Service {
                 watch,
                 batch: None,
                 permit,
-                _place: place,
+                _permit: place,
             })
         })
         .await

@@ -92,7 +92,7 @@ struct Cloud {
 /// Omits the credentials, which the library's `Debug` output would show.
 impl fmt::Debug for Cloud {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let address = &self.opened.place.address;
+        let address = &self.opened.context.address;
         f.debug_tuple("Cloud").field(address).finish()
     }
 }
@@ -118,7 +118,7 @@ impl Cloud {
     }
 
     fn explain(&self, error: &StoreError) -> Error {
-        self.opened.place.explain(error)
+        self.opened.context.explain(error)
     }
 
     /// Whether an error means only that the object does not exist.
@@ -271,7 +271,7 @@ impl Storage for Cloud {
                     continue;
                 };
                 if name <= last.as_str() {
-                    let address = &self.opened.place.address;
+                    let address = &self.opened.context.address;
                     return Err(Error::Usage(format!(
                         "{address}: the server lists objects out of order (`{name}` after `{last}`), as S3 directory \
                          buckets do: use a general purpose bucket"

@@ -35,7 +35,7 @@ pub(super) struct StoreClient {
     pub(super) single: Option<Arc<dyn ObjectStore>>,
     /// Prefix of all object names.
     pub(super) base: Path,
-    pub(super) place: ErrorContext,
+    pub(super) context: ErrorContext,
 }
 
 /// Environment variables. An empty value counts as unset.
@@ -163,7 +163,7 @@ pub(super) fn open(address: &str, variables: &[(String, String)]) -> Result<Stor
         store,
         single,
         base,
-        place: ErrorContext {
+        context: ErrorContext {
             address,
             variables: names,
         },

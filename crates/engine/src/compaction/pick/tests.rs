@@ -349,7 +349,7 @@ fn read_debt_triggers_a_compaction_once_it_exceeds_the_cost() {
     let mut apart = files.clone();
     apart[0].1.largest = b"b"[..].into();
     assert!(pick_for(&apart, joined).is_none());
-    let most = PickOptions {
+    let extreme = PickOptions {
         base_bytes: 38 << 20,
         sstable_bytes: 1 << 40,
         read_debt: joined,
@@ -358,7 +358,7 @@ fn read_debt_triggers_a_compaction_once_it_exceeds_the_cost() {
     let mut much = files.clone();
     much[2].1.file_bytes = 30 << 20;
     assert_eq!(pick_for(&much, joined).unwrap().output_level, 0);
-    assert!(pick(&build(&much).unwrap(), &most, SeqNo::MAX).is_none());
+    assert!(pick(&build(&much).unwrap(), &extreme, SeqNo::MAX).is_none());
     let price = JOB_BYTES + (120 << 20);
     assert_eq!(pick_for(&files, price - 1).unwrap().output_level, 0);
     let plan = pick_for(&files, price).unwrap();

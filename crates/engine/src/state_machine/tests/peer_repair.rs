@@ -33,12 +33,12 @@ fn has_damages(node: &Node) -> bool {
 }
 
 /// Fetches the data of the damaged ranges from `other`, in small pages.
-fn views(other: &Node, damage: &Damage, most: usize) -> Result<Vec<RangeView>, Error> {
+fn views(other: &Node, damage: &Damage, limit: usize) -> Result<Vec<RangeView>, Error> {
     let mut views = Vec::new();
     for range in &damage.ranges {
         let mut rest = Some(range.clone());
         while let Some(range) = rest.take() {
-            let view = other.db.view(damage.namespace, range.clone(), most)?;
+            let view = other.db.view(damage.namespace, range.clone(), limit)?;
             let next = view.next.clone();
             rest = next.map(|start| KeyRange { start, ..range });
             views.push(view);
@@ -415,9 +415,9 @@ fn a_view_of_deleted_keys_is_paginated() {
 
 /// Collects the events about failed repairs.
 #[derive(Default)]
-struct Told(Mutex<Vec<String>>);
+struct Reported(Mutex<Vec<String>>);
 
-impl EventListener for Told {
+impl EventListener for Reported {
     fn on_event(&self, event: &Event) {
         if let Event::TableNotRefilled { .. } = event {
             self.0.lock().push(event.to_string());
@@ -428,8 +428,8 @@ impl EventListener for Told {
 #[test]
 fn each_reason_for_a_failed_repair_is_reported_once() {
     let (node, _, _, path) = two_copies();
-    let told = Arc::new(Told::default());
-    node.db.set_listener(Arc::clone(&told) as _);
+    let reported = Arc::new(Reported::default());
+    node.db.set_listener(Arc::clone(&reported) as _);
     node.disk.flip_bit(&path, 30, 1).unwrap();
     assert!(!node.db.verify().unwrap().is_clean());
     let damage = node.db.damages().unwrap().remove(0);
@@ -441,9 +441,9 @@ fn each_reason_for_a_failed_repair_is_reported_once() {
         ..damage
     };
     node.db.note_not_refilled(&gone, "one");
-    let told = told.0.lock();
-    assert_eq!(told.len(), 3, "{told:?}");
-    assert!(told[0].contains(&*path.to_string_lossy()) && told[0].ends_with(": one"));
+    let reported = reported.0.lock();
+    assert_eq!(reported.len(), 3, "{reported:?}");
+    assert!(reported[0].contains(&*path.to_string_lossy()) && reported[0].ends_with(": one"));
 }
 
 #[test]

@@ -221,9 +221,9 @@ proptest! {
             encoded.push(0);
             prop_assert_eq!(BlobPointer::decode(&encoded), None);
         }
-        let mut told = 0;
-        prop_assert_eq!(blob.verify(&mut |n| told += n).unwrap(), values.len() as u64);
-        prop_assert_eq!(told, summary.file_bytes);
+        let mut reported = 0;
+        prop_assert_eq!(blob.verify(&mut |n| reported += n).unwrap(), values.len() as u64);
+        prop_assert_eq!(reported, summary.file_bytes);
     }
 
     #[test]

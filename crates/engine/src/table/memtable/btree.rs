@@ -505,9 +505,9 @@ impl<const L: usize, const I: usize> Tree<L, I> {
                 link = child;
             }
             let leaf = self.leaf(link);
-            let place = leaf.find(leaf.order.load(Ordering::Acquire), key);
-            match place {
-                Some(place) if self.leaf_unchanged(link) => return Some(place.found?.1),
+            let position = leaf.find(leaf.order.load(Ordering::Acquire), key);
+            match position {
+                Some(position) if self.leaf_unchanged(link) => return Some(position.found?.1),
                 _ => before_retry(),
             }
         }
@@ -685,18 +685,18 @@ impl<const L: usize, const I: usize> Tree<L, I> {
         }
         let leaf = self.leaf(link);
         let order = leaf.order.load(Ordering::Relaxed);
-        let Some(place) = leaf.find(order, key) else {
+        let Some(position) = leaf.find(order, key) else {
             // Not reached: every slot that `order` names is filled.
             return false;
         };
-        if let Some((slot, head)) = place.found {
+        if let Some((slot, head)) = position.found {
             return self.insert_version(writer, &leaf.entry[slot], head, trailer, value);
         }
         let entry = writer.arena.alloc_unlinked(key, trailer, value);
         if order_len(order) < L {
-            leaf.push(order, place.rank, key, entry);
+            leaf.push(order, position.rank, key, entry);
         } else {
-            self.split(writer, &path[..height], link, place.rank, entry);
+            self.split(writer, &path[..height], link, position.rank, entry);
         }
         self.count_key();
         true
@@ -899,8 +899,8 @@ impl<const L: usize, const I: usize> Tree<L, I> {
             (link_to_leaf(left), first.raw(), leaf_link, false)
         } else {
             let mut all = [entry; MAX_LEAF + 1];
-            for place in (0..L).filter_map(|i| Some((i, leaf.at(order, i)?))) {
-                all[place.0 + usize::from(place.0 >= rank)] = place.1.raw();
+            for position in (0..L).filter_map(|i| Some((i, leaf.at(order, i)?))) {
+                all[position.0 + usize::from(position.0 >= rank)] = position.1.raw();
             }
             let middle = L.div_ceil(2);
             let separator = self.entry(all[middle]);

@@ -177,13 +177,13 @@ fn run<const L: usize, const I: usize>(steps: Vec<Step>) {
     let mut keys: Vec<Vec<u8>> = model.into_keys().map(|(key, _)| key).collect();
     keys.extend((0..8_u8).map(|byte| vec![byte; 3]));
     let keys: Vec<&[u8]> = keys.iter().rev().map(Vec::as_slice).collect();
-    let mut told = 0;
+    let mut reported = 0;
     tree.heads(&keys, &mut Vec::new(), |at, head| {
         let one = tree.head(keys[at]).map(super::arena::Entry::raw);
         assert_eq!(head.map(super::arena::Entry::raw), one);
-        told += 1;
+        reported += 1;
     });
-    assert_eq!(told, keys.len());
+    assert_eq!(reported, keys.len());
 }
 
 /// Checks every entry by forward scan, backward scan and point read.
@@ -433,13 +433,13 @@ fn stress<const L: usize, const I: usize>(writers: u64, keys_each: u64) {
                         wanted.extend(some.map(|n| key_of(writer, n)));
                     }
                     let keys: Vec<&[u8]> = wanted.iter().map(Vec::as_slice).collect();
-                    let mut told = 0;
+                    let mut reported = 0;
                     tree.heads(&keys, &mut Vec::new(), |at, head| {
                         let entry = head.expect("announced");
                         assert_eq!((entry.key(), entry.value()), (keys[at], keys[at]));
-                        told += 1;
+                        reported += 1;
                     });
-                    assert_eq!(told, keys.len());
+                    assert_eq!(reported, keys.len());
                     let counts: Vec<_> = announced
                         .iter()
                         .map(|a| a.load(Ordering::Acquire))
@@ -531,11 +531,11 @@ fn check_load(entries: &[(Vec<u8>, u64, Vec<u8>)], run: usize) {
     assert!(loaded.is_empty());
     loader.finish(runs);
     assert_eq!(contents(&loaded), contents(&inserted));
-    let figures = |m: &Memtable| {
+    let stats = |m: &Memtable| {
         let counts = (m.entry_count(), m.key_count(), m.tombstone_count());
         (counts, m.min_seqno(), m.max_seqno())
     };
-    assert_eq!(figures(&loaded), figures(&inserted));
+    assert_eq!(stats(&loaded), stats(&inserted));
     // Every version is found, and the loaded memtable accepts further inserts.
     for (key, seqno, _) in entries {
         let snapshot = SeqNo(*seqno);

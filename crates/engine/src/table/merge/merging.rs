@@ -230,12 +230,12 @@ impl<I: InternalIterator> MergingIter<I> {
             }
     }
 
-    /// Reinserts the child at index `place` of `order` among the later children, after it has moved.
+    /// Reinserts the child at index `rank` of `order` among the later children, after it has moved.
     #[inline]
-    fn requeue(&mut self, place: usize) {
-        let child = self.order[place].child as usize;
+    fn requeue(&mut self, rank: usize) {
+        let child = self.order[rank].child as usize;
         if !self.children[child].valid() {
-            self.order.remove(place);
+            self.order.remove(rank);
         } else {
             // Check `is_empty` first: a `memcmp` that uses masked loads takes a slow CPU path on the dangling pointer
             // of an empty vector.
@@ -243,7 +243,7 @@ impl<I: InternalIterator> MergingIter<I> {
                 self.find_common();
             }
             let moved = self.slot(child);
-            let mut free = place;
+            let mut free = rank;
             while let Some(&next) = self.order.get(free + 1)
                 && self.comes_before(next, moved)
             {
@@ -279,8 +279,8 @@ impl<I: InternalIterator> MergingIter<I> {
                     .take_while(|(a, b)| a == b)
                     .count()
             };
-            let most = first.len().min(MAX_COMMON_BYTES);
-            let len = keys.fold(most, shared).saturating_sub(SLACK_BYTES);
+            let max_len = first.len().min(MAX_COMMON_BYTES);
+            let len = keys.fold(max_len, shared).saturating_sub(SLACK_BYTES);
             self.common
                 .extend_from_slice(first.get(..len).unwrap_or_default());
         }
@@ -667,11 +667,11 @@ impl<I: InternalIterator> InternalIterator for MergingIter<I> {
         {
             same += 1;
         }
-        for place in (0..same).rev() {
-            let child = self.order[place].child as usize;
+        for rank in (0..same).rev() {
+            let child = self.order[rank].child as usize;
             let moved = self.children[child].next_key();
             self.check(moved)?;
-            self.requeue(place);
+            self.requeue(rank);
         }
         self.skip_deleted()
     }

@@ -122,7 +122,7 @@ pub(crate) enum Moves {
 }
 
 impl Moves {
-    pub(crate) fn strategy(most: usize) -> impl Strategy<Value = Vec<Moves>> {
+    pub(crate) fn strategy(max_len: usize) -> impl Strategy<Value = Vec<Moves>> {
         let one = prop_oneof![
             1 => Just(Self::First),
             1 => Just(Self::Last),
@@ -132,7 +132,7 @@ impl Moves {
             8 => Just(Self::Prev),
             4 => Just(Self::NextKey),
         ];
-        proptest::collection::vec(one, 0..most)
+        proptest::collection::vec(one, 0..max_len)
     }
 }
 
@@ -146,8 +146,8 @@ pub(crate) fn key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Entries in internal order with different sequence numbers.
-pub(crate) fn entries(most: usize) -> impl Strategy<Value = Vec<Entry>> {
-    proptest::collection::vec((key(), any::<bool>()), 0..most).prop_map(|list| {
+pub(crate) fn entries(max_len: usize) -> impl Strategy<Value = Vec<Entry>> {
+    proptest::collection::vec((key(), any::<bool>()), 0..max_len).prop_map(|list| {
         let mut entries: Vec<_> = list
             .into_iter()
             .enumerate()
@@ -255,8 +255,8 @@ pub(crate) struct Seen {
     pub(crate) expires_at_ms: Option<u64>,
 }
 
-/// Generates up to `most` writes, `range_deletes` percent of which are range deletes. Expiry times are in 0..10.
-pub(crate) fn history(most: usize, range_deletes: u32) -> impl Strategy<Value = History> {
+/// Generates up to `max_len` writes, `range_deletes` percent of which are range deletes. Expiry times are in 0..10.
+pub(crate) fn history(max_len: usize, range_deletes: u32) -> impl Strategy<Value = History> {
     let kind = prop_oneof![
         3 => Just(Kind::Put),
         1 => Just(Kind::BlobPut),
@@ -265,7 +265,7 @@ pub(crate) fn history(most: usize, range_deletes: u32) -> impl Strategy<Value = 
         1 => Just(Kind::BlobPutExpiring),
     ];
     let write = (0u32..100, key(), key(), kind, 0u64..10);
-    proptest::collection::vec(write, 0..most).prop_map(move |writes| {
+    proptest::collection::vec(write, 0..max_len).prop_map(move |writes| {
         let mut history = History {
             last: writes.len() as u64,
             ..History::default()

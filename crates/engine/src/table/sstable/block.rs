@@ -364,8 +364,8 @@ impl Layout {
             self.seqno as u32,
             (self.seqno >> 32) as u32,
         ];
-        for (place, number) in image.as_chunks_mut::<4>().0.iter_mut().zip(numbers) {
-            *place = number.to_le_bytes();
+        for (slot, number) in image.as_chunks_mut::<4>().0.iter_mut().zip(numbers) {
+            *slot = number.to_le_bytes();
         }
     }
 
@@ -636,7 +636,7 @@ fn build_index(
     let mut left = 0;
     let mut max_shared = 0;
     let mut restart_prefix = 0;
-    for (place, (shared, suffix_len, value_len)) in index.iter_mut().zip(lengths) {
+    for (slot, (shared, suffix_len, value_len)) in index.iter_mut().zip(lengths) {
         let prefix;
         let end = offset + suffix_len + value_len;
         if end > bytes.len() {
@@ -668,7 +668,7 @@ fn build_index(
             };
         }
         left -= 1;
-        *place = (u64::from(prefix) << 32 | offset as u64).to_le_bytes();
+        *slot = (u64::from(prefix) << 32 | offset as u64).to_le_bytes();
         offset = end;
     }
     if offset != bytes.len() {
@@ -689,8 +689,8 @@ pub(crate) struct View<'a> {
 
 /// Extracts the key bytes from an index element.
 #[inline]
-fn prefix_in(place: &[u8; 8]) -> u32 {
-    (u64::from_le_bytes(*place) >> 32) as u32
+fn prefix_in(slot: &[u8; 8]) -> u32 {
+    (u64::from_le_bytes(*slot) >> 32) as u32
 }
 
 /// The start and end of an entry's value, as offsets into the image.

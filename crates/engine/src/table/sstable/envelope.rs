@@ -62,7 +62,7 @@ impl Compressor {
 
     /// Compresses `bytes`. Returns `None` if compression is off or saves too little.
     pub(crate) fn compress(&mut self, bytes: &[u8]) -> Option<(Compression, &[u8])> {
-        let most = bytes.len() - bytes.len() / 8;
+        let max_len = bytes.len() - bytes.len() / 8;
         let len = match self.compression {
             Compression::None => return None,
             Compression::Lz4 => {
@@ -86,7 +86,7 @@ impl Compressor {
             #[cfg(not(feature = "zstd"))]
             Compression::Zstd => return None,
         };
-        (len + 4 < most).then_some((self.compression, &self.out[..len]))
+        (len + 4 < max_len).then_some((self.compression, &self.out[..len]))
     }
 
     /// Appends the stored form of `bytes` to `out` and returns its length. `offset` is the block's file offset.

@@ -42,9 +42,9 @@ impl ExpiryHistogram {
         self.join(2 * STEPS);
     }
 
-    /// Merges the smallest adjacent steps until at most `most` remain.
-    fn join(&mut self, most: usize) {
-        while self.steps.len() > most {
+    /// Merges the smallest adjacent steps until at most `max_len` remain.
+    fn join(&mut self, max_len: usize) {
+        while self.steps.len() > max_len {
             let pairs = self.steps.windows(2).map(|pair| pair[0].1 + pair[1].1);
             let least = pairs.enumerate().min_by_key(|(_, bytes)| *bytes);
             let Some((at, bytes)) = least else { return };

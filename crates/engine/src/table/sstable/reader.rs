@@ -625,21 +625,21 @@ impl Table {
         }
         let mut walk = SalvageIter::new(parts);
         let mut error = None;
-        let mut told = 0;
+        let mut reported = 0;
         while error.is_none()
             && walk.next(&mut |e| {
                 error.get_or_insert(e);
             })
         {
-            if walk.bytes() > told {
-                progress(walk.bytes() - told);
-                told = walk.bytes();
+            if walk.bytes() > reported {
+                progress(walk.bytes() - reported);
+                reported = walk.bytes();
             }
         }
         if let Some(error) = error {
             return Err(error);
         }
-        progress(walk.bytes() - told);
+        progress(walk.bytes() - reported);
         Ok(TableCheck {
             entries: walk.entries(),
             blocks: walk.blocks(),

@@ -245,8 +245,8 @@ fn find_block(
     mut accept: impl FnMut(&[u8]) -> bool,
 ) -> Option<usize> {
     const WINDOW: usize = 64 << 10;
-    let most = usize::try_from(end.checked_sub(offset)?).unwrap_or(usize::MAX);
-    let most = most.min(MAX_BLOCK_BYTES + ENVELOPE_BYTES + 4);
+    let max_len = usize::try_from(end.checked_sub(offset)?).unwrap_or(usize::MAX);
+    let max_len = max_len.min(MAX_BLOCK_BYTES + ENVELOPE_BYTES + 4);
     let mut bytes = Vec::new();
     let mut crc = crc32c(&offset.to_le_bytes());
     let mut at = 0;
@@ -264,7 +264,7 @@ fn find_block(
             at += 1;
         }
         let have = bytes.len();
-        let want = most.min(have + WINDOW.max(have));
+        let want = max_len.min(have + WINDOW.max(have));
         if want <= have {
             return None;
         }
@@ -554,7 +554,7 @@ impl SalvageIter {
         if self.incomplete {
             return None;
         }
-        let said = self.parts.properties.as_ref()?;
+        let recorded = self.parts.properties.as_ref()?;
         let tombstones = self.parts.range_tombstones.as_ref()?;
         for tombstone in tombstones.iter_raw() {
             let seqno = tombstone.seqno;
@@ -562,16 +562,16 @@ impl SalvageIter {
             self.seqnos = Some((least.min(seqno), greatest.max(seqno)));
         }
         let counted = &self.counted;
-        let keys_fit = match &said.keys {
+        let keys_fit = match &recorded.keys {
             Some((first, last)) => self.started && *first == self.first_key && *last == self.key,
             None => !self.started,
         };
         let fits = keys_fit
-            && self.seqnos == said.seqnos
-            && (counted.kinds, counted.key_count) == (said.kinds, said.key_count)
-            && counted.raw_key_bytes == said.raw_key_bytes
-            && counted.raw_value_bytes == said.raw_value_bytes
-            && counted.block_count == said.block_count;
+            && self.seqnos == recorded.seqnos
+            && (counted.kinds, counted.key_count) == (recorded.kinds, recorded.key_count)
+            && counted.raw_key_bytes == recorded.raw_key_bytes
+            && counted.raw_value_bytes == recorded.raw_value_bytes
+            && counted.block_count == recorded.block_count;
         let offset = self
             .parts
             .footer

@@ -285,10 +285,10 @@ proptest! {
             prop_assert_eq!(table.smallest(), &first.0[..]);
             prop_assert_eq!(table.largest(), (&last.0[..], false));
         }
-        let mut told = 0;
-        let check = table.verify(&mut |n| told += n).unwrap();
+        let mut reported = 0;
+        let check = table.verify(&mut |n| reported += n).unwrap();
         prop_assert_eq!((check.entries, check.bytes), (items.len() as u64, bytes.len() as u64));
-        prop_assert_eq!(told, check.bytes);
+        prop_assert_eq!(reported, check.bytes);
 
         let keys = items.iter().map(|item| &item.0[..]);
         let keys: Vec<&[u8]> = keys.chain(probes.iter().map(|(key, _)| &key[..])).collect();

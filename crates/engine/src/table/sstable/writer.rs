@@ -198,8 +198,8 @@ impl TableWriter {
         if !in_order {
             return Err(self.out_of_order(key, trailer));
         }
-        let most = BLOCK_GROWTH * self.options.block_bytes;
-        if self.block.len() + value.len() > most && !self.block.is_empty() {
+        let max_bytes = BLOCK_GROWTH * self.options.block_bytes;
+        if self.block.len() + value.len() > max_bytes && !self.block.is_empty() {
             // A large value gets a block of its own, not one with small entries in front.
             self.finish_block()?;
         }
@@ -239,7 +239,7 @@ impl TableWriter {
         self.max_seqno = self.max_seqno.max(trailer.seqno().0);
         let len = self.block.len();
         if len >= self.options.block_bytes
-            && (self.block.count() >= MIN_BLOCK_ENTRIES || len >= most)
+            && (self.block.count() >= MIN_BLOCK_ENTRIES || len >= max_bytes)
         {
             self.finish_block()?;
         }

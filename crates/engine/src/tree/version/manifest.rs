@@ -59,11 +59,14 @@ fn header(id: FileId) -> Vec<u8> {
 }
 
 fn frame_crc(id: FileId, offset: u64, payload: &[u8]) -> u32 {
-    let mut place = Vec::with_capacity(20);
-    put_u64(&mut place, id.0);
-    put_u64(&mut place, offset);
-    put_u32(&mut place, payload.len() as u32);
-    checksum::mask(checksum::crc32c_append(checksum::crc32c(&place), payload))
+    let mut position = Vec::with_capacity(20);
+    put_u64(&mut position, id.0);
+    put_u64(&mut position, offset);
+    put_u32(&mut position, payload.len() as u32);
+    checksum::mask(checksum::crc32c_append(
+        checksum::crc32c(&position),
+        payload,
+    ))
 }
 
 /// Appends the frame of `edit`, which will be at `offset` of manifest `id`.
@@ -362,13 +365,13 @@ mod tests {
         let mut want = b"FIRNMAN\0\x01\0\0\0\x07\0\0\0\0\0\0\0".to_vec();
         want.extend(checksum::mask(checksum::crc32c(&want)).to_le_bytes());
         for payload in payloads {
-            let place = [
+            let position = [
                 &7u64.to_le_bytes()[..],
                 &(want.len() as u64).to_le_bytes(),
                 &(payload.len() as u32).to_le_bytes(),
                 payload,
             ];
-            let crc = checksum::mask(checksum::crc32c(&place.concat()));
+            let crc = checksum::mask(checksum::crc32c(&position.concat()));
             want.extend((payload.len() as u32).to_le_bytes());
             want.extend(crc.to_le_bytes());
             want.extend(payload);

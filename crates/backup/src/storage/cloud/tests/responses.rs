@@ -71,7 +71,7 @@ const OBJECT: &str = "ETag: \"e\"\r\nLast-Modified: Mon, 21 Dec 2026 22:00:00 GM
 
 #[test]
 fn a_missing_object_is_no_missing_bucket() {
-    let (place, server) = bucket([
+    let (storage, server) = bucket([
         (
             "GET /b/p/x ",
             "404 Not Found",
@@ -85,8 +85,8 @@ fn a_missing_object_is_no_missing_bucket() {
             "<Error><Code>NoSuchBucket</Code></Error>",
         ),
     ]);
-    assert_eq!(place.get("x").unwrap(), None);
-    let detail = usage(place.get("x"));
+    assert_eq!(storage.get("x").unwrap(), None);
+    let detail = usage(storage.get("x"));
     assert!(
         detail.starts_with("s3://b/p: there is no such bucket"),
         "{detail}"
@@ -97,13 +97,13 @@ fn a_missing_object_is_no_missing_bucket() {
 #[test]
 fn rejected_credentials_are_not_retried() {
     let body = "<Error><Code>SignatureDoesNotMatch</Code><Message>It differs.</Message></Error>";
-    let (place, server) = bucket(Box::leak(Box::new([(
+    let (storage, server) = bucket(Box::leak(Box::new([(
         "PUT /b/p/x ",
         "403 Forbidden",
         "",
         body,
     )])));
-    let detail = usage(place.put("x", vec![1]));
+    let detail = usage(storage.put("x", vec![1]));
     let expected = "rejected the credentials (403, SignatureDoesNotMatch, It differs.): check AWS_ACCESS_KEY_ID";
     assert!(detail.contains(expected), "{detail}");
     server.join().unwrap();
@@ -111,12 +111,12 @@ fn rejected_credentials_are_not_retried() {
 
 #[test]
 fn transient_errors_are_retried() {
-    let (place, server) = bucket([
+    let (storage, server) = bucket([
         ("PUT /b/p/x ", "503 Slow Down", "", ""),
         ("PUT /b/p/x ", "", "", ""),
         ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
     ]);
-    place.put("x", vec![1]).unwrap();
+    storage.put("x", vec![1]).unwrap();
     server.join().unwrap();
 }
 
@@ -130,8 +130,8 @@ fn a_retried_create_recognizes_its_own_object() {
             ("PUT /b/p/x ", "412 Precondition Failed", "", ""),
             ("GET /b/p/x ", "200 OK", OBJECT, found),
         ];
-        let (place, server) = bucket(exchanges);
-        assert_eq!(place.create("x", b"mine".to_vec()).unwrap(), is_ours);
+        let (storage, server) = bucket(exchanges);
+        assert_eq!(storage.create("x", b"mine".to_vec()).unwrap(), is_ours);
         server.join().unwrap();
     }
 }
@@ -139,18 +139,18 @@ fn a_retried_create_recognizes_its_own_object() {
 #[test]
 fn a_conflicting_conditional_write_is_retried() {
     let conflict = "<Error><Code>ConditionalRequestConflict</Code></Error>";
-    let (place, server) = bucket([
+    let (storage, server) = bucket([
         ("HEAD /b/p/x ", "404 Not Found", "", ""),
         ("PUT /b/p/x ", "409 Conflict", "", conflict),
         ("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", ""),
     ]);
-    assert!(place.create("x", vec![1]).unwrap());
+    assert!(storage.create("x", vec![1]).unwrap());
     server.join().unwrap();
 }
 
 #[test]
 fn servers_without_conditional_writes_or_bulk_delete_work() {
-    let (place, server) = bucket([
+    let (storage, server) = bucket([
         ("HEAD /b/p/x ", "404 Not Found", "", ""),
         ("PUT /b/p/x ", "501 Not Implemented", "", ""),
         ("PUT /b/p/x ", "501 Not Implemented", "", ""),
@@ -159,9 +159,9 @@ fn servers_without_conditional_writes_or_bulk_delete_work() {
         ("DELETE /b/p/x ", "204 No Content", "", ""),
         ("DELETE /b/p/y ", "404 Not Found", "", ""),
     ]);
-    assert!(place.create("x", vec![1]).unwrap());
-    place.remove(&["x".into()]).unwrap();
-    place.remove(&["y".into()]).unwrap();
+    assert!(storage.create("x", vec![1]).unwrap());
+    storage.remove(&["x".into()]).unwrap();
+    storage.remove(&["y".into()]).unwrap();
     server.join().unwrap();
 }
 
@@ -182,8 +182,8 @@ fn google_gets_a_signed_token() {
         ),
         ("GOOGLE_BASE_URL", &endpoint),
     ];
-    let place = open("gs://b/p", &variables(&pairs)).unwrap();
-    assert_eq!(place.get("x").unwrap(), Some(b"object".to_vec()));
+    let storage = open("gs://b/p", &variables(&pairs)).unwrap();
+    assert_eq!(storage.get("x").unwrap(), Some(b"object".to_vec()));
     let head = server.join().unwrap().remove(0);
     let token = head
         .split_once("Bearer ")
@@ -199,15 +199,15 @@ fn google_gets_a_signed_token() {
 
 #[test]
 fn threads_of_a_runtime_may_use_and_drop_it() {
-    let (place, server) = bucket([("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", "")]);
+    let (storage, server) = bucket([("PUT /b/p/x ", "200 OK", "ETag: \"e\"\r\n", "")]);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
     runtime.block_on(async {
-        let other = place.clone();
+        let other = storage.clone();
         let put = tokio::task::spawn_blocking(move || other.put("x", vec![1]));
         put.await.unwrap().unwrap();
-        drop(place);
+        drop(storage);
     });
     server.join().unwrap();
 }
@@ -217,8 +217,8 @@ fn threads_of_a_runtime_may_use_and_drop_it() {
 fn retries_of_an_unreachable_server_end() {
     let (_held, port) = refusing();
     let clock = SystemClock::new();
-    let place = s3(&format!("http://127.0.0.1:{port}"));
-    let Err(Error::Storage(detail)) = place.put("x", vec![1]) else {
+    let storage = s3(&format!("http://127.0.0.1:{port}"));
+    let Err(Error::Storage(detail)) = storage.put("x", vec![1]) else {
         panic!("it is there");
     };
     assert!(detail.contains("cannot be reached: "), "{detail}");

@@ -24,75 +24,75 @@ fn given() -> (String, Vec<(String, String)>) {
     (bucket, variables)
 }
 
-fn list(place: &dyn Storage, folder: &str, after: Option<&str>, limit: usize) -> Vec<ObjectInfo> {
+fn list(storage: &dyn Storage, folder: &str, after: Option<&str>, limit: usize) -> Vec<ObjectInfo> {
     let mut found = Vec::new();
     let mut each = |object: ObjectInfo| {
         // The callback may use the destination during the listing.
         if found.is_empty() {
             assert_eq!(
-                place.get(&object.name).unwrap().unwrap().len() as u64,
+                storage.get(&object.name).unwrap().unwrap().len() as u64,
                 object.len
             );
         }
         found.push(object);
         Ok(found.len() < limit)
     };
-    place.list(folder, after, &mut each).unwrap();
+    storage.list(folder, after, &mut each).unwrap();
     found
 }
 
-fn exercise(place: &Arc<dyn Storage>) {
+fn exercise(storage: &Arc<dyn Storage>) {
     let names: Vec<_> = (0..2500)
         .map(|i| format!("many/{:02}/{i:04}", i / 100))
         .collect();
     for name in &names {
-        place.put(name, name.clone().into_bytes()).unwrap();
+        storage.put(name, name.clone().into_bytes()).unwrap();
     }
-    let found = list(&**place, "many", None, usize::MAX);
+    let found = list(&**storage, "many", None, usize::MAX);
     let found: Vec<_> = found.iter().map(|object| &object.name).collect();
     assert_eq!(found, names.iter().collect::<Vec<_>>());
     // List from an offset, stop early, and list a single folder.
-    let found = list(&**place, "many", Some(&names[1233]), usize::MAX);
+    let found = list(&**storage, "many", Some(&names[1233]), usize::MAX);
     assert_eq!((found.len(), &found[0].name), (1266, &names[1234]));
     assert_eq!(found[0].len, names[1234].len() as u64);
     assert!(found[0].modified_ms > 1_700_000_000_000);
-    assert_eq!(list(&**place, "many", None, 3).len(), 3);
-    assert_eq!(list(&**place, "many/07", None, usize::MAX).len(), 100);
-    assert!(list(&**place, "man", None, usize::MAX).is_empty());
+    assert_eq!(list(&**storage, "many", None, 3).len(), 3);
+    assert_eq!(list(&**storage, "many/07", None, usize::MAX).len(), 100);
+    assert!(list(&**storage, "man", None, usize::MAX).is_empty());
     let folders: Vec<_> = (0..25).map(|i| format!("many/{i:02}")).collect();
-    assert_eq!(place.folders("many").unwrap(), folders);
-    assert_eq!(place.folders("").unwrap(), ["many"]);
-    assert!(place.folders("none").unwrap().is_empty());
+    assert_eq!(storage.folders("many").unwrap(), folders);
+    assert_eq!(storage.folders("").unwrap(), ["many"]);
+    assert!(storage.folders("none").unwrap().is_empty());
     // Removing missing objects succeeds too.
     let mut gone = names;
     gone.push("many/none".into());
-    place.remove(&gone).unwrap();
-    assert!(list(&**place, "many", None, usize::MAX).is_empty());
+    storage.remove(&gone).unwrap();
+    assert!(list(&**storage, "many", None, usize::MAX).is_empty());
 
     let large: Vec<u8> = (0..20 << 20).map(|i: u32| (i ^ (i >> 9)) as u8).collect();
-    place.put("large", large.clone()).unwrap();
-    assert!(place.get("large").unwrap() == Some(large));
-    place.put("large", Vec::new()).unwrap();
-    assert_eq!(place.get("large").unwrap(), Some(Vec::new()));
-    assert_eq!(place.get("none").unwrap(), None);
-    assert!(place.create("new", vec![1]).unwrap());
-    assert!(!place.create("new", vec![2]).unwrap());
-    assert_eq!(place.get("new").unwrap(), Some(vec![1]));
-    place.remove(&["large".into(), "new".into()]).unwrap();
-    assert!(list(&**place, "", None, usize::MAX).is_empty());
+    storage.put("large", large.clone()).unwrap();
+    assert!(storage.get("large").unwrap() == Some(large));
+    storage.put("large", Vec::new()).unwrap();
+    assert_eq!(storage.get("large").unwrap(), Some(Vec::new()));
+    assert_eq!(storage.get("none").unwrap(), None);
+    assert!(storage.create("new", vec![1]).unwrap());
+    assert!(!storage.create("new", vec![2]).unwrap());
+    assert_eq!(storage.get("new").unwrap(), Some(vec![1]));
+    storage.remove(&["large".into(), "new".into()]).unwrap();
+    assert!(list(&**storage, "", None, usize::MAX).is_empty());
 }
 
 #[test]
 #[ignore = "needs a server of tests/backup"]
 fn all_calls_work() {
     let (bucket, variables) = given();
-    let place = open(&format!("{bucket}/some/path"), &variables).unwrap();
-    exercise(&place);
+    let storage = open(&format!("{bucket}/some/path"), &variables).unwrap();
+    exercise(&storage);
     // Exactly one of several concurrent creators succeeds.
     let created = std::thread::scope(|scope| {
         let create = |i| {
-            let place = &place;
-            scope.spawn(move || place.create("race", vec![i]).unwrap())
+            let storage = &storage;
+            scope.spawn(move || storage.create("race", vec![i]).unwrap())
         };
         let threads: Vec<_> = (0..8).map(create).collect();
         threads
@@ -101,19 +101,19 @@ fn all_calls_work() {
             .sum::<u32>()
     });
     assert_eq!(created, 1);
-    place.remove(&["race".into()]).unwrap();
+    storage.remove(&["race".into()]).unwrap();
 }
 
 #[test]
 #[ignore = "needs a server of tests/backup"]
 fn rejections_are_reported() {
     let (bucket, given) = given();
-    let place = open(&format!("{bucket}-missing/path"), &given).unwrap();
+    let storage = open(&format!("{bucket}-missing/path"), &given).unwrap();
     for outcome in [
-        place.get("x").map(drop),
-        place.put("x", vec![1]),
-        place.create("x", vec![1]).map(drop),
-        place.list("x", None, &mut |_| Ok(true)),
+        storage.get("x").map(drop),
+        storage.put("x", vec![1]),
+        storage.create("x", vec![1]).map(drop),
+        storage.list("x", None, &mut |_| Ok(true)),
     ] {
         let Err(Error::Usage(detail)) = outcome else {
             panic!("{outcome:?}");
@@ -128,8 +128,11 @@ fn rejections_are_reported() {
         let mut given = given.clone();
         given.retain(|(name, _)| name != *wrong);
         given.extend(variables(&[(wrong, "d3Jvbmc=")]));
-        let place = open(&bucket, &given).unwrap();
-        for outcome in [place.get("x").map(drop), place.put("x", vec![1; 20 << 20])] {
+        let storage = open(&bucket, &given).unwrap();
+        for outcome in [
+            storage.get("x").map(drop),
+            storage.put("x", vec![1; 20 << 20]),
+        ] {
             let Err(Error::Usage(detail)) = outcome else {
                 panic!("{outcome:?}");
             };

@@ -86,8 +86,8 @@ fn endpoints_and_files_are_checked() {
 fn each_cloud_opens_by_the_variables_of_its_tools() {
     let [key, secret] = KEYS;
     let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:22999");
-    let place = open("s3://bucket", &variables(&[key, secret, endpoint])).unwrap();
-    assert_eq!(format!("{place:?}"), "Cloud(\"s3://bucket\")");
+    let storage = open("s3://bucket", &variables(&[key, secret, endpoint])).unwrap();
+    assert_eq!(format!("{storage:?}"), "Cloud(\"s3://bucket\")");
     let emulator = ("STORAGE_EMULATOR_HOST", "127.0.0.1:22999");
     open("gs://bucket/path", &variables(&[emulator])).unwrap();
     let text = "DefaultEndpointsProtocol=http;AccountName=account;AccountKey=a2V5;\
