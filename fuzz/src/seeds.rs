@@ -325,7 +325,7 @@ fn batch() -> Vec<u8> {
         last = record.payload.to_vec();
         Ok::<_, Error>(())
     })
-    .expect("a sound log");
+    .expect("a valid log");
     last
 }
 
@@ -655,10 +655,10 @@ fn blob_file(compression: Compression) -> Vec<u8> {
 
 fn records(file: &[u8]) -> Vec<u8> {
     let (_disk, file) = crate::disk_with("/db/000005.blob", file);
-    let file = BlobFile::open(file, table::ID).expect("a sound file");
+    let file = BlobFile::open(file, table::ID).expect("a valid file");
     let mut records = file.records();
     let mut out = Vec::new();
-    while let Some(record) = records.next().expect("a sound file") {
+    while let Some(record) = records.next().expect("a valid file") {
         out.push(record.compression);
         out.extend_from_slice(&(record.value_len as u16).to_le_bytes());
         put_bytes(&mut out, record.key);

@@ -232,7 +232,8 @@ impl<'a> Segment<'a> {
         Self::decode(bytes).map_err(|what| Error::Damaged(format!("{name}: {what}")))
     }
 
-    /// Whether this segment has the same record as a live store at that version. `None` if the segment ends earlier.
+    /// Whether this segment contains `record`, which comes from a running store. `None` if the segment ends before
+    /// the record's version.
     pub fn has(&self, record: &Committed) -> Option<bool> {
         let at = self.records.partition_point(|own| own.last < record.last);
         let own = self.records.get(at)?;

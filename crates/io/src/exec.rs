@@ -112,10 +112,10 @@ struct PoolState {
     timers: BinaryHeap<Timer>,
     timers_made: u64,
     /// Number of threads with [`WorkerClass::Low`].
-    common: usize,
-    idle_urgent: usize,
-    idle_prompt: usize,
-    idle_common: usize,
+    low_threads: usize,
+    idle_high: usize,
+    idle_medium: usize,
+    idle_low: usize,
     /// The wake-up times of idle threads that are waiting for a timer.
     deadlines: Vec<Instant>,
     panics: u64,
@@ -127,7 +127,7 @@ struct PoolState {
 enum WorkerClass {
     /// High-priority jobs only, unless this is the pool's only thread.
     High,
-    /// Medium-priority jobs, and high-priority jobs when no urgent thread is idle.
+    /// Medium-priority jobs, and high-priority jobs when no high-priority thread is idle.
     Medium,
     /// Low-priority jobs, and other jobs when their own threads are busy.
     Low,
@@ -167,13 +167,13 @@ impl PoolState {
     }
 
     fn next(&mut self, role: WorkerClass) -> Option<(Priority, Job)> {
-        let is_alone = self.common == 0;
-        let takes_high = role == WorkerClass::High || self.idle_urgent == 0;
+        let is_alone = self.low_threads == 0;
+        let takes_high = role == WorkerClass::High || self.idle_high == 0;
         let takes_medium = match role {
             WorkerClass::High => is_alone,
             WorkerClass::Medium => true,
             // Leave the job to an idle `Medium` thread, which has already been notified.
-            WorkerClass::Low => self.idle_prompt == 0,
+            WorkerClass::Low => self.idle_medium == 0,
         };
         let takes_low = role == WorkerClass::Low || (is_alone && role == WorkerClass::High);
         let queues = [
@@ -190,36 +190,36 @@ impl PoolState {
 struct PoolShared {
     state: Mutex<PoolState>,
     /// One condition variable per role, signalled when there may be work for another thread of that role.
-    wake_urgent: Condvar,
-    wake_prompt: Condvar,
-    wake_common: Condvar,
+    wake_high: Condvar,
+    wake_medium: Condvar,
+    wake_low: Condvar,
 }
 
 impl PoolShared {
     /// Wakes a thread to run a high-priority job or to wait for the next timer.
     fn wake_for_high(&self, state: &PoolState) {
-        if state.idle_urgent > 0 {
-            self.wake_urgent.notify_one();
-        } else if state.idle_prompt > 0 {
-            self.wake_prompt.notify_one();
-        } else if state.idle_common > 0 {
-            self.wake_common.notify_one();
+        if state.idle_high > 0 {
+            self.wake_high.notify_one();
+        } else if state.idle_medium > 0 {
+            self.wake_medium.notify_one();
+        } else if state.idle_low > 0 {
+            self.wake_low.notify_one();
         }
     }
 
     fn wake_for_medium(&self, state: &PoolState) {
-        if state.idle_prompt > 0 {
-            self.wake_prompt.notify_one();
+        if state.idle_medium > 0 {
+            self.wake_medium.notify_one();
         } else {
             self.wake_for_low(state);
         }
     }
 
     fn wake_for_low(&self, state: &PoolState) {
-        if state.idle_common > 0 {
-            self.wake_common.notify_one();
-        } else if state.common == 0 {
-            self.wake_urgent.notify_one();
+        if state.idle_low > 0 {
+            self.wake_low.notify_one();
+        } else if state.low_threads == 0 {
+            self.wake_high.notify_one();
         }
     }
 
@@ -257,16 +257,16 @@ impl PoolShared {
     fn wait(&self, state: &mut parking_lot::MutexGuard<'_, PoolState>, role: WorkerClass) {
         let wake = match role {
             WorkerClass::High => {
-                state.idle_urgent += 1;
-                &self.wake_urgent
+                state.idle_high += 1;
+                &self.wake_high
             }
             WorkerClass::Medium => {
-                state.idle_prompt += 1;
-                &self.wake_prompt
+                state.idle_medium += 1;
+                &self.wake_medium
             }
             WorkerClass::Low => {
-                state.idle_common += 1;
-                &self.wake_common
+                state.idle_low += 1;
+                &self.wake_low
             }
         };
         match state.timers.peek().map(|timer| timer.due) {
@@ -280,9 +280,9 @@ impl PoolShared {
             None => wake.wait(state),
         }
         match role {
-            WorkerClass::High => state.idle_urgent -= 1,
-            WorkerClass::Medium => state.idle_prompt -= 1,
-            WorkerClass::Low => state.idle_common -= 1,
+            WorkerClass::High => state.idle_high -= 1,
+            WorkerClass::Medium => state.idle_medium -= 1,
+            WorkerClass::Low => state.idle_low -= 1,
         }
     }
 }
@@ -318,13 +318,13 @@ impl ThreadPool {
         let shared = Arc::new(PoolShared::default());
         let mut handles = Vec::new();
         let mut refused = None;
-        let common = threads.max(1) - 1;
-        let roles: &[(WorkerClass, usize)] = match common {
+        let low_threads = threads.max(1) - 1;
+        let roles: &[(WorkerClass, usize)] = match low_threads {
             0 => &[(WorkerClass::High, 1)],
             _ => &[
                 (WorkerClass::High, HIGH_THREADS),
                 (WorkerClass::Medium, MEDIUM_THREADS),
-                (WorkerClass::Low, common),
+                (WorkerClass::Low, low_threads),
             ],
         };
         let roles = roles
@@ -342,7 +342,7 @@ impl ThreadPool {
             match builder.spawn(run) {
                 Ok(handle) => {
                     handles.push(handle);
-                    shared.state.lock().common += usize::from(role == WorkerClass::Low);
+                    shared.state.lock().low_threads += usize::from(role == WorkerClass::Low);
                 }
                 Err(error) => refused = Some(error),
             }
@@ -404,9 +404,9 @@ impl Executor for ThreadPool {
 impl Drop for ThreadPool {
     fn drop(&mut self) {
         self.shared.state.lock().closed = true;
-        self.shared.wake_urgent.notify_all();
-        self.shared.wake_prompt.notify_all();
-        self.shared.wake_common.notify_all();
+        self.shared.wake_high.notify_all();
+        self.shared.wake_medium.notify_all();
+        self.shared.wake_low.notify_all();
         let this_thread = thread::current().id();
         for handle in self.threads.drain(..) {
             if handle.thread().id() != this_thread {
@@ -634,7 +634,7 @@ mod tests {
         starts.recv_timeout(LIMIT).unwrap();
         submit(Priority::Medium);
         starts.recv_timeout(LIMIT).unwrap();
-        // Both threads are busy, so these jobs wait even though the urgent threads are idle.
+        // Both threads are busy, so these jobs wait even though the high-priority threads are idle.
         submit(Priority::Low);
         submit(Priority::Medium);
         let (done, dones) = channel();
@@ -650,7 +650,7 @@ mod tests {
         }
         // The medium-priority thread never takes a low-priority job.
         drop(gates.pop_front());
-        while pool.shared.state.lock().idle_prompt == 0 {
+        while pool.shared.state.lock().idle_medium == 0 {
             thread::yield_now();
         }
         assert_eq!(pool.shared.state.lock().low.len(), 1);

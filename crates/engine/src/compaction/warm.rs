@@ -39,7 +39,7 @@ pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<Ta
             give_way();
         }
         let at = outputs.partition_point(|file| file.meta.ends_before(&key));
-        // Readers will open it anyway.
+        // Opening the table here costs nothing extra: the next reader would open it.
         let Some(Ok(table)) = outputs.get(at).map(|file| core.table(file)) else {
             continue;
         };

@@ -1071,7 +1071,7 @@ pub(crate) fn pointer_of(
     };
     let skip = if kind.is_expiring() { 8 } else { 0 };
     let Some(rest) = value.get(skip..) else {
-        return Err("an expiry is cut short");
+        return Err("an expiry time is truncated");
     };
     if kind == Kind::Delete && !value.is_empty() {
         return Err("a tombstone has a value");
@@ -1081,7 +1081,7 @@ pub(crate) fn pointer_of(
     }
     match BlobPointer::decode(rest) {
         Some(pointer) => Ok(Some(pointer)),
-        None => Err("a blob pointer does not decode"),
+        None => Err("a blob pointer is malformed"),
     }
 }
 
@@ -1152,7 +1152,7 @@ fn check_meta(checker: &mut Checker<'_>, meta: &FileMeta, parts: &SalvagedTable)
 
 /// Whether a file holds a different table than the manifest describes, even an intact one: a misdirected write.
 pub(crate) fn is_foreign(meta: &FileMeta, parts: &SalvagedTable) -> bool {
-    // Without the footer, the other parts are only guessed and cannot be compared.
+    // Without the footer, the positions of the other blocks are guesses, so their contents cannot be compared.
     let (Some(_), Some(properties), Some(tombstones)) =
         (&parts.footer, &parts.properties, &parts.range_tombstones)
     else {

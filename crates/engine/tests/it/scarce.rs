@@ -246,7 +246,10 @@ fn only_what_came_after_a_failed_sync_was_certainly_not_written() {
 
 /// No file may be deleted after close returns, because another process may own the directory.
 #[test]
-#[allow(clippy::disallowed_methods, reason = "a disk that is slow in earnest")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "simulates a slow disk in real time"
+)]
 fn close_waits_for_files_that_are_being_removed() {
     let dir = tempfile::tempdir().unwrap();
     let faults = FaultFs::new(Arc::new(OsFs::new()), 1);

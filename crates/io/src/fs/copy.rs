@@ -20,7 +20,8 @@ pub fn link_or_copy(fs: &dyn Fs, from: &Path, to: &Path) -> Result<()> {
 /// Copies a file to a new path, possibly on another file system. The data is durable on return, but the name is not.
 ///
 /// # Errors
-/// I/O, or the target exists: it could be a link to the source. A partial copy is removed.
+/// An I/O error, after which the partial copy is removed. An existing target is an error too, because it could be a
+/// hard link to the source.
 pub fn copy(from: (&dyn Fs, &Path), to: (&dyn Fs, &Path)) -> Result<()> {
     let source = from.0.open(from.1, OpenMode::Read)?;
     let target = to.0.open(to.1, OpenMode::CreateNew)?;

@@ -99,7 +99,8 @@ impl OwnAddresses {
 struct TaskState {
     /// The addresses last announced to each node.
     announced: BTreeMap<u64, Member>,
-    /// Nodes whose build does not support the announcement, with the term. A restart may bring a newer build.
+    /// (node, term) pairs for nodes whose build does not support the announcement. They are tried again in the next
+    /// term, because a restart may bring a newer build.
     unsupported: BTreeSet<(u64, u64)>,
     /// Consecutive rounds in which the node was not ready.
     troubled: u32,

@@ -219,7 +219,7 @@ pub(crate) async fn discard_body(parts: &Parts, mut body: Upload, code: &str) ->
         Code::BodyIncomplete,
         Code::ShuttingDown,
     ];
-    // A client that waits for `100 Continue` has sent no body yet, and reading would ask it to.
+    // A client that waits for `100 Continue` has sent no body yet. Reading would make hyper send that response.
     if parts.headers.contains_key(EXPECT) || gone.iter().any(|gone| gone.name() == code) {
         return false;
     }

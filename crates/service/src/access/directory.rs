@@ -69,20 +69,22 @@ impl std::fmt::Debug for Credentials {
 pub(crate) struct Directory {
     pub(crate) book: UserSet,
     callers: BTreeMap<String, Caller>,
-    /// Callers for Redis commands, for users whose key patterns add grants there.
+    /// The callers used for Redis commands, for users whose ACL key patterns give them extra grants in those commands.
     over_resp: BTreeMap<String, Caller>,
     tokens: HashMap<Digest, String>,
-    /// For the key of each valid credential: its number, and the version of its marker (0 without a marker).
+    /// Maps each valid credential to its number (see [`Login::credential`]) and to the version of its marker entry (see
+    /// [`credential`]), which is 0 if it has none.
     credentials: HashMap<String, (u64, u64)>,
     /// The user of each valid credential, by number.
     owners: HashMap<u64, String>,
-    /// The highest number that a credential has had.
+    /// The highest credential number assigned so far.
     last_credential: u64,
     generation: u64,
 }
 
 impl Directory {
-    /// The successor of this directory. Credentials that were valid without interruption keep their numbers.
+    /// Builds the directory that replaces this one. Credentials that were valid without interruption keep their
+    /// numbers.
     fn next(&self, book: UserSet, markers: &Markers, generation: u64) -> Self {
         let (mut credentials, mut owners) = (HashMap::new(), HashMap::new());
         let mut last_credential = self.last_credential;
@@ -128,7 +130,7 @@ impl Directory {
         }
     }
 
-    /// The user as a caller that is bound to this credential. `None` unless the credential is valid.
+    /// Returns a caller for `user` that is bound to `credential`, or `None` if the credential is not valid.
     pub(crate) fn log_in(&self, user: &str, credential: Credential<'_>) -> Option<Caller> {
         let &(number, _) = self.credentials.get(&credential.key(user))?;
         self.caller_of(number, &self.callers)
@@ -166,7 +168,7 @@ pub struct Access {
     pub(crate) name_queues: Queues<(Client, String)>,
     /// Password checks that need a hashing permit, queued by address and by whether the name has recent failures.
     pub(crate) address_queues: Queues<(Client, bool)>,
-    /// Logins that reload the users.
+    /// Queue of logins that wait to reload the users from the store.
     pub(crate) refresh_queue: Queues<()>,
     pub(crate) hashing: Semaphore,
     /// Duration of the last Argon2 comparison, in microseconds; 0 before the first one.
@@ -296,8 +298,8 @@ impl Access {
         name == ADMIN || self.directory().book.user.contains_key(name)
     }
 
-    /// The caller for Redis commands, in any protocol. It has all the keys that `ACL SETUSER` gave it, because the
-    /// command rules are checked too.
+    /// Returns the caller to use for Redis commands, in any protocol. It also has the grants from the key patterns of
+    /// `ACL SETUSER`. Those apply only to Redis commands, where the user's command rules restrict them.
     pub fn for_commands(&self, caller: Caller) -> Caller {
         let for_commands = caller.login().and_then(|login| {
             let directory = self.directory();

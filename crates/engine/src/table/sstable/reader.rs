@@ -94,7 +94,7 @@ fn copied(found: BlockSearch, bytes: &[u8]) -> Search {
     }
 }
 
-/// The greatest trailer that a reader at `snapshot` sees.
+/// The greatest trailer (sequence number and kind) that is visible at `snapshot`.
 #[inline]
 pub(crate) const fn newest_trailer(snapshot: SeqNo) -> u64 {
     snapshot.0 << 8 | 0xff
@@ -408,8 +408,7 @@ impl Table {
         self.finish_get(self.start_search(key), key, snapshot)
     }
 
-    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`way`](Self::start_search) for the same
-    /// key.
+    /// Completes [`get_unfiltered`](Self::get_unfiltered), given the result of [`Self::start_search`] for the same key.
     pub(crate) fn finish_get(
         &self,
         IndexSearch(way): IndexSearch,
@@ -552,7 +551,7 @@ impl Table {
         Ok(done.is_some())
     }
 
-    /// Like [`with_payload`](Self::with_payload), but decodes the block and passes its image to `f`.
+    /// Like [`with_payload`](Self::with_payload), but decodes the block and passes the result to `f`.
     fn with_block<T>(&self, i: usize, wait: bool, f: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
         self.with_payload(i, wait, |(payload, compression), buf| {
             buf.decompress(payload, compression)?;

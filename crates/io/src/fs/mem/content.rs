@@ -216,7 +216,7 @@ impl Content {
             1 => newer.len,
             _ => rng.between(low, high),
         };
-        // Sectors may have been kept beyond the length.
+        // Sectors past the chosen length may have been kept. Truncating from the larger length clears them.
         result.len = high;
         result.set_len(len);
         result
