@@ -194,8 +194,8 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
     Ok(identity)
 }
 
-/// Starts the cluster node. `advertised_member` builds the advertised addresses from the peer address that `wiring` binds. While a
-/// new node waits to join, the HTTP socket already listens and reports that state.
+/// Starts the cluster node. `advertised_member` builds the advertised addresses from the peer address that `wiring`
+/// binds. While a new node waits to join, the HTTP socket already listens and reports that state.
 pub(super) async fn start_node(
     env: &Env,
     config: &Config,

@@ -23,12 +23,12 @@ use crate::support::{Reply, Running, parse_reply, read_reply};
 
 /// File name, dialect and display name.
 const FILES: &[(&str, &str, &str)] = &[
-    ("kv-json", "kv-json", "`kv-json` (000)"),
-    ("put-read", "put-read", "`put-read` (001)"),
-    ("v1-raw", "v1-raw", "`v1-raw` (002), single server"),
-    ("v1-raw-cluster", "v1-raw", "`v1-raw` (002), cluster"),
-    ("query", "query", "`query` (003)"),
-    ("kv-verbs", "kv-verbs", "`kv-verbs` (004)"),
+    ("kv-json", "kv-json", "`kv-json`"),
+    ("put-read", "put-read", "`put-read`"),
+    ("v1-raw", "v1-raw", "`v1-raw`, single server"),
+    ("v1-raw-cluster", "v1-raw", "`v1-raw`, cluster"),
+    ("query", "query", "`query`"),
+    ("kv-verbs", "kv-verbs", "`kv-verbs`"),
 ];
 
 #[derive(Debug, Deserialize)]
