@@ -158,6 +158,7 @@ mod tests {
     use bytes::Bytes;
     use http::Request;
     use http_body_util::{BodyExt as _, Full};
+    use hyper_util::rt::TokioIo;
 
     use super::*;
 
