@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use firn_connect::Timeouts;
+use http::HeaderValue;
 use http::header::USER_AGENT;
 use http::uri::Scheme;
-use http::{HeaderValue, Uri};
 use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
