@@ -8,6 +8,10 @@
 //! Each batch is decided from one snapshot. Metadata that is missing there never returns, with one exception: expired
 //! metadata reappears if the clock is set back. So the batch also deletes the metadata key, on the condition that it is
 //! absent.
+//!
+//! The metadata of a collection that is being written in [chunks](crate::redis::types::chunks) is still to come. Its
+//! subkeys are spared while this process writes them, and otherwise deleted on the condition that its marker is
+//! unchanged.
 
 use firn_engine::types::NamespaceId;
 use firn_engine::{Condition, Durability, ScanOptions};
@@ -15,7 +19,7 @@ use firn_io::codec::Reader;
 
 use crate::access::Scope;
 use crate::error::Result;
-use crate::redis::types::{Collection, read_prefix};
+use crate::redis::types::{Collection, chunks, read_prefix, unfinished};
 use crate::redis::write_set::KeyEntry;
 use crate::service::Core;
 use crate::store::ScopedNamespace;
@@ -81,19 +85,25 @@ impl Core {
                 let head = head.unwrap_or(key);
                 let (start, mut end) = (scan.key()[..len].to_vec(), scan.key()[..len].to_vec());
                 end.push(0xff);
-                let entry = instant
-                    .get_entry(&owner.namespace, &head)?
-                    .map(KeyEntry::from);
-                let lives = entry.as_ref().is_some_and(|entry| {
-                    let known = Collection::of(&head, entry).ok();
-                    // Keep the subkeys if the metadata cannot be decoded, so that a repair can use them.
-                    entry.is_typed && known.is_none_or(|known| known.id() == Some(id))
-                });
-                if !lives {
+                let is_garbage = if chunks::is_unfinished(&head) {
+                    let is_abandoned = !unfinished::contains(id);
+                    if is_abandoned {
+                        batch.require(rows, &start, Condition::VersionEquals(scan.version()))?;
+                    }
+                    is_abandoned
+                } else {
+                    let entry = instant.get_entry(&owner.namespace, &head)?;
                     if entry.is_none() {
                         batch.require(owner, &head, Condition::Absent)?;
                         batch.delete(owner, &head)?;
                     }
+                    !entry.map(KeyEntry::from).is_some_and(|entry| {
+                        let known = Collection::of(&head, &entry).ok();
+                        // Keep the subkeys if the metadata cannot be decoded, so that a repair can use them.
+                        entry.is_typed && known.is_none_or(|known| known.id() == Some(id))
+                    })
+                };
+                if is_garbage {
                     batch.delete_range(rows, &start, Some(&end))?;
                     found += 1;
                 }

@@ -1,22 +1,98 @@
-//! Accounts for the work and the memory of the running command.
+//! Accounts for the work and the memory of commands.
+//!
+//! **Work** is counted, not timed: reading a clock costs more than a small command's accounting, and a busy machine
+//! would move commands that are short. A command on an event loop that has used up [`EVENT_LOOP_WORK`] is rolled back
+//! and runs again on the blocking pool. Consecutive commands share that amount, beyond an allowance for each.
+//!
+//! **Memory** is counted in an [`Account`] of the server's budget.
 
-/// What the running command has used.
+mod context;
+
+use std::sync::OnceLock;
+
+use crate::budget::{Account, Budget, Usage};
+use crate::redis::error::{CommandResult, Wait};
+
+/// Estimated CPU time of operations, in nanoseconds.
+pub(crate) mod cost {
+    /// Reading or writing one key or subkey.
+    pub(crate) const ACCESS: usize = 1_000;
+    /// One step of a scan, or handling one element in memory.
+    pub(crate) const ELEMENT: usize = 150;
+    /// One comparison of short names, or one step of pattern matching.
+    pub(crate) const COMPARISON: usize = 3;
+
+    /// Copying or examining `len` bytes.
+    pub(crate) const fn bytes(len: usize) -> usize {
+        len / 2
+    }
+}
+
+/// Work on an event loop after which a command moves to the blocking pool, in nanoseconds.
+const EVENT_LOOP_WORK: usize = 1_000_000;
+/// Work that each command may do without adding to that of later ones, so that a pipeline of small commands stays on
+/// the event loop.
+const ALLOWANCE: usize = 20_000;
+
+/// Work on an event loop. A scan counts on a copy, because it cannot use its context.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Work(usize);
+
+impl Work {
+    /// Counts work that is already done.
+    #[inline]
+    pub(crate) fn record(&mut self, nanos: usize) {
+        self.0 = self.0.saturating_add(nanos);
+    }
+
+    /// Counts work that is about to be done. Fails if that must happen on the blocking pool.
+    #[inline]
+    pub(crate) fn spend(&mut self, nanos: usize, may_block: bool) -> CommandResult {
+        self.record(nanos);
+        if self.0 <= EVENT_LOOP_WORK {
+            return Ok(());
+        }
+        self.0 = 0;
+        match may_block {
+            true => Ok(()),
+            false => Err(Wait::BlockingPool.into()),
+        }
+    }
+}
+
+/// What a client's commands have used.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Nesting depth of commands: a script's commands run inside the script.
-    depth: u32,
+    pub(crate) work: Work,
+    /// Opened when it is first needed.
+    account: OnceLock<Account>,
+    /// Keeps garbage collection away from the chunks that the transaction has written.
+    pub(crate) unfinished: Vec<crate::redis::types::unfinished::Registration>,
 }
 
 impl Meter {
     /// Called before every command, also inside a script.
     #[inline]
     pub(crate) fn begin_command(&mut self) {
-        self.depth += 1;
+        self.work.0 = self.work.0.saturating_sub(ALLOWANCE);
     }
 
-    /// Called after every command, whatever its result.
+    /// Called after every command, whatever its result. A script has no intermediate results of its own, so the end of
+    /// one of its commands releases nothing that is still in use.
     #[inline]
     pub(crate) fn end_command(&mut self) {
-        self.depth -= 1;
+        self.release(Usage::Intermediate);
+        self.release(Usage::Replies);
+    }
+
+    pub(crate) fn account(&self, budget: &Budget) -> &Account {
+        self.account.get_or_init(|| budget.account())
+    }
+
+    #[inline]
+    pub(crate) fn release(&self, usage: Usage) {
+        if let Some(account) = self.account.get() {
+            account.release(usage);
+        }
     }
 }

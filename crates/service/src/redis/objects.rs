@@ -2,6 +2,7 @@
 
 use firn_api::code::Code;
 
+use crate::budget::Usage;
 use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::args::Args;
@@ -22,6 +23,9 @@ use crate::service::Service;
 use crate::store::ScopedNamespace;
 use crate::txn::CollectionSnapshot;
 
+/// CPU time for a byte of a `RESTORE` payload, which may expand to 88 bytes.
+const DECODE_NANOS_PER_BYTE: usize = 40;
+
 /// Loads the whole value at `key`.
 pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, CommandError> {
     let Some(found) = s.view(key)? else {
@@ -40,19 +44,21 @@ pub(crate) fn read(s: &mut Context, key: &[u8]) -> Result<Option<Object>, Comman
             Object::Set(all.into_iter().map(|(member, _)| member).collect())
         }
         Type::SortedSet => {
-            let mut all = Vec::new();
+            let (mut all, memory) = (Vec::new(), s.memory());
             SortedSet(found).each(s, &MemberRange::All, false, u64::MAX, |member, score| {
+                memory.add_element(member.len())?;
                 all.push((member.to_vec(), score));
                 Ok(true)
             })?;
             Object::SortedSet(all)
         }
         Type::List => {
-            let mut all = Vec::new();
+            let (mut all, memory) = (Vec::new(), s.memory());
             if let Some(list) = List::view(s, key)?
                 && let Some(last) = list.len().checked_sub(1)
             {
                 list.each(s, 0, last, |element| {
+                    memory.add_element(element.len())?;
                     all.push(element.to_vec());
                     Ok(true)
                 })?;
@@ -143,13 +149,17 @@ impl SnapshotDumper {
 
     /// The `DUMP` payload of `key`.
     pub(crate) fn dump(&mut self, key: &[u8]) -> Result<Vec<u8>, Error> {
+        self.0.meter.release(Usage::Intermediate);
         let object = read(&mut self.0, key).map_err(|stop| match stop {
             CommandError::Failed(error) => *error,
             _ => Error::new(Code::Corruption, "a collection cannot be read"),
         })?;
         let object =
             object.ok_or_else(|| Error::new(Code::Corruption, "a collection has no elements"))?;
-        Ok(dump::append_footer(object.encode()))
+        let payload = dump::append_footer(object.encode());
+        drop(object);
+        self.0.memory().set(Usage::Intermediate, payload.len())?;
+        Ok(payload)
     }
 }
 
@@ -178,6 +188,9 @@ impl Service {
 
 pub(crate) fn dump(s: &mut Context, args: Args<'_>) -> CommandResult {
     let dumped = read(s, args.get(1))?.map(|object| dump::append_footer(object.encode()));
+    // The elements are freed by now.
+    let len = dumped.as_ref().map_or(0, Vec::len);
+    s.memory().set(Usage::Intermediate, len)?;
     s.out.bulk_or_null(dumped.as_deref());
     Ok(())
 }
@@ -188,7 +201,12 @@ fn decode(s: &Context, payload: &[u8]) -> Result<Object, CommandError> {
     let max_bytes = max_request(limits);
     // The budget charges more for short elements than a transaction does.
     let mut budget = Budget::new(max_bulk(limits), max_bytes.saturating_mul(3));
-    dump::restore_within(payload, &mut budget).map_err(|error| match budget.is_exceeded() {
+    budget.account = Some(s.memory());
+    let object = dump::restore_within(payload, &mut budget);
+    if let Some(refusal) = budget.refusal.take() {
+        return Err(refusal.into());
+    }
+    object.map_err(|error| match budget.is_exceeded() {
         true => command_error_with(format!(
             "ERR the payload expands to more than the {max_bytes} bytes that a transaction may write: add the elements in several commands"
         )),
@@ -234,6 +252,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
     if ttl < 0 {
         return Err(command_error("ERR Invalid TTL value, must be >= 0"));
     }
+    s.spend(args.get(3).len() * DECODE_NANOS_PER_BYTE)?;
     let object = decode(s, args.get(3))?;
     let now = s.time_ms();
     let expiry = match ttl {

@@ -3,8 +3,19 @@
 //! Replies are appended to one buffer, which the connection sends after it has run the commands that it received.
 //! Methods are named after the RESP3 types. Types that RESP2 lacks are encoded as Redis encodes them, such as a map as
 //! a flat array and a null as a null bulk string.
+//!
+//! **Streaming.** A command on the blocking pool can pass parts of a large reply to a channel while it runs (`items`).
+//! The first part includes all earlier replies. Those stay in the buffer and are only marked as sent, so the offsets
+//! that callers hold remain valid.
+
+pub(crate) mod items;
 
 use std::io::Write as _;
+
+use firn_api::code::Code;
+use tokio::sync::mpsc::Sender;
+
+use crate::error::Error;
 
 /// The protocol version of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +33,12 @@ pub struct ReplyBuffer {
     pub bytes: Vec<u8>,
     /// The protocol version to encode for.
     pub proto: Proto,
+    /// Receives the parts of streaming replies. Sending blocks while the client does not read.
+    pub sink: Option<Sender<Vec<u8>>>,
+    /// Whether the running command's reply may stream: it and all earlier replies are final, and are for the client.
+    pub may_stream: bool,
+    /// Bytes at the start of `bytes` that were passed to `sink`.
+    sent: usize,
 }
 
 impl ReplyBuffer {
@@ -30,6 +47,43 @@ impl ReplyBuffer {
         Self {
             bytes: Vec::new(),
             proto: Proto::V2,
+            sink: None,
+            may_stream: false,
+            sent: 0,
+        }
+    }
+
+    /// The bytes that remain to be sent.
+    #[inline]
+    pub fn unsent(&self) -> &[u8] {
+        self.bytes.get(self.sent..).unwrap_or_default()
+    }
+
+    /// Whether bytes at or after `offset` were sent. A reply that starts there can no longer be replaced by an error.
+    #[inline]
+    pub fn is_sent_from(&self, offset: usize) -> bool {
+        self.sent > offset
+    }
+
+    /// Empties the buffer.
+    #[inline]
+    pub fn clear(&mut self) {
+        self.bytes.clear();
+        self.sent = 0;
+    }
+
+    fn can_stream(&self) -> bool {
+        self.may_stream && self.sink.is_some()
+    }
+
+    /// Passes the unsent bytes to the sink, and removes those after the first `keep` from the buffer. Blocks.
+    fn send(&mut self, keep: usize) -> Result<(), Error> {
+        let part = self.unsent().to_vec();
+        self.bytes.truncate(keep);
+        self.sent = keep;
+        match self.sink.as_ref().map(|sink| sink.blocking_send(part)) {
+            Some(Ok(())) => Ok(()),
+            _ => Err(Error::new(Code::ShuttingDown, "the connection has closed")),
         }
     }
 

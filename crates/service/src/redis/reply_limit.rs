@@ -1,7 +1,7 @@
 //! Limits replies that are large only because the request repeats a name.
 //!
 //! `HMGET key f f f ...` makes a few bytes of request into any number of copies of one value. A reply to distinct names
-//! is no larger than the stored data, and is not limited here.
+//! is no larger than the stored data, and only the memory budget limits it.
 
 use std::collections::BTreeSet;
 

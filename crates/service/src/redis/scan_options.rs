@@ -73,12 +73,19 @@ impl<'a> PageOptions<'a> {
     }
 
     /// The elements whose names match the pattern.
-    pub(crate) fn matching(&self, all: Vec<Pair>) -> Result<Vec<Pair>, CommandError> {
+    pub(crate) fn matching(
+        &self,
+        s: &mut Context,
+        all: Vec<Pair>,
+    ) -> Result<Vec<Pair>, CommandError> {
         let Some(mut matcher) = self.pattern.map(glob::Matcher::new) else {
             return Ok(all);
         };
         let mut found = Vec::new();
+        let pattern_len = self.pattern.map_or(0, <[u8]>::len);
         for pair in all {
+            // The worst case, because matching cannot be interrupted.
+            s.spend(pattern_len.saturating_mul(pair.0.len() + 1))?;
             if matcher.matches(&pair.0)? {
                 found.push(pair);
             }

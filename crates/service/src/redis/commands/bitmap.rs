@@ -1,10 +1,12 @@
 //! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
+use crate::budget::Usage;
 use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
 use crate::redis::context::{Context, KeyEntry, max_bulk};
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::redis::event::notify;
+use crate::redis::meter::cost;
 
 const BAD_OFFSET: CommandError = command_error("ERR bit offset is not an integer or out of range");
 const BAD_TYPE: CommandError = command_error(
@@ -52,6 +54,7 @@ pub(crate) fn setbit(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
     let (old, needed_bytes) = (bit_of(&value, at), (at / 8) as usize + 1);
     if old != bit || value.len() < needed_bytes {
+        s.spend(cost::bytes(needed_bytes))?;
         value.resize(value.len().max(needed_bytes), 0);
         set_bit(&mut value, at, bit);
         s.put(args.get(1), &value, expiry)?;
@@ -113,6 +116,7 @@ pub(crate) fn bitcount(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut count = 0;
     if let Some((first, last)) = range {
         let (from, to) = ((first / 8) as usize, (last / 8) as usize);
+        s.spend(cost::bytes(to - from))?;
         count = value[from..=to]
             .iter()
             .map(|byte| u64::from(byte.count_ones()))
@@ -149,6 +153,8 @@ pub(crate) fn bitpos(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.out.int(-1);
         return Ok(());
     };
+    // The search takes about a nanosecond per byte.
+    s.spend(((last - first) / 8) as usize)?;
     let (mut at, whole) = (first, if wanted { 0 } else { 0xff });
     while at <= last && bit_of(value, at) != wanted {
         // Skip whole bytes that do not contain the wanted bit.
@@ -186,7 +192,10 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
     for key in args.from(4).iter() {
         let found = s.fetch_string(key)?;
         let source = found.as_ref().map_or(&[][..], |found| &found.value);
-        joined.resize(joined.len().max(source.len()), 0);
+        let len = joined.len().max(source.len());
+        s.spend(cost::bytes(len))?;
+        s.memory().raise(Usage::Intermediate, len)?;
+        joined.resize(len, 0);
         let (common, rest) = joined.split_at_mut(source.len());
         join(common, source);
         if operation == b"and" {

@@ -470,11 +470,12 @@ impl<'a> Search<'a> {
         let (Some(center), Some(shape)) = (self.center, self.shape) else {
             return Ok(Vec::new());
         };
-        let mut found = Vec::new();
+        let (mut found, memory) = (Vec::new(), s.memory());
         for (from, to) in shape.cells(center) {
             let span = MemberRange::Scores(Bound::Included(from), Bound::Excluded(to));
             set.each(s, &span, false, u64::MAX, |member, score| {
                 if let Some(far) = shape.has(center, point_of(score)) {
+                    memory.add_element(member.len())?;
                     found.push((far, member.to_vec(), score));
                 }
                 Ok(!self.any || (found.len() as u64) < self.count)
@@ -503,20 +504,15 @@ impl<'a> Search<'a> {
             None => Vec::new(),
         };
         if let Some(target) = self.store {
-            let members = found.into_iter().map(|(far, member, score)| {
-                (
-                    member,
-                    if self.store_dist {
-                        far / self.unit
-                    } else {
-                        score
-                    },
-                )
+            return replace(s, target, "geosearchstore", |s, result| {
+                found.iter().try_for_each(|(far, member, score)| {
+                    let score = match self.store_dist {
+                        true => far / self.unit,
+                        false => *score,
+                    };
+                    result.put(s, member, score, None)
+                })
             });
-            let members: Vec<_> = members.collect();
-            replace(s, target, &members, "geosearchstore")?;
-            s.out.count(members.len());
-            return Ok(());
         }
         s.out.array(found.len());
         let extra = [self.with_dist, self.with_hash, self.with_coord];
@@ -535,6 +531,7 @@ impl<'a> Search<'a> {
             if self.with_coord {
                 write_point(s, point_of(*score));
             }
+            s.charge_replies()?;
         }
         Ok(())
     }

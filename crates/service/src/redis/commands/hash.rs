@@ -12,7 +12,7 @@ use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, co
 use crate::redis::event::notify;
 use crate::redis::number::Parsed;
 use crate::redis::rdb::{ExpiringField, Object};
-use crate::redis::reply::Proto;
+use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::scan_options::{PageOptions, write_page};
 use crate::redis::types::hash::{Fields, Pair};
@@ -147,15 +147,18 @@ pub(crate) fn index_all_expiries(
     if hash.kind != Type::Hash || hash.meta.is_empty() {
         return Ok(());
     }
-    let target = std::mem::replace(&mut s.ns, ns.clone());
-    let all = Fields(hash).all(s);
-    s.ns = target;
-    for (field, stored) in all? {
-        if let Some(at) = expiry_of(&stored) {
-            ttl_index::insert(s, (to, &field), None, at)?;
-        }
-    }
-    Ok(())
+    let mut other = std::mem::replace(&mut s.ns, ns.clone());
+    let indexed = Fields(hash).each_paged(s, |s, field, stored| {
+        let Some(at) = expiry_of(stored) else {
+            return Ok(true);
+        };
+        std::mem::swap(&mut s.ns, &mut other);
+        let inserted = ttl_index::insert(s, (to, field), None, at);
+        std::mem::swap(&mut s.ns, &mut other);
+        inserted.map(|()| true)
+    });
+    s.ns = other;
+    indexed
 }
 
 /// Writes a field and keeps its expiry.
@@ -177,13 +180,6 @@ pub(crate) fn object(s: &mut Context, hash: &Fields) -> Result<Object, CommandEr
         Some((field, value, expiry_of(&stored)))
     });
     Ok(Object::HashWithExpiry(fields.collect()))
-}
-
-pub(crate) fn all(s: &mut Context, hash: Option<&Fields>) -> Result<Vec<Pair>, CommandError> {
-    let Some(hash) = hash else {
-        return Ok(Vec::new());
-    };
-    Ok(unexpired(hash.all(s)?, s.time_ms()))
 }
 
 fn unexpired(all: Vec<(Vec<u8>, Vec<u8>)>, now: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -316,6 +312,7 @@ pub(crate) fn hmget(s: &mut Context, args: Args<'_>) -> CommandResult {
         let value = get(s, hash.as_ref(), field)?;
         limit.add(value.as_ref().map_or(0, Vec::len))?;
         s.out.bulk_or_null(value.as_deref());
+        s.charge_replies()?;
     }
     Ok(())
 }
@@ -340,31 +337,44 @@ pub(crate) fn hexists(s: &mut Context, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Replies with the names of all fields, their values, or both.
+fn write_all(s: &mut Context, key: &[u8], (names, values): (bool, bool)) -> CommandResult {
+    let header = match names && values {
+        true => ReplyBuffer::map,
+        false => ReplyBuffer::array,
+    };
+    let Some(hash) = view(s, key)? else {
+        header(&mut s.out, 0);
+        return Ok(());
+    };
+    let now = s.time_ms();
+    s.write_items(header, |s, items| {
+        hash.each(s, |name, stored| {
+            let Some(value) = value_of(stored, now) else {
+                return Ok(true);
+            };
+            match (names, values) {
+                (true, true) => items.push(name.len() + value.len(), |out| {
+                    out.bulk(name);
+                    out.bulk(value);
+                }),
+                (true, false) => items.bulk(name),
+                (false, _) => items.bulk(value),
+            }
+        })
+    })
+}
+
 pub(crate) fn hgetall(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let hash = view(s, args.get(1))?;
-    let all = all(s, hash.as_ref())?;
-    s.out.map(all.len());
-    for (field, value) in &all {
-        s.out.bulk(field);
-        s.out.bulk(value);
-    }
-    Ok(())
+    write_all(s, args.get(1), (true, true))
 }
 
 pub(crate) fn hkeys(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let hash = view(s, args.get(1))?;
-    let all = all(s, hash.as_ref())?;
-    s.out.array(all.len());
-    all.iter().for_each(|(field, _)| s.out.bulk(field));
-    Ok(())
+    write_all(s, args.get(1), (true, false))
 }
 
 pub(crate) fn hvals(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let hash = view(s, args.get(1))?;
-    let all = all(s, hash.as_ref())?;
-    s.out.array(all.len());
-    all.iter().for_each(|(_, value)| s.out.bulk(value));
-    Ok(())
+    write_all(s, args.get(1), (false, true))
 }
 
 pub(crate) fn hscan(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -374,7 +384,8 @@ pub(crate) fn hscan(s: &mut Context, args: Args<'_>) -> CommandResult {
         Some(hash) => hash.page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = options.matching(unexpired(found, s.time_ms()))?;
+    let found = unexpired(found, s.time_ms());
+    let found = options.matching(s, found)?;
     let with_values = !options.has_flag;
     write_page(s, next, found.len() * if with_values { 2 } else { 1 });
     for (field, value) in &found {

@@ -369,6 +369,7 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
         let value = found.as_deref().and_then(|stored| value_of(stored, now));
         limit.add(value.map_or(0, <[u8]>::len))?;
         s.out.bulk_or_null(value);
+        s.charge_replies()?;
         if let (Some(value), Some(change)) = (value, options.change) {
             write_field(s, &mut hash, (field, value), change)?;
             is_changed = true;
@@ -398,6 +399,7 @@ pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
         };
         let value = found.as_deref().and_then(|stored| value_of(stored, now));
         s.out.bulk_or_null(value);
+        s.charge_replies()?;
         if let (Some(hash), true) = (&mut hash, found.is_some()) {
             is_changed |= hash.remove(s, field)?;
         }

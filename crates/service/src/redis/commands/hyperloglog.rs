@@ -242,6 +242,7 @@ pub(crate) fn pfcount(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut all = Sketch::new();
     for key in args.from(1).iter() {
         let found = s.view_string(key)?;
+        s.spend(REGISTERS)?;
         all.merge(&read(found.as_ref())?);
     }
     s.out.number(all.count());
@@ -252,6 +253,7 @@ pub(crate) fn pfmerge(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (mut all, mut expiry) = (Sketch::new(), None);
     for (at, key) in args.from(1).iter().enumerate() {
         let found = s.fetch_string(key)?;
+        s.spend(REGISTERS)?;
         all.merge(&read(found.as_ref())?);
         if at == 0 {
             expiry = found.and_then(|found| found.expiry);

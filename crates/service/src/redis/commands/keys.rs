@@ -5,17 +5,20 @@ use std::ops::Bound;
 
 use firn_engine::ScanOptions;
 
+use crate::access::Right;
 use crate::expiry::Expiry;
-use crate::range::{Bounds, EntryRef, RangeIter, bounds_of};
+use crate::range::{Bounds, EntryRef, Range, RangeIter, bounds_of};
 use crate::redis::args::{Args, integer};
 use crate::redis::commands::hash;
 use crate::redis::commands::strings::{Unit, int};
-use crate::redis::context::{Context, KeyEntry, max_request};
+use crate::redis::context::{Context, KeyEntry};
 use crate::redis::databases::{DATABASES, database_name};
 use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
 use crate::redis::event::notify;
+use crate::redis::reply::ReplyBuffer;
+use crate::redis::reply::items::Items;
 use crate::redis::scan_options::{INVALID_CURSOR, PageOptions, write_page};
 use crate::redis::types::{Collection, type_name};
 use crate::redis::{encoding, glob};
@@ -425,27 +428,35 @@ pub(crate) fn scan_range(
 pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
     let pattern = args.get(1);
     let (prefix, all) = glob::literal_prefix(pattern);
-    let max_bytes = max_request(s.service().limits());
-    let ns = s.ns.clone();
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    let mut matcher = glob::Matcher::new(pattern);
-    scan_range(s, &ns, bounds_of(&prefix), false, true, |met| {
-        if all || matcher.matches(met.key)? {
-            bytes += met.key.len() + 16;
-            if bytes > max_bytes {
-                return Err(command_error_with(format!(
-                    "ERR the reply of KEYS exceeds {max_bytes} bytes: use SCAN"
-                )));
-            }
-            found.push(met.key.to_vec());
+    let visit = |matcher: &mut glob::Matcher<'_>, items: &mut Items, key: &[u8]| match all
+        || matcher.matches(key)?
+    {
+        true => items.bulk(key),
+        false => Ok(true),
+    };
+    s.take_snapshot()?;
+    let Some(snapshot) = &s.snapshot else {
+        let ns = s.ns.clone();
+        return s.write_items(ReplyBuffer::array, |s, items| {
+            let mut matcher = glob::Matcher::new(pattern);
+            scan_range(s, &ns, bounds_of(&prefix), false, true, |met| {
+                visit(&mut matcher, items, met.key)
+            })
+        });
+    };
+    let end = Range::new(None, None, Some(prefix.clone())).end;
+    s.ns.scope
+        .need_range(Right::Read, &prefix, end.as_deref())?;
+    // One scan serves both passes of a streaming reply, because it fixes the time by which keys expire.
+    let mut scan = snapshot.scan_keys(ScanOptions::prefix(&prefix).keys_only())?;
+    s.write_items(ReplyBuffer::array, |_, items| {
+        let mut matcher = glob::Matcher::new(pattern);
+        scan.seek(&prefix)?;
+        while scan.next()? {
+            visit(&mut matcher, items, scan.key())?;
         }
-        Ok(true)
-    })?;
-    s.out.array(found.len());
-    for key in &found {
-        s.out.bulk(key);
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {

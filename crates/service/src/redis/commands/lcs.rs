@@ -50,6 +50,7 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.need_blocking_pool()?;
     }
     let width = b.len() + 1;
+    s.memory().add((a.len() + 1) * width * size_of::<u32>())?;
     let mut lens = vec![0_u32; (a.len() + 1) * width];
     for i in 1..=a.len() {
         for j in 1..=b.len() {

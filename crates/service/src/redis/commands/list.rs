@@ -7,6 +7,7 @@ use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::redis::event::notify;
+use crate::redis::reply::ReplyBuffer;
 use crate::redis::types::list::{End, List, range_of};
 use crate::redis::types::type_name;
 
@@ -122,6 +123,9 @@ fn take(
         let Some(element) = list.pop(s, end)? else {
             break;
         };
+        if count > 1 {
+            s.memory().add_element(element.len())?;
+        }
         taken.push(element);
     }
     store(s, list, name_of(end, "lpop", "rpop"))?;
@@ -380,24 +384,9 @@ pub(crate) fn lrange(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.out.array(0);
         return Ok(());
     };
-    let mut out = std::mem::take(&mut s.out);
-    let (header, expected, mut sent) = (out.bytes.len(), (to - from + 1) as usize, 0);
-    out.array(expected);
-    let body = out.bytes.len();
-    let read = list.each(s, from, to, |element| {
-        out.bulk(element);
-        sent += 1;
-        Ok(true)
-    });
-    if sent != expected && read.is_ok() {
-        // The list is damaged. A client would wait forever for the elements that are missing.
-        let elements = out.bytes.split_off(body);
-        out.bytes.truncate(header);
-        out.array(sent);
-        out.bytes.extend(elements);
-    }
-    s.out = out;
-    read
+    s.write_items(ReplyBuffer::array, |s, items| {
+        list.each(s, from, to, |element| items.bulk(element))
+    })
 }
 
 pub(crate) fn lpos(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -441,11 +430,11 @@ pub(crate) fn lpos(s: &mut Context, args: Args<'_>) -> CommandResult {
         } else {
             (0, limit - 1)
         };
-        let mut all = Vec::new();
-        let mut at = from;
+        let (mut all, mut at, memory) = (Vec::new(), from, s.memory());
         let enough = wanted.saturating_add(rank.unsigned_abs() as usize - 1);
         list.each(s, from, to, |element| {
             if element == args.get(2) {
+                memory.add(2 * size_of::<u64>())?;
                 all.push(at);
             }
             at += 1;

@@ -6,6 +6,7 @@ pub(crate) mod geo;
 pub(crate) mod hash;
 pub(crate) mod hash_expiry;
 pub(crate) mod hyperloglog;
+mod join;
 pub(crate) mod keys;
 pub(crate) mod lcs;
 pub(crate) mod list;

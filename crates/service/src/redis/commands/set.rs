@@ -1,13 +1,13 @@
 //! Set commands.
 
-use std::collections::BTreeSet;
-
-use crate::redis::args::{Args, integer};
+use crate::redis::args::Args;
+use crate::redis::commands::join::{Join, Joined, intset};
 use crate::redis::commands::list::{count_of, counted_keys};
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::redis::event::notify;
+use crate::redis::reply::ReplyBuffer;
 use crate::redis::scan_options::{PageOptions, write_page};
 use crate::redis::types::Type;
 use crate::redis::types::hash::Fields;
@@ -22,19 +22,6 @@ fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, CommandError> {
 
 fn view(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, CommandError> {
     Fields::view(s, key, Type::Set)
-}
-
-/// Returns all members. A small set of integers is sorted numerically, like Redis's intset.
-fn members(s: &mut Context, set: Option<&Fields>) -> Result<Vec<Vec<u8>>, CommandError> {
-    let Some(set) = set else {
-        return Ok(Vec::new());
-    };
-    let all = set.all(s)?.into_iter().map(|(member, _)| member);
-    let mut all: Vec<Vec<u8>> = all.collect();
-    if all.len() <= 512 && all.iter().all(|member| integer(member).is_some()) {
-        all.sort_by_key(|member| integer(member));
-    }
-    Ok(all)
 }
 
 fn store(s: &mut Context, set: &Fields, event: &'static str) -> CommandResult {
@@ -131,15 +118,20 @@ pub(crate) fn scard(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn smembers(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let set = view(s, args.get(1))?;
-    let all = members(s, set.as_ref())?;
-    write_set(s, &all);
+    let Some(set) = view(s, args.get(1))? else {
+        s.out.set(0);
+        return Ok(());
+    };
+    let Some(numbers) = intset(s, &set)? else {
+        return s.write_items(ReplyBuffer::set, |s, items| {
+            set.each(s, |member, _| items.bulk(member))
+        });
+    };
+    s.out.set(numbers.len());
+    for number in numbers {
+        s.out.bulk(number.to_string().as_bytes());
+    }
     Ok(())
-}
-
-fn write_set(s: &mut Context, members: &[Vec<u8>]) {
-    s.out.set(members.len());
-    members.iter().for_each(|member| s.out.bulk(member));
 }
 
 pub(crate) fn sscan(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -148,7 +140,7 @@ pub(crate) fn sscan(s: &mut Context, args: Args<'_>) -> CommandResult {
         Some(set) => set.page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = options.matching(found)?;
+    let found = options.matching(s, found)?;
     write_page(s, next, found.len());
     found.iter().for_each(|(member, _)| s.out.bulk(member));
     Ok(())
@@ -222,67 +214,11 @@ pub(crate) fn srandmember(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 // ---- several sets -------------------------------------------------------------------------------
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Join {
-    Union,
-    Inter,
-    Diff,
-}
-
-/// Computes a union, intersection or difference. The latter two stop after `max_members` members.
-fn joined(
-    s: &mut Context,
-    keys: Args<'_>,
-    join: Join,
-    max_members: usize,
-) -> Result<Vec<Vec<u8>>, CommandError> {
-    s.take_snapshot()?;
-    let (mut sets, mut seen) = (Vec::new(), BTreeSet::new());
-    for (nth, key) in keys.iter().enumerate() {
-        // A repeated key changes nothing, except that the first set of a difference can be subtracted from itself.
-        if nth == 0 || seen.insert(key) {
-            sets.push(view(s, key)?);
-        }
-    }
-    if join == Join::Union {
-        let mut all = BTreeSet::new();
-        for set in &sets {
-            all.extend(members(s, set.as_ref())?);
-        }
-        return Ok(all.into_iter().collect());
-    }
-    let is_inter = join == Join::Inter;
-    if is_inter && sets.iter().any(Option::is_none) {
-        return Ok(Vec::new());
-    }
-    if is_inter {
-        // Iterate over the smallest set.
-        sets.sort_by_key(|set| set.as_ref().map_or(0, |set| set.len()));
-    }
-    let mut found = Vec::new();
-    let first = sets.first().and_then(Option::as_ref);
-    for member in members(s, first)? {
-        let mut is_wanted = true;
-        for set in sets.iter().skip(1).flatten() {
-            is_wanted &= set.has(s, &member)? == is_inter;
-            if !is_wanted {
-                break;
-            }
-        }
-        if is_wanted {
-            found.push(member);
-        }
-        if found.len() == max_members {
-            break;
-        }
-    }
-    Ok(found)
-}
-
 fn join(s: &mut Context, args: Args<'_>, join: Join) -> CommandResult {
-    let found = joined(s, args.from(1), join, usize::MAX)?;
-    write_set(s, &found);
-    Ok(())
+    let joined = Joined::open(s, args.from(1), join, false)?;
+    s.write_items(ReplyBuffer::set, |s, items| {
+        joined.each(s, |_, member, _| items.bulk(member))
+    })
 }
 
 pub(crate) fn sunion(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -308,29 +244,20 @@ pub(crate) fn sintercard(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     };
-    let max_members = if limit == 0 { usize::MAX } else { limit };
-    let found = joined(s, keys, Join::Inter, max_members)?;
-    s.out.count(found.len());
+    let count = Joined::open(s, keys, Join::Inter, false)?.count(s, limit)?;
+    s.out.count(count);
     Ok(())
 }
 
 fn join_store(s: &mut Context, args: Args<'_>, join: Join, event: &'static str) -> CommandResult {
-    let found = joined(s, args.from(2), join, usize::MAX)?;
-    let key = args.get(1);
-    let old = s.fetch(key)?;
-    if let Some(old) = &old {
-        s.delete_found(key, old)?;
-    }
-    let mut set = Fields::new(key, Type::Set);
-    for member in &found {
-        set.put(s, member, b"")?;
-    }
-    if !found.is_empty() {
+    let mut set = Fields::new(args.get(1), Type::Set);
+    set.0.write_in_chunks();
+    Joined::open(s, args.from(2), join, false)?
+        .each(s, |s, member, _| set.insert(s, member, b"").map(|()| true))?;
+    if s.clear_destination(args.get(1), set.len())? {
         store(s, &set, event)?;
-    } else if old.is_some() {
-        s.event(notify::GENERIC, "del", key);
     }
-    s.out.count(found.len());
+    s.out.number(set.len());
     Ok(())
 }
 

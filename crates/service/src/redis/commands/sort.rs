@@ -11,6 +11,8 @@ use crate::redis::error::{
     CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
 };
 use crate::redis::event::notify;
+use crate::redis::meter::cost;
+use crate::redis::reply::ReplyBuffer;
 use crate::redis::types::hash::Fields;
 use crate::redis::types::list::{End, List};
 use crate::redis::types::zset::{MemberRange, SortedSet};
@@ -18,6 +20,9 @@ use crate::redis::types::{Collection, Type};
 
 /// Bytes that the shortest value takes in a reply.
 const REPLY_OVERHEAD_BYTES: usize = 6;
+
+/// An element's numeric weight, its weight for `BY` with `ALPHA`, and the element.
+type Weighed = (f64, Option<Vec<u8>>, Vec<u8>);
 
 #[derive(Clone, Debug, Default)]
 struct Options<'a> {
@@ -68,6 +73,7 @@ fn look_up(
     pattern: &[u8],
     element: &[u8],
 ) -> Result<Option<Vec<u8>>, CommandError> {
+    s.spend(cost::ELEMENT + cost::bytes(pattern.len() + element.len()))?;
     if pattern == b"#" {
         return Ok(Some(element.to_vec()));
     }
@@ -102,27 +108,25 @@ fn elements(
     options: &Options<'_>,
     is_sorted: bool,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
-    let mut all = Vec::new();
+    let (mut all, memory) = (Vec::new(), s.memory());
     let Some(found) = Collection::view_any(s, key)? else {
         return Ok(all);
+    };
+    let mut keep = |element: &[u8]| {
+        memory.add_element(element.len())?;
+        all.push(element.to_vec());
+        Ok(true)
     };
     match found.kind {
         Type::List => {
             if let Some(list) = List::view(s, key)?
                 && let Some(last) = list.len().checked_sub(1)
             {
-                list.each(s, 0, last, |element| {
-                    all.push(element.to_vec());
-                    Ok(true)
-                })?;
+                list.each(s, 0, last, keep)?;
             }
         }
         Type::Set => {
-            all = Fields(found)
-                .all(s)?
-                .into_iter()
-                .map(|(member, _)| member)
-                .collect();
+            Fields(found).each(s, |member, _| keep(member))?;
             if !is_sorted {
                 // A set has no order, so sort it to make the reply deterministic.
                 all.sort();
@@ -131,8 +135,7 @@ fn elements(
         Type::SortedSet => {
             let reverse = options.reverse && !is_sorted;
             SortedSet(found).each(s, &MemberRange::All, reverse, u64::MAX, |member, _| {
-                all.push(member.to_vec());
-                Ok(true)
+                keep(member)
             })?;
         }
         _ => return Err(WRONG_TYPE),
@@ -147,8 +150,11 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
     let mut all = elements(s, args.get(1), &options, is_sorted)?;
     // Patterns can name one large value for every element, and a request can have any number of them.
     let (limit, mut bytes) = (max_request(s.service().limits()), 0);
+    let memory = s.memory();
     let mut keep = |value: Option<Vec<u8>>| {
-        bytes += value.as_ref().map_or(0, Vec::len) + REPLY_OVERHEAD_BYTES;
+        let len = value.as_ref().map_or(0, Vec::len);
+        memory.add_element(len)?;
+        bytes += len + REPLY_OVERHEAD_BYTES;
         match bytes > limit {
             true => Err(command_error_with(format!(
                 "ERR the values that BY and GET look up exceed {limit} bytes: use LIMIT, or sort fewer elements"
@@ -157,13 +163,17 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
         }
     };
     if is_sorted {
-        let mut weighed = Vec::with_capacity(all.len());
+        s.spend(all.len() * 2 * cost::ELEMENT)?;
+        // The sort needs scratch space for half of the entries.
+        memory.add(all.len() * size_of::<Weighed>() * 3 / 2)?;
+        let mut weighed = Vec::<Weighed>::with_capacity(all.len());
         for element in all {
             let weight = match options.by {
                 Some(by) => look_up(s, by, &element)?,
-                None => Some(element.clone()),
+                None => None,
             };
-            let number = match (&weight, options.alpha) {
+            let text = options.by.map_or(Some(&element), |_| weight.as_ref());
+            let number = match (text, options.alpha) {
                 (Some(weight), false) => {
                     let trimmed = weight.trim_ascii_start();
                     let number = if trimmed.is_empty() {
@@ -177,10 +187,9 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
                 }
                 _ => 0.0,
             };
-            let weight = match (options.alpha, options.by) {
-                (false, _) => None,
-                (true, None) => weight,
-                (true, Some(_)) => keep(weight)?,
+            let weight = match options.alpha && options.by.is_some() {
+                true => keep(weight)?,
+                false => None,
             };
             weighed.push((number, weight, element));
         }
@@ -189,10 +198,10 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
                 true => a.1.cmp(&b.1),
                 false => a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal),
             };
-            // Break ties between equal weights by comparing the elements.
-            let order = order.then_with(|| match options.by {
-                Some(_) => a.2.cmp(&b.2),
-                None => Ordering::Equal,
+            // Break ties between equal weights by comparing the elements. `ALPHA` without `BY` has no weights.
+            let order = order.then_with(|| match options.by.is_some() || options.alpha {
+                true => a.2.cmp(&b.2),
+                false => Ordering::Equal,
             });
             if options.reverse {
                 order.reverse()
@@ -218,24 +227,22 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
         }
     }
     let Some(target) = options.store else {
-        s.out.array(out.len());
-        out.iter()
-            .for_each(|element| s.out.bulk_or_null(element.as_deref()));
-        return Ok(());
+        return s.write_items(ReplyBuffer::array, |_, items| {
+            for element in &out {
+                let len = element.as_ref().map_or(0, Vec::len);
+                items.push(len, |out| out.bulk_or_null(element.as_deref()))?;
+            }
+            Ok(())
+        });
     };
-    let old = s.fetch(target)?;
-    if let Some(old) = &old {
-        s.delete_found(target, old)?;
-    }
     let mut list = List::new(target);
+    list.c.write_in_chunks();
     for element in &out {
         list.push(s, End::Right, element.as_deref().unwrap_or_default())?;
     }
-    if !out.is_empty() {
+    if s.clear_destination(target, list.len())? {
         list.store(s)?;
         s.event(notify::LIST, "sortstore", target);
-    } else if old.is_some() {
-        s.event(notify::GENERIC, "del", target);
     }
     s.out.count(out.len());
     Ok(())

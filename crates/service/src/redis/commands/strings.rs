@@ -8,6 +8,7 @@ use crate::redis::error::{
     command_error_with,
 };
 use crate::redis::event::notify;
+use crate::redis::meter::cost;
 use crate::redis::number::Parsed;
 
 const TOO_LONG: CommandError =
@@ -392,7 +393,7 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> CommandResult {
                 "ERR the reply of MGET exceeds {max_bytes} bytes: request fewer keys"
             )));
         }
-        Ok(())
+        s.charge_replies()
     };
     if s.overlay.is_some() {
         s.out.array(keys.len());
@@ -412,6 +413,7 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> CommandResult {
     for key in keys.iter() {
         s.check_size(key, 0)?;
         let entry = instant.get(key)?.filter(|entry| !entry.value.is_typed());
+        s.spend(cost::bytes(entry.as_ref().map_or(0, |e| e.value.len())))?;
         s.out.bulk_or_null(entry.as_ref().map(|e| &*e.value));
         check(s)?;
     }
@@ -542,6 +544,7 @@ pub(crate) fn setrange(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let end = offset.saturating_add(patch.len());
     length(s, end)?;
+    s.spend(cost::bytes(end))?;
     let (mut value, expires_at) = match found {
         Some(found) => (found.value.into_vec(), found.expiry),
         None => (Vec::new(), None),

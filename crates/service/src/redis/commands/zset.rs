@@ -4,19 +4,18 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::redis::args::Args;
+use crate::redis::commands::join::{Join, Joined, Scores};
 use crate::redis::commands::list::{count_of, counted_keys, timeout};
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
-use crate::redis::error::{
-    CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
-};
+use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::redis::event::notify;
-use crate::redis::reply::Proto;
+use crate::redis::meter::cost;
+use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::scan_options::{PageOptions, write_page};
 use crate::redis::types::hash::Fields;
 use crate::redis::types::list::range_of;
 use crate::redis::types::zset::{MemberRange, SortedSet, read_score};
-use crate::redis::types::{Collection, Type};
 
 /// A member and its score.
 pub(crate) type Member = (Vec<u8>, f64);
@@ -45,20 +44,33 @@ fn write_member(s: &mut Context, (member, score): &Member) {
     s.out.double(*score);
 }
 
-/// Writes members, optionally with scores, in the reply format of `ZRANGE`.
-fn write_members(s: &mut Context, found: &[Member], with_scores: bool) {
-    let is_nested = with_scores && s.out.proto == Proto::V3;
-    let each = if with_scores && !is_nested { 2 } else { 1 };
-    s.out.array(found.len() * each);
-    for one in found {
-        if is_nested {
-            s.out.array(2);
-        }
-        match with_scores {
-            true => write_member(s, one),
-            false => s.out.bulk(&one.0),
-        }
+/// Writes the header of a reply in the format of `ZRANGE`.
+fn write_range_header(out: &mut ReplyBuffer, members: usize, with_scores: bool) {
+    let is_flat = with_scores && out.proto == Proto::V2;
+    out.array(if is_flat { 2 * members } else { members });
+}
+
+/// Writes one member of a reply in the format of `ZRANGE`.
+fn write_range_item(out: &mut ReplyBuffer, member: &[u8], score: Option<f64>) {
+    if score.is_some() && out.proto == Proto::V3 {
+        out.array(2);
     }
+    out.bulk(member);
+    if let Some(score) = score {
+        out.double(score);
+    }
+}
+
+/// Writes members, optionally with scores, in the reply format of `ZRANGE`.
+fn write_members(s: &mut Context, found: &[Member], with_scores: bool) -> CommandResult {
+    let header = |out: &mut ReplyBuffer, len| write_range_header(out, len, with_scores);
+    s.write_items(header, |_, items| {
+        for (member, score) in found {
+            let score = with_scores.then_some(*score);
+            items.push(member.len(), |out| write_range_item(out, member, score))?;
+        }
+        Ok(())
+    })
 }
 
 // ---- add ----------------------------------------------------------------------------------------
@@ -178,6 +190,13 @@ pub(crate) fn zincrby(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 // ---- remove -------------------------------------------------------------------------------------
 
+fn remove_all(s: &mut Context, set: &SortedSet, event: &'static str) -> CommandResult {
+    set.0.delete(s)?;
+    s.event(notify::SORTED_SET, event, &set.0.key);
+    s.event(notify::GENERIC, "del", &set.0.key);
+    Ok(())
+}
+
 /// Removes `found` and stores the set. `are_first` means that they are the lowest members, in ascending order.
 fn remove(
     s: &mut Context,
@@ -190,10 +209,7 @@ fn remove(
         return Ok(());
     }
     if found.len() as u64 == set.len() {
-        set.0.delete(s)?;
-        s.event(notify::SORTED_SET, event, &set.0.key);
-        s.event(notify::GENERIC, "del", &set.0.key);
-        return Ok(());
+        return remove_all(s, &set, event);
     }
     for (member, score) in found {
         match are_first {
@@ -226,14 +242,35 @@ fn remove_range(s: &mut Context, args: Args<'_>, by: By, event: &'static str) ->
         s.out.int(0);
         return Ok(());
     };
-    let found = query.run(s, &set)?;
+    // Many members are counted before they are collected, because removing all of them needs no list.
+    const MAX_UNCOUNTED: u64 = 1_000;
+    let (mut found, memory) = (Vec::new(), s.memory());
+    for max_collected in [MAX_UNCOUNTED, u64::MAX] {
+        let mut count = 0;
+        found.clear();
+        query.each(s, &set, |member, score| {
+            count += 1;
+            if count <= max_collected {
+                memory.add_element(member.len())?;
+                found.push((member.to_vec(), score));
+            }
+            Ok(true)
+        })?;
+        if count == set.len() {
+            s.out.number(count);
+            return remove_all(s, &set, event);
+        }
+        if count <= max_collected {
+            break;
+        }
+    }
+    s.out.count(found.len());
     let mut first = None;
     set.each(s, &MemberRange::All, false, 1, |member, _| {
         first = Some(member.to_vec());
         Ok(false)
     })?;
     let are_first = found.first().map(|(member, _)| member) == first.as_ref();
-    s.out.count(found.len());
     remove(s, set, &found, are_first, event)
 }
 
@@ -255,9 +292,10 @@ fn pop_from(
     is_max: bool,
     count: u64,
 ) -> Result<Vec<Member>, CommandError> {
-    let mut found = Vec::new();
+    let (mut found, memory) = (Vec::new(), s.memory());
     if count > 0 {
         set.each(s, &MemberRange::All, is_max, count, |member, score| {
+            memory.add_element(member.len())?;
             found.push((member.to_vec(), score));
             Ok((found.len() as u64) < count)
         })?;
@@ -284,7 +322,7 @@ fn pop(s: &mut Context, args: Args<'_>, is_max: bool) -> CommandResult {
             s.out.array(2);
             write_member(s, one);
         }
-        _ => write_members(s, &found, true),
+        _ => write_members(s, &found, true)?,
     }
     Ok(())
 }
@@ -434,35 +472,55 @@ impl Query {
         })
     }
 
-    fn run(&self, s: &mut Context, set: &SortedSet) -> Result<Vec<Member>, CommandError> {
-        let mut found = Vec::new();
-        let Some(span) = &self.span else {
-            return Ok(found);
-        };
-        let (mut skip, mut left) = (self.offset, self.count);
+    /// The members of `set` to scan and those of them to use. `None`: there are none.
+    fn window(&self, set: &SortedSet) -> Option<(&MemberRange, Window)> {
+        let span = self.span.as_ref()?;
         if *span == MemberRange::All {
-            let Some((from, to)) = range_of(self.ranks.0, self.ranks.1, set.len()) else {
-                return Ok(found);
-            };
-            (skip, left) = (from as i64, (to - from + 1) as i64);
+            let (skip, last) = range_of(self.ranks.0, self.ranks.1, set.len())?;
+            let left = last - skip + 1;
+            return Some((span, Window { skip, left }));
         }
-        if skip < 0 || left == 0 {
-            return Ok(found);
-        }
-        let max_members = match left {
-            ..0 => u64::MAX,
-            left => skip.saturating_add(left) as u64,
+        let skip = u64::try_from(self.offset).ok()?;
+        let left = u64::try_from(self.count).unwrap_or(u64::MAX);
+        (left > 0).then_some((span, Window { skip, left }))
+    }
+
+    /// Visits the members that the query selects.
+    fn each(
+        &self,
+        s: &mut Context,
+        set: &SortedSet,
+        mut visit: impl FnMut(&[u8], f64) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        let Some((span, mut window)) = self.window(set) else {
+            return Ok(());
         };
-        set.each(s, span, self.reverse, max_members, |member, score| {
-            if skip > 0 {
-                skip -= 1;
-                return Ok(true);
-            }
-            found.push((member.to_vec(), score));
-            left = left.saturating_sub(1);
-            Ok(left != 0)
-        })?;
-        Ok(found)
+        let size_hint = window.skip.saturating_add(window.left);
+        set.each(s, span, self.reverse, size_hint, |member, score| {
+            window.step(|| visit(member, score))
+        })
+    }
+}
+
+/// The part of a scan that a query uses: `left` members, after the first `skip`.
+#[derive(Clone, Copy, Debug)]
+struct Window {
+    skip: u64,
+    left: u64,
+}
+
+impl Window {
+    /// Calls `visit` unless the next member is skipped. Returns whether the scan continues.
+    fn step(
+        &mut self,
+        visit: impl FnOnce() -> Result<bool, CommandError>,
+    ) -> Result<bool, CommandError> {
+        if self.skip > 0 {
+            self.skip -= 1;
+            return Ok(true);
+        }
+        self.left -= 1;
+        Ok(visit()? && self.left > 0)
     }
 }
 
@@ -511,12 +569,17 @@ fn query(args: Args<'_>, old: Option<(By, bool)>, is_stored: bool) -> Result<Que
 
 fn range(s: &mut Context, args: Args<'_>, old: Option<(By, bool)>) -> CommandResult {
     let query = query(args.from(2), old, false)?;
-    let found = match SortedSet::view(s, args.get(1))? {
-        Some(set) => query.run(s, &set)?,
-        None => Vec::new(),
+    let Some(set) = SortedSet::view(s, args.get(1))? else {
+        s.out.array(0);
+        return Ok(());
     };
-    write_members(s, &found, query.with_scores);
-    Ok(())
+    let header = |out: &mut ReplyBuffer, len| write_range_header(out, len, query.with_scores);
+    s.write_items(header, |s, items| {
+        query.each(s, &set, |member, score| {
+            let score = query.with_scores.then_some(score);
+            items.push(member.len(), |out| write_range_item(out, member, score))
+        })
+    })
 }
 
 pub(crate) fn zrange(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -543,39 +606,36 @@ pub(crate) fn zrevrangebylex(s: &mut Context, args: Args<'_>) -> CommandResult {
     range(s, args, Some((By::Member, true)))
 }
 
-/// Replaces the value at `key` with a sorted set of `members`, or deletes it if there are none.
+/// Replaces the value at `key` with the distinct members that `fill` adds, and replies with their number.
 pub(crate) fn replace(
     s: &mut Context,
     key: &[u8],
-    members: &[Member],
     event: &'static str,
+    fill: impl FnOnce(&mut Context, &mut SortedSet) -> CommandResult,
 ) -> CommandResult {
-    let old = s.fetch(key)?;
-    if let Some(old) = &old {
-        s.delete_found(key, old)?;
-    }
-    if members.is_empty() {
-        if old.is_some() {
-            s.event(notify::GENERIC, "del", key);
-        }
-        return Ok(());
-    }
     let mut set = SortedSet::new(key);
-    for (member, score) in members {
-        set.put(s, member, *score, None)?;
+    set.0.write_in_chunks();
+    fill(s, &mut set)?;
+    if s.clear_destination(key, set.len())? {
+        store(s, &set, event)?;
     }
-    store(s, &set, event)
+    s.out.number(set.len());
+    Ok(())
 }
 
 pub(crate) fn zrangestore(s: &mut Context, args: Args<'_>) -> CommandResult {
     let query = query(args.from(3), None, true)?;
-    let found = match SortedSet::fetch(s, args.get(2))? {
-        Some(set) => query.run(s, &set)?,
-        None => Vec::new(),
-    };
-    replace(s, args.get(1), &found, "zrangestore")?;
-    s.out.count(found.len());
-    Ok(())
+    let source = SortedSet::fetch(s, args.get(2))?;
+    replace(s, args.get(1), "zrangestore", |s, result| {
+        if let Some(source) = &source
+            && let Some((span, mut window)) = query.window(source)
+        {
+            source.each_paged(s, span, query.reverse, |s, member, score| {
+                window.step(|| result.put(s, member, score, None).map(|()| true))
+            })?;
+        }
+        Ok(())
+    })
 }
 
 fn count(s: &mut Context, args: Args<'_>, by: By) -> CommandResult {
@@ -680,7 +740,7 @@ pub(crate) fn zscan(s: &mut Context, args: Args<'_>) -> CommandResult {
         Some(set) => Fields(set.0).page(s, options.cursor, options.count)?,
         None => (0, Vec::new()),
     };
-    let found = options.matching(found)?;
+    let found = options.matching(s, found)?;
     write_page(s, next, 2 * found.len());
     for (member, score) in &found {
         s.out.bulk(member);
@@ -718,40 +778,10 @@ pub(crate) fn zrandmember(s: &mut Context, args: Args<'_>) -> CommandResult {
         .into_iter()
         .map(|(member, score)| (member, read_score(&score)))
         .collect();
-    write_members(s, &found, with_scores);
-    Ok(())
+    write_members(s, &found, with_scores)
 }
 
 // ---- several sets -------------------------------------------------------------------------------
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Join {
-    Union,
-    Inter,
-    Diff,
-}
-
-/// Loads all members and scores. Members of a plain set have the score 1.
-fn members(s: &mut Context, key: &[u8]) -> Result<Option<BTreeMap<Vec<u8>, f64>>, CommandError> {
-    let Some(found) = Collection::view_any(s, key)? else {
-        return Ok(None);
-    };
-    let mut all = BTreeMap::new();
-    match found.kind {
-        Type::Set => Fields(found).each(s, |member, _| {
-            all.insert(member.to_vec(), 1.0);
-            Ok(true)
-        })?,
-        Type::SortedSet => {
-            SortedSet(found).each(s, &MemberRange::All, false, u64::MAX, |member, score| {
-                all.insert(member.to_vec(), score);
-                Ok(true)
-            })?
-        }
-        _ => return Err(WRONG_TYPE),
-    }
-    Ok(Some(all))
-}
 
 fn aggregate(how: &[u8], a: f64, b: f64) -> f64 {
     let joined = match how {
@@ -763,7 +793,25 @@ fn aggregate(how: &[u8], a: f64, b: f64) -> f64 {
     if joined.is_nan() { 0.0 } else { joined }
 }
 
-/// Computes a union, intersection or difference, in score order. Also returns whether `WITHSCORES` was given.
+/// The options of a union, intersection or difference.
+#[derive(Debug)]
+struct JoinOptions {
+    weights: Vec<f64>,
+    aggregate: Vec<u8>,
+    with_scores: bool,
+}
+
+impl JoinOptions {
+    /// Combines the scores that a member has in the inputs.
+    fn score(&self, scores: &Scores) -> f64 {
+        let weigh = |(at, score): &(usize, f64)| aggregate(b"sum", score * self.weights[*at], 0.0);
+        let weighed = scores.iter().map(weigh);
+        let score = weighed.reduce(|a, b| aggregate(&self.aggregate, a, b));
+        score.unwrap_or_default()
+    }
+}
+
+/// Parses a union, intersection or difference whose `numkeys` is at `at`, and opens its inputs.
 fn joined(
     s: &mut Context,
     args: Args<'_>,
@@ -771,7 +819,7 @@ fn joined(
     join: Join,
     command: &str,
     is_stored: bool,
-) -> Result<(Vec<Member>, bool), CommandError> {
+) -> Result<(Joined, JoinOptions), CommandError> {
     let count = int(args.get(at))?;
     if count < 1 {
         return Err(command_error_with(format!(
@@ -809,49 +857,36 @@ fn joined(
         }
         at += 1;
     }
-    s.take_snapshot()?;
-    // One input at a time: a request can name a large set a million times.
-    let mut all = BTreeMap::new();
-    for (nth, (key, weight)) in keys.iter().zip(&weights).enumerate() {
-        let mut set = members(s, key)?.unwrap_or_default();
-        for score in set.values_mut() {
-            *score = aggregate(b"sum", *score * weight, 0.0);
-        }
-        match join {
-            _ if nth == 0 => all = set,
-            Join::Diff => all.retain(|member, _| !set.contains_key(member)),
-            Join::Inter => all.retain(|member, score| match set.get(member) {
-                Some(other) => {
-                    *score = aggregate(&how, *score, *other);
-                    true
-                }
-                None => false,
-            }),
-            Join::Union => {
-                for (member, other) in set {
-                    let score = all.get(&member).copied();
-                    let score = score.map_or(other, |score| aggregate(&how, score, other));
-                    all.insert(member, score);
-                }
-            }
-        }
-    }
-    let mut all: Vec<Member> = all.into_iter().collect();
-    all.sort_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
-    Ok((all, with_scores))
+    let options = JoinOptions {
+        weights,
+        aggregate: how,
+        with_scores,
+    };
+    Ok((Joined::open(s, keys, join, true)?, options))
 }
 
 fn join(s: &mut Context, args: Args<'_>, join: Join, command: &str) -> CommandResult {
-    let (found, with_scores) = joined(s, args, 1, join, command, false)?;
-    write_members(s, &found, with_scores);
-    Ok(())
+    let (joined, options) = joined(s, args, 1, join, command, false)?;
+    // The reply is in score order, which is known only at the end.
+    let (mut found, memory) = (Vec::<Member>::new(), s.memory());
+    joined.each(s, |s, member, scores| {
+        s.spend(cost::ELEMENT)?;
+        memory.add_element(member.len())?;
+        found.push((member.to_vec(), options.score(scores)));
+        Ok(true)
+    })?;
+    found.sort_unstable_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
+    write_members(s, &found, options.with_scores)
 }
 
 fn join_store(s: &mut Context, args: Args<'_>, join: Join, command: &'static str) -> CommandResult {
-    let (found, _) = joined(s, args, 2, join, command, true)?;
-    replace(s, args.get(1), &found, command)?;
-    s.out.count(found.len());
-    Ok(())
+    let (joined, options) = joined(s, args, 2, join, command, true)?;
+    replace(s, args.get(1), command, |s, result| {
+        joined.each(s, |s, member, scores| {
+            let score = options.score(scores);
+            result.put(s, member, score, None).map(|()| true)
+        })
+    })
 }
 
 pub(crate) fn zunion(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -893,8 +928,8 @@ pub(crate) fn zintercard(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     };
-    let (found, _) = joined(s, args.to(2 + keys), 1, Join::Inter, "zintercard", false)?;
-    let max_members = if limit == 0 { usize::MAX } else { limit };
-    s.out.count(found.len().min(max_members));
+    let (joined, _) = joined(s, args.to(2 + keys), 1, Join::Inter, "zintercard", false)?;
+    let count = joined.count(s, limit)?;
+    s.out.count(count);
     Ok(())
 }

@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::redis::context::{Context, max_request};
 use crate::redis::error::{CommandError, CommandResult, command_error_with};
+use crate::redis::meter::cost;
 use crate::redis::types::{Collection, Rows, Type, prefix_bounds};
 
 /// Maximum length of a name that is stored in the subkey itself.
@@ -102,7 +103,10 @@ impl Fields {
         name: &[u8],
     ) -> Result<Option<Vec<u8>>, CommandError> {
         match &self.0.rows {
-            Rows::Inline(table) => Ok(table.find(name).map(|at| table.value(at).to_vec())),
+            Rows::Inline(table) => {
+                s.spend(cost::ELEMENT + table.len() * cost::COMPARISON)?;
+                Ok(table.find(name).map(|at| table.value(at).to_vec()))
+            }
             Rows::External(_) => {
                 let (row, head) = row_of(name);
                 let found = self.0.row(s, &row)?;
@@ -113,7 +117,10 @@ impl Fields {
 
     pub(crate) fn has(&self, s: &mut Context, name: &[u8]) -> Result<bool, CommandError> {
         match &self.0.rows {
-            Rows::Inline(table) => Ok(table.find(name).is_some()),
+            Rows::Inline(table) => {
+                s.spend(table.len() * cost::COMPARISON)?;
+                Ok(table.find(name).is_some())
+            }
             Rows::External(_) => Ok(self.0.row(s, &row_of(name).0)?.is_some()),
         }
     }
@@ -126,6 +133,7 @@ impl Fields {
         value: &[u8],
     ) -> Result<bool, CommandError> {
         if let Rows::Inline(table) = &mut self.0.rows {
+            s.spend(table.len() * cost::COMPARISON)?;
             let known = table.find(name);
             match known {
                 Some(at) => table.set_value(at, value),
@@ -145,6 +153,15 @@ impl Fields {
         Ok(is_new)
     }
 
+    /// Adds an element that the collection does not have.
+    pub(crate) fn insert(&mut self, s: &mut Context, name: &[u8], value: &[u8]) -> CommandResult {
+        if self.0.external().is_none() {
+            return self.put(s, name, value).map(drop);
+        }
+        self.0.add_count(1);
+        self.write(s, name, value)
+    }
+
     fn write(&self, s: &mut Context, name: &[u8], value: &[u8]) -> CommandResult {
         let (row, mut head) = row_of(name);
         if head.is_empty() {
@@ -157,6 +174,7 @@ impl Fields {
     /// Removes an element. Returns whether it existed.
     pub(crate) fn remove(&mut self, s: &mut Context, name: &[u8]) -> Result<bool, CommandError> {
         if let Rows::Inline(table) = &mut self.0.rows {
+            s.spend(table.len() * cost::COMPARISON)?;
             let known = table.find(name);
             if let Some(at) = known {
                 table.remove(at);
@@ -180,6 +198,7 @@ impl Fields {
     ) -> CommandResult {
         match &self.0.rows {
             Rows::Inline(table) => {
+                s.spend(table.len() * cost::ELEMENT)?;
                 for (name, value) in table.iter() {
                     if !visit(name, value)? {
                         break;
@@ -199,10 +218,31 @@ impl Fields {
         }
     }
 
+    /// Like [`Fields::each`], for a visitor that needs the context.
+    pub(crate) fn each_paged(
+        &self,
+        s: &mut Context,
+        mut visit: impl FnMut(&mut Context, &[u8], &[u8]) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        let Rows::Inline(table) = &self.0.rows else {
+            let all = prefix_bounds(b"m");
+            return self.0.walk_paged(s, all, false, |s, row, value| {
+                read_row(row, value).map_or(Ok(true), |(name, value)| visit(s, name, value))
+            });
+        };
+        for (name, value) in table.iter() {
+            if !visit(s, name, value)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns all elements.
     pub(crate) fn all(&self, s: &mut Context) -> Result<Vec<Pair>, CommandError> {
-        let mut all = Vec::new();
+        let (mut all, memory) = (Vec::new(), s.memory());
         self.each(s, |name, value| {
+            memory.add_element(size_of::<Pair>() + name.len() + value.len())?;
             all.push((name.to_vec(), value.to_vec()));
             Ok(true)
         })?;
@@ -222,7 +262,7 @@ impl Fields {
         let from = u32::try_from(cursor.saturating_sub(1)).unwrap_or(u32::MAX);
         let (_, end) = prefix_bounds(b"m");
         let (mut next, mut last, mut found) = (0, None, Vec::new());
-        let bounds = (Bound::Included(start_of(from)), end);
+        let (bounds, memory) = ((Bound::Included(start_of(from)), end), s.memory());
         self.0.walk(s, bounds, false, count, |row, value| {
             let hash = row.get(1..5).map(<[u8]>::to_vec);
             // A cursor is a hash, so elements with equal hashes must be on the same page.
@@ -233,6 +273,7 @@ impl Fields {
             }
             last = hash;
             if let Some((name, value)) = read_row(row, value) {
+                memory.add_element(size_of::<Pair>() + name.len() + value.len())?;
                 found.push((name.to_vec(), value.to_vec()));
             }
             Ok(true)
@@ -278,7 +319,7 @@ impl Fields {
     ) -> Result<Vec<Pair>, CommandError> {
         let len = self.len();
         if count.saturating_mul(3) < len && self.0.external().is_some() {
-            let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+            let (mut seen, mut found, memory) = (BTreeSet::new(), Vec::new(), s.memory());
             // Two of three draws find a new element, unless a damaged collection has fewer elements than its count.
             for _ in 0..count.saturating_mul(4).saturating_add(32) {
                 if found.len() as u64 == count {
@@ -286,6 +327,7 @@ impl Fields {
                 }
                 let Some(one) = self.random(s)? else { break };
                 if seen.insert(one.0.clone()) {
+                    memory.add_element(2 * (size_of::<Pair>() + one.0.len()) + one.1.len())?;
                     found.push(one);
                 }
             }
@@ -308,7 +350,7 @@ impl Fields {
         s: &mut Context,
         count: u64,
     ) -> Result<Vec<Pair>, CommandError> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let (mut found, mut bytes, memory) = (Vec::new(), 0, s.memory());
         let max_bytes = max_request(s.service().limits());
         let all = match self.len() <= count {
             true => self.all(s)?,
@@ -326,6 +368,8 @@ impl Fields {
                     "ERR the reply exceeds {max_bytes} bytes: use a smaller count"
                 )));
             }
+            s.spend(cost::ELEMENT + cost::bytes(one.0.len() + one.1.len()))?;
+            memory.add_element(one.0.len() + one.1.len())?;
             found.push(one);
         }
         Ok(found)

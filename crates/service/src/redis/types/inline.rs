@@ -58,6 +58,11 @@ impl InlineTable {
         self.rows.len() > MAX_ROWS || self.used > MAX_BYTES
     }
 
+    /// Bytes that the table has allocated.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes.capacity() + self.rows.capacity() * size_of::<Row>()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.rows.len()
     }

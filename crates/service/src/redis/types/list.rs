@@ -431,11 +431,12 @@ impl List {
             None => usize::MAX,
         };
         let position = position_of(before);
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (mut rows, mut bytes, memory) = (Vec::new(), 0, s.memory());
         let (bounds, prefix) = (rows_between(position, position + 1), self.c.prefix_len());
         self.c.walk(s, bounds, false, u64::MAX, |row, value| {
             // The old key is deleted and a new one written.
             bytes += 2 * (prefix + row.len()) + value.len();
+            memory.add_element(row.len() + value.len())?;
             rows.push((row.to_vec(), value.to_vec()));
             Ok(bytes <= budget)
         })?;
@@ -478,11 +479,12 @@ impl List {
             found.iter().rev().for_each(|&at| table.remove(at));
             return Ok(found.len() as u64);
         }
-        let mut found = Vec::new();
+        let (mut found, memory) = (Vec::new(), s.memory());
         let bounds = rows_between(self.first, self.end);
         let reverse = from == End::Right;
         self.c.walk(s, bounds, reverse, u64::MAX, |row, value| {
             if value == element {
+                memory.add_element(row.len())?;
                 found.push(row.to_vec());
             }
             Ok((found.len() as u64) < limit)

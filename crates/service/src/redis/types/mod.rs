@@ -27,10 +27,14 @@
 //! `SET`, expiry or a range delete), the subkeys stay until garbage collection ([`crate::redis::gc`]) finds that
 //! their metadata is gone.
 //!
+//! `COPY` and the `*STORE` commands write the subkeys of a large result ahead of its metadata, in [`chunks`].
+//!
 //! Subkeys that start with two zero bytes are the [TTL index of hash fields](ttl_index).
 //!
 //! `RENAME` writes the metadata under the new key. The subkeys do not move, and the marker points to the new key.
 
+pub(crate) mod chunks;
+pub(crate) mod cursor;
 pub(crate) mod hash;
 pub(crate) mod inline;
 pub(crate) mod list;
@@ -38,11 +42,14 @@ mod position;
 pub(crate) mod stream;
 mod subkeys;
 pub(crate) mod ttl_index;
+pub(crate) mod unfinished;
 pub(crate) mod zset;
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u64};
+use parking_lot::Mutex;
 
 use crate::expiry::Expiry;
 use crate::range::Bounds;
@@ -50,6 +57,10 @@ use crate::redis::context::{Context, KeyEntry};
 use crate::redis::error::{
     CommandError, CommandResult, WRONG_TYPE, command_error, command_error_with,
 };
+use crate::redis::event::notify;
+use crate::redis::meter::cost;
+use crate::redis::types::chunks::ChunkWriter;
+use crate::redis::types::cursor::{Cursor, PAGE_BYTES};
 use crate::redis::write_set::Bytes;
 use crate::store::ScopedNamespace;
 
@@ -196,6 +207,8 @@ pub(crate) struct Collection {
     /// Type-specific metadata.
     pub(crate) meta: Vec<u8>,
     pub(crate) rows: Rows,
+    /// Set by [`Collection::write_in_chunks`].
+    chunks: Option<Arc<Mutex<ChunkWriter>>>,
 }
 
 impl Collection {
@@ -207,7 +220,23 @@ impl Collection {
             expiry: None,
             meta: Vec::new(),
             rows: Rows::Inline(InlineTable::default()),
+            chunks: None,
         }
+    }
+
+    /// Lets a new collection of any size be written, in [`chunks`]. Until [`Collection::store`], each subkey may be
+    /// written only once, and none may be read or deleted.
+    pub(crate) fn write_in_chunks(&mut self) {
+        self.chunks = Some(Arc::default());
+    }
+
+    /// About how many bytes of memory this value takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let rows = match &self.rows {
+            Rows::Inline(table) => table.memory_bytes(),
+            Rows::External(apart) => apart.prefix.len(),
+        };
+        size_of::<Self>() + self.key.len() + self.meta.len() + rows
     }
 
     fn decode(key: &[u8], found: &KeyEntry) -> Option<Self> {
@@ -235,6 +264,7 @@ impl Collection {
             expiry: found.expiry,
             meta: meta.to_vec(),
             rows,
+            chunks: None,
         })
     }
 
@@ -380,6 +410,9 @@ impl Collection {
         if is_empty {
             return self.delete(s);
         }
+        if let Some(chunks) = &self.chunks {
+            chunks.lock().finish(s)?;
+        }
         s.put_as(&self.key, &self.encode(), self.expiry, true)
     }
 
@@ -412,24 +445,36 @@ impl Collection {
     // ---- subkeys --------------------------------------------------------------------------------
 
     pub(crate) fn row(&self, s: &mut Context, row: &[u8]) -> Result<Option<Bytes>, CommandError> {
-        match self.external() {
-            Some(apart) => s.row(&apart.key(row)),
-            None => Ok(None),
-        }
+        let Some(apart) = self.external() else {
+            return Ok(None);
+        };
+        s.spend(cost::ACCESS)?;
+        let found = s.row(&apart.key(row))?;
+        let len = found.as_ref().map_or(0, |value| value.len());
+        s.meter.work.record(cost::bytes(len));
+        Ok(found)
     }
 
     pub(crate) fn put_row(&self, s: &mut Context, row: &[u8], value: &[u8]) -> CommandResult {
-        match self.external() {
-            Some(apart) => s.put_row(&apart.key(row), value),
-            None => Ok(()),
+        let Some(apart) = self.external() else {
+            return Ok(());
+        };
+        let subkey = apart.key(row);
+        s.spend(cost::ACCESS + cost::bytes(subkey.len() + value.len()))?;
+        if let Some(chunks) = &self.chunks
+            && (chunks.lock()).put(s, (&self.key, apart.id, &apart.prefix), &subkey, value)?
+        {
+            return Ok(());
         }
+        s.put_row(&subkey, value)
     }
 
     pub(crate) fn delete_row(&self, s: &mut Context, row: &[u8]) -> CommandResult {
-        match self.external() {
-            Some(apart) => s.delete_row(&apart.key(row)),
-            None => Ok(()),
-        }
+        let Some(apart) = self.external() else {
+            return Ok(());
+        };
+        s.spend(cost::ACCESS)?;
+        s.delete_row(&apart.key(row))
     }
 
     /// Deletes the subkeys in `start..end`.
@@ -450,6 +495,24 @@ impl Collection {
         visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
     ) -> CommandResult {
         self.scan(s, bounds, reverse, false, size_hint, visit)
+    }
+
+    /// Like [`Collection::walk`], for a visitor that needs the context.
+    pub(crate) fn walk_paged(
+        &self,
+        s: &mut Context,
+        bounds: Bounds,
+        reverse: bool,
+        mut visit: impl FnMut(&mut Context, &[u8], &[u8]) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        let mut cursor = Cursor::new(self, bounds, reverse, PAGE_BYTES);
+        while cursor.advance(s)? {
+            let (row, value) = cursor.current();
+            if !visit(s, row, value)? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Visits all rows in a range without reading their values.
@@ -485,11 +548,16 @@ impl Collection {
             Bound::Excluded(row) => Bound::Excluded(apart.key(&row)),
             Bound::Unbounded => Bound::Unbounded,
         };
-        let skip = apart.prefix.len();
-        s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
+        s.spend(2 * cost::ACCESS)?;
+        let (skip, mut work, may_block) = (apart.prefix.len(), s.meter.work, s.may_block);
+        let done = s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
             let value = row.value.unwrap_or_default();
+            let bytes = row.key.len() + value.len();
+            work.spend(cost::ELEMENT + cost::bytes(bytes), may_block)?;
             visit(row.key.get(skip..).unwrap_or_default(), value)
-        })
+        });
+        s.meter.work = work;
+        done
     }
 
     /// Returns the collection under the key `to`, and updates the marker subkey.
@@ -522,24 +590,21 @@ impl Collection {
             return Ok(other);
         };
         s.need_blocking_pool()?;
-        let own = std::mem::replace(&mut s.ns, from.clone());
-        let mut rows = Vec::new();
-        let skip = apart.prefix.len();
-        let read = s.walk_rows(prefix_bounds(&apart.prefix), false, false, |row| {
-            rows.push((
-                row.key[skip..].to_vec(),
-                row.value.unwrap_or_default().to_vec(),
-            ));
-            Ok(true)
-        });
-        s.ns = own;
-        read?;
         let copy = External::new(to, s.service().random(), None, apart.count);
-        for (row, value) in &rows {
-            let value = if row.is_empty() { &[0][..] } else { value };
-            s.put_row(&copy.key(row), value)?;
-        }
+        s.put_row(&copy.prefix, &[0])?;
         other.rows = Rows::External(copy);
+        other.write_in_chunks();
+        // Every suffix starts with a tag below 0xff. The empty one is the marker.
+        let all = (Bound::Excluded(Vec::new()), Bound::Excluded(vec![0xff]));
+        let mut target = std::mem::replace(&mut s.ns, from.clone());
+        let copied = self.walk_paged(s, all, false, |s, row, value| {
+            std::mem::swap(&mut s.ns, &mut target);
+            let written = other.put_row(s, row, value);
+            std::mem::swap(&mut s.ns, &mut target);
+            written.map(|()| true)
+        });
+        s.ns = target;
+        copied?;
         Ok(other)
     }
 }
@@ -556,6 +621,18 @@ impl Context {
             true => Collection::of(key, found)?.delete(self),
             false => self.delete(key),
         }
+    }
+
+    /// Deletes the destination of a `*STORE` command, after its result of `len` elements was computed: it may have been
+    /// an input. Returns whether there is a result to store.
+    pub(crate) fn clear_destination(&mut self, key: &[u8], len: u64) -> Result<bool, CommandError> {
+        if let Some(old) = self.fetch(key)? {
+            self.delete_found(key, &old)?;
+            if len == 0 {
+                self.event(notify::GENERIC, "del", key);
+            }
+        }
+        Ok(len > 0)
     }
 
     /// Rewrites a value with another expiry.

@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult};
+use crate::redis::meter::cost;
 use crate::redis::types::hash::row_of;
 use crate::redis::types::{Collection, Rows, Type, from_ordered, ordered, prefix_bounds};
 
@@ -107,6 +108,15 @@ fn scored_row(number: u64, member: &[u8]) -> Vec<u8> {
     row
 }
 
+/// Decodes a score subkey and its value into the member and the score.
+fn read_scored_row<'r>(row: &'r [u8], value: &'r [u8]) -> (&'r [u8], f64) {
+    let member = match row.len() > 9 + MAX_MEMBER_IN_KEY_BYTES {
+        true => value,
+        false => row.get(9..).unwrap_or_default(),
+    };
+    (member, row.get(1..).map_or(0.0, read_score))
+}
+
 /// A sorted set.
 #[derive(Clone, Debug)]
 pub(crate) struct SortedSet(pub(crate) Collection);
@@ -137,7 +147,10 @@ impl SortedSet {
         member: &[u8],
     ) -> Result<Option<f64>, CommandError> {
         match &self.0.rows {
-            Rows::Inline(table) => Ok(table.find(member).map(|at| read_score(table.value(at)))),
+            Rows::Inline(table) => {
+                s.spend(cost::ELEMENT + table.len() * cost::COMPARISON)?;
+                Ok(table.find(member).map(|at| read_score(table.value(at))))
+            }
             Rows::External(_) => {
                 let (row, head) = row_of(member);
                 let found = self.0.row(s, &row)?;
@@ -288,18 +301,44 @@ impl SortedSet {
         let Rows::Inline(table) = &self.0.rows else {
             let bounds = self.bounds(s, span)?;
             return self.0.walk(s, bounds, reverse, size_hint, |row, value| {
-                let member = match row.len() > 9 + MAX_MEMBER_IN_KEY_BYTES {
-                    true => value,
-                    false => row.get(9..).unwrap_or_default(),
-                };
-                visit(member, row.get(1..).map_or(0.0, read_score))
+                let (member, score) = read_scored_row(row, value);
+                visit(member, score)
             });
         };
         let len = table.len();
+        s.spend(len.min(usize::try_from(size_hint).unwrap_or(len)) * cost::ELEMENT)?;
         for at in 0..len {
             let at = if reverse { len - 1 - at } else { at };
             let (member, score) = (table.key(at), read_score(table.value(at)));
             if span.has(member, score) && !visit(member, score)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`SortedSet::each`], for a visitor that needs the context.
+    pub(crate) fn each_paged(
+        &self,
+        s: &mut Context,
+        span: &MemberRange,
+        reverse: bool,
+        mut visit: impl FnMut(&mut Context, &[u8], f64) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        if self.0.external().is_some() && !span.is_empty() {
+            let bounds = self.bounds(s, span)?;
+            return self.0.walk_paged(s, bounds, reverse, |s, row, value| {
+                let (member, score) = read_scored_row(row, value);
+                visit(s, member, score)
+            });
+        }
+        let mut inline = Vec::new();
+        self.each(s, span, reverse, u64::MAX, |member, score| {
+            inline.push((member.to_vec(), score));
+            Ok(true)
+        })?;
+        for (member, score) in &inline {
+            if !visit(s, member, *score)? {
                 break;
             }
         }

@@ -1,8 +1,10 @@
 //! Commands on the entries of streams.
 
+use std::collections::BTreeSet;
+
 use crate::redis::args::Args;
 use crate::redis::commands::stream::id::Id;
-use crate::redis::commands::stream::{Entry, Stream, size_of_entries, write_entries};
+use crate::redis::commands::stream::{Entry, Stream, write_entries};
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
@@ -252,11 +254,10 @@ fn range(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
         s.out.null_array();
         return Ok(());
     }
-    let found = match stream {
-        Some(stream) => stream.range(s, ids, reverse, most)?,
-        None => Vec::new(),
-    };
-    write_entries(s, &found);
+    match stream {
+        Some(stream) => stream.write_range(s, ids, reverse, most)?,
+        None => s.out.array(0),
+    }
     Ok(())
 }
 
@@ -423,7 +424,6 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = ReadOptions::read(args, false)?;
     s.take_snapshot()?;
     let mut found = Vec::new();
-    let mut limit = RepeatLimit::new(s, options.streams.iter().map(|(key, _)| key));
     for (key, after) in &options.streams {
         let stream = Stream::view(s, key)?;
         let after = match *after {
@@ -436,15 +436,38 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
             after => Id::parse(after, 0)?,
         };
         if let Some(stream) = stream.filter(|stream| after < stream.last) {
-            let entries = stream.range(s, (after.next(), Id::MAX), false, options.count)?;
-            limit.add(size_of_entries(&entries))?;
-            if !entries.is_empty() {
-                found.push((*key, entries));
+            // The reply starts with the number of streams that have entries.
+            let mut first = None;
+            stream.each(s, after.next(), Id::MAX, false, 1, |id, _| {
+                first = Some(id);
+                Ok(false)
+            })?;
+            if let Some(first) = first {
+                s.memory().add(stream.rows.0.memory_bytes())?;
+                found.push((*key, stream, first));
             }
         }
     }
     let is_v3 = s.out.proto == crate::redis::reply::Proto::V3;
-    write_streams(s, &found, is_v3);
+    match found.len() {
+        0 => s.out.null_array(),
+        len if is_v3 => s.out.map(len),
+        len => s.out.array(len),
+    }
+    let (keys, mut seen) = (found.iter().map(|(key, _, _)| key), BTreeSet::new());
+    // Only a reply that does not stream can be refused halfway.
+    s.out.may_stream &= keys.clone().all(|key| seen.insert(key));
+    let mut limit = RepeatLimit::new(s, keys);
+    for (key, stream, first) in &found {
+        let before = s.out.bytes.len();
+        if !is_v3 {
+            s.out.array(2);
+        }
+        s.out.bulk(key);
+        stream.write_range(s, (*first, Id::MAX), false, options.count)?;
+        limit.add(s.out.bytes.len() - before)?;
+        s.charge_replies()?;
+    }
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::redis::event::notify;
-use crate::redis::reply::Proto;
+use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::reply_limit::RepeatLimit;
 
 /// A consumer group.
@@ -77,8 +77,9 @@ impl Stream {
     }
 
     pub(crate) fn groups(&self, s: &mut Context) -> Result<Vec<Group>, CommandError> {
-        let mut found = Vec::new();
+        let (mut found, memory) = (Vec::new(), s.memory());
         self.rows.walk(s, all_of(b"g"), false, 1, |row, value| {
+            memory.add_element(row.len())?;
             let name = Reader::new(&row[1..]).bytes().unwrap_or_default();
             found.push(Group::read(name, value));
             Ok(true)
@@ -100,8 +101,9 @@ impl Stream {
         s: &mut Context,
         group: &[u8],
     ) -> Result<Vec<(Vec<u8>, Consumer)>, CommandError> {
-        let (start, mut found) = (rows_of(b'c', &[group]), Vec::new());
+        let (start, mut found, memory) = (rows_of(b'c', &[group]), Vec::new(), s.memory());
         self.rows.walk(s, all_of(&start), false, 1, |row, value| {
+            memory.add_element(row.len())?;
             let name = Reader::new(&row[start.len()..]).bytes().unwrap_or_default();
             found.push((name.to_vec(), Consumer::read(value)));
             Ok(true)
@@ -226,8 +228,9 @@ impl Stream {
         let start = rows_of(b'q', &[group, consumer]);
         let (_, end) = all_of(&start);
         let first = std::ops::Bound::Included(own_row(group, consumer, from));
-        let mut found = Vec::new();
+        let (mut found, memory) = (Vec::new(), s.memory());
         self.rows.walk(s, (first, end), false, most, |row, _| {
+            memory.add(size_of::<Id>())?;
             found.push(Id::read(&row[start.len()..]));
             Ok((found.len() as u64) < most)
         })?;
@@ -547,11 +550,14 @@ pub(crate) fn xack(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 fn summary(s: &mut Context, stream: &Stream, name: &[u8]) -> CommandResult {
-    let (mut count, mut ends) = (0, None);
+    let (mut count, mut ends, memory) = (0, None, s.memory());
     let mut by_consumer = std::collections::BTreeMap::<Vec<u8>, u64>::new();
     stream.each_pending(s, name, (Id::ZERO, Id::MAX), |id, pending| {
         count += 1;
         ends = Some((ends.map_or(id, |(first, _)| first), id));
+        if !by_consumer.contains_key(&pending.consumer) {
+            memory.add_element(pending.consumer.len())?;
+        }
         *by_consumer.entry(pending.consumer).or_default() += 1;
         Ok(true)
     })?;
@@ -600,25 +606,25 @@ pub(crate) fn xpending(s: &mut Context, args: Args<'_>) -> CommandResult {
     let Some((from, to, count)) = wanted else {
         return summary(s, &stream, name);
     };
-    let (now, mut found) = (s.time_ms(), Vec::new());
-    if count > 0 {
+    let now = s.time_ms();
+    s.write_items(ReplyBuffer::array, |s, items| {
+        let mut left = count;
         stream.each_pending(s, name, (from, to), |id, pending| {
             let is_owner = range.len() < 4 || pending.consumer == range.get(3);
-            if is_owner && now.saturating_sub(pending.delivered_ms) >= idle {
-                found.push((id, pending));
+            let idle_ms = now.saturating_sub(pending.delivered_ms);
+            if left > 0 && is_owner && idle_ms >= idle {
+                left -= 1;
+                items.push(pending.consumer.len(), |out| {
+                    out.array(4);
+                    out.bulk(id.to_string().as_bytes());
+                    out.bulk(&pending.consumer);
+                    out.number(idle_ms);
+                    out.number(pending.delivery_count);
+                })?;
             }
-            Ok(found.len() < count)
-        })?;
-    }
-    s.out.array(found.len());
-    for (id, pending) in &found {
-        s.out.array(4);
-        s.out.bulk(id.to_string().as_bytes());
-        s.out.bulk(&pending.consumer);
-        s.out.number(now.saturating_sub(pending.delivered_ms));
-        s.out.number(pending.delivery_count);
-    }
-    Ok(())
+            Ok(left > 0)
+        })
+    })
 }
 
 // ---- claim --------------------------------------------------------------------------------------
@@ -736,7 +742,7 @@ pub(crate) fn xautoclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let (mut stream, _) = fetch(s, key, name, "")?;
     let (now, mut left) = (s.time_ms(), count.saturating_mul(10));
-    let (mut chosen, mut next) = (Vec::new(), Id::ZERO);
+    let (mut chosen, mut next, memory) = (Vec::new(), Id::ZERO, s.memory());
     stream.each_pending(s, name, (from, Id::MAX), |id, pending| {
         if left == 0 || chosen.len() as u64 == count {
             next = id;
@@ -744,6 +750,7 @@ pub(crate) fn xautoclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         left -= 1;
         if now.saturating_sub(pending.delivered_ms) >= idle {
+            memory.add_element(pending.consumer.len())?;
             chosen.push((id, pending));
         }
         Ok(true)

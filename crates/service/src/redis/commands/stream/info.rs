@@ -1,9 +1,11 @@
 //! `XINFO`: introspection of streams, groups and consumers.
 
+use std::collections::BTreeMap;
+
 use crate::redis::args::Args;
 use crate::redis::commands::stream::groups::Group;
 use crate::redis::commands::stream::id::Id;
-use crate::redis::commands::stream::{Stream, write_entries, write_entry};
+use crate::redis::commands::stream::{Stream, write_entry};
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
@@ -79,12 +81,14 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.map(9);
     write_head(s, &stream);
     s.out.bulk(b"entries");
-    let entries = stream.range(s, (Id::ZERO, Id::MAX), false, most)?;
-    write_entries(s, &entries);
+    // The groups that follow may be refused, so nothing is sent before them.
+    s.out.may_stream = false;
+    stream.write_range(s, (Id::ZERO, Id::MAX), false, most)?;
     s.out.bulk(b"groups");
     s.out.array(groups.len());
     for group in &groups {
         write_group_in_full(s, &stream, group, most)?;
+        s.charge_replies()?;
     }
     Ok(())
 }
@@ -95,8 +99,9 @@ fn write_group_in_full(
     group: &Group,
     most: u64,
 ) -> CommandResult {
-    let mut pending = Vec::new();
+    let (mut pending, memory) = (Vec::new(), s.memory());
     stream.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |id, one| {
+        memory.add_element(one.consumer.len())?;
         pending.push((id, one));
         Ok(true)
     })?;
@@ -126,11 +131,13 @@ fn write_group_in_full(
     s.out.bulk(b"consumers");
     let consumers = stream.consumers(s, &group.name)?;
     s.out.array(consumers.len());
+    let mut by_consumer = BTreeMap::<_, Vec<_>>::new();
+    for entry in &pending {
+        let own = by_consumer.entry(&entry.1.consumer).or_default();
+        own.push(entry);
+    }
     for (name, consumer) in &consumers {
-        let own: Vec<_> = pending
-            .iter()
-            .filter(|(_, one)| one.consumer == *name)
-            .collect();
+        let own = by_consumer.remove(name).unwrap_or_default();
         s.out.map(5);
         s.out.bulk(b"name");
         s.out.bulk(name);

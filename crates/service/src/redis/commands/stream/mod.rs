@@ -32,6 +32,7 @@ use crate::range::Bounds;
 use crate::redis::commands::stream::id::Id;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult};
+use crate::redis::reply::ReplyBuffer;
 use crate::redis::types::stream::Ordered;
 use crate::redis::types::{Collection, Type};
 
@@ -57,12 +58,15 @@ fn entry_row(id: Id) -> Vec<u8> {
     [&b"x"[..], &id.bytes()].concat()
 }
 
-fn read_fields(value: &[u8]) -> Vec<Vec<u8>> {
+/// The fields and values of a stored entry.
+fn fields_of(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut r = Reader::new(value);
     let count = r.varint_u64().unwrap_or(0);
-    (0..count)
-        .map_while(|_| r.bytes().map(<[u8]>::to_vec))
-        .collect()
+    (0..count).map_while(move |_| r.bytes())
+}
+
+fn read_fields(value: &[u8]) -> Vec<Vec<u8>> {
+    fields_of(value).map(<[u8]>::to_vec).collect()
 }
 
 impl Stream {
@@ -122,10 +126,12 @@ impl Stream {
         s: &mut Context,
         id: Id,
     ) -> Result<Option<Vec<Vec<u8>>>, CommandError> {
-        Ok(self
-            .rows
-            .get(s, &entry_row(id))?
-            .map(|value| read_fields(&value)))
+        let Some(value) = self.rows.get(s, &entry_row(id))? else {
+            return Ok(None);
+        };
+        let fields = read_fields(&value);
+        s.memory().add(size_of_fields(&fields))?;
+        Ok(Some(fields))
     }
 
     /// Removes an entry. Returns whether it existed.
@@ -184,49 +190,74 @@ impl Stream {
         reverse: bool,
         limit: u64,
     ) -> Result<Vec<Entry>, CommandError> {
-        let mut found = Vec::new();
+        let (mut found, memory) = (Vec::new(), s.memory());
         if limit > 0 {
             self.each(s, from, to, reverse, limit, |id, value| {
-                found.push((id, read_fields(value)));
+                let fields = read_fields(value);
+                memory.add(size_of_fields(&fields))?;
+                found.push((id, fields));
                 Ok((found.len() as u64) < limit)
             })?;
         }
         Ok(found)
     }
 
+    /// Replies with up to `limit` entries in `from..=to`. `limit` must not be 0.
+    pub(crate) fn write_range(
+        &self,
+        s: &mut Context,
+        (from, to): (Id, Id),
+        reverse: bool,
+        limit: u64,
+    ) -> CommandResult {
+        s.write_items(ReplyBuffer::array, |s, items| {
+            let mut left = limit;
+            self.each(s, from, to, reverse, limit, |id, value| {
+                left -= 1;
+                items.push(value.len(), |out| {
+                    out.array(2);
+                    out.bulk(id.to_string().as_bytes());
+                    out.array(fields_of(value).count());
+                    fields_of(value).for_each(|field| out.bulk(field));
+                })?;
+                Ok(left > 0)
+            })
+        })
+    }
+
     /// Removes the oldest `count` entries.
     pub(crate) fn cut(&mut self, s: &mut Context, count: u64) -> CommandResult {
-        let mut ids = Vec::new();
         if count == 0 {
             return Ok(());
         }
-        self.each(
-            s,
-            Id::ZERO,
-            Id::MAX,
-            false,
-            count.saturating_add(1),
-            |id, _| {
-                ids.push(id);
-                Ok(ids.len() as u64 <= count)
-            },
-        )?;
-        let count = count.min(ids.len() as u64);
-        let removed = &ids[..count as usize];
-        let Some(&last) = removed.last() else {
+        // A few entries are deleted one by one, and more by a range delete, which needs only the last ID.
+        let (mut first_ids, mut found, mut last, mut next) = (Vec::new(), 0, None, None);
+        let size_hint = count.saturating_add(1);
+        self.each(s, Id::ZERO, Id::MAX, false, size_hint, |id, _| {
+            if found == count {
+                next = Some(id);
+                return Ok(false);
+            }
+            (found, last) = (found + 1, Some(id));
+            if found < MIN_RANGE_DELETE_ROWS {
+                first_ids.push(id);
+            }
+            Ok(true)
+        })?;
+        let Some(last) = last else {
             return Ok(());
         };
-        if count < MIN_RANGE_DELETE_ROWS {
-            for id in removed {
-                self.rows.remove(s, &entry_row(*id))?;
+        if found < MIN_RANGE_DELETE_ROWS {
+            for id in first_ids {
+                self.rows.remove(s, &entry_row(id))?;
             }
         } else {
             // The greatest ID has no successor, so use the successor of its subkey.
             let (start, end) = (entry_row(self.first), [entry_row(last), vec![0]].concat());
             self.rows.remove_range(s, &start, &end)?;
         }
-        self.len = self.len.saturating_sub(count);
-        self.first = ids.get(count as usize).copied().unwrap_or(last);
+        self.len = self.len.saturating_sub(found);
+        self.first = next.unwrap_or(last);
         Ok(())
     }
 

@@ -21,8 +21,9 @@ impl Stream {
         let entries = self.range(s, (Id::ZERO, Id::MAX), false, u64::MAX)?;
         let mut groups = Vec::new();
         for group in self.groups(s)? {
-            let mut pending = Vec::new();
+            let (mut pending, memory) = (Vec::new(), s.memory());
             self.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |id, one| {
+                memory.add_element(one.consumer.len())?;
                 pending.push(PendingObject {
                     id: pair(id),
                     consumer: one.consumer,

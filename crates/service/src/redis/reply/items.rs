@@ -1,0 +1,153 @@
+//! Replies with any number of items, written while a scan visits them.
+//!
+//! RESP puts the number of items first, and only the scan knows it: fields expire, patterns filter, and the count of a
+//! damaged collection is wrong. So items are encoded as they come, and the header is inserted afterwards. If the reply
+//! grows too large and the client can be streamed to, the scan only counts the remaining items. A second scan of the
+//! same snapshot then sends them.
+
+use firn_api::code::Code;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::budget::{Account, Budget, Usage};
+use crate::error::Error;
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult, Wait};
+use crate::redis::reply::ReplyBuffer;
+
+/// A larger reply streams if it can.
+const MAX_BUFFERED_BYTES: usize = 512 << 10;
+/// A streaming reply is sent in parts of about this size.
+const PART_BYTES: usize = 128 << 10;
+/// Copies of a part that can exist at once: the buffer's, the sender's, the channel's and the socket's.
+const PART_COPIES: usize = 4;
+
+#[derive(Debug)]
+enum Mode {
+    /// Items are appended to the buffer.
+    Buffer,
+    /// Items are only counted.
+    Count { _thread: OwnedSemaphorePermit },
+    /// Items are sent. The first `keep` bytes of the buffer stay in it.
+    Send { keep: usize, expected: usize },
+}
+
+/// Receives the items of one reply.
+#[derive(Debug)]
+pub(crate) struct Items {
+    out: ReplyBuffer,
+    /// Offset of the first item in `out`.
+    start: usize,
+    count: usize,
+    largest_bytes: usize,
+    mode: Mode,
+    memory: Account,
+    may_block: bool,
+    /// `Some` while streaming remains possible.
+    budget: Option<Budget>,
+}
+
+impl Items {
+    /// Adds an item of about `bytes`, which `write` encodes. Returns `true`, which tells a scan to continue.
+    #[inline]
+    pub(crate) fn push(
+        &mut self,
+        bytes: usize,
+        write: impl FnOnce(&mut ReplyBuffer),
+    ) -> Result<bool, CommandError> {
+        self.count += 1;
+        self.largest_bytes = self.largest_bytes.max(bytes);
+        if matches!(self.mode, Mode::Buffer)
+            && self.out.bytes.len() - self.start + bytes > MAX_BUFFERED_BYTES
+        {
+            self.make_room(bytes)?;
+        }
+        match self.mode {
+            Mode::Buffer => write(&mut self.out),
+            Mode::Count { .. } => {}
+            Mode::Send { expected, .. } if self.count > expected => return Err(miscounted()),
+            Mode::Send { keep, .. } => {
+                write(&mut self.out);
+                if self.out.bytes.len() - keep >= PART_BYTES {
+                    self.out.send(keep)?;
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Adds a bulk string.
+    #[inline]
+    pub(crate) fn bulk(&mut self, bytes: &[u8]) -> Result<bool, CommandError> {
+        self.push(bytes.len(), |out| out.bulk(bytes))
+    }
+
+    /// Starts counting if the reply can stream, and reserves memory for `bytes` more otherwise.
+    fn make_room(&mut self, bytes: usize) -> CommandResult {
+        if !self.may_block {
+            return Err(Wait::BlockingPool.into());
+        }
+        if let Some(_thread) = self.budget.take().and_then(|b| b.reserve_stream()) {
+            self.out.bytes.truncate(self.start);
+            self.mode = Mode::Count { _thread };
+            return Ok(());
+        }
+        let total = self.out.bytes.len() + bytes;
+        Ok(self.memory.raise(Usage::Replies, total)?)
+    }
+
+    fn write(
+        &mut self,
+        s: &mut Context,
+        header: impl FnOnce(&mut ReplyBuffer, usize),
+        mut scan: impl FnMut(&mut Context, &mut Self) -> CommandResult,
+    ) -> CommandResult {
+        scan(s, self)?;
+        let end = self.out.bytes.len();
+        header(&mut self.out, self.count);
+        let keep = self.out.bytes.len();
+        if matches!(self.mode, Mode::Buffer) {
+            self.out.bytes[self.start..].rotate_right(keep - end);
+            return Ok(());
+        }
+        // Once a part is sent, a refusal would have to close the connection.
+        let parts = PART_COPIES * (PART_BYTES + self.largest_bytes);
+        self.memory.raise(Usage::Replies, keep + parts)?;
+        let expected = std::mem::take(&mut self.count);
+        let _thread = std::mem::replace(&mut self.mode, Mode::Send { keep, expected });
+        scan(s, self)?;
+        match self.count == expected {
+            true => Ok(self.out.send(keep)?),
+            false => Err(miscounted()),
+        }
+    }
+}
+
+fn miscounted() -> CommandError {
+    Error::new(Code::Internal, "two scans of one snapshot differ").into()
+}
+
+impl Context {
+    /// Writes the items that `scan` visits, after the `header` for their number. `scan` may be called twice and must
+    /// visit the same items both times. It must not use [`Context::out`].
+    pub(crate) fn write_items(
+        &mut self,
+        header: impl FnOnce(&mut ReplyBuffer, usize),
+        scan: impl FnMut(&mut Self, &mut Items) -> CommandResult,
+    ) -> CommandResult {
+        // A snapshot exists only outside a transaction, and only after the client's writes were acknowledged.
+        let can_stream = self.out.can_stream() && self.overlay.is_none() && self.snapshot.is_some();
+        let mut items = Items {
+            start: self.out.bytes.len(),
+            count: 0,
+            largest_bytes: 0,
+            mode: Mode::Buffer,
+            memory: self.memory(),
+            may_block: self.may_block,
+            budget: can_stream.then(|| self.service().budget().clone()),
+            out: std::mem::take(&mut self.out),
+        };
+        let done = items.write(self, header, scan);
+        self.out = items.out;
+        done
+    }
+}
