@@ -27,6 +27,7 @@ mod format_version;
 mod http;
 mod import;
 mod kill;
+mod kill_chunks;
 mod kill_types;
 mod moved;
 mod node_dir;

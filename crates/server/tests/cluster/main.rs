@@ -15,6 +15,7 @@ mod atomicity;
 mod backups;
 mod expiry;
 mod login;
+mod memory;
 mod nodes;
 mod permissions;
 #[allow(dead_code, reason = "shared with the `it` tests")]

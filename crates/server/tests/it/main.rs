@@ -24,6 +24,7 @@ mod http2;
 mod kv;
 mod lifecycle;
 mod login;
+mod memory;
 mod operate;
 mod permissions;
 mod proto;

@@ -17,6 +17,9 @@ use tokio::sync::mpsc::Sender;
 
 use crate::error::Error;
 
+/// A connection sends its replies before the next command if more than this many bytes are buffered.
+pub const FLUSH_BYTES: usize = 1 << 20;
+
 /// The protocol version of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proto {
@@ -33,12 +36,42 @@ pub struct ReplyBuffer {
     pub bytes: Vec<u8>,
     /// The protocol version to encode for.
     pub proto: Proto,
-    /// Receives the parts of streaming replies. Sending blocks while the client does not read.
-    pub sink: Option<Sender<Vec<u8>>>,
-    /// Whether the running command's reply may stream: it and all earlier replies are final, and are for the client.
-    pub may_stream: bool,
-    /// Bytes at the start of `bytes` that were passed to `sink`.
+    /// Set while replies can stream.
+    pub stream: Option<ReplyStream>,
+}
+
+/// The channel through which one reply can stream.
+#[derive(Debug)]
+pub struct ReplyStream {
+    /// Receives the parts. Sending blocks while the client does not read.
+    sink: Sender<Vec<u8>>,
+    /// The number of replies before the one that may stream.
+    reply: u64,
+    /// Bytes at the start of the buffer that were passed to `sink`.
     sent: usize,
+    is_complete: bool,
+}
+
+impl ReplyStream {
+    /// Lets the reply that follows the client's first `replies` stream to `sink`.
+    pub fn new(sink: Sender<Vec<u8>>, replies: u64) -> Self {
+        Self {
+            sink,
+            reply: replies,
+            sent: 0,
+            is_complete: false,
+        }
+    }
+
+    /// Empties `out` if it was sent. `false`: a reply was cut short, so the connection must close.
+    pub fn finish(&self, out: &mut ReplyBuffer) -> bool {
+        if self.sent == 0 {
+            return true;
+        }
+        let is_whole = self.is_complete && out.bytes.len() == self.sent;
+        out.bytes.clear();
+        is_whole
+    }
 }
 
 impl ReplyBuffer {
@@ -47,44 +80,32 @@ impl ReplyBuffer {
         Self {
             bytes: Vec::new(),
             proto: Proto::V2,
-            sink: None,
-            may_stream: false,
-            sent: 0,
+            stream: None,
         }
     }
 
-    /// The bytes that remain to be sent.
+    /// The number of bytes that remain to be sent.
     #[inline]
-    pub fn unsent(&self) -> &[u8] {
-        self.bytes.get(self.sent..).unwrap_or_default()
+    pub(crate) fn unsent_len(&self) -> usize {
+        let sent = self.stream.as_ref().map_or(0, |stream| stream.sent);
+        self.bytes.len().saturating_sub(sent)
     }
 
-    /// Whether bytes at or after `offset` were sent. A reply that starts there can no longer be replaced by an error.
-    #[inline]
-    pub fn is_sent_from(&self, offset: usize) -> bool {
-        self.sent > offset
-    }
-
-    /// Empties the buffer.
-    #[inline]
-    pub fn clear(&mut self) {
-        self.bytes.clear();
-        self.sent = 0;
-    }
-
-    fn can_stream(&self) -> bool {
-        self.may_stream && self.sink.is_some()
-    }
-
-    /// Passes the unsent bytes to the sink, and removes those after the first `keep` from the buffer. Blocks.
-    fn send(&mut self, keep: usize) -> Result<(), Error> {
-        let part = self.unsent().to_vec();
-        self.bytes.truncate(keep);
-        self.sent = keep;
-        match self.sink.as_ref().map(|sink| sink.blocking_send(part)) {
-            Some(Ok(())) => Ok(()),
-            _ => Err(Error::new(Code::ShuttingDown, "the connection has closed")),
-        }
+    /// Passes the unsent bytes to the stream, and removes those after the first `keep` from the buffer. Blocks.
+    fn send(&mut self, keep: usize, is_last: bool) -> Result<(), Error> {
+        let closed = || Error::new(Code::ShuttingDown, "the connection has closed");
+        let stream = self.stream.as_mut().ok_or_else(closed)?;
+        let part = self.bytes[stream.sent..].to_vec();
+        // A full buffer makes the connection stop before its next command, whose offsets would count the sent bytes.
+        let len = match is_last {
+            true => keep.max(FLUSH_BYTES + 1),
+            false => keep,
+        };
+        self.bytes.resize(len, 0);
+        stream.sent = len;
+        stream.sink.blocking_send(part).map_err(|_| closed())?;
+        stream.is_complete = is_last;
+        Ok(())
     }
 
     fn v3(&self) -> bool {

@@ -2,40 +2,56 @@
 
 use std::io;
 
+use firn_service::redis::reply::{FLUSH_BYTES, ReplyStream};
 use tokio::sync::mpsc;
 
-use super::{Connection, Next, Socket};
+use super::{Connection, Next, OUT_BYTES, Socket};
+use crate::resp::session::ReplyMode;
 
-/// Moves the connection to the blocking pool until it has to wait again.
+// A streamed reply relies on the flush that follows it.
+const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
+
+/// Moves the connection to the blocking pool until it has to wait again. The first command may stream its reply. A
+/// later one that needs to asks for another move.
 pub(super) async fn run(
     mut connection: Box<Connection>,
     socket: &mut Socket,
 ) -> io::Result<(Box<Connection>, Next)> {
     let (sink, mut parts) = mpsc::channel(1);
-    let moved = tokio::task::spawn_blocking(move || {
+    // `CLIENT REPLY` may have no reply, so the next command would be taken for the first.
+    let has_reply = connection.has_request
+        && connection.session.reply_mode == ReplyMode::On
+        && !(connection.parser.args(&connection.buffer).get(0)).eq_ignore_ascii_case(b"client");
+    let session = &mut connection.session;
+    session.out.stream = has_reply.then(|| ReplyStream::new(sink, session.replies));
+    if session.is_acked() {
+        // Subscribers must not wait for a slow reader.
+        session.acked();
+    }
+    let mut moved = tokio::task::spawn_blocking(move || {
         connection.session.may_block = true;
-        connection.session.out.sink = Some(sink);
         // Do not count the thread switch as command time.
         connection.session.start_clock();
         let next = connection.run();
         connection.session.may_block = false;
-        // Closing the channel here would wake the connection's task a second time.
-        let sink = connection.session.out.sink.take();
-        (connection, next, sink)
+        (connection, next)
     });
-    let mut moved = std::pin::pin!(moved);
-    loop {
+    let (mut connection, next) = loop {
         tokio::select! {
             biased;
             // If the write fails, `parts` is dropped, and the command fails at its next part.
             Some(part) = parts.recv() => socket.write_bytes(&part, true).await?,
-            done = &mut moved => {
-                let (connection, next, _sink) = done.map_err(io::Error::other)?;
-                while let Ok(part) = parts.try_recv() {
-                    socket.write_bytes(&part, true).await?;
-                }
-                return Ok((connection, next));
-            }
+            done = &mut moved => break done.map_err(io::Error::other)?,
         }
+    };
+    while let Ok(part) = parts.try_recv() {
+        socket.write_bytes(&part, true).await?;
+    }
+    let out = &mut connection.session.out;
+    match out.stream.take().is_none_or(|stream| stream.finish(out)) {
+        true => Ok((connection, next)),
+        false => Err(io::Error::other(
+            "a command failed after a part of its reply was sent",
+        )),
     }
 }

@@ -231,33 +231,39 @@ async fn a_failed_command_sends_no_key_events_and_hides_none() {
 async fn a_command_that_fails_by_itself_or_over_http_and_grpc_changes_nothing() {
     let (server, mut client) = start().await;
     prepare(&mut client).await;
-    for member in 0..4_u8 {
+    for member in 0..6_u8 {
         let mut add = words("ZADD z2 1");
         add.push(vec![member; VALUE_BYTES - 100]);
         assert_eq!(run(&mut client, add).await, Reply::Int(1));
     }
     let (before, shown) = (stored(&server), run_all(&mut client, &dumps(&KEYS)).await);
-    let union = ["ZUNIONSTORE", "z2", "2", "z2", "z1"];
-    assert!(client.run(&union).await.error().contains("writes at most"));
+    // Each new score rewrites the large members.
+    let rescore = "for _, m in ipairs(redis.call('ZRANGE', 'z2', 0, -1)) do redis.call('ZINCRBY', 'z2', 1, m) end";
+    let rescore = ["EVAL", rescore, "0"];
+    assert!(
+        client
+            .run(&rescore)
+            .await
+            .error()
+            .contains("writes at most")
+    );
 
-    let alone = serde_json::json!(union).to_string();
+    let alone = serde_json::json!(rescore).to_string();
     let reply = server
         .send("POST", "/v1/command", &[], alone.as_bytes())
         .await;
     reply.problem(400, "invalid_argument");
-    let several = serde_json::json!([union, ["ZCARD", "z2"]]).to_string();
+    let several = serde_json::json!([rescore, ["ZCARD", "z2"]]).to_string();
     let reply = server
         .send("POST", "/v1/command", &[], several.as_bytes())
         .await;
     assert!(reply.json()["replies"][0]["error"].is_string());
-    assert_eq!(reply.json()["replies"][1], 144);
+    assert_eq!(reply.json()["replies"][1], 146);
 
     let rpc = Rpc::to(&server).await;
-    let script = ["EVAL", "return redis.pcall(unpack(ARGV)).err", "0"];
-    for (words, is_refused) in [
-        (union.to_vec(), true),
-        ([&script[..], &union].concat(), false),
-    ] {
+    let script = "local a = {} for i = 1, 6 do a[2 * i - 1], a[2 * i] = i, ('x'):rep(2e5 + i) end \
+                  return redis.pcall('ZADD', 'z2', unpack(a)).err";
+    for (words, is_refused) in [(rescore.to_vec(), true), (vec!["EVAL", script, "0"], false)] {
         let request = CommandRequest {
             words: words
                 .iter()

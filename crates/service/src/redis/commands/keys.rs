@@ -17,6 +17,7 @@ use crate::redis::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
 use crate::redis::event::notify;
+use crate::redis::meter::cost;
 use crate::redis::reply::ReplyBuffer;
 use crate::redis::reply::items::Items;
 use crate::redis::scan_options::{INVALID_CURSOR, PageOptions, write_page};
@@ -39,7 +40,9 @@ pub(crate) fn del(s: &mut Context, args: Args<'_>) -> CommandResult {
         if args.len() > 2 && !seen.insert(key) {
             continue;
         }
+        s.spend(cost::ACCESS)?;
         if let Some(found) = s.fetch(key)? {
+            s.record_read(Some(&found));
             s.delete_found(key, &found)?;
             s.event(notify::GENERIC, "del", key);
             deleted += 1;
@@ -52,7 +55,10 @@ pub(crate) fn del(s: &mut Context, args: Args<'_>) -> CommandResult {
 pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut count = 0;
     for key in args.from(1).iter() {
-        count += i64::from(s.view(key)?.is_some());
+        s.spend(cost::ACCESS)?;
+        let found = s.view(key)?;
+        s.record_read(found.as_ref());
+        count += i64::from(found.is_some());
     }
     s.out.int(count);
     Ok(())

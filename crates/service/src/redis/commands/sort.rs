@@ -90,7 +90,9 @@ fn look_up(
         None => (pattern, None),
     };
     let key = [&key[..star], element, &key[star + 1..]].concat();
+    s.spend(cost::ACCESS)?;
     let found = s.view(&key)?;
+    s.record_read(found.as_ref());
     match field {
         Some(field) => match found {
             Some(found) if found.is_typed => field_of(s, &key, field),

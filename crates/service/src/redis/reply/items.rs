@@ -41,7 +41,8 @@ pub(crate) struct Items {
     largest_bytes: usize,
     mode: Mode,
     memory: Account,
-    may_block: bool,
+    /// Whether a large reply must start over, as the first command of a run on the blocking pool.
+    must_move: bool,
     /// `Some` while streaming remains possible.
     budget: Option<Budget>,
 }
@@ -68,7 +69,7 @@ impl Items {
             Mode::Send { keep, .. } => {
                 write(&mut self.out);
                 if self.out.bytes.len() - keep >= PART_BYTES {
-                    self.out.send(keep)?;
+                    self.out.send(keep, false)?;
                 }
             }
         }
@@ -83,7 +84,7 @@ impl Items {
 
     /// Starts counting if the reply can stream, and reserves memory for `bytes` more otherwise.
     fn make_room(&mut self, bytes: usize) -> CommandResult {
-        if !self.may_block {
+        if self.must_move {
             return Err(Wait::BlockingPool.into());
         }
         if let Some(_thread) = self.budget.take().and_then(|b| b.reserve_stream()) {
@@ -116,7 +117,7 @@ impl Items {
         let _thread = std::mem::replace(&mut self.mode, Mode::Send { keep, expected });
         scan(s, self)?;
         match self.count == expected {
-            true => Ok(self.out.send(keep)?),
+            true => Ok(self.out.send(keep, true)?),
             false => Err(miscounted()),
         }
     }
@@ -134,15 +135,28 @@ impl Context {
         header: impl FnOnce(&mut ReplyBuffer, usize),
         scan: impl FnMut(&mut Self, &mut Items) -> CommandResult,
     ) -> CommandResult {
-        // A snapshot exists only outside a transaction, and only after the client's writes were acknowledged.
-        let can_stream = self.out.can_stream() && self.overlay.is_none() && self.snapshot.is_some();
+        self.write_some_items(true, header, scan)
+    }
+
+    /// Like [`Context::write_items`]. Only items that end the reply, `are_last`, can stream.
+    pub(crate) fn write_some_items(
+        &mut self,
+        are_last: bool,
+        header: impl FnOnce(&mut ReplyBuffer, usize),
+        scan: impl FnMut(&mut Self, &mut Items) -> CommandResult,
+    ) -> CommandResult {
+        // A snapshot is taken only after the client's writes were acknowledged.
+        let is_final = are_last && self.overlay.is_none() && self.snapshot.is_some();
+        let stream = self.out.stream.as_ref().filter(|_| is_final);
+        let can_stream = stream.is_some();
+        let is_for_earlier_reply = stream.is_some_and(|stream| stream.reply != self.replies);
         let mut items = Items {
             start: self.out.bytes.len(),
             count: 0,
             largest_bytes: 0,
             mode: Mode::Buffer,
             memory: self.memory(),
-            may_block: self.may_block,
+            must_move: !self.may_block || is_for_earlier_reply,
             budget: can_stream.then(|| self.service().budget().clone()),
             out: std::mem::take(&mut self.out),
         };

@@ -315,6 +315,7 @@ impl Collection {
         key: &[u8],
         kind: Type,
     ) -> Result<Option<Self>, CommandError> {
+        s.spend(cost::ACCESS)?;
         match s.fetch(key)? {
             Some(found) => Self::of(key, &found)?.expect(kind).map(Some),
             None => Ok(None),
@@ -335,9 +336,11 @@ impl Collection {
 
     /// Loads a collection of any type to read it.
     pub(crate) fn view_any(s: &mut Context, key: &[u8]) -> Result<Option<Self>, CommandError> {
+        s.spend(cost::ACCESS)?;
         let Some(found) = s.view(key)? else {
             return Ok(None);
         };
+        s.record_read(Some(&found));
         let one = Self::of(key, &found)?;
         if one.external().is_none() || s.overlay.is_some() || s.snapshot.is_some() {
             return Ok(Some(one));

@@ -1,7 +1,5 @@
 //! Commands on the entries of streams.
 
-use std::collections::BTreeSet;
-
 use crate::redis::args::Args;
 use crate::redis::commands::stream::id::Id;
 use crate::redis::commands::stream::{Entry, Stream, write_entries};
@@ -255,7 +253,7 @@ fn range(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
         return Ok(());
     }
     match stream {
-        Some(stream) => stream.write_range(s, ids, reverse, most)?,
+        Some(stream) => stream.write_range(s, ids, reverse, most, true)?,
         None => s.out.array(0),
     }
     Ok(())
@@ -454,17 +452,14 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
         len if is_v3 => s.out.map(len),
         len => s.out.array(len),
     }
-    let (keys, mut seen) = (found.iter().map(|(key, _, _)| key), BTreeSet::new());
-    // Only a reply that does not stream can be refused halfway.
-    s.out.may_stream &= keys.clone().all(|key| seen.insert(key));
-    let mut limit = RepeatLimit::new(s, keys);
+    let mut limit = RepeatLimit::new(s, found.iter().map(|(key, _, _)| key));
     for (key, stream, first) in &found {
         let before = s.out.bytes.len();
         if !is_v3 {
             s.out.array(2);
         }
         s.out.bulk(key);
-        stream.write_range(s, (*first, Id::MAX), false, options.count)?;
+        stream.write_range(s, (*first, Id::MAX), false, options.count, found.len() == 1)?;
         limit.add(s.out.bytes.len() - before)?;
         s.charge_replies()?;
     }

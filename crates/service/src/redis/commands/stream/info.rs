@@ -81,9 +81,7 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.map(9);
     write_head(s, &stream);
     s.out.bulk(b"entries");
-    // The groups that follow may be refused, so nothing is sent before them.
-    s.out.may_stream = false;
-    stream.write_range(s, (Id::ZERO, Id::MAX), false, most)?;
+    stream.write_range(s, (Id::ZERO, Id::MAX), false, most, false)?;
     s.out.bulk(b"groups");
     s.out.array(groups.len());
     for group in &groups {

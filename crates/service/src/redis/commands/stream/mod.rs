@@ -202,15 +202,16 @@ impl Stream {
         Ok(found)
     }
 
-    /// Replies with up to `limit` entries in `from..=to`. `limit` must not be 0.
+    /// Replies with up to `limit` entries in `from..=to`. `limit` must not be 0. `are_last`: nothing follows them.
     pub(crate) fn write_range(
         &self,
         s: &mut Context,
         (from, to): (Id, Id),
         reverse: bool,
         limit: u64,
+        are_last: bool,
     ) -> CommandResult {
-        s.write_items(ReplyBuffer::array, |s, items| {
+        s.write_some_items(are_last, ReplyBuffer::array, |s, items| {
             let mut left = limit;
             self.each(s, from, to, reverse, limit, |id, value| {
                 left -= 1;
