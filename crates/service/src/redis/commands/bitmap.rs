@@ -1,5 +1,7 @@
 //! Bitmap commands. Bit 0 is the most significant bit of the first byte.
 
+use std::collections::BTreeSet;
+
 use crate::budget::Usage;
 use crate::redis::args::Args;
 use crate::redis::commands::strings::int;
@@ -189,7 +191,12 @@ pub(crate) fn bitop(s: &mut Context, args: Args<'_>) -> CommandResult {
     };
     // One source at a time: a request can name a large value a million times.
     let mut joined = bytes_of(s.fetch_string(args.get(3))?).0;
+    let mut seen = BTreeSet::new();
     for key in args.from(4).iter() {
+        // A repeated source changes only the result of XOR.
+        if operation != b"xor" && !seen.insert(key) {
+            continue;
+        }
         let found = s.fetch_string(key)?;
         let source = found.as_ref().map_or(&[][..], |found| &found.value);
         let len = joined.len().max(source.len());

@@ -53,12 +53,22 @@ pub(crate) fn del(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let mut count = 0;
+    /// A key with a larger value is read only once, however often the request names it.
+    const MAX_REREAD_BYTES: usize = 4 << 10;
+    let (mut count, mut large) = (0, BTreeSet::new());
     for key in args.from(1).iter() {
+        if large.contains(key) {
+            count += 1;
+            continue;
+        }
         s.spend(cost::ACCESS)?;
-        let found = s.view(key)?;
-        s.record_read(found.as_ref());
-        count += i64::from(found.is_some());
+        if let Some(found) = s.view(key)? {
+            s.record_read(Some(&found));
+            count += 1;
+            if found.value.len() > MAX_REREAD_BYTES {
+                large.insert(key);
+            }
+        }
     }
     s.out.int(count);
     Ok(())
