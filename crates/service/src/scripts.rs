@@ -2,12 +2,15 @@
 //! [`crate::redis::script`] runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_engine::key::SeqNo;
 use parking_lot::Mutex;
+use sha1::{Digest, Sha1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,6 +24,8 @@ const MAX_BLOCKING: usize = 64;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Scripts that are remembered as completed.
 const MAX_COMPLETED: usize = 100_000;
+/// Lists of running scripts. Threads use different ones, so that they do not wait for each other.
+const SHARDS: usize = 32;
 
 /// Which of `SCRIPT KILL` and `FUNCTION KILL` stops running code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,21 +34,70 @@ pub(crate) enum Kind {
     Function,
 }
 
+/// The SHA-1 of a script in lower-case hexadecimal, by which `EVALSHA` names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ScriptId([u8; 40]);
+
+impl ScriptId {
+    pub(crate) fn of(source: &[u8]) -> Self {
+        let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
+        let mut hex = [0; 40];
+        for (pair, byte) in hex.chunks_exact_mut(2).zip(Sha1::digest(source)) {
+            (pair[0], pair[1]) = (digit(byte >> 4), digit(byte & 15));
+        }
+        Self(hex)
+    }
+
+    /// Ignores case. `None`: no script can have this name.
+    pub(crate) fn parse(name: &[u8]) -> Option<Self> {
+        let mut hex: [u8; 40] = name.try_into().ok()?;
+        hex.make_ascii_lowercase();
+        Some(Self(hex))
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Hash for ScriptId {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        // A part of a hash is a hash.
+        hasher.write(&self.0[..16]);
+    }
+}
+
+/// A period in which no script leaves the cache. Unique in the process, since a thread may work for several servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Generation(u64);
+
+fn next_generation() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
 #[derive(Debug, Default)]
 struct State {
-    /// Sources by their SHA-1 in hexadecimal.
-    sources: BTreeMap<String, Arc<[u8]>>,
+    sources: BTreeMap<ScriptId, Arc<[u8]>>,
     bytes: usize,
-    /// Running scripts, with the flag that stops each.
-    running: Vec<(Kind, Arc<AtomicBool>)>,
+    /// The last `SCRIPT FLUSH` deletes the stored scripts up to this version, once its write is committed.
+    flushed: Option<SeqNo>,
     /// Hashes of the scripts that this node has forwarded and the leader has answered.
     completed: BTreeSet<u64>,
 }
+
+/// Running scripts, with the flag that stops each. Has its cache lines to itself.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Shard(Mutex<Vec<(Kind, Arc<AtomicBool>)>>);
 
 /// The scripts of a server.
 #[derive(Debug)]
 pub struct Scripts {
     state: Mutex<State>,
+    /// Changes only while `state` is locked.
+    generation: AtomicU64,
+    running: [Arc<Shard>; SHARDS],
     is_disabled: AtomicBool,
     blocking: Arc<Semaphore>,
 }
@@ -52,6 +106,8 @@ impl Default for Scripts {
     fn default() -> Self {
         Self {
             state: Mutex::default(),
+            generation: AtomicU64::new(next_generation()),
+            running: Default::default(),
             is_disabled: AtomicBool::new(false),
             blocking: Arc::new(Semaphore::new(MAX_BLOCKING)),
         }
@@ -60,47 +116,76 @@ impl Default for Scripts {
 
 /// Lists a script as running until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Running<'a> {
-    scripts: &'a Scripts,
+pub(crate) struct Running {
+    shard: Arc<Shard>,
     flag: Arc<AtomicBool>,
 }
 
-impl Running<'_> {
+impl Running {
     /// The flag that is set when the script must stop.
     pub(crate) fn flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.flag)
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for Running {
     fn drop(&mut self) {
-        let running = &mut self.scripts.state.lock().running;
+        let mut running = self.shard.0.lock();
         running.retain(|(_, flag)| !Arc::ptr_eq(flag, &self.flag));
     }
 }
 
 impl Scripts {
-    pub(crate) fn get(&self, name: &str) -> Option<Arc<[u8]>> {
-        self.state.lock().sources.get(name).cloned()
+    /// A script that was cached in this generation is still cached.
+    pub(crate) fn generation(&self) -> Generation {
+        Generation(self.generation.load(Ordering::Acquire))
     }
 
-    pub(crate) fn add(&self, name: &str, source: &Arc<[u8]>) {
-        let mut state = self.state.lock();
-        if state.sources.contains_key(name) {
-            return;
-        }
-        if state.bytes + source.len() > MAX_CACHE_BYTES {
-            state.sources.clear();
-            state.bytes = 0;
-        }
-        state.bytes += source.len();
-        state.sources.insert(name.to_owned(), Arc::clone(source));
+    pub(crate) fn get(&self, id: &ScriptId) -> Option<(Arc<[u8]>, Generation)> {
+        let state = self.state.lock();
+        Some((Arc::clone(state.sources.get(id)?), self.generation()))
     }
 
-    pub(crate) fn clear(&self) {
+    /// Caches a script that a client has sent.
+    pub(crate) fn add(&self, id: ScriptId, source: Arc<[u8]>) -> Generation {
+        self.insert(&mut self.state.lock(), id, source)
+    }
+
+    /// Caches a script that was read from the store, unless `SCRIPT FLUSH` is about to delete that version.
+    pub(crate) fn add_stored(
+        &self,
+        id: ScriptId,
+        source: &Arc<[u8]>,
+        version: SeqNo,
+    ) -> Option<Generation> {
         let mut state = self.state.lock();
+        let is_kept = state.flushed.is_none_or(|flushed| version > flushed);
+        is_kept.then(|| self.insert(&mut state, id, Arc::clone(source)))
+    }
+
+    fn insert(&self, state: &mut State, id: ScriptId, source: Arc<[u8]>) -> Generation {
+        if !state.sources.contains_key(&id) {
+            if state.bytes + source.len() > MAX_CACHE_BYTES {
+                self.clear(state);
+            }
+            state.bytes += source.len();
+            state.sources.insert(id, source);
+        }
+        self.generation()
+    }
+
+    fn clear(&self, state: &mut State) {
         state.sources.clear();
         state.bytes = 0;
+        self.generation.store(next_generation(), Ordering::Release);
+    }
+
+    /// Empties the cache, for a write that deletes the stored scripts up to a version. Until that write is committed,
+    /// and if it fails, those scripts are read from the store at each call.
+    pub(crate) fn flush(&self, stored_up_to: SeqNo) {
+        let mut state = self.state.lock();
+        state.flushed = Some(stored_up_to);
+        self.clear(&mut state);
     }
 
     /// The number of cached scripts.
@@ -115,7 +200,7 @@ impl Scripts {
 
     /// The number of scripts and functions that are running.
     pub fn running(&self) -> usize {
-        self.state.lock().running.len()
+        self.running.iter().map(|shard| shard.0.lock().len()).sum()
     }
 
     /// Stops all running scripts and refuses new ones.
@@ -135,13 +220,16 @@ impl Scripts {
         }
     }
 
-    pub(crate) fn begin(&self, kind: Kind) -> Result<Running<'_>> {
-        let flag = Arc::new(AtomicBool::new(false));
-        self.state.lock().running.push((kind, Arc::clone(&flag)));
+    pub(crate) fn begin(&self, kind: Kind) -> Result<Running> {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local! {
+            static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS;
+        }
         let running = Running {
-            scripts: self,
-            flag,
+            shard: Arc::clone(&self.running[SHARD.with(|shard| *shard)]),
+            flag: Arc::new(AtomicBool::new(false)),
         };
+        running.shard.0.lock().push((kind, running.flag()));
         // After the script is listed, so that `disable` cannot miss it.
         self.need_enabled()?;
         Ok(running)
@@ -150,9 +238,11 @@ impl Scripts {
     /// Stops the running scripts of a kind, and returns whether there was one.
     pub(crate) fn kill(&self, kind: Kind) -> bool {
         let mut found = false;
-        for (_, flag) in self.state.lock().running.iter().filter(|run| run.0 == kind) {
-            flag.store(true, Ordering::Relaxed);
-            found = true;
+        for shard in &self.running {
+            for (_, flag) in shard.0.lock().iter().filter(|run| run.0 == kind) {
+                flag.store(true, Ordering::Relaxed);
+                found = true;
+            }
         }
         found
     }

@@ -324,6 +324,217 @@ async fn limits_of_shared_threads_do_not_change_results() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_survives_a_full_heap_in_the_middle_of_a_reply() {
+    let server = Running::start().await;
+    let mut resp = connect(&server).await;
+    // 4 MB of distinct strings: more than a script may allocate on a shared thread.
+    let items: Vec<_> = (0..400)
+        .map(|at| format!("{at:05}").repeat(2_000))
+        .collect();
+    let items: Vec<_> = items.iter().map(String::as_str).collect();
+    let pushed = resp.run(&[&["RPUSH", "l"], &items[..]].concat()).await;
+    assert_eq!(pushed, Reply::Int(400));
+    let read = "redis.call, 'lrange', 'l', 0, -1";
+    let caught = eval(&mut resp, &format!("return select(2, pcall({read}))")).await;
+    assert!(
+        caught
+            .items()
+            .iter()
+            .map(Reply::text)
+            .eq(items.iter().copied())
+    );
+
+    let fill =
+        "local s, t = ('x'):rep(1e6), {} pcall(function() for i = 1, 300 do t[i] = i .. s end end)";
+    let script = format!(
+        "{fill} local _, e = pcall({read}) t = nil collectgarbage() return {{e, #select(2, pcall({read}))}}"
+    );
+    let expected = [bulk("not enough memory"), Reply::Int(400)];
+    assert_eq!(eval(&mut resp, &script).await.items(), expected);
+    let script =
+        format!("redis.call('set', 'k', 1) {fill} return #redis.pcall('lrange', 'l', 0, -1)");
+    let failed = eval(&mut resp, &script).await;
+    assert!(
+        failed.error().starts_with("ERR not enough memory script:"),
+        "{failed:?}"
+    );
+    assert_eq!(
+        eval(&mut resp, "return redis.call('exists', 'k')").await,
+        Reply::Int(0)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scripts_and_functions_get_all_their_arguments_and_no_others() {
+    let server = Running::start().await;
+    let mut resp = connect(&server).await;
+    let library = "#!lua name=l\n\
+                   redis.register_function('Count', function(k, a) return {#k, #a, a[#a]} end) \
+                   redis.register_function('peek', function() return KEYS end)";
+    assert_eq!(resp.run(&["FUNCTION", "LOAD", library]).await, bulk("l"));
+    // The larger list fills the heap of a shared thread while it is copied.
+    for count in [3, 50_000] {
+        let words: Vec<_> = (0..count).map(|at| format!("word {at}")).collect();
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        let expected = [
+            Reply::Int(2),
+            Reply::Int(count - 2),
+            bulk(words[words.len() - 1]),
+        ];
+        for call in [
+            ["EVAL", "return {#KEYS, #ARGV, ARGV[#ARGV]}", "2"],
+            ["FCALL", "cOUNT", "2"],
+        ] {
+            let reply = resp.run(&[&call, &words[..]].concat()).await;
+            assert_eq!(reply.items(), expected);
+        }
+    }
+    for script in ["return 1", "error('x')"] {
+        resp.run(&["EVAL", script, "1", "secret"]).await;
+        let peeked = resp.line("FCALL peek 0").await;
+        assert!(
+            peeked
+                .error()
+                .contains("nonexistent global variable 'KEYS'"),
+            "{peeked:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_passes_any_number_and_any_count_of_arguments_to_a_command() {
+    all_return(&[
+        ("return redis.call('echo', 1e15)", "1000000000000000"),
+        ("return redis.call('echo', -2^63)", "-9223372036854775808"),
+        ("return redis.call('echo', 2^63)", "9.2233720368547758e+18"),
+        ("return redis.call('echo', 0.1)", "0.10000000000000001"),
+        ("return redis.call('echo', -1 / math.huge)", "-0"),
+        ("return redis.call('echo', '')", ""),
+        // More arguments than a C function may have values, and a reply that needs more.
+        (
+            "local t = {} for i = 1, 7997 do t[i] = 'k' end \
+             return tostring(#redis.call('mget', 'a', 'b', 'c', 'd', 'e', unpack(t)))",
+            "8002",
+        ),
+        (
+            "return coroutine.wrap(function() return redis.call('echo', 'inner') end)()",
+            "inner",
+        ),
+        (
+            "return redis.pcall('echo', {}).err",
+            "ERR Lua redis lib command arguments must be strings or integers",
+        ),
+        (
+            "return redis.pcall().err",
+            "ERR Please specify at least one argument for this redis.call() call",
+        ),
+        (
+            "\n\nreturn tostring(select(2, pcall(redis.call, 'nosuch')).line)",
+            "3",
+        ),
+    ])
+    .await;
+    all_fail(&[("\nreturn redis.call('nosuch')", "on @user_script:2.")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nested_replies_cross_into_a_script_and_back() {
+    let server = Running::start().await;
+    let mut resp = connect(&server).await;
+    resp.line("HELLO 3").await;
+    resp.pipeline(&[
+        "XADD s 1-1 f v",
+        "XADD s 2-1 g w",
+        "SADD set a",
+        "HSET h f v",
+    ])
+    .await;
+    for command in [
+        "XREAD STREAMS s 0",
+        "XRANGE s - +",
+        "SMEMBERS set",
+        "HGETALL h",
+        "GET none",
+    ] {
+        let words: Vec<_> = command.split(' ').collect();
+        let script = "redis.setresp(3) return redis.call(unpack(ARGV)) or nil";
+        let through_script = resp
+            .run(&[&["EVAL", script, "0"], &words[..]].concat())
+            .await;
+        assert_eq!(through_script, resp.run(&words).await, "{command}");
+    }
+    // An incomplete `verbatim_string` is looked into before the table counts as an array.
+    for wrapper in [
+        "{t}",
+        "{map = {k = t}}",
+        "{set = {[t] = true}}",
+        "{t, verbatim_string = {format = 'txt'}}",
+    ] {
+        for (depth, expected) in [
+            (100, bulk("core")),
+            (101, Reply::Error("ERR reached lua stack limit".into())),
+        ] {
+            let script =
+                format!("local t = 'core' for i = 1, {depth} do t = {wrapper} end return t");
+            let reply = eval(&mut resp, &script).await;
+            let innermost = (0..depth).fold(&reply, |outer, _| outer.items().last().unwrap());
+            assert_eq!(*innermost, expected, "{script}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flushed_script_is_gone_although_it_is_still_compiled() {
+    let server = Running::start().await;
+    let mut resp = connect(&server).await;
+    let sha = resp.run(&["SCRIPT", "LOAD", "return 7"]).await.text();
+    let (call, exists) = (
+        format!("EVALSHA {} 0", sha.to_uppercase()),
+        format!("SCRIPT EXISTS {sha}"),
+    );
+    assert_eq!(resp.line(&call).await, Reply::Int(7));
+    // These two commands read the store before the deletion is committed.
+    let replies = resp
+        .pipeline(&["MULTI", "SCRIPT FLUSH", &exists, &call, "EXEC"])
+        .await;
+    assert_eq!(replies[4].items()[0], ok());
+    assert!(resp.line(&call).await.error().starts_with("NOSCRIPT"));
+    assert_eq!(resp.line(&exists).await.items(), [Reply::Int(0)]);
+    assert_eq!(eval(&mut resp, "return 7").await, Reply::Int(7));
+    assert_eq!(resp.line(&call).await, Reply::Int(7));
+    // More scripts than an interpreter keeps compiled.
+    for number in 0..1_100 {
+        assert_eq!(
+            eval(&mut resp, &format!("return {number} + 0")).await,
+            Reply::Int(number)
+        );
+    }
+    assert_eq!(resp.line(&call).await, Reply::Int(7));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_library_does_not_change_what_functions_and_scripts_see() {
+    let server = Running::start().await;
+    let mut resp = connect(&server).await;
+    let library = "#!lua name=l\nredis.register_function('f', function() return redis.call('echo', type(1)) end)";
+    assert_eq!(resp.run(&["FUNCTION", "LOAD", library]).await, bulk("l"));
+    assert_eq!(resp.line("FCALL f 0").await, bulk("number"));
+    let endless = resp
+        .run(&["FUNCTION", "LOAD", "#!lua name=endless\nwhile true do end"])
+        .await;
+    assert_eq!(endless.error(), "ERR FUNCTION LOAD timeout");
+    // Too long for a shared thread, so it runs in the interpreter that was stopped.
+    let slow = "for i = 1, 1e6 do end return 1";
+    resp.line("MULTI").await;
+    eval(&mut resp, slow).await;
+    resp.line("FCALL f 0").await;
+    assert_eq!(
+        resp.line("EXEC").await.items(),
+        [Reply::Int(1), bulk("number")]
+    );
+}
+
 /// The time limit and `SCRIPT KILL` stop a script in the same way; killing saves ten seconds for each.
 #[tokio::test(flavor = "multi_thread")]
 async fn endless_scripts_block_no_other_client_and_can_be_stopped() {

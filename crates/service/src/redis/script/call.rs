@@ -1,24 +1,26 @@
-//! `redis.call` and `redis.pcall`.
+//! The commands that scripts call: their arguments, checks and dispatch.
 
-use mlua::{Lua, MultiValue, Value};
+use std::io::Write as _;
+
+use mlua::{MultiValue, Value};
 
 use crate::access::Caller;
 use crate::message::Message;
-use crate::redis::args::{ArgBuffer, Args};
+use crate::redis::args::{Args, Span};
 use crate::redis::context::{CallOutcome, Context, max_request};
 use crate::redis::error::{CommandError, CommandResult, OUT_OF_MEMORY, command_error};
 use crate::redis::event::{Event, notify};
 use crate::redis::glob;
-use crate::redis::reply::Proto;
+use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::script::flags::Allowed;
 use crate::redis::script::limits::{self, STOPPED};
 use crate::redis::script::number::general;
-use crate::redis::script::reply::to_lua;
-use crate::redis::script::state::State;
 use crate::redis::spec::{Command, DataCommand, ExecMode, Flags, KeyAccess};
 
 /// The work of a command, in the units of [`limits::charge`].
 const COMMAND_WORK: usize = 10;
+/// Buffers that have grown beyond this are freed when their script ends.
+const MAX_IDLE_BUFFER_BYTES: usize = 64 << 10;
 
 const NO_PERMISSION: CommandError =
     command_error("ERR The user executing the script can't run this command or subcommand");
@@ -170,7 +172,8 @@ fn run(s: &mut Context, args: Args<'_>, may: Allowed) -> CommandResult {
 }
 
 fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, may: Allowed) -> CommandResult {
-    let refused = if command.is("noscript") {
+    // The search for a substring costs a fraction of the search for a word.
+    let refused = if command.flags.text.contains("noscript") && command.is("noscript") {
         NOT_ALLOWED
     } else if !command.accepts_arity(args.len()) {
         WRONG_ARITY
@@ -186,36 +189,117 @@ fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, may: Allowed) -> 
     Err(refused)
 }
 
-/// Adds an argument of a command. The error is the reply.
-fn push_argument(joined: &mut ArgBuffer, arg: &Value, max_bytes: usize) -> Result<(), String> {
-    let mut push = |bytes: &[u8]| {
-        if joined.args().size() + bytes.len() > max_bytes {
+/// A Lua value that a script passes to a command.
+#[derive(Clone, Copy)]
+pub(crate) enum Argument<'a> {
+    Text(&'a [u8]),
+    Number(f64),
+    Other,
+}
+
+/// The arguments of a command.
+#[derive(Default)]
+pub(crate) struct Arguments {
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
+}
+
+impl Arguments {
+    /// Replaces the contents by the arguments of `redis.call`. The error is the reply.
+    pub(crate) fn fill<'a>(
+        &mut self,
+        arguments: impl Iterator<Item = Argument<'a>>,
+        max_bytes: usize,
+    ) -> Result<(), String> {
+        self.bytes.clear();
+        self.spans.clear();
+        for argument in arguments {
+            self.push(argument, max_bytes)?;
+        }
+        match self.spans.is_empty() {
+            true => Err(
+                "ERR Please specify at least one argument for this redis.call() call".to_owned(),
+            ),
+            false => Ok(()),
+        }
+    }
+
+    #[inline]
+    fn push(&mut self, argument: Argument<'_>, max_bytes: usize) -> Result<(), String> {
+        let from = self.bytes.len();
+        // A number is short and is added at once. Text is added once it is known to fit.
+        let text = match argument {
+            Argument::Text(text) => text,
+            Argument::Number(number) => {
+                write_number(&mut self.bytes, number);
+                &[]
+            }
+            Argument::Other => {
+                return Err(
+                    "ERR Lua redis lib command arguments must be strings or integers".to_owned(),
+                );
+            }
+        };
+        let to = self.bytes.len() + text.len();
+        if to > max_bytes {
             return Err(format!(
                 "ERR the arguments of a command have at most {max_bytes} bytes; send less, or raise limits.body_bytes"
             ));
         }
-        if !limits::charge_bytes(bytes.len()) {
+        if !limits::charge_bytes(text.len()) {
             return Err(STOPPED.to_owned());
         }
-        joined.push(bytes);
+        self.bytes.extend_from_slice(text);
+        self.spans.push((from as u32, to as u32));
         Ok(())
-    };
-    match arg {
-        Value::String(text) => push(&text.as_bytes()),
-        Value::Integer(number) => push(number.to_string().as_bytes()),
-        Value::Number(number) => push(general(*number, 17).as_bytes()),
-        _ => Err("ERR Lua redis lib command arguments must be strings or integers".to_owned()),
+    }
+
+    fn args(&self) -> Args<'_> {
+        Args::new(&self.bytes, &self.spans)
+    }
+}
+
+/// Writes a whole number that fits 64 bits without an exponent, and any other with 17 digits.
+fn write_number(out: &mut Vec<u8>, number: f64) {
+    let whole = number as i64;
+    // The cast saturates, and `i64::MAX` is no double.
+    if whole != i64::MAX && (whole as f64).to_bits() == number.to_bits() {
+        // Writing to a vector does not fail.
+        let _ = write!(out, "{whole}");
+    } else {
+        out.extend_from_slice(general(number, 17).as_bytes());
+    }
+}
+
+/// The memory that an interpreter reuses for each command and each result.
+#[derive(Default)]
+pub(crate) struct Buffers {
+    pub(crate) args: Arguments,
+    pub(crate) reply: ReplyBuffer,
+}
+
+impl Buffers {
+    /// Frees the buffers if they are large.
+    pub(crate) fn shrink(&mut self) {
+        let spans = self.args.spans.capacity() * size_of::<Span>();
+        if self.args.bytes.capacity() + spans + self.reply.bytes.capacity() > MAX_IDLE_BUFFER_BYTES
+        {
+            *self = Self::default();
+        }
     }
 }
 
 /// `redis.acl_check_cmd`: whether the caller of the script may run a command.
-pub(crate) fn is_permitted(state: &State, args: &MultiValue) -> Result<bool, String> {
-    let Some((service, commands)) = state.caller.borrow().clone() else {
-        return Ok(false);
-    };
-    let (mut joined, max_bytes) = (ArgBuffer::default(), max_request(service.limits()));
+pub(crate) fn is_permitted(s: &Context, args: &MultiValue) -> Result<bool, String> {
+    let (service, commands) = (s.service(), s.commands);
+    let (mut joined, max_bytes) = (Arguments::default(), max_request(service.limits()));
     for arg in args {
-        push_argument(&mut joined, arg, max_bytes)?;
+        match arg {
+            Value::String(text) => joined.push(Argument::Text(&text.as_bytes()), max_bytes),
+            Value::Integer(number) => joined.push(Argument::Number(*number as f64), max_bytes),
+            Value::Number(number) => joined.push(Argument::Number(*number), max_bytes),
+            _ => joined.push(Argument::Other, max_bytes),
+        }?;
     }
     let (args, caller) = (joined.args(), service.caller());
     if let Some(command) = find_standalone(args.get(0)) {
@@ -235,95 +319,64 @@ pub(crate) fn is_permitted(state: &State, args: &MultiValue) -> Result<bool, Str
     Ok(may_use && command.is_allowed_to(caller))
 }
 
-/// The line of the script that called `redis.call`.
-fn line(lua: &Lua) -> Option<usize> {
-    let is_script = |level| {
-        lua.inspect_stack(level, |debug| {
-            let source = debug.source();
-            let is_it = source
-                .short_src
-                .is_some_and(|name| name.starts_with("user_"));
-            debug.current_line().filter(|_| is_it)
-        })
-        .flatten()
-    };
-    (1..6).find_map(is_script)
+/// How a command ended, and what [`Buffers::reply`] holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The reply, in RESP.
+    Replied,
+    /// The text of an error.
+    Failed,
+    /// Nothing, because the script is stopped.
+    Stopped,
 }
 
-/// Runs a command. Returns whether it succeeded, and its reply.
+/// Runs the command in `buffers`. `joined` is the result of [`Arguments::fill`].
 pub(crate) fn call(
-    lua: &Lua,
     s: &mut Context,
-    state: &State,
+    buffers: &mut Buffers,
+    joined: Result<(), String>,
     may: Allowed,
-    args: MultiValue,
-) -> mlua::Result<(bool, Value)> {
-    let failed = |text: &str| {
-        let error = lua.create_table()?;
-        error.raw_set("err", lua.create_string(text)?)?;
-        error.raw_set("source", "@user_script")?;
-        error.raw_set("line", line(lua))?;
-        error.raw_set("ignore_error_stats_update", false)?;
-        Ok((false, Value::Table(error)))
-    };
-    let (mut joined, max_bytes) = (ArgBuffer::default(), max_request(s.service().limits()));
-    let mut push = |arg: &Value| push_argument(&mut joined, arg, max_bytes);
-    let pushed = match (args.front(), args.get(1)) {
-        (Some(Value::Table(mark)), Some(Value::Table(all)))
-            if state.packed.borrow().as_ref() == Some(mark) =>
-        {
-            let mut pushed = Ok(());
-            for at in 1..=all.raw_get::<usize>("n")? {
-                let arg = all.raw_get(at)?;
-                pushed = pushed.and_then(|()| push(&arg));
-            }
-            pushed
-        }
-        (Some(_), _) => args.iter().try_for_each(push),
-        (None, _) => {
-            Err("ERR Please specify at least one argument for this redis.call() call".to_owned())
-        }
+    proto: Proto,
+) -> Outcome {
+    let (args, reply) = (buffers.args.args(), &mut buffers.reply);
+    let failed = |reply: &mut ReplyBuffer, text: &str| {
+        text.as_bytes().clone_into(&mut reply.bytes);
+        Outcome::Failed
     };
     // A command may be slow, so the clock is read before each one.
     if !limits::charge_up_to(COMMAND_WORK, usize::MAX / 2) {
-        return Err(mlua::Error::runtime(STOPPED));
+        return Outcome::Stopped;
     }
-    if let Err(message) = pushed {
-        return failed(&message);
+    if let Err(message) = joined {
+        return failed(reply, &message);
     }
-    let own = std::mem::take(&mut s.out);
-    s.out.proto = if state.is_v3.get() {
-        Proto::V3
-    } else {
-        Proto::V2
-    };
-    let bytes = || joined.args().iter().map(<[u8]>::len).sum();
+    let bytes = || args.iter().map(<[u8]>::len).sum();
     if s.notify_flags & notify::COMMAND != 0 && s.charge_event(bytes(), false) {
-        s.events.push(Event::of_command(s.db, joined.args()));
+        s.events.push(Event::of_command(s.db, args));
     }
     let events = s.events.len();
-    let done = run(s, joined.args(), may);
-    let reply = std::mem::replace(&mut s.out, own).bytes;
+    reply.bytes.clear();
+    reply.proto = proto;
+    std::mem::swap(&mut s.out, reply);
+    let done = run(s, args, may);
+    std::mem::swap(&mut s.out, reply);
     match done {
-        Ok(()) => {
-            let value = to_lua(lua, &reply, &mut 0)?;
-            Ok((reply.first() != Some(&b'-'), value))
-        }
+        Ok(()) => Outcome::Replied,
         Err(CommandError::Error(text)) => {
             s.events.truncate(events);
             s.record_error(&text);
-            failed(&text)
+            failed(reply, &text)
         }
         Err(CommandError::Failed(error)) if error.code.http_status() < 500 => {
             s.events.truncate(events);
             let text = format!("{} {}", error.code.resp_prefix(), error.detail);
             s.record_error(&text);
-            failed(&text)
+            failed(reply, &text)
         }
         // The script must not see this: it restarts or fails as a whole.
         Err(stop) => {
             limits::stop(stop);
-            Err(mlua::Error::runtime(STOPPED))
+            Outcome::Stopped
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, command_error, command_error_with};
 
 /// Which commands a running script may call.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Allowed {
     /// Commands that write or publish.
     pub(crate) write: bool,

@@ -60,7 +60,7 @@ unsafe extern "C-unwind" fn hook(state: *mut lua_State, _: *mut ffi::lua_Debug) 
 }
 
 /// Unwinds a stopped script. Allocates nothing, since the heap may be full.
-unsafe fn raise_stop(state: *mut lua_State) -> ! {
+pub(crate) unsafe fn raise_stop(state: *mut lua_State) -> ! {
     // SAFETY: the caller is a hook or a C function, which have free stack slots and may raise an error.
     unsafe {
         ffi::lua_pushboolean(state, 0);

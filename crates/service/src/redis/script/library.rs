@@ -4,7 +4,7 @@
 //! rewrites. `FCALL` reads the stamp, so its transaction conflicts with a concurrent change of the libraries. An
 //! interpreter caches the loaded libraries until the stamp's version changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,9 +16,10 @@ use crate::redis::context::{Context, max_bulk};
 use crate::redis::dump;
 use crate::redis::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::redis::glob;
+use crate::redis::script::entry::{Callback, Task};
 use crate::redis::script::flags::Flags;
 use crate::redis::script::limits;
-use crate::redis::script::vm::{Code, Task, Vm, broken};
+use crate::redis::script::vm::{Vm, broken};
 use crate::redis::script::{keys_of, vm};
 use crate::scripts::Kind;
 use crate::store::ScopedNamespace;
@@ -84,14 +85,30 @@ pub(crate) struct Cache {
     catalog: Catalog,
     /// `false`: loading reached a limit of a shared thread. The next call continues with the next library.
     is_complete: bool,
+    /// The functions of `catalog` by their names in lower case.
+    functions: BTreeMap<Vec<u8>, (Callback, Flags)>,
+}
+
+impl Cache {
+    fn add(&mut self, library: Rc<Library>) {
+        for function in &library.functions {
+            let name = function.name.to_ascii_lowercase().into_bytes();
+            let found = (Callback::of(&function.callback), function.flags());
+            self.functions.insert(name, found);
+        }
+        self.catalog.libraries.push(library);
+    }
+
+    fn find(&self, name: &[u8]) -> Option<(Callback, Flags)> {
+        let found = match name.iter().any(u8::is_ascii_uppercase) {
+            true => self.functions.get(&name.to_ascii_lowercase()),
+            false => self.functions.get(name),
+        };
+        found.copied()
+    }
 }
 
 impl Catalog {
-    fn find(&self, function: &str) -> Option<&Registered> {
-        let mut all = self.libraries.iter().flat_map(|library| &library.functions);
-        all.find(|known| known.name.eq_ignore_ascii_case(function))
-    }
-
     /// Refuses a library with a function whose name is taken.
     fn check(&self, new: &Library) -> CommandResult {
         let known = self.libraries.iter().flat_map(|library| &library.functions);
@@ -183,10 +200,11 @@ fn load_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
     }))
 }
 
-/// The current libraries. Adds the stamp to the read set.
-fn catalog(s: &mut Context, vm: &mut Vm) -> Result<Catalog, CommandError> {
+/// Makes the interpreter load the current libraries. Adds the stamp to the read set.
+fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
     let Some(place) = s.service().system_place(LIBRARIES) else {
-        return Ok(Catalog::default());
+        vm.libraries = Cache::default();
+        return Ok(());
     };
     let stamp = within(s, &place, |s| s.fetch(b""))?;
     let version = stamp.map_or(0, |stamp| stamp.version);
@@ -197,7 +215,7 @@ fn catalog(s: &mut Context, vm: &mut Vm) -> Result<Catalog, CommandError> {
         vm.lua.expire_registry_values();
     }
     if vm.libraries.is_complete {
-        return Ok(vm.libraries.catalog.clone());
+        return Ok(());
     }
     let mut sources = Vec::new();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
@@ -209,9 +227,15 @@ fn catalog(s: &mut Context, vm: &mut Vm) -> Result<Catalog, CommandError> {
     })?;
     for source in sources.iter().skip(vm.libraries.catalog.libraries.len()) {
         let library = load_library(vm, source)?;
-        vm.libraries.catalog.libraries.push(library);
+        vm.libraries.add(library);
     }
     vm.libraries.is_complete = true;
+    Ok(())
+}
+
+/// The current libraries. Adds the stamp to the read set.
+fn catalog(s: &mut Context, vm: &mut Vm) -> Result<Catalog, CommandError> {
+    refresh(s, vm)?;
     Ok(vm.libraries.catalog.clone())
 }
 
@@ -219,43 +243,31 @@ fn libraries(s: &mut Context) -> Result<Vec<Rc<Library>>, CommandError> {
     Vm::with(s, Kind::Function, |vm, s| Ok(catalog(s, vm)?.libraries))
 }
 
-/// Looks a function up by its name.
-pub(crate) fn function(s: &mut Context, vm: &mut Vm, name: &str) -> Result<Function, CommandError> {
-    let all = catalog(s, vm)?;
-    let found = all
-        .find(name)
-        .ok_or(command_error("ERR Function not found"))?;
-    vm.lua
-        .registry_value(&found.callback)
-        .map_err(|error| broken(&error))
-}
-
 fn call(s: &mut Context, args: Args<'_>, may_write: bool) -> CommandResult {
-    let name = String::from_utf8_lossy(args.get(1)).into_owned();
-    let flags = Vm::with(s, Kind::Function, |vm, s| {
-        let all = catalog(s, vm)?;
-        let found = all
-            .find(&name)
-            .ok_or(command_error("ERR Function not found"))?;
-        Ok(found.flags())
-    })?;
-    let (keys, rest) = keys_of(args, command_error("ERR Bad number of keys provided"))?;
-    if flags.writes && !may_write {
-        return Err(command_error(
-            "ERR Can not execute a script with write flag using *_ro command.",
-        ));
-    }
-    let allowed = flags.allowed(s)?;
-    vm::run(
-        s,
-        Task {
-            code: Code::Function,
+    let (kind, name) = (Kind::Function, args.get(1));
+    vm::run(s, kind, |vm, s| {
+        refresh(s, vm)?;
+        let found = vm.libraries.find(name);
+        let (callback, flags) = found.ok_or(command_error("ERR Function not found"))?;
+        let (keys, args) = keys_of(args, command_error("ERR Bad number of keys provided"))?;
+        if flags.writes && !may_write {
+            return Err(command_error(
+                "ERR Can not execute a script with write flag using *_ro command.",
+            ));
+        }
+        let allowed = flags.allowed(s)?;
+        vm.call(
+            s,
+            &Task {
+                kind,
+                callback,
+                keys,
+                args,
+            },
             name,
-            keys,
-            args: rest,
             allowed,
-        },
-    )
+        )
+    })
 }
 
 pub(crate) fn fcall(s: &mut Context, args: Args<'_>) -> CommandResult {

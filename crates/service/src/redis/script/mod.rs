@@ -15,14 +15,16 @@
 //! | `vm` | the interpreter of a thread; running a script |
 //! | `limits` | time and memory limits |
 //! | `interpreter` | the hook, the parser and argument checks, on Lua's C API |
-//! | `flags`, `state` | the flags that a script declares; the settings that it changes while it runs |
-//! | `call` | `redis.call` |
+//! | `flags`, `state` | the flags that a script declares; its context and settings while it runs |
+//! | `entry` | the calls from Rust into a script and from a script into Rust, on Lua's C API |
+//! | `call` | the commands of `redis.call` |
 //! | `natives` | library functions in Rust |
 //! | `pattern`, `json`, `msgpack`, `struct_pack`, `number` | their implementations |
 //! | `reply` | conversion between replies and Lua values |
 //! | `library` | `FUNCTION`, `FCALL` |
 
 mod call;
+mod entry;
 mod flags;
 mod interpreter;
 mod json;
@@ -45,12 +47,14 @@ use crate::redis::args::Args;
 use crate::redis::commands::keys::scan_range;
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
-use crate::redis::error::{CommandError, CommandResult, OUT_OF_MEMORY, SYNTAX, command_error};
+use crate::redis::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, command_error,
+};
+use crate::redis::script::entry::Task;
 use crate::redis::script::flags::{Allowed, Flags};
-use crate::redis::script::natives::hex_sha1;
 pub use crate::redis::script::vm::function_names;
-use crate::redis::script::vm::{Code, Task, Vm};
-use crate::scripts::Kind;
+use crate::redis::script::vm::{Compiled, Vm};
+use crate::scripts::{Generation, Kind, ScriptId};
 use crate::store::ScopedNamespace;
 
 const NO_SCRIPT: CommandError = command_error("NOSCRIPT No matching script. Please use EVAL.");
@@ -70,15 +74,14 @@ fn keys_of<'a>(args: Args<'a>, bad: CommandError) -> Result<(Args<'a>, Args<'a>)
     }
 }
 
-fn run(
+fn call(
     s: &mut Context,
-    args: Args<'_>,
-    source: &Arc<[u8]>,
-    name: String,
+    vm: &Vm,
+    (id, script): (&ScriptId, Compiled),
+    (keys, args): (Args<'_>, Args<'_>),
     writes: bool,
 ) -> CommandResult {
-    let (keys, rest) = keys_of(args, crate::redis::error::NOT_AN_INTEGER)?;
-    let mut allowed = match Flags::of_script(source)? {
+    let mut allowed = match script.flags {
         Some(flags) => flags.allowed(s)?,
         None => Allowed {
             write: true,
@@ -86,25 +89,33 @@ fn run(
         },
     };
     allowed.write &= writes;
-    vm::run(
-        s,
-        Task {
-            code: Code::Script(Arc::clone(source)),
-            name,
-            keys,
-            args: rest,
-            allowed,
-        },
-    )
+    let task = Task {
+        kind: Kind::Script,
+        callback: script.callback,
+        keys,
+        args,
+    };
+    vm.call(s, &task, id.as_bytes(), allowed)
+}
+
+/// Whether the server's cache is known to have a script, without locking the cache.
+fn is_cached(s: &Context, script: &Compiled) -> bool {
+    script.cached_in == Some(s.service().scripts().generation())
 }
 
 fn eval_source(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
-    let name = hex_sha1(args.get(1));
-    let known = s.service().scripts().get(&name);
-    let source = known.unwrap_or_else(|| Arc::from(args.get(1)));
-    run(s, args, &source, name.clone(), writes)?;
-    s.service().scripts().add(&name, &source);
-    Ok(())
+    let (source, lists) = (args.get(1), keys_of(args, NOT_AN_INTEGER)?);
+    let id = ScriptId::of(source);
+    vm::run(s, Kind::Script, |vm, s| {
+        let script = vm.prepare(&id, source)?;
+        call(s, vm, (&id, script), lists, writes)?;
+        if !is_cached(s, &script)
+            && let Some(script) = vm.compiled(&id)
+        {
+            script.cached_in = Some(s.service().scripts().add(id, Arc::from(source)));
+        }
+        Ok(())
+    })
 }
 
 pub(crate) fn eval(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -118,29 +129,52 @@ pub(crate) fn eval_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
 /// The hidden namespace of `SCRIPT LOAD`, which maps SHA-1 to source.
 const SCRIPTS: &str = "\u{1}scripts";
 
-/// The source of a script that ran on this server or was loaded on any node.
-fn known(s: &Context, name: &str) -> Result<Option<Arc<[u8]>>, CommandError> {
+/// A script that ran on this server or was loaded on any node.
+struct Known {
+    source: Arc<[u8]>,
+    cached_in: Option<Generation>,
+}
+
+/// Looks for a script in the server's cache, then in the store. `caches`: a stored script is added to the cache.
+fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<Known>, CommandError> {
     let core = s.service();
-    if let Some(source) = core.scripts().get(name) {
-        return Ok(Some(source));
+    if let Some((source, generation)) = core.scripts().get(id) {
+        return Ok(Some(Known {
+            source,
+            cached_in: Some(generation),
+        }));
     }
     let Some(place) = core.system_place(SCRIPTS) else {
         return Ok(None);
     };
-    let Some(entry) = core.row(&place, name.as_bytes())? else {
+    let Some(entry) = core.row(&place, id.as_bytes())? else {
         return Ok(None);
     };
     let source = Arc::from(&*entry.value);
-    core.scripts().add(name, &source);
-    Ok(Some(source))
+    let cached_in = match caches {
+        true => core.scripts().add_stored(*id, &source, entry.version),
+        false => None,
+    };
+    Ok(Some(Known { source, cached_in }))
 }
 
 fn eval_known(s: &mut Context, args: Args<'_>, writes: bool) -> CommandResult {
-    // Not NOSCRIPT, which would make the client send the source.
-    s.service().scripts().need_enabled()?;
-    let name = String::from_utf8_lossy(args.get(1)).to_ascii_lowercase();
-    let source = known(s, &name)?.ok_or(NO_SCRIPT)?;
-    run(s, args, &source, name, writes)
+    // With scripts turned off, this fails before NOSCRIPT would make the client send the source.
+    vm::run(s, Kind::Script, |vm, s| {
+        let id = ScriptId::parse(args.get(1)).ok_or(NO_SCRIPT)?;
+        let script = match vm.compiled(&id) {
+            Some(script) if is_cached(s, script) => *script,
+            _ => {
+                let known = known(s, &id, true)?.ok_or(NO_SCRIPT)?;
+                let script = vm.prepare(&id, &known.source)?;
+                if let Some(script) = vm.compiled(&id) {
+                    script.cached_in = known.cached_in;
+                }
+                script
+            }
+        };
+        call(s, vm, (&id, script), keys_of(args, NOT_AN_INTEGER)?, writes)
+    })
 }
 
 pub(crate) fn evalsha(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -193,14 +227,15 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> CommandResult {
     let source: Arc<[u8]> = Arc::from(args.get(2));
     Flags::of_script(&source)?;
     Vm::with(s, Kind::Script, |vm, _| vm.compile(&source).map(drop))?;
-    let name = hex_sha1(&source);
+    let name = ScriptId::of(&source);
     let place = s.service().make_system_place(SCRIPTS)?;
     // Clients load their scripts at every start, also when the store is full.
     if s.service().row(&place, name.as_bytes())?.is_none() {
         need_room(s, &place, source.len())?;
         s.batch.put(&place, name.as_bytes(), &source, None)?;
     }
-    s.service().scripts().add(&name, &source);
+    // For a later command of this transaction. If the write fails, the script is cached as after `EVAL`.
+    s.service().scripts().add(name, source);
     s.out.bulk(name.as_bytes());
     Ok(())
 }
@@ -209,8 +244,11 @@ pub(crate) fn exists(s: &mut Context, args: Args<'_>) -> CommandResult {
     let names = args.from(2);
     s.out.array(names.len());
     for name in names.iter() {
-        let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-        let is_known = known(s, &name)?.is_some();
+        // A follower runs this command too, and no `SCRIPT FLUSH` clears its cache.
+        let is_known = match ScriptId::parse(name) {
+            Some(id) => known(s, &id, false)?.is_some(),
+            None => false,
+        };
         s.out.int(i64::from(is_known));
     }
     Ok(())
@@ -229,7 +267,8 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
     if let Some(place) = s.service().system_place(SCRIPTS) {
         s.batch.delete_range(&place, &[], None)?;
     }
-    s.service().scripts().clear();
+    let stored_up_to = s.service().engine().snapshot().seqno();
+    s.service().scripts().flush(stored_up_to);
     s.out.ok();
     Ok(())
 }

@@ -4,9 +4,9 @@
 use std::rc::Rc;
 
 use mlua::{FromLuaMulti, IntoLua, Lua, LuaString, MultiValue, Table, Value};
-use sha1::{Digest, Sha1};
 
 use crate::redis::context::next_random;
+use crate::redis::reply::Proto;
 use crate::redis::script::call::is_permitted;
 use crate::redis::script::interpreter::{self, MAX_RESULTS};
 use crate::redis::script::json::{self, Outcome, lua_error, option};
@@ -15,6 +15,7 @@ use crate::redis::script::msgpack::{self, Unpacker};
 use crate::redis::script::pattern::{self, Capture, Failed};
 use crate::redis::script::state::State;
 use crate::redis::script::struct_pack;
+use crate::scripts::ScriptId;
 
 /// `redis.log` cuts a message at this length.
 const MAX_LOG_BYTES: usize = 4 << 10;
@@ -408,9 +409,6 @@ fn caught(lua: &Lua, error: &Value) -> bool {
 /// The table that `prelude.lua` builds the sandbox from. `version` is the Redis version that scripts see.
 pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
-    let packed = lua.create_table()?;
-    natives.raw_set("packed", &packed)?;
-    state.packed.replace(Some(packed));
     add(lua, &natives, "find", find)?;
     add(lua, &natives, "expand", expand)?;
     let is_over = lua.create_function(|lua, error: Value| Ok(caught(lua, &error)))?;
@@ -450,7 +448,10 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
         let source = lua
             .coerce_string(source)
             .map_err(|error| lua_error(&error))?;
-        let digest = source.map_or_else(|| hex_sha1(b""), |source| hex_sha1(&source.as_bytes()));
+        let digest = source.map_or_else(
+            || ScriptId::of(b""),
+            |source| ScriptId::of(&source.as_bytes()),
+        );
         Ok(vec![text(lua, digest.as_bytes())?])
     })?;
     let own = Rc::clone(state);
@@ -459,10 +460,11 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
     })?;
     let own = Rc::clone(state);
     add(lua, &natives, "setresp", move |_, version: i64| {
-        if !(2..=3).contains(&version) {
-            return Err("RESP version must be 2 or 3.".to_owned());
-        }
-        own.is_v3.set(version == 3);
+        own.proto.set(match version {
+            2 => Proto::V2,
+            3 => Proto::V3,
+            _ => return Err("RESP version must be 2 or 3.".to_owned()),
+        });
         Ok(Vec::new())
     })?;
     let own = Rc::clone(state);
@@ -470,7 +472,10 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
         lua,
         &natives,
         "acl_check_cmd",
-        move |_, args: MultiValue| Ok(vec![Value::Boolean(is_permitted(&own, &args)?)]),
+        move |_, args: MultiValue| {
+            let permitted = own.with_context(|s| is_permitted(s, &args));
+            Ok(vec![Value::Boolean(permitted.unwrap_or(Ok(false))?)])
+        },
     )?;
     let own = Rc::clone(state);
     let load = move |lua: &Lua, (code, name): (LuaString, LuaString)| {
@@ -498,10 +503,4 @@ pub(crate) fn natives(lua: &Lua, state: &Rc<State>, version: &str) -> mlua::Resu
     libraries.raw_set("struct", struct_library(lua)?)?;
     natives.raw_set("libraries", libraries)?;
     Ok(natives)
-}
-
-/// The SHA-1 of a script, by which `EVALSHA` names it.
-pub(crate) fn hex_sha1(source: &[u8]) -> String {
-    let digest = Sha1::digest(source);
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }

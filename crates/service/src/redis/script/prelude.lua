@@ -180,26 +180,9 @@ end
 math.random = raising(N.random)
 math.randomseed = raising(N.randomseed)
 
--- What is called takes as many arguments as a stack has room for, and needs some of it.
-local function invoke(...)
-    if select('#', ...) > 4000 then
-        return N.call(N.packed, { n = select('#', ...), ... })
-    end
-    return N.call(...)
-end
-
 local redis = {
-    call = function(...)
-        local ok, value = invoke(...)
-        if ok then
-            return value
-        end
-        error(value, 0)
-    end,
-    pcall = function(...)
-        local _, value = invoke(...)
-        return value
-    end,
+    call = N.call,
+    pcall = N.pcall,
     error_reply = function(...)
         if select('#', ...) ~= 1 or type((...)) ~= 'string' then
             return { err = 'ERR wrong number or type of arguments' }
@@ -362,20 +345,19 @@ local loader = {
 }
 setmetatable(loader, { __index = unknown })
 
-local function of_library(_, name)
-    return (library and loader or G)[name]
+local library_globals = { __index = G, __newindex = refuse, __metatable = shown }
+
+local function end_load()
+    library, library_globals.__index = nil, G
 end
 
-return environment,
-    setmetatable({}, { __index = of_library, __newindex = refuse, __metatable = shown }),
-    function(f, ...)
-        library = nil
-        return pcall(f, ...)
-    end,
-    function(f)
-        library = {}
-        local ok, wrong = pcall(f)
-        local found = library
-        library = nil
-        return ok, ok and found or wrong
-    end
+-- A stopped load does not reach its end. The caller then runs end_load.
+local function load_library(f)
+    library, library_globals.__index = {}, loader
+    local ok, wrong = pcall(f)
+    local found = library
+    end_load()
+    return ok, ok and found or wrong
+end
+
+return environment, setmetatable({}, library_globals), load_library, end_load

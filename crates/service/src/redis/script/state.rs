@@ -1,39 +1,84 @@
-//! What a script chooses for itself through library functions. Reset before each script.
+//! What an interpreter shares with its library functions while a script runs.
+#![allow(
+    unsafe_code,
+    reason = "a C function of Lua can reach the borrowed context only through a pointer"
+)]
 
+use std::any::Any;
 use std::cell::{Cell, RefCell};
+use std::ptr::NonNull;
 
 use mlua::Table;
 
 use crate::redis::context::Context;
+use crate::redis::reply::Proto;
+use crate::redis::script::call::Buffers;
+use crate::redis::script::flags::Allowed;
 use crate::redis::script::json;
-use crate::redis::spec::{DataHandler, Table as Commands};
-use crate::service::Service;
 
 /// Shared by an interpreter and its library functions.
-#[derive(Default)]
 pub(crate) struct State {
-    /// The caller of the running script and the command table, for `redis.acl_check_cmd`.
-    pub(crate) caller: RefCell<Option<(Service, &'static Commands<DataHandler>)>>,
+    /// The context of the running script. `None` while a function uses it.
+    context: Cell<Option<NonNull<Context>>>,
+    /// The commands that the running script may call.
+    pub(crate) allowed: Cell<Allowed>,
+    pub(crate) buffers: RefCell<Buffers>,
+    /// The panic of a command, which continues once Lua has returned.
+    pub(crate) panic: Cell<Option<Box<dyn Any + Send>>>,
     /// The globals that scripts see. Set once.
     pub(crate) environment: RefCell<Option<Table>>,
-    /// Passed first to `redis.call` when the arguments follow in a table. Scripts cannot reach it. Set once.
-    pub(crate) packed: RefCell<Option<Table>>,
     pub(crate) json: Cell<json::Options>,
     /// State of `math.random`.
     pub(crate) seed: Cell<u64>,
-    /// Whether the script called `redis.setresp(3)`.
-    pub(crate) is_v3: Cell<bool>,
+    /// The protocol of the replies that the script gets, which `redis.setresp` changes.
+    pub(crate) proto: Cell<Proto>,
     /// Calls of `redis.log` so far.
     pub(crate) log_lines: Cell<u32>,
 }
 
 impl State {
+    pub(crate) fn new() -> Self {
+        Self {
+            context: Cell::new(None),
+            allowed: Cell::default(),
+            buffers: RefCell::default(),
+            panic: Cell::new(None),
+            environment: RefCell::new(None),
+            json: Cell::default(),
+            seed: Cell::new(0),
+            proto: Cell::new(Proto::V2),
+            log_lines: Cell::new(0),
+        }
+    }
+
+    /// Undoes what the last script chose for itself.
     pub(crate) fn reset(&self, context: &Context) {
-        self.caller
-            .replace(Some((context.service().clone(), context.commands)));
         self.json.set(json::Options::default());
         self.seed.set(context.seed.unwrap_or(0));
-        self.is_v3.set(false);
+        self.proto.set(Proto::V2);
         self.log_lines.set(0);
+    }
+
+    /// Makes `context` available to [`State::with_context`] while `work` runs.
+    pub(crate) fn lend<T>(&self, context: &mut Context, work: impl FnOnce() -> T) -> T {
+        struct Loan<'a>(&'a State);
+        impl Drop for Loan<'_> {
+            fn drop(&mut self) {
+                self.0.context.set(None);
+            }
+        }
+        self.context.set(Some(NonNull::from(context)));
+        let _loan = Loan(self);
+        work()
+    }
+
+    /// Runs `work` with the context of the running script. `None`: no script runs.
+    pub(crate) fn with_context<T>(&self, work: impl FnOnce(&mut Context) -> T) -> Option<T> {
+        let mut context = self.context.take()?;
+        // SAFETY: the pointer is set only within `lend`, which holds the exclusive borrow. It is taken out while it is
+        // in use, so there is no second reference.
+        let result = work(unsafe { context.as_mut() });
+        self.context.set(Some(context));
+        Some(result)
     }
 }

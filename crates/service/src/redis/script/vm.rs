@@ -3,16 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use mlua::state::{GcIncParams, GcMode};
-use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value};
+use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
-use crate::redis::args::Args;
 use crate::redis::context::{Context, ScriptClock, max_request};
 use crate::redis::error::{CommandError, CommandResult, command_error_with};
-use crate::redis::script::call::call;
-use crate::redis::script::flags::Allowed;
+use crate::redis::script::entry::{Callback, Entry, Raised, Returned, Task};
+use crate::redis::script::flags::{Allowed, Flags};
 use crate::redis::script::interpreter;
 use crate::redis::script::json::lua_error;
 use crate::redis::script::library;
@@ -21,8 +19,7 @@ use crate::redis::script::natives::natives;
 use crate::redis::script::reply::{Encoder, error_text, one_line};
 use crate::redis::script::state::State;
 use crate::redis::spec::REDIS_VERSION;
-use crate::scripts::Kind;
-use crate::service::Core;
+use crate::scripts::{Generation, Kind, ScriptId};
 
 /// An interpreter whose heap is larger than this after a collection is dropped.
 const MAX_IDLE_HEAP_BYTES: usize = 16 << 20;
@@ -30,24 +27,16 @@ const MAX_IDLE_HEAP_BYTES: usize = 16 << 20;
 const MAX_COMPILED: usize = 1_000;
 
 thread_local! {
-    static VM: RefCell<Option<Vm>> = const { RefCell::new(None) };
+    static VM: RefCell<Option<Box<Vm>>> = const { RefCell::new(None) };
 }
 
-/// What runs.
-pub(crate) enum Code {
-    Script(Arc<[u8]>),
-    /// A function of a library.
-    Function,
-}
-
-/// A script or function with its arguments.
-pub(crate) struct Task<'a> {
-    pub(crate) code: Code,
-    /// The SHA-1 of the script, or the name of the function.
-    pub(crate) name: String,
-    pub(crate) keys: Args<'a>,
-    pub(crate) args: Args<'a>,
-    pub(crate) allowed: Allowed,
+/// A script that an interpreter has compiled.
+#[derive(Clone, Copy)]
+pub(crate) struct Compiled {
+    pub(crate) callback: Callback,
+    pub(crate) flags: Option<Flags>,
+    /// The server's cache has the script for as long as it is in this generation.
+    pub(crate) cached_in: Option<Generation>,
 }
 
 /// An interpreter.
@@ -55,15 +44,15 @@ pub(crate) struct Vm {
     pub(crate) lua: Lua,
     /// The real globals. Scripts see them through the read-only `environment`.
     globals: Table,
-    natives: Table,
     environment: Table,
     library_environment: Table,
-    run: Function,
+    entry: Entry,
     load: Function,
+    end_load: Function,
     state: Rc<State>,
-    /// Whether `KEYS` and `ARGV` are set.
-    has_arguments: Cell<bool>,
-    compiled: HashMap<String, Function>,
+    /// Whether a library was stopped while it loaded, so that `end_load` must still run.
+    is_loading: Cell<bool>,
+    compiled: HashMap<ScriptId, (Compiled, RegistryKey)>,
     /// The libraries that this interpreter has loaded.
     pub(crate) libraries: library::Cache,
 }
@@ -77,12 +66,13 @@ impl Vm {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         interpreter::install_checks(&lua)?;
-        let state = Rc::new(State::default());
+        let state = Rc::new(State::new());
         let natives = natives(&lua, &state, REDIS_VERSION)?;
+        let entry = Entry::new(&lua, &state, &natives)?;
         let globals = lua.globals();
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         type Prepared = (Table, Table, Function, Function);
-        let (environment, library_environment, run, load): Prepared =
+        let (environment, library_environment, load, end_load): Prepared =
             prelude.call((&globals, &natives))?;
         state.environment.replace(Some(environment.clone()));
         interpreter::install_hook(&lua)?;
@@ -91,13 +81,13 @@ impl Vm {
         Ok(Self {
             lua,
             globals,
-            natives,
             environment,
             library_environment,
-            run,
+            entry,
             load,
+            end_load,
             state,
-            has_arguments: Cell::new(false),
+            is_loading: Cell::new(false),
             compiled: HashMap::new(),
             libraries: library::Cache::default(),
         })
@@ -109,11 +99,10 @@ impl Vm {
         kind: Kind,
         work: impl FnOnce(&mut Self, &mut Context) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let core = Core::clone(s.service());
-        let running = core.scripts().begin(kind)?;
+        let running = s.service().scripts().begin(kind)?;
         let mut vm = match VM.with(RefCell::take) {
             Some(vm) => vm,
-            None => Self::new().map_err(|error| broken(&error))?,
+            None => Box::new(Self::new().map_err(|error| broken(&error))?),
         };
         vm.state.reset(s);
         if let Some(supervisor) = &s.supervisor {
@@ -130,7 +119,7 @@ impl Vm {
         if let Some(supervisor) = &s.supervisor {
             supervisor.set_running(None);
         }
-        if vm.clean_up().is_ok() && vm.lua.used_memory() <= MAX_IDLE_HEAP_BYTES {
+        if vm.clean_up().unwrap_or(false) {
             VM.with(|kept| kept.replace(Some(vm)));
         }
         cause.map_or(done, Err)
@@ -141,19 +130,20 @@ impl Vm {
         set.map(drop).map_err(|error| broken(&error))
     }
 
-    /// Removes what the next caller must not see, and frees a large heap.
-    fn clean_up(&self) -> mlua::Result<()> {
-        self.state.caller.replace(None);
+    /// Removes what the next caller must not see, and frees a large heap. Returns whether to keep the interpreter.
+    fn clean_up(&self) -> mlua::Result<bool> {
+        self.state.buffers.borrow_mut().shrink();
         self.lua.set_memory_limit(MAX_HEAP_BYTES)?;
-        if self.has_arguments.take() {
-            self.globals.raw_set("KEYS", Value::Nil)?;
-            self.globals.raw_set("ARGV", Value::Nil)?;
+        if self.is_loading.take() {
+            self.end_load.call::<()>(())?;
         }
-        if self.lua.used_memory() > MAX_IDLE_HEAP_BYTES {
-            self.lua.expire_registry_values();
-            self.lua.gc_collect()?;
+        let is_small = || self.lua.used_memory() <= MAX_IDLE_HEAP_BYTES;
+        if is_small() {
+            return Ok(true);
         }
-        Ok(())
+        self.lua.expire_registry_values();
+        self.lua.gc_collect()?;
+        Ok(is_small())
     }
 
     pub(crate) fn compile(&self, source: &[u8]) -> Result<Function, CommandError> {
@@ -167,15 +157,34 @@ impl Vm {
         )
     }
 
-    fn function_of(&mut self, name: &str, source: &[u8]) -> Result<Function, CommandError> {
-        if let Some(known) = self.compiled.get(name) {
-            return Ok(known.clone());
+    /// Looks up a script that this interpreter has compiled.
+    pub(crate) fn compiled(&mut self, id: &ScriptId) -> Option<&mut Compiled> {
+        self.compiled.get_mut(id).map(|(compiled, _)| compiled)
+    }
+
+    /// Compiles a script, unless this interpreter has done so.
+    pub(crate) fn prepare(
+        &mut self,
+        id: &ScriptId,
+        source: &[u8],
+    ) -> Result<Compiled, CommandError> {
+        if let Some(known) = self.compiled(id) {
+            return Ok(*known);
         }
-        let compiled = self.compile(source)?;
+        let flags = Flags::of_script(source)?;
+        let function = self.compile(source)?;
         if self.compiled.len() >= MAX_COMPILED {
             self.compiled.clear();
+            self.lua.expire_registry_values();
         }
-        self.compiled.insert(name.to_owned(), compiled.clone());
+        let key = self.lua.create_registry_value(function);
+        let key = key.map_err(|error| broken(&error))?;
+        let compiled = Compiled {
+            callback: Callback::of(&key),
+            flags,
+            cached_in: None,
+        };
+        self.compiled.insert(*id, (compiled, key));
         Ok(compiled)
     }
 
@@ -186,6 +195,7 @@ impl Vm {
             |message| command_error_with(format!("ERR Error compiling function: {message}")),
         )?;
         let loaded = self.load.call::<(bool, Value)>(chunk);
+        self.is_loading.set(loaded.is_err());
         match loaded.map_err(|error| broken(&error))? {
             (true, Value::Table(functions)) => Ok(functions),
             (_, wrong) => {
@@ -197,58 +207,52 @@ impl Vm {
         }
     }
 
-    fn list(&self, args: Args<'_>) -> mlua::Result<Table> {
-        let list = self.lua.create_table_with_capacity(args.len(), 0)?;
-        for (at, arg) in args.iter().enumerate() {
-            list.raw_set(at + 1, self.lua.create_string(arg)?)?;
-        }
-        Ok(list)
-    }
-
-    /// Runs a compiled script or function, and writes its result as the reply.
-    fn run(&self, s: &mut Context, f: &Function, task: &Task<'_>) -> CommandResult {
-        let (keys, args) = (self.list(task.keys), self.list(task.args));
-        let lists = keys.and_then(|keys| Ok((keys, args?)));
-        let (keys, args) = lists.map_err(|error| broken(&error))?;
-        let given = match task.code {
-            Code::Script(_) => {
-                self.has_arguments.set(true);
-                let set = self.globals.raw_set("KEYS", &keys);
-                let set = set.and_then(|()| self.globals.raw_set("ARGV", &args));
-                set.map_err(|error| broken(&error))?;
-                MultiValue::new()
-            }
-            Code::Function => MultiValue::from_vec(vec![Value::Table(keys), Value::Table(args)]),
+    /// Runs a script or function, and writes its result as the reply. `name` is its SHA-1 or its name.
+    pub(crate) fn call(
+        &self,
+        s: &mut Context,
+        task: &Task<'_>,
+        name: &[u8],
+        allowed: Allowed,
+    ) -> CommandResult {
+        let state = &*self.state;
+        state.allowed.set(allowed);
+        let (proto, max_bytes) = (s.out.proto, max_request(s.service().limits()));
+        let encode = |result: Returned<'_>| {
+            let out = &mut state.buffers.borrow_mut().reply;
+            out.bytes.clear();
+            out.proto = proto;
+            result.encode(Encoder {
+                out,
+                script_proto: state.proto.get(),
+                max_bytes,
+            })
         };
         let database = (s.db, s.ns.clone());
-        let outcome = self.lua.scope(|scope| {
-            let context = &mut *s;
-            let redis_call = scope.create_function_mut(move |lua, args: MultiValue| {
-                call(lua, context, &self.state, task.allowed, args)
-            })?;
-            self.natives.raw_set("call", redis_call)?;
-            let mut all = vec![Value::Function(f.clone())];
-            all.extend(given);
-            self.run.call::<(bool, Value)>(MultiValue::from_vec(all))
-        });
+        let done = state.lend(s, || self.entry.call(task, encode));
         (s.db, s.ns) = database;
-        let (is_ok, value) = outcome.map_err(|error| broken(&error))?;
-        if !is_ok {
-            return Err(self.failure(&value, task));
+        if let Some(panic) = state.panic.take() {
+            std::panic::resume_unwind(panic);
         }
-        let max_bytes = max_request(s.service().limits());
-        let mut encoder = Encoder::new(s.out.proto, self.state.is_v3.get(), max_bytes);
-        encoder.value(&value, 0)?;
-        s.out.bytes.append(&mut encoder.out.bytes);
+        match done {
+            Ok(encoded) => encoded?,
+            Err(Raised::Before(error)) => {
+                return Err(command_error_with(format!("ERR {}", message_of(&error).0)));
+            }
+            Err(Raised::Within(error)) => return Err(Self::failure(&error, task.kind, name)),
+        }
+        s.out
+            .bytes
+            .extend_from_slice(&state.buffers.borrow().reply.bytes);
         Ok(())
     }
 
     /// The reply to a script that raised an error.
-    fn failure(&self, wrong: &Value, task: &Task<'_>) -> CommandError {
+    fn failure(wrong: &Value, kind: Kind, name: &[u8]) -> CommandError {
         let (what, line) = message_of(wrong);
-        let source = match task.code {
-            Code::Script(_) => "user_script",
-            Code::Function => "user_function",
+        let source = match kind {
+            Kind::Script => "user_script",
+            Kind::Function => "user_function",
         };
         let found = || {
             let rest = what.split_once(&format!("{source}:"))?.1;
@@ -265,7 +269,7 @@ impl Vm {
         let line = line.map_or_else(String::new, |line| format!(":{line}"));
         command_error_with(format!(
             "{code}{what} script: {}, on @{source}{line}.",
-            task.name
+            String::from_utf8_lossy(name)
         ))
     }
 }
@@ -299,8 +303,12 @@ fn message_of(wrong: &Value) -> (String, Option<i64>) {
     }
 }
 
-/// Runs a script or a function as a part of the transaction of `s`.
-pub(crate) fn run(s: &mut Context, task: Task<'_>) -> CommandResult {
+/// Like [`Vm::with`], for `work` that runs a script or a function as a part of the transaction of `s`.
+pub(crate) fn run(
+    s: &mut Context,
+    kind: Kind,
+    work: impl FnOnce(&mut Vm, &mut Context) -> CommandResult,
+) -> CommandResult {
     let moment = match s.moment {
         Some(moment) => moment,
         None => ScriptClock {
@@ -309,18 +317,8 @@ pub(crate) fn run(s: &mut Context, task: Task<'_>) -> CommandResult {
         },
     };
     s.moment = Some(moment);
-    let kind = match task.code {
-        Code::Script(_) => Kind::Script,
-        Code::Function => Kind::Function,
-    };
     s.seed = Some(moment.seed);
-    let done = Vm::with(s, kind, |vm, s| {
-        let f = match &task.code {
-            Code::Script(source) => vm.function_of(&task.name, source)?,
-            Code::Function => library::function(s, vm, &task.name)?,
-        };
-        vm.run(s, &f, &task)
-    });
+    let done = Vm::with(s, kind, work);
     s.seed = None;
     done
 }
