@@ -61,6 +61,8 @@ async fn what_cannot_stream_is_refused_by_name() {
     replies.push(multi[2].items()[0].clone());
     let script = "return #redis.call('LRANGE', 'list', 0, -1)";
     replies.push(client.run(&["EVAL", script, "0"]).await);
+    let script = "local t = {} for i = 1, 1e3 do t[i] = ('x'):rep(1e5) .. i end";
+    replies.push(client.run(&["EVAL", script, "0"]).await);
     for reply in replies {
         assert!(reply.error().contains("limits.inflight_bytes"));
     }

@@ -7,6 +7,7 @@
 //! **Memory** is counted in an [`Account`] of the server's budget.
 
 mod context;
+pub(crate) mod script_heap;
 
 use std::sync::OnceLock;
 

@@ -15,6 +15,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 use mlua::{Function, Lua, Table, Value, ffi, lua_State};
 
+use crate::redis::meter::script_heap;
 use crate::redis::script::limits::{self, MAX_HEAP_BYTES, OUT_OF_MEMORY, STOPPED};
 
 // ---- the hook -----------------------------------------------------------------------------------
@@ -50,6 +51,9 @@ unsafe extern "C-unwind" fn hook(state: *mut lua_State, _: *mut ffi::lua_Debug) 
     unsafe {
         // One instruction may compare or copy the whole heap: the larger the heap, the sooner the next check.
         let heap_bytes = heap_bytes(state);
+        if let Err(error) = script_heap::update(heap_bytes) {
+            limits::stop(error.into());
+        }
         if limits::charge_up_to(1, 1 + (heap_bytes >> 14)) {
             let interval = MAX_HEAP_BYTES / heap_bytes.max(1);
             return set_hook(state, interval.clamp(1, MAX_HOOK_INTERVAL));

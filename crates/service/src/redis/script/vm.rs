@@ -9,6 +9,7 @@ use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
 use crate::redis::context::{Context, ScriptClock, max_request};
 use crate::redis::error::{CommandError, CommandResult, command_error_with};
+use crate::redis::meter::script_heap::CountedHeap;
 use crate::redis::script::entry::{Callback, Entry, Raised, Returned, Task};
 use crate::redis::script::flags::{Allowed, Flags};
 use crate::redis::script::interpreter;
@@ -108,6 +109,7 @@ impl Vm {
         if let Some(supervisor) = &s.supervisor {
             supervisor.set_running(Some(running.flag()));
         }
+        let _heap = CountedHeap::begin(s, vm.lua.used_memory());
         let max_heap_bytes = limits::begin(s, running.flag(), vm.lua.used_memory());
         let done = vm
             .limit_heap(max_heap_bytes)
