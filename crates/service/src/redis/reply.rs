@@ -3,8 +3,22 @@
 //! Replies are appended to one buffer, which the connection sends after it has run the commands that it received.
 //! Methods are named after the RESP3 types. Types that RESP2 lacks are encoded as Redis encodes them, such as a map as
 //! a flat array and a null as a null bulk string.
+//!
+//! **Streaming.** A command on the blocking pool can pass parts of a large reply to a channel while it runs (`items`).
+//! The first part includes all earlier replies. Those stay in the buffer and are only marked as sent, so the offsets
+//! that callers hold remain valid.
+
+pub(crate) mod items;
 
 use std::io::Write as _;
+
+use firn_api::code::Code;
+use tokio::sync::mpsc::Sender;
+
+use crate::error::Error;
+
+/// A connection sends its replies before the next command if more than this many bytes are buffered.
+pub const FLUSH_BYTES: usize = 1 << 20;
 
 /// The protocol version of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +36,42 @@ pub struct ReplyBuffer {
     pub bytes: Vec<u8>,
     /// The protocol version to encode for.
     pub proto: Proto,
+    /// Set while replies can stream.
+    pub stream: Option<ReplyStream>,
+}
+
+/// The channel through which one reply can stream.
+#[derive(Debug)]
+pub struct ReplyStream {
+    /// Receives the parts. Sending blocks while the client does not read.
+    sink: Sender<Vec<u8>>,
+    /// The number of replies before the one that may stream.
+    reply: u64,
+    /// Bytes at the start of the buffer that were passed to `sink`.
+    sent: usize,
+    is_complete: bool,
+}
+
+impl ReplyStream {
+    /// Lets the reply that follows the client's first `replies` stream to `sink`.
+    pub fn new(sink: Sender<Vec<u8>>, replies: u64) -> Self {
+        Self {
+            sink,
+            reply: replies,
+            sent: 0,
+            is_complete: false,
+        }
+    }
+
+    /// Empties `out` if it was sent. `false`: a reply was cut short, so the connection must close.
+    pub fn finish(&self, out: &mut ReplyBuffer) -> bool {
+        if self.sent == 0 {
+            return true;
+        }
+        let is_whole = self.is_complete && out.bytes.len() == self.sent;
+        out.bytes.clear();
+        is_whole
+    }
 }
 
 impl ReplyBuffer {
@@ -30,7 +80,32 @@ impl ReplyBuffer {
         Self {
             bytes: Vec::new(),
             proto: Proto::V2,
+            stream: None,
         }
+    }
+
+    /// The number of bytes that remain to be sent.
+    #[inline]
+    pub(crate) fn unsent_len(&self) -> usize {
+        let sent = self.stream.as_ref().map_or(0, |stream| stream.sent);
+        self.bytes.len().saturating_sub(sent)
+    }
+
+    /// Passes the unsent bytes to the stream, and removes those after the first `keep` from the buffer. Blocks.
+    fn send(&mut self, keep: usize, is_last: bool) -> Result<(), Error> {
+        let closed = || Error::new(Code::ShuttingDown, "the connection has closed");
+        let stream = self.stream.as_mut().ok_or_else(closed)?;
+        let part = self.bytes[stream.sent..].to_vec();
+        // A full buffer makes the connection stop before its next command, whose offsets would count the sent bytes.
+        let len = match is_last {
+            true => keep.max(FLUSH_BYTES + 1),
+            false => keep,
+        };
+        self.bytes.resize(len, 0);
+        stream.sent = len;
+        stream.sink.blocking_send(part).map_err(|_| closed())?;
+        stream.is_complete = is_last;
+        Ok(())
     }
 
     fn v3(&self) -> bool {
