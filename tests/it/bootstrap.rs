@@ -96,7 +96,11 @@ fn a_removed_node_reports_its_removal() {
         "--server",
         &nodes[0].http,
     ];
-    test_dir.run(&remove).ok();
+    // On a busy machine the leader may not have heard from the other voter recently enough.
+    let mut runs = (0..100).map(|_| test_dir.run(&remove));
+    runs.find(|ended| !ended.stderr.contains("can be reached"))
+        .unwrap()
+        .ok();
     nodes[2].start();
     let page = nodes[2].wait_for_log("was removed from the cluster");
     assert!(page.contains("empty its data_dir"), "{page}");

@@ -889,7 +889,7 @@ fn a_surviving_node_recovers_the_cluster() {
 
 /// Versions are the same on all nodes, so a client can resume a watch on another node.
 #[test]
-fn a_watch_goes_on_at_another_node() {
+fn a_watch_resumes_on_another_node() {
     let mut cluster = Cluster::new(None);
     cluster.start_all();
     let put = |at: usize, from: u64| {
@@ -1056,7 +1056,7 @@ mod faults {
     /// Heartbeats continue while large values are copied, logged and sent, whichever node receives them.
     #[test]
     #[ignore = "needs an idle machine: cargo xtask cluster"]
-    fn values_of_any_size_unseat_nobody() {
+    fn large_values_cause_no_election() {
         let _alone = run_alone();
         let mut cluster = Cluster::new(None);
         cluster.start_all();

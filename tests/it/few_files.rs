@@ -22,7 +22,7 @@ fn start_under(limits: &str, test_dir: &TestDir) -> Server {
 }
 
 #[test]
-fn a_server_does_with_few_open_files() {
+fn a_server_runs_with_a_low_file_limit() {
     const TABLES: usize = 150;
     let test_dir = TestDir::new();
     let mut server = Server::start(&test_dir.path("d"), &[]);

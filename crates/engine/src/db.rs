@@ -360,12 +360,23 @@ impl Db {
     /// Assigns a batch its position in the write order without waiting for the acknowledgement. Errors as
     /// [`Db::write`].
     pub fn submit(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Ticket> {
-        self.core().submit(&mut batch, options)
+        self.core().submit(&mut batch, options, false)
     }
 
     /// Like [`Db::submit`], but borrows the batch, so that it can be reused or submitted again.
     pub fn submit_reusing(&self, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Ticket> {
-        self.core().submit(batch, options)
+        self.core().submit(batch, options, false)
+    }
+
+    /// Like [`Db::submit_reusing`], but a failed condition is reported at once, although the write that it conflicts
+    /// with may not be durable yet. The caller must retry, and must not reveal the failure.
+    #[doc(hidden)]
+    pub fn submit_optimistic(
+        &self,
+        batch: &mut WriteBatch,
+        options: &WriteOptions,
+    ) -> Result<Ticket> {
+        self.core().submit(batch, options, true)
     }
 
     /// Makes everything written so far durable, buffered writes too.

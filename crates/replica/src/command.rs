@@ -187,6 +187,14 @@ impl Write {
         Self::plain(bytes)
     }
 
+    /// A reader of the write's operations, if it is a batch.
+    pub fn batch_reader(&self) -> Option<BatchReader<'_>> {
+        match Parsed::read(&self.bytes) {
+            Ok(Parsed::Batch { batch, .. }) => Some(batch),
+            _ => None,
+        }
+    }
+
     /// Whether the write only deletes. Such writes are accepted on a full disk because they free space.
     pub fn only_deletes(&self) -> bool {
         match Parsed::read(&self.bytes) {

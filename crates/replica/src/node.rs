@@ -91,7 +91,7 @@ mod start;
 mod time;
 mod writes;
 
-pub use crate::node::forward::CallHandler;
+pub use crate::node::forward::{CallHandler, WriteGate};
 pub use crate::node::options::{NodeEnv, NodeOptions};
 pub use crate::node::start::NodeThread;
 pub use crate::raft::config::Timing;
@@ -197,6 +197,8 @@ struct Inner {
     time: ClusterTime,
     lag: Arc<ClockOffset>,
     serve_call: Mutex<Option<CallHandler>>,
+    /// The check that may delay forwarded writes.
+    write_gate: Mutex<Option<WriteGate>>,
     /// Per-peer queues of [`Node::broadcast`] broadcasts.
     broadcast_queues: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
     /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.

@@ -27,9 +27,11 @@ pub(crate) const REPLY_NAMESPACE: &str = "\u{1}answers";
 pub(crate) const FORMAT_VERSION: u16 = 3;
 /// TTL of a cached reply, in milliseconds. It far exceeds any timeout and the time that a request can be in flight.
 pub(crate) const REPLY_TTL_MS: u64 = 600_000;
+/// A larger reply is not cached. After a failover its request has an unknown outcome.
+pub(crate) const MAX_REPLY_BYTES: usize = 16 << 20;
 
 /// The unique ID of a forwarded request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId {
     /// Random ID of the forwarding node's process.
     caller: u64,

@@ -4,7 +4,7 @@ use firn_api::code::Code;
 use firn_engine::Error as EngineError;
 
 /// The result of a request.
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A rejected or failed request. Each front end maps [`Error::code`] to a status of its protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]

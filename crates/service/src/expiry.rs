@@ -4,13 +4,10 @@
 //! absolute time computed on this node is used when a connection reads its own transaction, and by leaders of older
 //! builds.
 
-use std::time::Duration;
-
 use firn_engine::key::NamespaceId;
 use firn_engine::{Result as EngineResult, WriteBatch};
 
 use crate::error::{Error, Result};
-use crate::service::Core;
 
 /// When a value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,21 +81,6 @@ pub fn checked_expiry(unix_ms: u64) -> Result<Expiry> {
         ));
     }
     Ok(Expiry::at(unix_ms))
-}
-
-impl Core {
-    /// Converts a TTL to an expiry.
-    ///
-    /// # Errors
-    /// If it is zero or ends beyond the year 9999.
-    pub fn expiry_of(&self, ttl: Duration) -> Result<Expiry> {
-        if ttl.is_zero() {
-            return Err(Error::invalid("ttl must be more than 0"));
-        }
-        let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let expiry = Expiry::after(ms, self.time_ms());
-        checked_expiry(expiry.at_ms).map(|_| expiry)
-    }
 }
 
 #[cfg(test)]

@@ -10,35 +10,37 @@
 //! | [`message`] | pub/sub messages |
 //! | [`limits`] | size checks of requests |
 //! | [`budget`] | the memory budget |
-//! | [`latch`] | key latches for read-modify-write commands |
+//! | `pool` | the blocking pool |
 //! | [`maxmemory`] | the `maxmemory` limit |
-//! | [`dedup`] | deduplication of forwarded requests across failover |
+//! | [`dedup`], [`forwarding`] | deduplication of forwarded requests across failover; the state of forwarding |
 //! | [`access`] | authentication, permissions and rate limits |
-//! | [`store`] | a local database or a cluster node behind one interface |
-//! | [`service`] | [`Core`], the shared state, and [`Service`], the core bound to one caller |
 //! | [`expiry`] | expiry times and TTLs |
-//! | [`txn`] | batches, optimistic transactions, acknowledgements |
 //! | [`range`] | key ranges and their iterator |
+//! | [`store`] | a local database or a cluster node behind one interface |
+//! | [`txn`] | the transaction executor |
+//! | [`service`] | [`Core`], the shared state, and [`Service`], the core bound to one caller |
+//! | [`data`] | reads and writes with the caller's permissions |
 //! | [`redis`] | Redis commands, and their forwarding to the leader |
 //! | [`request`] | get, write, batch, scan, watch, namespaces, administration |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
-//! `budget`, `latch`, `maxmemory`, `temp_checkpoints`, `cursors`, `encodings`, `scripts`, `blocking`, `dedup`,
-//! `access`, `store`, `service`, `expiry`, `txn`, `range`, `redis`, `request`.
+//! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `encodings`, `scripts`, `dedup`, `forwarding`,
+//! `access`, `expiry`, `range`, `store`, `txn`, `service`, `data`, `redis`, `request`.
 #![deny(missing_docs)]
 
 pub mod access;
-pub(crate) mod blocking;
 pub mod budget;
 pub(crate) mod cursors;
+pub mod data;
 pub mod dedup;
 pub(crate) mod encodings;
 pub mod error;
 pub mod expiry;
-pub mod latch;
+pub mod forwarding;
 pub mod limits;
 pub mod maxmemory;
 pub mod message;
+pub(crate) mod pool;
 pub mod range;
 pub mod redis;
 pub mod request;

@@ -6,14 +6,10 @@
 use std::cmp::Ordering;
 use std::ops::Bound;
 
+use firn_engine::Scan;
 use firn_engine::key::prefix_end;
-use firn_engine::{Scan, ScanOptions};
 
-use crate::access::Right;
 use crate::error::Result;
-use crate::service::Service;
-use crate::store::ScopedNamespace;
-use crate::txn::CollectionSnapshot;
 
 /// The lower and upper bound of a key range.
 pub(crate) type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
@@ -142,6 +138,15 @@ impl<'w> RangeIter<'w> {
         }
     }
 
+    /// Leaves only the uncommitted writes.
+    pub(crate) fn without_stored(self) -> Self {
+        Self {
+            scan: None,
+            position: Position::End,
+            ..self
+        }
+    }
+
     /// Returns the next entry. May block on disk I/O.
     ///
     /// # Errors
@@ -184,63 +189,6 @@ impl<'w> RangeIter<'w> {
                 let value = own.value.filter(|_| !self.keys_only);
                 return Ok(Some(EntryRef { value, ..own }));
             }
-        }
-    }
-}
-
-impl Service {
-    /// Scans the published state of a range, merged with the uncommitted writes in `own`.
-    ///
-    /// # Errors
-    /// Permission denied, namespace not found, corruption, I/O.
-    pub(crate) fn iter_range<'w>(
-        &self,
-        place: &ScopedNamespace,
-        options: ScanOptions,
-        own: Vec<PendingEntry<'w>>,
-    ) -> Result<RangeIter<'w>> {
-        let steps = RangeIter::of_own(own, options.reverse, options.keys_only);
-        if is_empty(&(options.start.clone(), options.end.clone())) {
-            // An empty range is not an error.
-            return Ok(steps);
-        }
-        need_bounds(place, &options)?;
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
-        Ok(steps.with(db.scan(&namespace, options)?))
-    }
-
-    /// Scans a range in the snapshot `then`.
-    ///
-    /// # Errors
-    /// As [`Service::iter_range`].
-    pub(crate) fn iter_snapshot(
-        &self,
-        place: &ScopedNamespace,
-        options: ScanOptions,
-        then: &CollectionSnapshot,
-    ) -> Result<RangeIter<'static>> {
-        let steps = RangeIter::of_own(Vec::new(), options.reverse, options.keys_only);
-        if is_empty(&(options.start.clone(), options.end.clone())) {
-            return Ok(steps);
-        }
-        need_bounds(place, &options)?;
-        Ok(steps.with(then.scan_keys(options)?))
-    }
-}
-
-/// Checks that the caller may read the whole range of a scan.
-fn need_bounds(place: &ScopedNamespace, options: &ScanOptions) -> Result<()> {
-    let start = match &options.start {
-        Bound::Unbounded => &[][..],
-        Bound::Included(key) | Bound::Excluded(key) => key,
-    };
-    match &options.end {
-        Bound::Unbounded => place.scope.need_range(Right::Read, start, None),
-        Bound::Excluded(end) => place.scope.need_range(Right::Read, start, Some(end)),
-        Bound::Included(end) => {
-            // The successor of a key is that key followed by a zero byte.
-            let end = [end.as_slice(), &[0]].concat();
-            place.scope.need_range(Right::Read, start, Some(&end))
         }
     }
 }

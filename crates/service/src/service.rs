@@ -3,7 +3,7 @@
 //! **Threads.** The engine is synchronous and the front ends are async. No runtime worker may wait for the disk:
 //!
 //! * *Writes* are encoded and appended to a buffer on the worker, and acknowledged by a callback from the log thread.
-//!   Under backpressure the task yields, and resubmits the write after the delay (`txn`). Batches above
+//!   Under backpressure the task yields, and resubmits the write after the delay. Batches above
 //!   [`INLINE_WRITE_BYTES`] are encoded on the blocking pool. Conditional batches are submitted there too, because the
 //!   engine may have to read from disk to check a condition, and to sync the log if one fails.
 //! * *Point reads* run on the worker while recent ones were fast, and on the blocking pool otherwise (`ReadCost`). A
@@ -16,11 +16,10 @@
 use std::fmt;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::limits::Limits;
 use firn_engine::{Db, Durability, Stats};
@@ -28,31 +27,28 @@ use firn_io::clock::Clock;
 use firn_io::exec::{Executor, Priority};
 use firn_io::fs::Fs;
 use firn_io::rng::Entropy;
-use firn_replica::transport::BoxFuture;
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
-use tokio::sync::watch::Sender;
 
 use crate::access::rate_limit::{BucketState, Client, RateLimit};
 use crate::access::{Access, Caller, Scope, Settings};
-use crate::blocking::Waiters;
 use crate::budget::Budget;
 use crate::cursors::Cursors;
-use crate::dedup::Slots;
 use crate::encodings::Encodings;
 use crate::error::{Error, Result};
+use crate::expiry::{Expiry, checked_expiry};
+use crate::forwarding::Forwarding;
 use crate::limits::Watches;
 use crate::maxmemory::MaxMemory;
 use crate::message::Message;
+use crate::pool::Pool;
 use crate::scripts::Scripts;
 use crate::store::{DbRef, Node, ScopedNamespace, Store, is_system};
 use crate::temp_checkpoints::TempCheckpoints;
+use crate::txn::executor::Executor as TxnExecutor;
 
 pub use crate::store::Consistency;
+pub use crate::store::write::INLINE_WRITE_BYTES;
 pub use firn_engine::DEFAULT_NAMESPACE;
 
-/// Batches up to this many bytes are encoded on the worker.
-pub const INLINE_WRITE_BYTES: usize = 128 << 10;
 /// Point reads stay on the worker while they take no longer than this on average.
 const INLINE_READ: Duration = Duration::from_micros(30);
 
@@ -110,20 +106,18 @@ pub(crate) struct Inner {
     budget: Budget,
     /// `None` if there is no rate limit.
     rate: Option<RateLimit>,
-    /// The number of write stalls, and their total duration in microseconds.
-    stalls: AtomicU64,
-    stall_micros: AtomicU64,
     /// The server reports that it is not ready, so that traffic moves elsewhere, but still serves requests.
     is_leaving: AtomicBool,
     is_stuck: AtomicBool,
-    draining: Sender<bool>,
-    pub(crate) locks: crate::latch::Latches,
+    pool: Pool,
+    executor: Arc<TxnExecutor>,
     cursors: Cursors,
-    waiters: Waiters,
+    /// The number of this server's clients that wait in a blocking command.
+    pub(crate) blocked_clients: AtomicUsize,
     encodings: Encodings,
     ceiling: MaxMemory,
     scripts: Scripts,
-    pub(crate) slots: Slots,
+    pub(crate) forwarding: Forwarding,
     /// Receives the messages that clients of other nodes publish.
     pub(crate) listener: OnceLock<Listener>,
     pub(crate) watches: Watches,
@@ -160,45 +154,25 @@ impl Core {
         Self::of(Store::Node(node), parts)
     }
 
-    /// Registers `answer` as the handler of requests that are forwarded to this node. It runs on the runtime from which
-    /// this function is called, not on the Raft thread.
-    pub(crate) fn set_forward_handler<F>(
-        &self,
-        answer: impl Fn(Self, Bytes) -> F + Send + Sync + 'static,
-    ) where
-        F: Future<Output = Vec<u8>> + Send + 'static,
-    {
-        let (inner, runtime) = (Arc::downgrade(&self.inner), Handle::current());
-        let serve = move |request: Bytes| -> BoxFuture<'static, Option<Bytes>> {
-            let Some(inner) = inner.upgrade() else {
-                return Box::pin(std::future::ready(None));
-            };
-            let answered = runtime.spawn(answer(Self { inner }, request));
-            Box::pin(async move { answered.await.ok().map(Bytes::from) })
-        };
-        if let Some(node) = self.inner.store.node() {
-            node.take_calls(Arc::new(serve));
-        }
-    }
-
     fn of(store: Store, parts: Parts) -> Self {
+        let pool = Pool::new(Arc::clone(&parts.exec));
+        let clock = Arc::clone(&parts.clock);
+        let executor = TxnExecutor::new(store.clone(), pool.clone(), clock, parts.write_delay);
         let inner = Inner {
             store,
             read_cost: ReadCost::default(),
             budget: Budget::new(&parts.limits),
             rate: RateLimit::new(&parts.limits, Arc::clone(&parts.clock)),
-            stalls: AtomicU64::new(0),
-            stall_micros: AtomicU64::new(0),
             is_leaving: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
-            draining: Sender::new(false),
-            locks: crate::latch::Latches::default(),
+            pool,
+            executor: Arc::new(executor),
             cursors: Cursors::default(),
-            waiters: Waiters::default(),
+            blocked_clients: AtomicUsize::new(0),
             encodings: Encodings::default(),
             ceiling: MaxMemory::default(),
             scripts: Scripts::default(),
-            slots: Slots::default(),
+            forwarding: Forwarding::default(),
             listener: OnceLock::new(),
             watches: Watches::new(parts.limits.watches),
             access: Access::new(parts.access.clone()),
@@ -270,9 +244,15 @@ impl Core {
         self.inner.parts.entropy.next_u64()
     }
 
-    /// The queues of blocked clients.
-    pub(crate) fn waiters(&self) -> &Waiters {
-        &self.inner.waiters
+    /// The transaction executor.
+    #[inline]
+    pub(crate) fn executor(&self) -> &Arc<TxnExecutor> {
+        &self.inner.executor
+    }
+
+    /// The blocking pool.
+    pub(crate) fn pool(&self) -> &Pool {
+        &self.inner.pool
     }
 
     /// The scripts of this server.
@@ -339,9 +319,22 @@ impl Core {
         }
     }
 
+    /// Converts a TTL to an expiry.
+    ///
+    /// # Errors
+    /// If it is zero or ends beyond the year 9999.
+    pub fn expiry_of(&self, ttl: Duration) -> Result<Expiry> {
+        if ttl.is_zero() {
+            return Err(Error::invalid("ttl must be more than 0"));
+        }
+        let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let expiry = Expiry::after(ms, self.time_ms());
+        checked_expiry(expiry.at_ms).map(|_| expiry)
+    }
+
     /// Begins shutdown. The server is no longer ready, but still serves requests that arrive.
     pub fn begin_drain(&self) {
-        self.inner.draining.send_replace(true);
+        self.inner.pool.begin_drain();
     }
 
     /// Marks the server as not ready, without changing how it serves requests.
@@ -366,14 +359,12 @@ impl Core {
 
     /// Whether the server is shutting down.
     pub fn is_draining(&self) -> bool {
-        *self.inner.draining.borrow()
+        self.inner.pool.is_draining()
     }
 
     /// Resolves when shutdown begins. Tasks that wait for events must end then.
     pub async fn draining(&self) {
-        let mut draining = self.inner.draining.subscribe();
-        // Cannot fail: `self` owns the sender.
-        let _ = draining.wait_for(|draining| *draining).await;
+        self.inner.pool.draining().await;
     }
 
     /// The memory budget.
@@ -405,19 +396,13 @@ impl Core {
 
     /// Records a write stall.
     pub fn note_stall(&self, pause: Duration) {
-        self.inner.stalls.fetch_add(1, Ordering::Relaxed);
-        let micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
-        self.inner.stall_micros.fetch_add(micros, Ordering::Relaxed);
+        self.inner.executor.note_stall(pause);
     }
 
     /// The number of write stalls in the service, and their total duration in microseconds. The engine counts only the
     /// stalls in which it sleeps itself.
     pub fn stalls(&self) -> (u64, u64) {
-        let (count, micros) = (&self.inner.stalls, &self.inner.stall_micros);
-        (
-            count.load(Ordering::Relaxed),
-            micros.load(Ordering::Relaxed),
-        )
+        self.inner.executor.stalls()
     }
 
     /// Whether reads may be expected not to wait for a disk.
@@ -455,14 +440,7 @@ impl Core {
         T: Send + 'static,
         F: FnOnce() -> Result<T> + Send + 'static,
     {
-        match self.run_blocking(work).await {
-            Some(outcome) => outcome,
-            None if self.is_draining() => Err(Error::shutting_down()),
-            None => Err(Error::new(
-                Code::Internal,
-                "a blocking task ended without a result",
-            )),
-        }
+        self.inner.pool.run(work).await?
     }
 
     /// Runs infallible `work` on the blocking pool. Returns `None` if it panicked or the server is shutting down.
@@ -471,13 +449,7 @@ impl Core {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        let (tell, told) = oneshot::channel();
-        let job = move || {
-            // The receiver may have been dropped.
-            let _ = tell.send(work());
-        };
-        self.inner.parts.exec.submit(Priority::High, Box::new(job));
-        told.await.ok()
+        self.inner.pool.run(work).await.ok()
     }
 }
 

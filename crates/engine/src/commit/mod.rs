@@ -83,7 +83,7 @@ impl WriteOptions {
 
 /// A submitted batch that is ordered and in the WAL but may not be acknowledged yet. Dropping the ticket does not
 /// cancel the write.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "the write is not acknowledged until the ticket is waited on"]
 pub struct Ticket {
     core: Arc<Core>,
@@ -150,7 +150,7 @@ impl Core {
         if options.durability == Durability::Sync && !batch.is_empty() {
             return self.write_durably(batch, options);
         }
-        let placed = self.append_batch(batch, options)?;
+        let placed = self.append_batch(batch, options, false)?;
         if options.durability == Durability::Buffered {
             // `submit` does not yield: its callers must not wait, and may hold locks.
             self.maybe_yield(placed.commit);
@@ -167,13 +167,15 @@ impl Core {
         Ok(placed.commit)
     }
 
-    /// Appends a batch to the WAL and inserts it into the memtables, without waiting for an fsync.
+    /// Appends a batch to the WAL and inserts it into the memtables, without waiting for an fsync. With
+    /// `retries_conflicts` the caller reveals no failed condition, so that error does not wait for an fsync either.
     pub fn submit(
         self: &Arc<Self>,
         batch: &mut WriteBatch,
         options: &WriteOptions,
+        retries_conflicts: bool,
     ) -> Result<Ticket> {
-        let placed = self.append_batch(batch, options)?;
+        let placed = self.append_batch(batch, options, retries_conflicts)?;
         Ok(Ticket {
             core: Arc::clone(self),
             placed,
@@ -184,12 +186,16 @@ impl Core {
         self: &Arc<Self>,
         batch: &mut WriteBatch,
         options: &WriteOptions,
+        retries_conflicts: bool,
     ) -> Result<Appended> {
         let looks = self.prepare(batch, options)?;
         let mut commit = self.commit.lock();
         let result = self.append_locked(&mut commit, batch, &looks, options.durability);
         drop(commit);
-        let (placed, rotated) = result.map_err(|error| self.on_rejected(batch, error))?;
+        let (placed, rotated) = result.map_err(|error| match error {
+            Error::ConditionFailed { .. } if retries_conflicts => error,
+            error => self.on_rejected(batch, error),
+        })?;
         if rotated {
             scheduler::schedule(self);
         }

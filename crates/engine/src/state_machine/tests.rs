@@ -463,7 +463,7 @@ fn last_version(node: &Node) -> u64 {
 }
 
 #[test]
-fn watches_of_two_copies_tell_the_same_across_crashes() {
+fn watches_of_two_replicas_agree_across_crashes() {
     for seed in 0..10 {
         let mut rng = Rng::new(seed ^ 0xfeed);
         let mut entries = history(&mut rng, 100);

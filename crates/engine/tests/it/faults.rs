@@ -322,7 +322,7 @@ fn while_the_disk_is_full_deletes_are_taken() {
 }
 
 #[test]
-fn a_failed_sync_poisons_and_says_why() {
+fn a_failed_sync_poisons_the_database_and_reports_the_cause() {
     let (world, faults) = faulty(6);
     let db = world.open(tiny()).unwrap();
     db.put(b"before", b"1").unwrap();
@@ -355,7 +355,7 @@ fn a_failed_sync_poisons_and_says_why() {
 
 /// Overwriting preallocated space can fail on a copy-on-write file system or a thinly provisioned disk.
 #[test]
-fn a_log_that_has_no_space_to_be_overwritten_refuses_and_goes_on() {
+fn a_wal_overwrite_without_space_is_refused_and_later_writes_succeed() {
     for mapped in [true, false] {
         let (world, faults) = faulty(6);
         let options = Options {

@@ -40,7 +40,7 @@ fn first(db: &Db, options: ScanOptions) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_has_expired_leaves_the_disk_unread() {
+fn expired_tables_are_removed_without_being_read() {
     // Inline values, then blob values.
     for value in [vec![7; 100], vec![7; 1000]] {
         let world = World::new(3);
@@ -127,7 +127,7 @@ fn expired_values_keep_hiding_older_values() {
 }
 
 #[test]
-fn deletes_give_space_back_though_nobody_writes_on() {
+fn deletes_reclaim_space_without_further_writes() {
     for ranges in [true, false] {
         let world = World::new(3);
         let db = world.open(tiny()).unwrap();

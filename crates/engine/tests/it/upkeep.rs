@@ -390,7 +390,7 @@ fn make_room_by(delete: impl Fn(&World, &Db, u64)) {
 }
 
 #[test]
-fn a_range_delete_makes_room_on_a_disk_that_is_full() {
+fn a_range_delete_frees_space_on_a_full_disk() {
     make_room_by(|_, db, _| {
         let mut batch = WriteBatch::new();
         let space = db.default_namespace();

@@ -207,7 +207,7 @@ impl History {
 /// Watches from random versions with random filters, read at random times, while namespaces come and
 /// go, memtables are flushed and the database is closed and opened.
 #[test]
-fn a_watch_tells_exactly_what_was_committed() {
+fn a_watch_reports_exactly_what_was_committed() {
     for seed in 0..12 {
         let mut world = World::new(seed);
         let mut history = History::new(world.open(kept()).unwrap(), seed);
@@ -326,7 +326,7 @@ fn where_a_watch_begins_survives_power_loss() {
 
 /// Paused watches share one copy of a large record, and each resumes at its position.
 #[test]
-fn resting_watches_share_what_is_large() {
+fn idle_watches_share_large_records() {
     let world = World::new(1);
     let db = world.open(kept()).unwrap();
     for round in 0..3 {
@@ -388,7 +388,7 @@ fn a_watch_can_begin_inside_a_batch() {
 
 /// Power loss never undoes a delivered event: a buffered write is delivered only once it is durable.
 #[test]
-fn only_durable_writes_are_told() {
+fn only_durable_writes_are_reported() {
     let world = World::new(1);
     let db = world.open(tiny()).unwrap();
     let mut watch = db.watch(from(1)).unwrap();
@@ -431,7 +431,7 @@ fn fill(db: &Db, rounds: u32) {
 
 /// The WAL is retained up to the configured size. A watch from an older version fails with the oldest available one.
 #[test]
-fn retention_by_bytes_and_a_defined_answer_behind_it() {
+fn retention_by_bytes_and_an_error_for_older_versions() {
     let world = World::new(1);
     let options = Options {
         changefeed_bytes: 40 << 10,
@@ -580,7 +580,7 @@ fn a_dropped_namespace_is_reported_and_its_name_survives() {
 /// If power is lost after a drop record is durable, the next open completes the drop, so a delivered drop event stays
 /// true. No version is reused.
 #[test]
-fn a_drop_that_was_told_is_completed() {
+fn a_reported_drop_is_completed() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
     let world = World::through(disk, faults.clone(), 1);
@@ -627,7 +627,7 @@ fn versions_of_a_dropped_namespace_are_not_used_again() {
 }
 
 #[test]
-fn a_failed_read_ends_it_and_it_goes_on_where_it_was() {
+fn a_failed_read_ends_the_watch_and_it_can_resume() {
     let disk = MemFs::new();
     let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()) as Arc<dyn Fs>, 1));
     let world = World::through(disk, faults.clone(), 1);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Leader, Node};
@@ -16,10 +17,14 @@ use crate::transport::{BoxFuture, Class, Peer, TransportError};
 /// Handler for calls from other nodes. Returns `None` if the outcome is unknown.
 pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
+/// Decides whether writes that another node forwarded must wait. If so, it returns a future that resolves when they may
+/// be proposed.
+pub type WriteGate = Arc<dyn Fn(&[Write]) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
+
 /// The first protocol version that supports calls.
 const VERSION: u16 = 2;
 /// How long calls to a leader are suspended after one failed to reach it.
-const FORWARD_BACKOFF: Duration = Duration::from_secs(10);
+const FORWARD_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of queued broadcasts per peer, and the timeout for each.
 const BROADCAST_QUEUE_LEN: usize = 1 << 10;
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,9 +106,25 @@ impl Node {
     pub fn set_call_handler(&self, serve: CallHandler) {
         *self.inner.serve_call.lock() = Some(serve);
     }
+
+    /// Installs the check for writes that other nodes forward.
+    pub fn set_write_gate(&self, gate: WriteGate) {
+        *self.inner.write_gate.lock() = Some(gate);
+    }
 }
 
 impl Inner {
+    /// Waits until the gate admits forwarded writes. Refuses them well before their sender times out, so that it knows
+    /// their outcome.
+    pub(super) async fn pass_write_gate(&self, writes: &[Write]) -> Result<()> {
+        let gate = self.write_gate.lock().clone();
+        let Some(admitted) = gate.and_then(|gate| gate(writes)) else {
+            return Ok(());
+        };
+        let waited = tokio::time::timeout(self.options.request_timeout / 2, admitted);
+        waited.await.map_err(|_| Error::Overloaded)
+    }
+
     async fn send_broadcasts(self: Arc<Self>, mut told: mpsc::Receiver<(Peer, Bytes)>) {
         while let Some((peer, call)) = told.recv().await {
             let speaks = self.world.transport.negotiated_version(peer.id);

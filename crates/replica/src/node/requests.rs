@@ -65,10 +65,15 @@ impl Inner {
                     Err(error) => Response::Refused(refusal(error)),
                 }
             }
-            Request::Propose(writes) => match self.submit(writes, true).await {
-                Ok((id, outcomes)) => Response::Propose(id, outcomes),
-                Err(error) => Response::Refused(refusal(error)),
-            },
+            Request::Propose(writes) => {
+                if let Err(error) = self.pass_write_gate(&writes).await {
+                    return Response::Refused(refusal(error));
+                }
+                match self.submit(writes, true).await {
+                    Ok((id, outcomes)) => Response::Propose(id, outcomes),
+                    Err(error) => Response::Refused(refusal(error)),
+                }
+            }
             Request::SnapshotOffer { vote, meta, files } => {
                 if let Some(other) = self.higher_vote(vote) {
                     return Response::Installed(other);

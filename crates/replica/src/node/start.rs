@@ -142,6 +142,7 @@ impl Node {
                 time,
                 lag,
                 serve_call: Mutex::default(),
+                write_gate: Mutex::default(),
                 broadcast_queues: Mutex::default(),
                 no_calls: Mutex::default(),
                 time_term: AtomicU64::new(u64::MAX),

@@ -412,7 +412,7 @@ mod tests {
     /// With random starts, restarts and delays, two nodes never both bootstrap, whether `join` lists all other nodes,
     /// all nodes, or one seed.
     #[test]
-    fn two_never_found() {
+    fn two_nodes_never_both_bootstrap() {
         let mut founded_in = 0;
         for seed in 0..3_000 {
             let mut rng = Rng::new(seed);

@@ -81,7 +81,7 @@ pub(crate) async fn answer(
                     let (asked, _room): (RoleBody, _) =
                         frontend.json_body(body, |_, asked| Ok(asked)).await?;
                     let grants = grants(asked.grants)?;
-                    let change = |_| {
+                    let change = move |_| {
                         Ok(Some(Role {
                             grants: grants.clone(),
                         }))
@@ -147,7 +147,10 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         Some(_) => Some(secret::new_token()?),
         None => None,
     };
-    let change = |before: Option<User>| {
+    let digest = token
+        .as_ref()
+        .map(|token| secret::Digest::of(token.as_bytes()).to_string());
+    let change = move |before: Option<User>| {
         let mut user = before.unwrap_or_default();
         user.enabled = asked.enabled.unwrap_or(user.enabled);
         if asked.nopass == Some(true) {
@@ -172,9 +175,8 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         {
             return Err(missing("token", label));
         }
-        if let (Some(label), Some(token)) = (&asked.new_token, &token) {
-            let digest = secret::Digest::of(token.as_bytes()).to_string();
-            user.tokens.insert(label.clone(), digest);
+        if let (Some(label), Some(digest)) = (&asked.new_token, &digest) {
+            user.tokens.insert(label.clone(), digest.clone());
         }
         Ok(Some(user))
     };

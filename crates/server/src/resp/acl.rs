@@ -194,12 +194,16 @@ fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<
 
 pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
     let name = text(args.get(2))?.to_owned();
-    let rules: Vec<_> = args.from(3).iter().map(text).collect::<Result<_, _>>()?;
+    let rules = args
+        .from(3)
+        .iter()
+        .map(|rule| text(rule).map(str::to_owned));
+    let rules: Vec<_> = rules.collect::<Result<_, _>>()?;
     let (service, table) = (s.service().clone(), s.table);
-    let mut problem = None;
-    let change = |before: Option<User>| {
+    let (is_password, (report, problems)) = (name.starts_with('>'), std::sync::mpsc::channel());
+    let change = move |before: Option<User>| {
         // The name was left out. Names are listed and logged, so the password must not become one.
-        if before.is_none() && name.starts_with('>') {
+        if before.is_none() && is_password {
             return Err(Error::invalid(
                 "the user name is missing before the password",
             ));
@@ -212,13 +216,13 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
         match done.and_then(|()| derive_grants(table, &mut user)) {
             Ok(()) => Ok(Some(user)),
             Err(what) => {
-                problem = Some(what);
+                let _ = report.send(what);
                 Err(Error::invalid("invalid ACL rule"))
             }
         }
     };
     let changed = wait(s, service.change_user(&name, change));
-    if let Some(what) = problem {
+    if let Some(what) = problems.try_iter().last().filter(|_| changed.is_err()) {
         return Err(command_error_with(what));
     }
     changed?;
@@ -229,13 +233,7 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> Done {
 pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> Done {
     let (service, mut deleted) = (s.service().clone(), 0);
     for name in args.from(2).iter() {
-        let (name, mut was_there) = (text(name)?, false);
-        let change = |before: Option<User>| {
-            was_there = before.is_some();
-            Ok(None)
-        };
-        wait(s, service.change_user(name, change))?;
-        deleted += i64::from(was_there);
+        deleted += i64::from(wait(s, service.change_user(text(name)?, |_| Ok(None)))?);
     }
     s.out.int(deleted);
     Ok(())

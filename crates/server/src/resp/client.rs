@@ -406,6 +406,12 @@ pub(crate) fn pause(s: &mut Session, args: Args<'_>) -> Done {
     };
     let time = s.service().clock().monotonic().saturating_add(time);
     s.shared.pause.set(Some(Until { time, is_for_all }));
+    // Wake blocked clients, so that they leave their queues.
+    s.shared
+        .clients
+        .lock()
+        .values()
+        .for_each(|client| client.send(Mail::CheckLogin));
     s.out.ok();
     Ok(())
 }

@@ -9,6 +9,7 @@
 //! A command that waited runs again only after `Socket::need_connected`, so that a disconnected client consumes no
 //! element. Messages are sent only after [`Session::check_login`].
 
+mod executor;
 mod pool;
 
 use std::future::{Future as _, poll_fn};
@@ -19,7 +20,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_service::error::Error;
-use firn_service::txn::Ticket;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -28,10 +28,9 @@ use tokio::time::Sleep;
 use crate::net::input_buffer::{AHEAD_AFTER, InputBuffer, Peer};
 use crate::net::listen::ConnectionSlot;
 use crate::net::stream::Stream;
-use crate::resp::blocked::Phase;
 use crate::resp::client::stop_listening;
 use crate::resp::clients::{Client, Mail};
-use crate::resp::parse::{ParseStatus, Parser};
+use crate::resp::parse::{ParseStatus, Parser, ProtocolError};
 use crate::resp::session::{Session, Wait};
 use crate::resp::shared::Shared;
 use crate::resp::table::COMMANDS;
@@ -77,6 +76,8 @@ struct Connection {
     buffer: Vec<u8>,
     /// A request was parsed and has not finished.
     has_request: bool,
+    /// The error that ends the connection once the commands before it have run. The parser reports it only once.
+    protocol_error: Option<ProtocolError>,
     /// The size of the next read, in bytes.
     want: usize,
     permit: Option<OwnedSemaphorePermit>,
@@ -98,17 +99,19 @@ impl Connection {
                 };
             }
             if !self.has_request {
-                match self.parser.next(&self.buffer) {
+                let error = self.protocol_error.take();
+                match error.map_or_else(|| self.parser.next(&self.buffer), Err) {
                     Ok(ParseStatus::Request) => self.has_request = true,
                     Ok(ParseStatus::Incomplete) => {
                         self.session.clear_prefetch();
-                        return match self.session.flush_plain_writes() {
+                        return match self.session.flush_writes() {
                             Ok(()) => Next::Input,
                             Err(hold) => Next::Hold(hold),
                         };
                     }
                     Err(error) => {
-                        if let Err(hold) = self.session.flush_plain_writes() {
+                        if let Err(hold) = self.session.flush_writes() {
+                            self.protocol_error = Some(error);
                             return Next::Hold(hold);
                         }
                         self.session.out.error(&format!("ERR {error}"));
@@ -225,6 +228,7 @@ pub(crate) async fn serve_connection(
         parser,
         buffer: Vec::new(),
         has_request: false,
+        protocol_error: None,
         want: SMALL_BUFFER,
         permit: None,
     });
@@ -253,7 +257,7 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
         loop {
             match next {
                 Next::Input | Next::Flush | Next::Close => {
-                    settle(&mut connection.session).await;
+                    connection.session.settle().await;
                     connection.session.acked();
                     if !connection.session.out.bytes.is_empty() {
                         // Let other ready connections run first, so that their replies are sent together. A client
@@ -267,41 +271,22 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     }
                     break;
                 }
-                Next::Hold(Wait::Ack) => settle(&mut connection.session).await,
+                Next::Hold(Wait::Ack) => connection.session.settle().await,
                 Next::Hold(Wait::ReadBarrier) => {
-                    settle(&mut connection.session).await;
+                    connection.session.settle().await;
                     let (stale, at_least) = connection.session.read_point();
                     let service = connection.session.service().clone();
                     let point = service.read_barrier(stale, at_least).await;
                     connection.session.barrier_done(point);
                 }
-                Next::Hold(Wait::Outcome) => {
-                    if let Some(call) = connection.session.take_call() {
-                        let service = connection.session.service().clone();
-                        let outcome = match connection.session.blocked.is_some() {
-                            // A call can wait for seconds, for example for a new leader.
-                            true => tokio::select! {
-                                biased;
-                                () = socket.disconnected() => return Ok(()),
-                                outcome = service.call(call) => outcome,
-                            },
-                            false => service.call(call).await,
-                        };
-                        connection.session.called(outcome);
-                    }
-                }
+                Next::Hold(Wait::Outcome) => executor::run(&mut connection.session, socket).await?,
+                Next::Hold(Wait::Reservation) => connection.session.admit_plain().await,
                 Next::Hold(Wait::FrontEnd) => {
-                    settle(&mut connection.session).await;
+                    connection.session.settle().await;
                     if let Some((credentials, from)) = connection.session.take_login() {
                         let core = connection.session.shared.core.clone();
                         let outcome = core.login(&from, &credentials).await;
                         connection.session.answered(outcome);
-                    }
-                    // A client that was woken during `CLIENT PAUSE` retries after the pause.
-                    if connection.session.blocked.is_some() && connection.session.paused.is_none() {
-                        connection.session.acked();
-                        socket.write(&mut connection.session).await?;
-                        socket.wait_for_element(&mut connection.session).await?;
                     }
                     if let Some(pause) = connection.session.paused.take() {
                         connection.session.acked();
@@ -331,7 +316,10 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     continue;
                 }
             }
-            if connection.session.blocked.is_some() && !connection.session.is_waiting() {
+            let blocked = connection.session.blocked.as_ref();
+            if blocked.is_some_and(|blocked| blocked.request.since_ms.is_some())
+                && !connection.session.is_waiting()
+            {
                 socket.need_connected(&mut connection.session).await?;
             }
             if connection.session.closing {
@@ -380,21 +368,6 @@ impl Drop for Connection {
     }
 }
 
-/// Waits for the acknowledgement of the writes that the buffered replies depend on.
-async fn settle(session: &mut Session) {
-    let Some(ticket) = session.take_ticket() else {
-        return;
-    };
-    if matches!(&ticket, Ticket::Own(own) if !own.is_acked()) {
-        // Let other ready connections submit their writes, so that they share the fsync.
-        tokio::task::yield_now().await;
-    }
-    let outcome = ticket.acked().await;
-    session.settled(outcome);
-    // The wait counts toward the client's latency, but not toward any command's time.
-    session.start_clock();
-}
-
 /// The socket and the mailbox of a connection.
 struct Socket {
     stream: Stream,
@@ -426,14 +399,6 @@ fn disconnected() -> io::Error {
 const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limits.body_bytes or \
                         limits.inflight_bytes; nothing was taken. Connect again, and wait for its reply before \
                         sending that much";
-
-/// Why a blocked client stopped waiting.
-enum Wakeup {
-    Phase(Phase),
-    UsersChanged,
-    /// The client has disconnected, or its input buffer is full.
-    Input,
-}
 
 impl Socket {
     /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
@@ -588,15 +553,6 @@ impl Socket {
         .await
     }
 
-    /// Resolves when the client has left.
-    async fn disconnected(&mut self) {
-        poll_fn(|cx| match self.ahead.poll_peer(&mut self.stream, cx) {
-            Peer::Gone => Poll::Ready(()),
-            Peer::Connected | Peer::Sending | Peer::Overflowing => Poll::Pending,
-        })
-        .await;
-    }
-
     /// Fails if the client has left. If that cannot be known, refuses the blocking command and closes the session.
     async fn need_connected(&mut self, session: &mut Session) -> io::Result<()> {
         let peer = poll_fn(|cx| match self.ahead.poll_peer(&mut self.stream, cx) {
@@ -612,77 +568,6 @@ impl Socket {
             Peer::Connected | Peer::Sending | Peer::Overflowing => {}
         }
         Ok(())
-    }
-
-    /// Waits until the blocked command should run again, or be refused.
-    async fn wait_for_element(&mut self, session: &mut Session) -> io::Result<()> {
-        if session
-            .blocked
-            .as_ref()
-            .is_some_and(|blocked| blocked.phase == Phase::Registered)
-        {
-            // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous wait.
-            self.unblock = None;
-        }
-        while session.check_login() && !session.closing {
-            self.client.note_blocked(true);
-            let wakeup = self.next_wakeup(session).await;
-            self.client.note_blocked(false);
-            match wakeup? {
-                Wakeup::UsersChanged => {}
-                Wakeup::Input => self.need_connected(session).await?,
-                Wakeup::Phase(phase) => {
-                    if let Some(blocked) = &mut session.blocked {
-                        blocked.phase = phase;
-                    }
-                    break;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn next_wakeup(&mut self, session: &Session) -> io::Result<Wakeup> {
-        let Some(blocked) = &session.blocked else {
-            return Ok(Wakeup::Phase(Phase::TimedOut));
-        };
-        let mut timer = blocked
-            .until
-            .map(|until| Box::pin(tokio::time::sleep_until(until)));
-        let waiting = &blocked.waiting;
-        let is_deaf = blocked.phase == Phase::Registered;
-        let mut woken = pin!(async {
-            match is_deaf {
-                true => {
-                    waiting.ready().await;
-                    // Clients ahead in the queue either consume the data or pass the wakeup on.
-                    if !waiting.is_next() {
-                        waiting.nudge();
-                        waiting.woken().await;
-                    }
-                }
-                false => waiting.woken().await,
-            }
-        });
-        poll_fn(|cx| {
-            self.poll_mail(cx)?;
-            let wakeup = if let Some(with_error) = self.unblock.take() {
-                Wakeup::Phase(Phase::Unblocked(with_error))
-            } else if woken.as_mut().poll(cx).is_ready() {
-                Wakeup::Phase(Phase::Woken)
-            } else if self.leaving || poll_timer(&mut timer, cx).is_ready() {
-                Wakeup::Phase(Phase::TimedOut)
-            } else if session.is_login_outdated() {
-                Wakeup::UsersChanged
-            } else {
-                match self.ahead.poll_peer(&mut self.stream, cx) {
-                    Peer::Gone | Peer::Overflowing => Wakeup::Input,
-                    Peer::Connected | Peer::Sending => return Poll::Pending,
-                }
-            };
-            Poll::Ready(Ok(wakeup))
-        })
-        .await
     }
 
     /// Shuts down the write half and briefly drains the input. Closing with unread input would reset the connection and

@@ -4,16 +4,16 @@
 //! command has to wait, `step` returns a [`Wait`] without side effects, and the connection calls it again with the same
 //! command afterwards.
 //!
-//! [`firn_service::redis`] implements the data commands, and this module pipelines them. Consecutive plain writes form
-//! one batch, which is submitted before any other command runs. Each submission returns a ticket, and the connection
-//! waits for the last ticket before it sends any reply. If that ticket fails, every reply since the first
-//! unacknowledged write becomes an error, and the connection closes.
+//! [`firn_service::redis`] implements the data commands. Reads run here, and consecutive plain writes form one batch.
+//! Commands that read and then write are collected in a pipeline for the executor (`requests`). Both are submitted
+//! before any other command runs.
 //!
-//! **On a cluster node** a read-modify-write command becomes a [`CommandRequest`], which the service forwards to the
-//! leader. The connection waits for its result.
+//! A submission may return a ticket, and the connection waits for the last ticket before it sends any reply. If that
+//! ticket fails, every reply since the first unacknowledged write becomes an error.
 
 mod caller;
 mod hooks;
+mod requests;
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -24,17 +24,13 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_service::access::{Credentials, rate_limit};
 use firn_service::error::Error;
-use firn_service::latch::stripe_of;
 use firn_service::redis::context::CallStats;
-use firn_service::redis::event::notify;
 use firn_service::redis::prefetch::MAX_KEYS;
 use firn_service::redis::reply::Proto;
 use firn_service::redis::spec::ExecMode;
 use firn_service::redis::table::COMMANDS;
-use firn_service::redis::{
-    CommandList, CommandRequest, CommandResponse, Context, TxnOutcome, Watched,
-};
-use firn_service::txn::WriteOutcome;
+use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Context};
+use firn_service::store::ticket::{Ticket, WriteOutcome};
 use firn_service::{Caller, INLINE_WRITE_BYTES};
 
 use crate::resp::blocked::{self, Blocked};
@@ -54,15 +50,18 @@ pub use firn_service::redis::error::{
 
 /// A batch of plain writes is submitted when it exceeds this many bytes.
 const MAX_BATCH_BYTES: usize = 96 << 10;
-/// The approximate cost of an in-memory update of a collection, in point reads.
-const READS_PER_COLLECTION_UPDATE: u32 = 4;
 /// Commands with replies of at least this many bytes are not used to estimate the read cost.
 const SHORT_REPLY: usize = 4 << 10;
-/// A request that the service is running for this connection.
+
+/// The result of a request.
+type Outcome = Result<CommandResponse, CommandError>;
+
+/// The request of the current command.
 #[derive(Debug)]
-struct PendingCall {
-    call: Option<Arc<CommandRequest>>,
-    outcome: Option<Result<CommandResponse, CommandError>>,
+enum PendingCall {
+    New(Arc<CommandRequest>),
+    Running,
+    Done(Box<Outcome>),
 }
 
 /// The mode set by `CLIENT REPLY`.
@@ -118,6 +117,9 @@ pub struct Session {
     pub stale: bool,
     /// Log index of this connection's last write, which must be applied before the connection reads.
     written: Option<u64>,
+    /// Commands for the executor that have no reply yet.
+    pipeline: CommandList,
+    /// The executor's request for the current command, which is `EXEC` or may block.
     waiting: Option<PendingCall>,
     /// Per-command stats that have not been added to the shared counters yet.
     pub counts: Vec<Count>,
@@ -186,6 +188,7 @@ impl Session {
             unreadable: None,
             stale: false,
             written: None,
+            pipeline: CommandList::default(),
             waiting: None,
             counts: Vec::new(),
             allowed: None,
@@ -226,6 +229,12 @@ impl Session {
     /// # Errors
     /// The event to wait for before this method is called again with the same command.
     pub fn step(&mut self, args: Args<'_>) -> Result<(), Wait> {
+        if !self.pipeline.is_empty() {
+            return match self.join_pipeline(args) {
+                true => Ok(()),
+                false => self.flush_writes(),
+            };
+        }
         if self.is_login_outdated() {
             self.flush_plain_writes()?;
             self.look_up_caller();
@@ -268,7 +277,7 @@ impl Session {
             self.fail_queue();
             self.write_failure(&error);
             self.end_exec(args);
-            self.finish(row, args, before, true);
+            self.finish(row, args, before, true, None);
             return Ok(());
         }
         self.admitted = true;
@@ -281,18 +290,17 @@ impl Session {
         let before = before.min(self.out.bytes.len());
         let failed = outcome.is_err();
         match outcome {
+            // The command has started a pipeline, and gets its reply later.
+            Ok(()) if !self.pipeline.is_empty() => {
+                self.admitted = false;
+                return Ok(());
+            }
             Ok(()) => {}
             Err(CommandError::Hold(hold)) => {
                 self.out.bytes.truncate(before);
                 return Err(hold);
             }
             Err(stop) => {
-                if let CommandError::Failed(error) = &stop
-                    && let Some(hold) = self.may_wait(error)
-                {
-                    self.out.bytes.truncate(before);
-                    return Err(hold);
-                }
                 self.out.bytes.truncate(before);
                 match &stop {
                     CommandError::Failed(error) if self.is_lost(error) => self.lose(error),
@@ -301,7 +309,7 @@ impl Session {
                 self.end_exec(args);
             }
         }
-        self.finish(row, args, before, failed);
+        self.finish(row, args, before, failed, None);
         if self
             .plain_bytes()
             .is_some_and(|bytes| bytes > MAX_BATCH_BYTES)
@@ -349,17 +357,23 @@ impl Session {
         self.admitted = false;
     }
 
-    fn finish(&mut self, row: u16, args: Args<'_>, before: usize, failed: bool) {
+    /// Accounts for a command whose reply begins at `before`. `ran_for` is its duration if the executor ran it.
+    fn finish(
+        &mut self,
+        row: u16,
+        args: Args<'_>,
+        before: usize,
+        failed: bool,
+        ran_for: Option<Duration>,
+    ) {
         self.waiting_since = None;
         self.admitted = false;
-        // This also covers a blocked command that failed when it was woken.
-        self.blocked = None;
+        if self.blocked.take().is_some() {
+            self.client.note_blocked(false);
+        }
         let is_pushed = std::mem::take(&mut self.is_pushed);
         if self.out.bytes.get(before) == Some(&b'-') {
             self.shared.note_error(&self.out.bytes[before..]);
-        }
-        if !self.errors.codes.is_empty() {
-            self.note_errors(before);
         }
         if self.client.db.load(Ordering::Relaxed) != self.db {
             self.client.db.store(self.db, Ordering::Relaxed);
@@ -380,23 +394,15 @@ impl Session {
             ReplyMode::Skip => ReplyMode::On,
             other => other,
         };
-        let now = self.service().clock().monotonic();
-        let took = now.saturating_sub(self.clock);
-        self.clock = now;
+        let took = ran_for.unwrap_or_else(|| {
+            let before = self.clock;
+            self.start_clock().saturating_sub(before)
+        });
         if let Some(command) = self.table.rows.get(usize::from(row)) {
-            // The duration of a script or of a long reply says nothing about disk latency.
-            if matches!(command.how, ExecMode::Read | ExecMode::Modify)
-                && command.group != "scripting"
-                && self.out.bytes.len() < before + SHORT_REPLY
-            {
-                let is_one_read = command.how == ExecMode::Read || command.group == "string";
-                self.service().note_read(
-                    took / if is_one_read {
-                        1
-                    } else {
-                        READS_PER_COLLECTION_UPDATE
-                    },
-                );
+            // The duration of a long reply or of a wait says nothing about disk latency.
+            let is_point_read = command.how == ExecMode::Read && !command.flags.blocks;
+            if is_point_read && ran_for.is_none() && self.out.bytes.len() < before + SHORT_REPLY {
+                self.service().note_read(took);
             }
             let (ok, bad) = (u32::from(!failed), u32::from(failed));
             let ns = took.as_nanos() as u64;
@@ -407,9 +413,6 @@ impl Session {
                 refused: 0,
             };
             self.tally(Count { ran, ns });
-            for ran in std::mem::take(&mut self.ran) {
-                self.tally(Count { ran, ns: 0 });
-            }
             // Commands that were refused or only queued are not recorded. Nor are unknown ones, whose secrets cannot be
             // told from their other arguments.
             let is_run = || {
@@ -443,20 +446,6 @@ impl Session {
         }
     }
 
-    /// Counts the errors of commands that a script called. An error that also reaches the client counts only once.
-    #[cold]
-    fn note_errors(&mut self, before: usize) {
-        let errors = std::mem::take(&mut self.context.errors);
-        let reply = self.out.bytes.get(before + 1..).unwrap_or_default();
-        let is_answered =
-            self.out.bytes.get(before) == Some(&b'-') && reply.starts_with(errors.last.as_bytes());
-        let last = errors.last.split(' ').next().unwrap_or_default();
-        for (code, count) in &errors.codes {
-            let count = count - u64::from(is_answered && code == last);
-            self.shared.note_errors(code, count);
-        }
-    }
-
     fn dispatch(&mut self, row: &mut u16, args: Args<'_>, lock: bool) -> Result<(), CommandError> {
         let Some(mut command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
@@ -487,8 +476,8 @@ impl Session {
             }
         }
         self.client.note_command(*row);
-        if self.executed.is_some() {
-            // The transaction has committed, so no check may prevent its replies.
+        if self.executed.is_some() || self.waiting.is_some() {
+            // The command has run, so no check may prevent its replies.
             return self.execute(*row, args, lock);
         }
         if let Err(refused) = self.need_command(*row) {
@@ -546,26 +535,15 @@ impl Session {
         Err(OUT_OF_MEMORY)
     }
 
-    /// Runs a command whose arity has been checked.
+    /// Runs a command whose arity has been checked. With `lock`, a write that may be plain has turned out to read.
     fn execute(&mut self, row: u16, args: Args<'_>, lock: bool) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
-        match command.flags.blocks {
-            true => blocked::run(self, command, args, |s, args| {
-                s.execute_now(row, args, lock)
-            }),
-            false => self.execute_now(row, args, lock),
-        }
-    }
-
-    fn execute_now(&mut self, row: u16, args: Args<'_>, lock: bool) -> CommandResult {
-        let command = &self.table.rows[usize::from(row)];
-        self.notify_flags = self.shared.notify();
-        if self.shared.monitors.any() {
-            self.notify_flags |= notify::COMMAND;
-        }
-        if self.is_on_node() {
+        self.notify_flags = self.notify_flags_now();
+        if self.service().needs_read_barrier() {
             self.look_up_namespace();
-            if matches!(command.how, ExecMode::Read | ExecMode::BlockingPool) {
+            if matches!(command.how, ExecMode::Read | ExecMode::BlockingPool)
+                && self.blocked.is_none()
+            {
                 self.require_barrier()?;
             }
         }
@@ -573,52 +551,29 @@ impl Session {
             self.note_reads(command, args)?;
         }
         match command.how {
+            _ if command.flags.blocks => blocked::run(self, row, args),
             ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
             ExecMode::Blind if !lock => self.run_row(command, args),
-            ExecMode::Read => {
-                if !self.may_block && !self.service().reads_are_cheap() {
-                    return Err(Wait::BlockingPool.into());
-                }
-                self.run_row(command, args)
-            }
+            ExecMode::Read => self.read(command, args),
             ExecMode::BlockingPool => {
                 self.need_acked()?;
                 self.need_blocking_pool()?;
                 self.run_row(command, args)
             }
-            ExecMode::Modify | ExecMode::Blind | ExecMode::RangeWrite if self.is_on_node() => self
-                .call(false, |_| (CommandList::of(row, args), Vec::new()))
-                .map(|_| ()),
-            // A script that took long continues without latches.
-            ExecMode::Modify | ExecMode::RangeWrite if self.waiting.is_some() => {
-                self.call(false, no_program).map(|_| ())
-            }
-            ExecMode::RangeWrite => {
-                self.need_acked()?;
-                self.need_blocking_pool()?;
-                self.run_latched(u64::MAX, row, args)
-            }
-            ExecMode::Modify | ExecMode::Blind => {
-                let keys = command.key_positions(args).map(|at| args.get(at));
-                let stripes = keys.clone().fold(0, |all, key| all | stripe_of(key));
-                self.warm(keys)?;
-                self.run_latched(stripes, row, args)
+            ExecMode::Modify | ExecMode::Blind | ExecMode::RangeWrite => {
+                self.pipeline.push(row, args);
+                Ok(())
             }
         }
     }
 
-    /// Runs a command that reads and writes while holding latches. Lua code that takes long restarts without them.
+    /// Runs a read-only command, on the blocking pool if it may wait for the disk.
     #[inline]
-    fn run_latched(&mut self, stripes: u64, row: u16, args: Args<'_>) -> CommandResult {
-        let command = &self.table.rows[usize::from(row)];
-        let run = |context: &mut Context| run_data(context, command, args);
-        match self.run_optimistic(stripes, 0, run) {
-            Err(CommandError::Hold(Wait::Outcome)) => {
-                let call = |_: &Self| (CommandList::of(row, args), Vec::new());
-                self.call(false, call).map(|_| ())
-            }
-            done => done.map(|_| ()),
+    pub(crate) fn read(&mut self, command: &Command, args: Args<'_>) -> CommandResult {
+        if !self.may_block && !self.service().reads_are_cheap() {
+            return Err(Wait::BlockingPool.into());
         }
+        self.run_row(command, args)
     }
 
     /// Calls the handler of a command.
@@ -630,7 +585,7 @@ impl Session {
                 self.need_channels(command, args)?;
                 run(self, args)
             }
-            CommandHandler::Data(_) => run_data(&mut self.context, command, args),
+            CommandHandler::Data(run) => self.context.run(run, command, args),
         }
     }
 
@@ -653,8 +608,11 @@ impl Session {
             return Err(Wait::BlockingPool);
         }
         // In a cluster two writes in flight can be reordered, so wait for the previous one.
-        if !self.is_acked() && self.is_on_node() {
+        if !self.are_writes_visible() {
             return Err(Wait::Ack);
+        }
+        if self.is_plain_reserved() {
+            return Err(Wait::Reservation);
         }
         if let Err(error) = self.submit_plain() {
             if let Some(hold) = self.may_wait(&error) {
@@ -676,34 +634,47 @@ impl Session {
         }
     }
 
-    /// Records the outcome of the last ticket.
-    pub fn settled(&mut self, outcome: Result<WriteOutcome, Error>) {
-        let commit = outcome.and_then(|placed| {
-            if self.is_on_node() {
-                self.written = self.written.max(Some(placed.index));
-            }
-            placed.commit
-        });
-        if let (Ok(commit), Some(wrote)) = (&commit, &self.wrote) {
-            wrote.record(*commit);
+    /// Waits for the acknowledgement of the writes that the buffered replies depend on.
+    pub async fn settle(&mut self) {
+        let Some(ticket) = self.take_ticket() else {
+            return;
+        };
+        let is_local = matches!(ticket, Ticket::Own(_));
+        if is_local && !ticket.is_acked() {
+            // Let other ready connections submit their writes, so that they share the fsync.
+            tokio::task::yield_now().await;
         }
-        if let Err(error) = commit {
-            if self.is_lost(&error) {
+        let outcome = ticket.acked().await;
+        // The wait counts toward the client's latency, but not toward any command's time.
+        self.start_clock();
+        let commit = outcome.and_then(|WriteOutcome { index, commit }| {
+            self.written = self.written.max(Some(index).filter(|_| !is_local));
+            commit
+        });
+        match commit {
+            // A local write was recorded when it was submitted.
+            Ok(commit) => drop(
+                self.wrote
+                    .as_ref()
+                    .filter(|_| !is_local)
+                    .inspect(|wrote| wrote.record(commit)),
+            ),
+            Err(error) if !is_local && self.is_lost(&error) => {
                 self.forget_unacked();
-                return self.lose(&error);
+                self.lose(&error);
             }
-            self.ack_failed(&error);
-            // On a cluster node the next write may succeed, so the connection stays open.
-            self.closing = !self.is_on_node();
+            Err(error) => {
+                self.ack_failed(&error);
+                // A failed WAL rejects all later writes. In a cluster the next write may succeed.
+                self.closing |= is_local;
+            }
         }
     }
-
-    // ---- on a node of a cluster -----------------------------------------------------------------
 
     /// Whether the outcome of a write is unknown because the leader failed. The connection then closes without a reply:
     /// Redis clients take an error reply as a definite failure, but treat a lost connection as an unknown outcome.
     fn is_lost(&self, error: &Error) -> bool {
-        error.code == Code::OutcomeUnknown && self.is_on_node()
+        error.code == Code::OutcomeUnknown && self.service().needs_read_barrier()
     }
 
     fn lose(&mut self, error: &Error) {
@@ -711,14 +682,12 @@ impl Session {
         self.closing = true;
     }
 
-    /// Whether this server is a node of a cluster.
-    pub fn is_on_node(&self) -> bool {
-        self.service().is_node()
-    }
+    // ---- read barriers --------------------------------------------------------------------------
 
     /// Records that new input arrived. An earlier read barrier does not cover it.
     pub fn received(&mut self) {
         self.fresh = false;
+        self.reset_work();
     }
 
     /// The arguments for the read barrier: whether stale reads are allowed, and the log index that must be applied.
@@ -739,7 +708,7 @@ impl Session {
 
     /// Requires a read barrier, unless this node has passed one and has applied the connection's writes.
     pub fn require_barrier(&mut self) -> CommandResult {
-        if !self.is_on_node() {
+        if !self.service().needs_read_barrier() {
             return Ok(());
         }
         if let Some(error) = self.unreadable.take() {
@@ -753,77 +722,10 @@ impl Session {
         Err(Wait::ReadBarrier.into())
     }
 
-    /// Runs commands through the service, which may forward them to the leader. The first call starts the request. A
-    /// later call appends its replies to the output, and returns the end offset of each reply of a transaction.
-    ///
-    /// # Errors
-    /// A hold while the request is in flight, or an error of the service.
-    pub fn call(
-        &mut self,
-        is_transaction: bool,
-        make: impl FnOnce(&Self) -> (CommandList, Vec<Watched>),
-    ) -> Result<(TxnOutcome, Vec<usize>), CommandError> {
-        let Some(waiting) = self.waiting.take() else {
-            self.need_acked()?;
-            let (program, watched) = make(self);
-            let call = CommandRequest {
-                program,
-                is_transaction,
-                watched,
-                db: self.db,
-                namespace: None,
-                proto: self.out.proto,
-                wanted: self.notify_flags,
-                at_least: self.written,
-                is_stale: self.stale,
-                is_fresh: self.fresh,
-                once: None,
-                is_retry: false,
-            };
-            let (call, outcome) = (Some(Arc::new(call)), None);
-            self.waiting = Some(PendingCall { call, outcome });
-            return Err(Wait::Outcome.into());
-        };
-        let Some(outcome) = waiting.outcome else {
-            self.waiting = Some(waiting);
-            return Err(Wait::Outcome.into());
-        };
-        let mut answer = outcome?;
-        if answer.verdict == TxnOutcome::Submitted {
-            self.written = self.written.max(answer.index);
-            self.out.bytes.append(&mut answer.reply);
-            self.add_events(answer.events);
-            if answer.db != self.db && !self.select(answer.db) {
-                // Close, because later commands would otherwise use the wrong database.
-                self.closing = true;
-            }
-        }
-        // The leader's reply may reflect writes after this node's last read barrier.
-        self.fresh &= answer.index.is_some();
-        Ok((answer.verdict, answer.ends))
-    }
-
     /// Whether `args` is a blocking command.
     pub fn may_block(&self, args: Args<'_>) -> bool {
         let row = self.table.find(args.get(0));
         row.is_some_and(|row| self.table.rows[usize::from(row)].flags.blocks)
-    }
-
-    /// Whether a request of this connection is in flight in the service.
-    pub fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
-    }
-
-    /// Takes the request that [`Wait::Outcome`] waits for.
-    pub fn take_call(&mut self) -> Option<Arc<CommandRequest>> {
-        self.waiting.as_mut()?.call.take()
-    }
-
-    /// Records the result of the request from [`Session::take_call`].
-    pub fn called(&mut self, outcome: Result<CommandResponse, CommandError>) {
-        if let Some(waiting) = &mut self.waiting {
-            waiting.outcome = Some(outcome);
-        }
     }
 
     // ---- reading ahead --------------------------------------------------------------------------
@@ -832,7 +734,8 @@ impl Session {
     /// input. Does nothing if that would not help, or would change the results.
     pub fn look_ahead_of(&mut self, args: Args<'_>, rest: &[u8]) {
         let is_plain = self.queue.is_none()
-            && !self.is_on_node()
+            && self.pipeline.is_empty()
+            && !self.service().needs_read_barrier()
             // Tracking must register a key before it is read.
             && self.tracking.is_none()
             && self.can_prefetch();
@@ -884,20 +787,6 @@ impl Session {
         if let Some(queue) = &mut self.queue {
             queue.failed = true;
         }
-    }
-}
-
-/// Placeholder for a request that is already in flight.
-fn no_program(_: &Session) -> (CommandList, Vec<Watched>) {
-    (CommandList::default(), Vec::new())
-}
-
-/// Runs a data command.
-#[inline]
-fn run_data(context: &mut Context, command: &Command, args: Args<'_>) -> CommandResult {
-    match command.run {
-        CommandHandler::Data(run) => context.run(run, command, args),
-        CommandHandler::Session(_) | CommandHandler::Channels(..) => Ok(()),
     }
 }
 

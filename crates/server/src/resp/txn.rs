@@ -1,22 +1,21 @@
 //! Transactions: `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 //!
-//! `WATCH` records the published version of a key. `EXEC` runs the queued data commands as one transaction
-//! ([`firn_service::redis::multi`]), and replies null if a watched key has changed. Queued connection and server
+//! `WATCH` records the published version of a key. `EXEC` runs the queued data commands as one transaction,
+//! and replies null if a watched key has changed. Queued connection and server
 //! commands run afterwards, and only if the transaction committed.
 //!
 //! Unlike in Redis, a watched key that was absent, then created and deleted by another client, counts as unchanged. The
 //! transaction cannot observe the difference.
 
-use firn_api::code::Code;
 use firn_engine::SeqNo;
 use firn_service::redis::spec::ExecMode;
-use firn_service::redis::{CommandList, TxnOutcome, Watched};
+use firn_service::redis::{CommandRequest, Form, Watched};
 
 use crate::resp::command::CommandHandler;
 use crate::resp::parse::Args;
 use crate::resp::queue::{Executed, Queue};
 use crate::resp::session::{
-    CommandError, CommandResult, Session, Wait, command_error, command_error_with,
+    CommandError, CommandResult, Session, command_error, command_error_with,
 };
 
 /// Maximum number of watched keys per connection. The connection's commands search the list, and large keys take
@@ -82,6 +81,39 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
     if let Some(executed) = s.executed.take() {
         return finish_exec(s, executed);
     }
+    let Some(outcome) = s.take_outcome() else {
+        return start_exec(s);
+    };
+    let queue = s.queue.take().unwrap_or_default();
+    s.forget_transaction();
+    let mut response = outcome?;
+    if response.is_aborted {
+        s.out.null_array();
+        return Ok(());
+    }
+    if s.shared.monitors.any() {
+        for (row, args) in queue.program.rows() {
+            s.show(&s.table.rows[usize::from(row)], args, false);
+        }
+    }
+    let before = s.out.bytes.len();
+    s.out.array(queue.len());
+    if !has_own(s, &queue) {
+        s.out.bytes.append(&mut response.reply);
+        return Ok(());
+    }
+    let executed = Executed {
+        queue,
+        replies: response.reply,
+        ends: response.ends,
+        next: 0,
+        done: s.out.bytes.split_off(before),
+    };
+    finish_exec(s, executed)
+}
+
+/// Sends the queued data commands to the executor, unless the transaction has already failed.
+fn start_exec(s: &mut Session) -> CommandResult {
     let Some(queue) = &s.queue else {
         return Err(command_error("ERR EXEC without MULTI"));
     };
@@ -104,108 +136,22 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
         s.out.null_array();
         return Ok(());
     }
-    if s.tracking.is_some() && !s.is_waiting() {
-        let program = queue.program.clone();
-        for (row, args) in program.rows() {
+    let commands = queue.program.clone();
+    if s.tracking.is_some() {
+        for (row, args) in commands.rows() {
             s.note_reads(&s.table.rows[usize::from(row)], args)?;
         }
     }
-    let Some(queue) = &s.queue else {
-        return Ok(());
-    };
-    let before = s.out.bytes.len();
-    let mut ends = Vec::new();
-    let has_own = has_own(s, queue);
-    if !has_own {
-        // All replies come from the service in order, so the array header can be written now.
-        let commands = queue.len();
-        s.out.array(commands);
-    }
-    let outcome = run(s, &mut ends);
-    if !has_own && !matches!(outcome, Ok(TxnOutcome::Submitted)) {
-        s.out.bytes.truncate(before);
-    }
-    let may_be_tried_again = match &outcome {
-        Err(CommandError::Hold(_)) => true,
-        Err(CommandError::Failed(error)) => error.code == Code::Overloaded,
-        _ => false,
-    };
-    if may_be_tried_again {
-        return outcome.map(|_| ());
-    }
-    let queue = s.queue.take().unwrap_or_default();
-    s.forget_transaction();
-    if outcome? == TxnOutcome::Aborted {
-        s.out.null_array();
-        return Ok(());
-    }
-    if s.shared.monitors.any() {
-        for (row, args) in queue.program.rows() {
-            s.show(&s.table.rows[usize::from(row)], args, false);
-        }
-    }
-    if !has_own {
-        return Ok(());
-    }
-    let replies = s.out.bytes.split_off(before);
-    s.out.array(queue.len());
-    let done = s.out.bytes.split_off(before);
-    finish_exec(
-        s,
-        Executed {
-            queue,
-            replies,
-            ends,
-            next: 0,
-            done,
-        },
-    )
+    Err(s.start_call(|s| CommandRequest {
+        watched: s.watched.clone(),
+        ..s.request(commands, Form::Transaction)
+    }))
 }
 
 /// Whether the queue contains connection or server commands.
 fn has_own(s: &Session, queue: &Queue) -> bool {
     let mut rows = queue.program.rows();
     rows.any(|(row, _)| !matches!(s.table.rows[usize::from(row)].run, CommandHandler::Data(_)))
-}
-
-/// Runs the queued data commands atomically.
-fn run(s: &mut Session, ends: &mut Vec<usize>) -> Result<TxnOutcome, CommandError> {
-    let Some(queue) = s.queue.take() else {
-        return Ok(TxnOutcome::Submitted);
-    };
-    let here = match s.is_on_node() || s.is_waiting() {
-        true => Err(Wait::Outcome.into()),
-        false => run_here(s, &queue.program, ends),
-    };
-    // The service runs the transaction on a cluster node, or if a script takes long.
-    let outcome = if matches!(here, Err(CommandError::Hold(Wait::Outcome))) {
-        let called = s.call(true, |s| (queue.program.clone(), s.watched.clone()));
-        called.map(|(verdict, of)| {
-            *ends = of;
-            verdict
-        })
-    } else {
-        here
-    };
-    s.queue = Some(queue);
-    outcome
-}
-
-fn run_here(
-    s: &mut Session,
-    program: &CommandList,
-    ends: &mut Vec<usize>,
-) -> Result<TxnOutcome, CommandError> {
-    // Scans, large requests and reads that may go to disk need the blocking pool.
-    if program.is_slow() || !s.service().reads_are_cheap() {
-        s.need_acked()?;
-        s.need_blocking_pool()?;
-    }
-    // The transaction's own writes must not count as changes of watched keys.
-    let watched = std::mem::take(&mut s.watched);
-    let outcome = program.run(s, &watched, ends);
-    s.watched = watched;
-    outcome
 }
 
 /// Assembles the reply of `EXEC`, running the connection and server commands in their queued order.

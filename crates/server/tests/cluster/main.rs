@@ -13,6 +13,7 @@
 mod address;
 mod atomicity;
 mod backups;
+mod executor;
 mod expiry;
 mod login;
 mod memory;

@@ -7,7 +7,6 @@ mod damaged_collections;
 mod expansion;
 mod extreme_arguments;
 mod list_model;
-mod read_set;
 mod rollback;
 
 use firn_engine::Durability;

@@ -146,6 +146,6 @@ async fn checkpoint_files_are_fetched_in_parts() {
     let dir = server.stop().await;
     assert!(is_there());
     let server = Running::start_in(dir, |_| {}).await;
-    assert!(!is_there());
+    crate::support::until("the checkpoint is removed", async || !is_there()).await;
     server.stop().await;
 }

@@ -370,7 +370,7 @@ async fn bodies_that_are_cut_short_write_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_clients_are_let_go() {
+async fn slow_clients_time_out() {
     let server = Running::start_with(|config| {
         config.header_timeout = SHORT_TIMEOUT;
         config.body_timeout = Duration::from_millis(50);
@@ -739,7 +739,7 @@ async fn slow_clients_are_no_slow_requests() {
 
 /// Pipelined requests are answered in order. Requests that the server has not read yet cost it nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_sent_ahead_wait_their_turn() {
+async fn pipelined_requests_run_in_order() {
     let server = Running::start_with(|config| config.header_bytes = 8 << 10).await;
     for i in 0..10 {
         let value = i.to_string();

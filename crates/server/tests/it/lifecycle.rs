@@ -139,7 +139,7 @@ async fn a_reply_arrives_whole_on_a_connection_that_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_many_connections_are_told_so() {
+async fn excess_connections_get_an_error() {
     let server = Running::start_with(|config| config.connections = 3).await;
     let mut open = Vec::new();
     for _ in 0..3 {

@@ -77,7 +77,10 @@ async fn what_cannot_stream_is_refused_by_name() {
 async fn large_copies_are_whole() {
     let (server, mut client) = start().await;
     checks::copies_are_whole(&mut client).await;
-    assert_eq!(collect_garbage(&server), 0);
+    // A script that restarts in another tier leaves the chunks of its first run. Only those may be collected.
+    let before = client.line("LRANGE script 0 -1").await;
+    collect_garbage(&server);
+    assert!(!before.items().is_empty() && client.line("LRANGE script 0 -1").await == before);
     server.stop().await;
 }
 

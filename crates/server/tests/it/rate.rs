@@ -13,7 +13,7 @@ use crate::rpc::Rpc;
 use crate::support::Running;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_has_a_burst_and_then_its_rate_through_all_doors() {
+async fn a_client_has_one_burst_and_rate_across_all_protocols() {
     let clock = Arc::new(ManualClock::new(1_800_000_000_000));
     let env = Env {
         clock: clock.clone(),

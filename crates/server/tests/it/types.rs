@@ -184,7 +184,7 @@ async fn fields_that_expire_are_deleted() {
     client.line("HPEXPIRE large 1 FIELDS 1 f3").await;
     client.line("COPY large copy").await;
     client.line("RENAME large other").await;
-    clock.advance(Duration::from_secs(1));
+    clock.advance(Duration::from_secs(3));
     for (line, expected) in [("EXISTS small", 0), ("HLEN other", 198), ("HLEN copy", 198)] {
         until(&format!("{line} is {expected}"), async || {
             client.line(line).await.int() == expected

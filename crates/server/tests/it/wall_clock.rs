@@ -13,7 +13,7 @@ const BEGIN_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_is_wrong_for_a_moment_takes_nothing_away() {
+async fn a_brief_clock_jump_expires_no_keys() {
     let clock = Arc::new(ManualClock::new(BEGIN_MS));
     let env = Env {
         clock: clock.clone(),

@@ -297,7 +297,7 @@ async fn versions(watch: &mut firn_client::Watch, count: usize) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn the_client_goes_on_across_a_restart() {
+async fn the_client_resumes_across_a_restart() {
     let server = Running::start().await;
     let (address, client) = (server.address, server.client.clone());
     let mut watch = client.watch(WatchOptions::from(1));

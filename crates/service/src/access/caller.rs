@@ -119,8 +119,23 @@ impl Caller {
         }
     }
 
-    /// Reads what [`Caller::encode`] wrote.
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
+    /// Like [`Caller::encode`], followed by the user's command rules and channel patterns.
+    pub(crate) fn encode_with_rules(&self, out: &mut Vec<u8>) {
+        self.encode(out);
+        for rules in self
+            .user()
+            .iter()
+            .flat_map(|user| [&user.commands, &user.channels])
+        {
+            put_varint_u64(out, rules.len() as u64);
+            rules
+                .iter()
+                .for_each(|rule| put_bytes(out, rule.as_bytes()));
+        }
+    }
+
+    /// Reads what [`Caller::encode`] or [`Caller::encode_with_rules`] wrote.
+    pub(crate) fn decode(r: &mut Reader<'_>, has_rules: bool) -> Option<Self> {
         if r.u8()? == 0 {
             return Some(Self::UNRESTRICTED);
         }
@@ -130,7 +145,16 @@ impl Caller {
             Grant::parse(text).ok()
         });
         let grants = grants.collect::<Option<_>>()?;
-        Some(Self::of(name, Arc::default(), grants))
+        let mut user = User::default();
+        for rules in [&mut user.commands, &mut user.channels]
+            .into_iter()
+            .filter(|_| has_rules)
+        {
+            for _ in 0..r.varint_u64()? {
+                rules.push(std::str::from_utf8(r.bytes()?).ok()?.to_owned());
+            }
+        }
+        Some(Self::of(name, Arc::new(user), grants))
     }
 
     /// The user's record, or `None` when access control is off.

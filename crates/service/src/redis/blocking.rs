@@ -1,232 +1,97 @@
-//! Blocking commands such as `BLPOP`: registering and waking clients.
+//! What blocking commands such as `BLPOP` declare about their wait. The executor keeps the queues ([`crate::txn`]).
 //!
-//! The front end first runs the command without blocking. If that finds nothing, the client is registered here and the
-//! command runs again, to catch writes that arrived in between. The client then waits for one of its keys to change,
-//! through any protocol or node. One shared task follows the changefeed and wakes the client that has waited longest. A
-//! client that takes an element or leaves wakes the next one. No wakeup is lost, and a spurious one costs only a retry.
-//! A new client does not overtake those already waiting.
+//! A blocking command calls [`Context::wait_if_null`] and replies null if it finds no data. Inside a transaction or
+//! script, and for front ends that do not wait, that reply is final.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_engine::watch::Step;
-use firn_engine::{Change, Watch, WatchOptions};
-use tokio::sync::{Notify, oneshot};
+use crate::redis::args::Args;
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult, command_error};
+use crate::redis::reply::Proto;
+use crate::redis::types::type_name;
+use crate::redis::wait::{WaitKind, WaitSpec};
+use crate::service::Core;
 
-use crate::blocking::{Waiter, wake};
-use crate::service::{Core, Service};
-use crate::store::ScopedNamespace;
+/// Longer timeouts are treated as none.
+const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// How long the changefeed is still followed after the last blocked client has left.
-const LINGER: Duration = Duration::from_secs(10);
-/// Delay before the changefeed is reopened after a failure.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The registration of a blocked client. Dropping it wakes the next client.
-#[derive(Debug)]
-pub struct BlockedClient {
-    core: Core,
-    id: u64,
-    namespace: String,
-    keys: Vec<Vec<u8>>,
-    wake: Arc<Notify>,
-}
-
-impl BlockedClient {
-    /// Resolves when no further change can be missed. The caller must then retry its command.
-    pub async fn ready(&self) {
-        let mut hears = self.core.waiters().is_following.subscribe();
-        // Cannot fail: the core owns the sender.
-        let _ = hears.wait_for(|hears| *hears).await;
-    }
-
-    /// Whether this client may retry now: one of its queues starts with this client or with a shared waiter.
-    pub fn is_next(&self) -> bool {
-        let state = self.core.waiters().state.lock();
-        let mut queues = self
-            .keys
-            .iter()
-            .filter_map(|key| state.queue(&self.namespace, key));
-        queues.any(|queue| {
-            queue
-                .front()
-                .is_some_and(|first| first.shares || first.id == self.id)
-        })
-    }
-
-    /// Wakes the clients at the head of this client's queues. If they cannot use the data, they pass the wakeup on.
-    pub fn nudge(&self) {
-        let state = self.core.waiters().state.lock();
-        let queues = self.keys.iter();
-        queues
-            .filter_map(|key| state.queue(&self.namespace, key))
-            .for_each(wake);
-    }
-
-    /// Resolves when a key has changed.
-    pub async fn woken(&self) {
-        self.wake.notified().await;
-    }
-
-    /// Wakes the next client in each queue, because this client could not use the change.
-    pub fn pass_on(&self) {
-        let state = self.core.waiters().state.lock();
-        for key in &self.keys {
-            let queue = state.queue(&self.namespace, key);
-            let mut behind = queue.iter().flat_map(|queue| queue.iter());
-            behind.find(|waiter| waiter.id == self.id);
-            if let Some(next) = behind.next() {
-                next.wake.notify_one();
-            }
+impl Context {
+    /// Declares that the running command waits for `keys` if it replies null. A timeout of zero never ends.
+    pub(crate) fn wait_if_null(&mut self, kind: WaitKind, keys: Args<'_>, timeout_seconds: f64) {
+        if self.is_nested() {
+            return;
         }
+        let timeout = Duration::try_from_secs_f64(timeout_seconds.max(0.001)).ok();
+        let timeout = timeout.filter(|timeout| timeout_seconds > 0.0 && *timeout < MAX_TIMEOUT);
+        self.wait = Some(WaitSpec {
+            kind,
+            keys: keys.iter().map(<[u8]>::to_vec).collect(),
+            timeout: timeout.unwrap_or(Duration::MAX),
+            retry_with: None,
+        });
+    }
+
+    /// Takes the wait of the last command, if it declared one and its reply, which begins at `reply_at`, is null.
+    pub fn take_wait(&mut self, reply_at: usize) -> Option<WaitSpec> {
+        let is_null = matches!(
+            self.out.bytes.get(reply_at..),
+            Some(b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
+        );
+        self.wait.take().filter(|_| is_null)
+    }
+
+    /// Handles the error of a command that had already blocked. On `Ok` it has replied null, and keeps waiting.
+    pub(crate) fn after_wakeup(&mut self, error: CommandError) -> CommandResult {
+        let (CommandError::Error(text), Some(wait)) = (&error, &self.wait) else {
+            return Err(error);
+        };
+        let (is_wrong_type, kind) = (text.starts_with("WRONGTYPE"), wait.kind);
+        let first_key = wait.keys.first().cloned().unwrap_or_default();
+        let first_type = self
+            .view(&first_key)?
+            .map(|found| type_name(&found.value, found.is_typed));
+        match kind {
+            WaitKind::ReadGroup if is_wrong_type || first_type != Some("stream") => {
+                return Err(command_error("UNBLOCKED the stream key no longer exists"));
+            }
+            // A source of another type may become a list again. A destination of another type fails the command.
+            WaitKind::Move if is_wrong_type && first_type != Some("list") => match self.out.proto {
+                Proto::V2 => self.out.null(),
+                Proto::V3 => self.out.null_array(),
+            },
+            WaitKind::Pop | WaitKind::Read if is_wrong_type => self.out.null_array(),
+            _ => return Err(error),
+        }
+        Ok(())
     }
 }
+
+/// Counts a client as blocked until it is dropped.
+#[derive(Debug)]
+pub struct BlockedClient(Core);
 
 impl Drop for BlockedClient {
     fn drop(&mut self) {
-        let mut state = self.core.waiters().state.lock();
-        state.count -= 1;
-        for key in &self.keys {
-            let Some(queues) = state.queues.get_mut(&self.namespace) else {
-                continue;
-            };
-            if let Some(queue) = queues.get_mut(key) {
-                queue.retain(|waiter| waiter.id != self.id);
-                match queue.is_empty() {
-                    true => drop(queues.remove(key)),
-                    false => wake(queue),
-                }
-            }
-        }
-        state.queues.retain(|_, queues| !queues.is_empty());
-    }
-}
-
-impl Service {
-    /// Whether a client is already blocked on one of `keys`.
-    pub fn is_waited_for<'a>(
-        &self,
-        place: &ScopedNamespace,
-        mut keys: impl Iterator<Item = &'a [u8]>,
-    ) -> bool {
-        let state = self.waiters().state.lock();
-        state.count > 0 && keys.any(|key| state.queue(place.name(), key).is_some())
-    }
-
-    /// Registers a client that blocks until one of `keys` changes.
-    pub fn wait_for(
-        &self,
-        place: &ScopedNamespace,
-        mut keys: Vec<Vec<u8>>,
-        shares: bool,
-    ) -> BlockedClient {
-        keys.sort();
-        keys.dedup();
-        let wake = Arc::new(Notify::new());
-        let mut state = self.waiters().state.lock();
-        state.next += 1;
-        state.count += 1;
-        let (id, namespace) = (state.next, place.name().to_owned());
-        let queues = state.queues.entry(namespace.clone()).or_default();
-        for key in &keys {
-            let wake = Arc::clone(&wake);
-            let queue = queues.entry(key.clone()).or_default();
-            queue.push_back(Waiter { id, shares, wake });
-        }
-        if !std::mem::replace(&mut state.is_followed, true) {
-            tokio::spawn(follow(Core::clone(self)));
-        }
-        drop(state);
-        BlockedClient {
-            core: Core::clone(self),
-            id,
-            namespace,
-            keys,
-            wake,
-        }
+        self.0.inner.blocked_clients.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Core {
-    /// Wakes the clients that are blocked on these keys.
-    pub(crate) fn wake(&self, keys: &[(String, Vec<u8>)]) {
-        let state = self.waiters().state.lock();
-        for (namespace, key) in keys {
-            state.queue(namespace, key).into_iter().for_each(wake);
-        }
+    /// Counts a client of this server as blocked.
+    pub fn count_blocked(&self) -> BlockedClient {
+        self.inner.blocked_clients.fetch_add(1, Ordering::Relaxed);
+        BlockedClient(self.clone())
     }
 
-    /// The number of blocked clients.
+    /// The number of commands that wait for data in this server's executor, for clients of any node.
+    pub fn waiting_commands(&self) -> usize {
+        self.executor().blocked_jobs()
+    }
+
+    /// The number of this server's clients that are blocked.
     pub fn waiting_clients(&self) -> usize {
-        self.waiters().state.lock().count
+        self.inner.blocked_clients.load(Ordering::Relaxed)
     }
-}
-
-/// Follows the changefeed while clients are blocked.
-async fn follow(core: Core) {
-    loop {
-        let opener = core.clone();
-        let opened = core
-            .blocking(move || Ok(opener.engine().watch(WatchOptions::default())?))
-            .await;
-        let waiters = core.waiters();
-        if let Ok(mut watch) = opened {
-            waiters.is_following.send_replace(true);
-            // Clients that registered earlier may have missed changes.
-            waiters.state.lock().wake_all();
-            while let Some(back) = tell(&core, watch).await {
-                watch = back;
-                let (tell, told) = oneshot::channel();
-                watch.on_ready(Box::new(move || {
-                    let _ = tell.send(());
-                }));
-                let is_idle = tokio::time::timeout(LINGER, told).await.is_err();
-                let mut state = waiters.state.lock();
-                if is_idle && state.count == 0 {
-                    state.is_followed = false;
-                    waiters.is_following.send_replace(false);
-                    return;
-                }
-            }
-            waiters.is_following.send_replace(false);
-        }
-        if core.is_draining() {
-            waiters.state.lock().is_followed = false;
-            return;
-        }
-        // The changefeed is briefly unavailable while a Raft snapshot replaces the database.
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-}
-
-/// Wakes the clients whose keys have changed. Returns `None` if the changefeed has ended.
-async fn tell(core: &Core, mut watch: Watch) -> Option<Watch> {
-    let own = core.clone();
-    let told = core.run_blocking(move || {
-        loop {
-            match watch.step() {
-                Ok(Step::Batch(batch)) => {
-                    let state = own.waiters().state.lock();
-                    for event in batch.events() {
-                        match event.change {
-                            Change::Put { key, .. } | Change::Delete { key } => {
-                                state.queue(event.namespace, key).into_iter().for_each(wake);
-                            }
-                            Change::DeleteRange { start, end } => {
-                                let queues = state.queues.get(event.namespace).into_iter();
-                                let within =
-                                    queues.flat_map(|q| q.range(start.to_vec()..end.to_vec()));
-                                within.for_each(|(_, queue)| wake(queue));
-                            }
-                            Change::DropNamespace => state.wake_all(),
-                        }
-                    }
-                }
-                Ok(Step::Passed) => {}
-                Ok(Step::CaughtUp) => return Some(watch),
-                Err(_) => return None,
-            }
-        }
-    });
-    told.await.flatten()
 }

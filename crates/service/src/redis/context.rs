@@ -1,67 +1,56 @@
 //! Execution context of commands: a client's selected database, pending writes and replies.
 //!
-//! **Reads** see the client's own earlier writes, acknowledged or not.
+//! A command runs in one of two kinds of context.
 //!
-//! **Plain writes** (`SET` without conditions, `MSET`) that follow each other are collected in one batch. The caller
-//! submits that batch before it runs any other command.
-//!
-//! **Read-modify-write commands** are optimistic transactions. They read with [`Context::fetch`] and write with
-//! [`Context::put`] and [`Context::delete`], which builds a batch that is conditional on the read set. On a conflict
-//! the command is retried ([`Context::run_optimistic`]), so it may run several times, and only its last attempt counts.
-//!
-//! **In a transaction**, commands read and write a [`WriteSet`], which becomes one batch at the end
-//! ([`crate::redis::multi`]).
+//! * **A connection's own context** runs reads, which see the client's earlier writes, acknowledged or not. It also
+//!   collects consecutive plain writes (`SET` without conditions, `MSET`) in one batch (`pending`).
+//! * **The context of a job** runs everything that reads and then writes, inside an attempt of the executor
+//!   (`transaction`). [`Context::fetch`] adds to the read set, and [`Context::put`] and [`Context::delete`] to the
+//!   write set. A command may run several times there, and only its last run counts.
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
-//!
-//! The engine acknowledges writes in order, so only the last write's [`Ticket`] is kept. Replies wait for it.
 
+mod pending;
 mod savepoint;
+mod transaction;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use firn_api::code::Code;
 use firn_api::limits::Limits;
 use firn_engine::key::SeqNo;
-use firn_engine::{Condition, Durability, formats};
-use firn_replica::planted::{self, Bug};
+use firn_engine::{Durability, formats};
 
 use crate::access::Right;
+use crate::budget::{UNCOUNTED_BYTES, Usage};
+use crate::data::read::CollectionSnapshot;
 use crate::error::Error;
 use crate::expiry::Expiry;
-use crate::latch::stripe_of;
 use crate::redis::args::Args;
 use crate::redis::databases::{DATABASES, database_name};
-use crate::redis::error::{CommandError, CommandResult, WRONG_TYPE, Wait, command_error_with};
+use crate::redis::error::{
+    CommandError, CommandResult, WRONG_TYPE, Wait, command_error_with, write_failure,
+};
 use crate::redis::event::{Event, notify};
-use crate::redis::meter::Meter;
+use crate::redis::meter::{Meter, Work, cost};
 use crate::redis::prefetch::Prefetch;
 use crate::redis::recent_writes::RecentWrites;
 use crate::redis::reply::ReplyBuffer;
 use crate::redis::spec::{Command, DataCommand, DataHandler, Table};
 use crate::redis::supervisor::Supervisor;
-use crate::redis::write_set::PendingWrite;
-pub use crate::redis::write_set::{Bytes, KeyEntry, WriteSet};
-use crate::service::{Core, Service};
+use crate::redis::wait::WaitSpec;
+use crate::service::Service;
 use crate::store::ScopedNamespace;
-use crate::txn::{Batch, CollectionSnapshot, Ticket};
-
-/// Consecutive conflicts after which a command backs off.
-pub(crate) const MAX_ATTEMPTS: usize = 32;
+use crate::store::batch::Batch;
+use crate::store::ticket::Ticket;
+use crate::txn::write_set::PendingWrite;
+pub use crate::txn::write_set::{Bytes, KeyEntry, WriteSet};
 
 /// Maximum bytes that the scripts of one command or transaction may queue for `PUBLISH`, and separately for `MONITOR`.
 const MAX_SCRIPT_EVENT_BYTES: usize = 16 << 20;
-
-/// Outcome of an optimistic transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TxnOutcome {
-    /// The writes were submitted.
-    Submitted,
-    /// A mandatory condition, such as a watched key's version, failed. Nothing was written.
-    Aborted,
-}
 
 /// A watched key.
 #[derive(Clone, Debug)]
@@ -80,7 +69,6 @@ pub struct Watched {
 #[derive(Debug, Default)]
 struct PlainWrites {
     batch: Batch,
-    stripes: u64,
     /// Buffer offset of their first reply, and the number of replies before it.
     from: (usize, u64),
     commands: usize,
@@ -128,7 +116,21 @@ pub struct ErrorStats {
     pub last: String,
 }
 
-/// Time and random seed of a script, which stay the same across retries.
+impl ErrorStats {
+    /// Ends a client's command. If its `error` is the script's last one, the front end counts that.
+    fn end_command(&mut self, error: Option<&[u8]>) {
+        let last = std::mem::take(&mut self.last);
+        if error.is_some_and(|error| error.starts_with(last.as_bytes()))
+            && let Some(count) = self
+                .codes
+                .get_mut(last.split(' ').next().unwrap_or_default())
+        {
+            *count -= 1;
+        }
+    }
+}
+
+/// Time and random seed of a script, which stay the same while it runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScriptClock {
     pub(crate) time_ms: u64,
@@ -189,17 +191,17 @@ pub struct Context {
     pub wrote: Option<Arc<RecentWrites>>,
     /// Events of writes that are not acknowledged yet.
     pub(crate) events: Vec<Event>,
-    /// Writes and conditions of the running command.
+    /// Inside a transaction: the writes of earlier steps, and the read set as conditions.
     pub(crate) batch: Batch,
     /// Keys that the command has read, and whether they existed. Kept only for `new` notifications.
     known_keys: Vec<(u32, Vec<u8>, bool)>,
-    /// Whether the running command is inside a transaction attempt, so that it may read and then write.
-    locked: bool,
+    /// How many commands are running: a script and its command are two. `MULTI` counts as one.
+    depth: u32,
     /// Whether the running command's reply reveals values that it changes, which requires read permission.
     shows_values: bool,
     /// Snapshot for a command that reads more than one entry.
     pub(crate) snapshot: Option<CollectionSnapshot>,
-    /// Time and seed for the scripts of this command or transaction, fixed across retries.
+    /// Time and seed for the scripts of this command or transaction.
     pub(crate) moment: Option<ScriptClock>,
     /// State of the running script's random number generator.
     pub(crate) seed: Option<u64>,
@@ -215,11 +217,10 @@ pub struct Context {
     pub(crate) skips_read_set: bool,
     /// Whether the running command replies with the version that it writes.
     answer_version: bool,
-    /// Whether the command has read a collection's subkeys. They are consistent with the metadata that it read only if
-    /// that metadata has not changed since.
-    pub(crate) reads_rows: bool,
-    /// Namespaces and keys of written collections on which clients may be blocked.
-    awaited: Vec<(String, Vec<u8>)>,
+    /// Whether the running command's result depends on more than its read set.
+    pub(crate) needs_fresh_state: AtomicBool,
+    /// The wait that the last command declared.
+    pub(crate) wait: Option<WaitSpec>,
     /// The work and memory of the running command.
     pub(crate) meter: Meter,
     plain: PlainWrites,
@@ -254,7 +255,7 @@ impl Context {
             events: Vec::new(),
             batch: Batch::default(),
             known_keys: Vec::new(),
-            locked: false,
+            depth: 0,
             shows_values: false,
             snapshot: None,
             moment: None,
@@ -265,8 +266,8 @@ impl Context {
             rows: None,
             skips_read_set: false,
             answer_version: false,
-            reads_rows: false,
-            awaited: Vec::new(),
+            needs_fresh_state: AtomicBool::new(false),
+            wait: None,
             meter: Meter::default(),
             plain: PlainWrites::default(),
             ahead: Prefetch::default(),
@@ -287,6 +288,12 @@ impl Context {
         self.service = service;
         self.ns = self.service.enter(&self.ns);
         self.clear_prefetch();
+    }
+
+    /// Records that the event loop has had a turn, so that earlier work no longer counts against the next command.
+    #[inline]
+    pub fn reset_work(&mut self) {
+        self.meter.work = Work::default();
     }
 
     /// Current time for expiry, in Unix milliseconds. Fixed while a script runs.
@@ -312,6 +319,22 @@ impl Context {
         true
     }
 
+    /// Selects a database that must exist.
+    pub(crate) fn select_existing(&mut self, index: usize) -> CommandResult {
+        self.ns = match index {
+            0 => self.service.default_place(),
+            _ => self
+                .service
+                .scoped_namespace(&database_name(index))
+                .map_err(|error| match error.code {
+                    Code::NamespaceNotFound => Error::new(error.code, "the database was dropped"),
+                    _ => error,
+                })?,
+        };
+        self.db = index;
+        Ok(())
+    }
+
     /// Selects a namespace by name, for namespaces that are not numbered databases.
     pub(crate) fn select_namespace(&mut self, name: &str) -> CommandResult {
         self.ns = self.service.scoped_namespace(name)?;
@@ -332,12 +355,11 @@ impl Context {
 
     // ---- preconditions --------------------------------------------------------------------------
 
-    /// Stops the command, to be rerun with its keys latched, unless they already are.
+    /// Stops the command, to be rerun by the executor, unless it is inside a transaction.
     pub fn need_lock(&self) -> CommandResult {
-        if self.locked {
-            Ok(())
-        } else {
-            Err(CommandError::Lock)
+        match self.overlay {
+            Some(_) => Ok(()),
+            None => Err(CommandError::Lock),
         }
     }
 
@@ -398,25 +420,7 @@ impl Context {
         if self.ns.is_limited() && self.shows_values {
             self.ns.need(Right::Read, key)?;
         }
-        if let Some(overlay) = &self.overlay {
-            let now = self.time_ms();
-            if let Some(known) = overlay.get(self.ns.id(), key, now) {
-                return Ok(known);
-            }
-        }
-        let entry = self.service.read_to_write(&self.ns, key)?;
-        let condition = match &entry {
-            Some(entry) => Condition::VersionEquals(entry.version),
-            None => Condition::Absent,
-        };
-        if !self.skips_read_set {
-            self.batch.require(&self.ns, key, condition)?;
-        }
-        let found = entry.map(KeyEntry::from);
-        if let Some(overlay) = &mut self.overlay {
-            overlay.record_read(&self.ns, key, &found);
-        }
-        Ok(found)
+        self.read_from(None, key)
     }
 
     /// Emits the `new` notification if `key` did not exist.
@@ -443,34 +447,32 @@ impl Context {
     pub(crate) fn put_as(
         &mut self,
         key: &[u8],
-        value: &[u8],
+        value: impl AsRef<[u8]> + Into<Vec<u8>>,
         expiry: Option<Expiry>,
         is_typed: bool,
     ) -> CommandResult {
-        self.check_size(key, value.len())?;
+        self.check_size(key, value.as_ref().len())?;
+        self.spend(cost::bytes(value.as_ref().len()))?;
         if is_typed {
             self.need_typed()?;
         }
         if self.notify_flags & notify::NEW != 0 {
             self.note_new(key)?;
         }
-        if let Some(overlay) = &mut self.overlay {
-            let slot = PendingWrite {
-                value: Some(value.to_vec()),
-                is_typed,
-                expiry,
-            };
-            overlay.insert(&self.ns, key, slot);
-            return self.check_overlay();
-        }
-        self.note_write(key);
-        match is_typed {
-            true => self.batch.put_typed(&self.ns, key, value, expiry)?,
-            false => self.batch.put(&self.ns, key, value, expiry)?,
-        }
-        if is_typed && self.service.waiting_clients() > 0 {
-            self.awaited.push((self.ns.name().to_owned(), key.to_vec()));
-        }
+        let write = PendingWrite {
+            value: Some(value.into()),
+            is_typed,
+            expiry,
+        };
+        self.write(key, write)?;
+        self.check_overlay()
+    }
+
+    #[inline]
+    fn write(&mut self, key: &[u8], write: PendingWrite) -> CommandResult {
+        self.ns.need(Right::Write, key)?;
+        let writes = self.overlay.as_mut().ok_or(CommandError::Lock)?;
+        writes.insert(&self.ns, key, write);
         Ok(())
     }
 
@@ -481,6 +483,10 @@ impl Context {
             Some(overlay) if overlay.bytes > limit => Err(command_error_with(format!(
                 "ERR a transaction writes at most {limit} bytes: split it into smaller ones"
             ))),
+            // The write set, its undo log and the batch each have a copy.
+            Some(overlay) if overlay.bytes > UNCOUNTED_BYTES / 4 => {
+                Ok(self.memory().raise(Usage::WriteSet, 3 * overlay.bytes)?)
+            }
             _ => Ok(()),
         }
     }
@@ -502,24 +508,33 @@ impl Context {
         if self.notify_flags & notify::NEW != 0 {
             self.known_keys.push((self.ns.id(), key.to_vec(), false));
         }
-        if let Some(overlay) = &mut self.overlay {
-            overlay.insert(&self.ns, key, PendingWrite::DELETED);
-            return Ok(());
-        }
-        self.note_write(key);
-        Ok(self.batch.delete(&self.ns, key)?)
+        self.write(key, PendingWrite::DELETED)
+    }
+
+    /// Deletes the keys of a namespace in `start..end`. An `end` of `None` is unbounded.
+    pub(crate) fn delete_range(
+        &mut self,
+        ns: &ScopedNamespace,
+        start: Vec<u8>,
+        end: Option<Vec<u8>>,
+    ) -> CommandResult {
+        ns.scope.need_range(Right::Write, &start, end.as_deref())?;
+        self.overlay
+            .as_mut()
+            .ok_or(CommandError::Lock)?
+            .remove_range(ns, start, end);
+        Ok(())
     }
 
     /// Deletes every key of a namespace.
     pub fn empty(&mut self, ns: &ScopedNamespace) -> CommandResult {
-        let rows = self.service.subkeys_of(ns);
-        for place in std::iter::once(ns).chain(&rows) {
-            match &mut self.overlay {
-                Some(overlay) => overlay.flush(place),
-                None => self.batch.delete_range(place, &[], None)?,
-            }
+        self.delete_range(ns, Vec::new(), None)?;
+        // The list of namespaces is not part of the read set.
+        *self.needs_fresh_state.get_mut() = true;
+        match self.service.subkeys_of(ns)? {
+            Some(subkeys) => self.delete_range(&subkeys, Vec::new(), None),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     fn note_write(&mut self, key: &[u8]) {
@@ -559,49 +574,11 @@ impl Context {
         self.answer_version = true;
     }
 
-    /// If reads may go to disk, loads keys into the cache before they are latched, so that no latch is held during disk
-    /// I/O.
-    pub fn warm<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) -> CommandResult {
-        if self.service.reads_are_cheap() {
-            return Ok(());
-        }
-        self.need_blocking_pool()?;
-        for key in keys {
-            // A key that is refused fails the command that names it, not the whole transaction.
-            if let Err(error) = self.service.read_to_write(&self.ns, key)
-                && error.code.http_status() >= 500
-            {
-                return Err(error.into());
-            }
-        }
-        Ok(())
-    }
-
     /// A random number.
     pub(crate) fn random(&mut self) -> u64 {
         match &mut self.seed {
-            // A retried script must get the same numbers.
             Some(seed) => next_random(seed),
             None => self.service.random(),
-        }
-    }
-
-    /// Runs a command that reads its own writes, in an implicit transaction unless one is open.
-    pub(crate) fn in_transaction(
-        &mut self,
-        run: impl FnOnce(&mut Self) -> CommandResult,
-    ) -> CommandResult {
-        if self.overlay.is_some() {
-            return run(self);
-        }
-        self.overlay = Some(WriteSet::default());
-        let done = run(self);
-        match done {
-            Ok(()) => self.collect(),
-            Err(_) => {
-                self.overlay = None;
-                done
-            }
         }
     }
 
@@ -632,78 +609,9 @@ impl Context {
         Some(self.ahead.take(key)?.map(KeyEntry::from))
     }
 
-    // ---- plain writes ---------------------------------------------------------------------------
+    // ---- commands -------------------------------------------------------------------------------
 
-    /// Writes a string without reading it, as a plain write if possible. Call [`Context::end_plain_write`] after the
-    /// last one.
-    pub fn blind_put(&mut self, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
-        if self.overlay.is_some() || self.locked {
-            return self.put(key, value, expiry);
-        }
-        if self.notify_flags & notify::NEW != 0 {
-            // The `new` notification requires reading the key.
-            return self.need_lock();
-        }
-        self.check_size(key, value.len())?;
-        self.note_write(key);
-        self.plain.batch.put(&self.ns, key, value, expiry)?;
-        self.plain.stripes |= stripe_of(key);
-        Ok(())
-    }
-
-    /// Ends a command's plain writes. Call before writing its reply.
-    pub fn end_plain_write(&mut self) {
-        if self.overlay.is_some() || self.locked {
-            return;
-        }
-        if self.plain.commands == 0 {
-            self.plain.from = (self.out.bytes.len(), self.replies);
-        }
-        self.plain.commands += 1;
-    }
-
-    /// Size in bytes of the pending plain writes, or `None` if there are none.
-    #[inline]
-    pub fn plain_bytes(&self) -> Option<usize> {
-        (self.plain.commands > 0).then(|| self.plain.batch.encoded_len())
-    }
-
-    /// Submits the plain writes.
-    ///
-    /// # Errors
-    /// The batch was not submitted. The writes stay pending.
-    pub fn submit_plain(&mut self) -> Result<(), Error> {
-        let core = Core::clone(&self.service);
-        let ticket = {
-            let _locks = core.lock(self.plain.stripes);
-            core.submit(&mut self.plain.batch, self.durability)?
-        };
-        let (from, replies) = self.plain.from;
-        self.note_ticket(ticket, from, replies);
-        self.clear_plain();
-        Ok(())
-    }
-
-    /// Discards the pending plain writes and replaces their replies with `error`.
-    pub fn fail_plain(&mut self, error: &Error) {
-        let (from, before) = self.plain.from;
-        self.out.bytes.truncate(from);
-        for _ in before..self.replies {
-            self.write_failure(error);
-        }
-        self.events.clear();
-        self.clear_plain();
-    }
-
-    fn clear_plain(&mut self) {
-        self.plain.batch.clear();
-        (self.plain.stripes, self.plain.commands) = (0, 0);
-    }
-
-    // ---- optimistic transactions ----------------------------------------------------------------
-
-    /// Runs a command, within a transaction or with its keys locked. If the command fails it has changed nothing, but
-    /// the keys that it read stay in the read set.
+    /// Runs a command. If it fails it has changed nothing, but the keys that it read stay in the read set.
     #[inline]
     pub fn run<R>(
         &mut self,
@@ -719,9 +627,11 @@ impl Context {
         }
         command.need_everywhere(self.service.caller())?;
         let savepoint = self.savepoint();
+        self.depth += 1;
         self.meter.begin_command();
         let done = run(self, args);
         self.meter.end_command();
+        self.depth -= 1;
         match done {
             Ok(()) => self.release(savepoint),
             Err(_) => self.rollback(savepoint),
@@ -745,150 +655,7 @@ impl Context {
         }
     }
 
-    /// Runs `decide` once, with a new batch.
-    pub(crate) fn attempt(
-        &mut self,
-        mut decide: impl FnMut(&mut Self) -> CommandResult,
-    ) -> CommandResult {
-        self.batch.clear();
-        self.known_keys.clear();
-        self.answer_version = false;
-        self.awaited.clear();
-        self.ran.clear();
-        self.script_event_bytes = [0; 2];
-        if !self.errors.codes.is_empty() {
-            self.errors = ErrorStats::default();
-        }
-        self.reads_rows = false;
-        self.locked = true;
-        let decided = decide(self);
-        self.locked = false;
-        decided
-    }
-
-    /// Runs an optimistic transaction on a standalone server: runs `decide` with `stripes` latched and submits its
-    /// writes, conditional on its read set. Retries on a conflict, unless one of the first `mandatory` conditions
-    /// failed.
-    pub fn run_optimistic(
-        &mut self,
-        stripes: u64,
-        mandatory: usize,
-        decide: impl FnMut(&mut Self) -> CommandResult,
-    ) -> Result<TxnOutcome, CommandError> {
-        self.holds_locks = true;
-        let verdict = self.decide_locked(stripes, mandatory, decide);
-        self.holds_locks = false;
-        self.moment = None;
-        verdict
-    }
-
-    fn decide_locked(
-        &mut self,
-        stripes: u64,
-        mandatory: usize,
-        mut decide: impl FnMut(&mut Self) -> CommandResult,
-    ) -> Result<TxnOutcome, CommandError> {
-        let core = Core::clone(&self.service);
-        let (before, events) = (self.out.bytes.len(), self.events.len());
-        for _ in 0..MAX_ATTEMPTS {
-            let _locks = core.lock(stripes);
-            if let Err(stop) = self.attempt(&mut decide) {
-                self.events.truncate(events);
-                if matches!(stop, CommandError::Error(_)) {
-                    // An error reply may also depend on unacknowledged writes, so it must wait for them.
-                    self.batch.clear();
-                    self.submit_batch(before)?;
-                }
-                return Err(stop);
-            }
-            let Err(error) = self.submit_batch(before) else {
-                return Ok(TxnOutcome::Submitted);
-            };
-            self.out.bytes.truncate(before);
-            self.events.truncate(events);
-            if error.code != Code::ConditionFailed {
-                return Err(error.into());
-            }
-            if error
-                .index
-                .is_some_and(|index| (index as usize) < mandatory)
-            {
-                return Ok(TxnOutcome::Aborted);
-            }
-        }
-        Err(Error::overloaded("too many write conflicts", 1).into())
-    }
-
-    fn submit_batch(&mut self, reply_at: usize) -> Result<(), Error> {
-        let ticket = self.service.submit(&mut self.batch, self.durability)?;
-        if let Some(commit) = ticket.commit() {
-            self.write_version(commit.last);
-        }
-        self.note_ticket(ticket, reply_at, self.replies);
-        self.wake_blocked();
-        Ok(())
-    }
-
-    /// Wakes clients blocked on the keys just written. The changefeed also does, but only once the write is on disk.
-    pub(crate) fn wake_blocked(&mut self) {
-        if !self.awaited.is_empty() {
-            self.service.wake(&std::mem::take(&mut self.awaited));
-        }
-    }
-
-    /// Writes `version` as the reply if the command called [`Context::answer_version`].
-    pub(crate) fn write_version(&mut self, version: SeqNo) {
-        if self.answer_version {
-            self.out.int(i64::try_from(version.0).unwrap_or(i64::MAX));
-        }
-    }
-
-    /// Adds conditions that the watched keys are unchanged.
-    pub(crate) fn require(&mut self, watched: &[Watched]) -> CommandResult {
-        for w in watched {
-            let condition = w
-                .version
-                .map_or(Condition::Absent, Condition::VersionEquals);
-            self.batch.require(&w.ns, &w.key, condition)?;
-        }
-        Ok(())
-    }
-
-    /// Ends a transaction: moves its write set into the batch.
-    pub(crate) fn collect(&mut self) -> CommandResult {
-        let mut overlay = self.overlay.take().unwrap_or_default();
-        // Subkeys go first: a reader that sees the metadata before the batch is published must also see the subkeys.
-        overlay.spaces.sort_by_key(|space| !space.place.is_system());
-        for space in overlay.spaces.iter().filter(|space| space.is_emptied) {
-            self.batch.delete_range(&space.place, &[], None)?;
-        }
-        let mut limit = match planted::is(Bug::HalfTransaction) {
-            true => 1,
-            false => usize::MAX,
-        };
-        for space in &overlay.spaces {
-            let ns = &space.place;
-            for (start, end) in &space.deleted_ranges {
-                self.batch.delete_range(ns, start, Some(end))?;
-            }
-            for (key, slot) in space.slots.iter().take(limit) {
-                match &slot.value {
-                    Some(value) if slot.is_typed => {
-                        self.batch.put_typed(ns, key, value, slot.expiry)?;
-                        if self.service.waiting_clients() > 0 {
-                            self.awaited.push((ns.name().to_owned(), key.clone()));
-                        }
-                    }
-                    Some(value) => self.batch.put(ns, key, value, slot.expiry)?,
-                    None => self.batch.delete(ns, key)?,
-                }
-            }
-            limit = limit.saturating_sub(space.slots.len());
-        }
-        Ok(())
-    }
-
-    // ---- acknowledgements -----------------------------------------------------------------------
+    // ---- scripts --------------------------------------------------------------------------------
 
     /// Counts a script's call of the command at index `row` of the command table.
     pub(crate) fn record_call(&mut self, row: u16, ended: CallOutcome) {
@@ -922,82 +689,15 @@ impl Context {
         text.clone_into(&mut self.errors.last);
     }
 
-    fn note_ticket(&mut self, ticket: Ticket, reply_at: usize, replies: u64) {
-        if let (Some(wrote), Some(commit)) = (&self.wrote, ticket.commit()) {
-            wrote.record(commit);
-        }
-        if ticket.is_acked() {
-            // Acknowledgements are in order, so all earlier writes are acknowledged too.
-            self.take_ticket();
-            return;
-        }
-        if self.ticket.is_none() {
-            self.unacked = (reply_at, replies);
-        }
-        self.last = ticket.commit().map_or(SeqNo::ZERO, |commit| commit.last);
-        self.ticket = Some(ticket);
-    }
-
-    /// Takes the ticket that the buffered replies wait for.
-    pub fn take_ticket(&mut self) -> Option<Ticket> {
-        self.last = SeqNo::ZERO;
-        self.ticket.take()
-    }
-
-    /// Whether all of the client's writes are acknowledged.
-    #[inline]
-    pub fn is_acked(&self) -> bool {
-        self.ticket.is_none()
-    }
-
-    /// Takes the queued events. Call only after their writes are acknowledged.
-    pub fn take_events(&mut self) -> Vec<Event> {
-        std::mem::take(&mut self.events)
-    }
-
-    /// Queues the events of commands that ran in another context, such as on the leader.
-    pub fn add_events(&mut self, events: Vec<Event>) {
-        self.events.extend(events);
-    }
-
-    /// Whether there are events.
-    #[inline]
-    pub fn has_events(&self) -> bool {
-        !self.events.is_empty()
-    }
-
-    /// Drops the queued events and the replies that depend on unacknowledged writes.
-    pub fn forget_unacked(&mut self) {
-        self.out.bytes.truncate(self.unacked.0);
-        self.events.clear();
-    }
-
-    /// Handles a WAL failure: replaces the replies that wait for the ticket with `error`.
-    pub fn ack_failed(&mut self, error: &Error) {
-        let (from, before) = self.unacked;
-        self.out.bytes.truncate(from);
-        for _ in before..self.replies {
-            self.write_failure(error);
-        }
-        self.events.clear();
-    }
-
     // ---- errors ---------------------------------------------------------------------------------
 
     /// Writes the error reply of a failed command.
     pub fn write_stop(&mut self, stop: CommandError) {
-        match stop {
-            CommandError::Error(text) => self.out.error(&text),
-            CommandError::Failed(error) => self.write_failure(&error),
-            // Callers handle these two by rerunning the command.
-            CommandError::Lock | CommandError::Hold(_) => self.out.error("ERR internal"),
-        }
+        stop.write_to(&mut self.out);
     }
 
     /// Writes a service error as an error reply.
     pub fn write_failure(&mut self, error: &Error) {
-        error.log("command failed");
-        self.out
-            .error(&format!("{} {}", error.code.resp_prefix(), error.detail));
+        write_failure(error, &mut self.out);
     }
 }

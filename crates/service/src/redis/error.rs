@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::error::Error;
+use crate::redis::reply::ReplyBuffer;
 
 /// The result of a command. On success the command has written its reply.
 pub type CommandResult = Result<(), CommandError>;
@@ -15,7 +16,7 @@ pub enum CommandError {
     Error(Cow<'static, str>),
     /// An error from the service.
     Failed(Box<Error>),
-    /// The command must be rerun with its keys latched.
+    /// The command must be rerun by the executor.
     Lock,
     /// The command must be rerun after a wait.
     Hold(Wait),
@@ -32,10 +33,38 @@ pub enum Wait {
     Ack,
     /// This node becoming up to date enough to serve reads.
     ReadBarrier,
-    /// The outcome of a forwarded request.
+    /// The end of a transaction that has priority on a key.
+    Reservation,
+    /// The outcome of a request to the executor.
     Outcome,
     /// An event that the front end defines.
     FrontEnd,
+}
+
+/// Logs a service error, and writes it as an error reply.
+pub(crate) fn write_failure(error: &Error, out: &mut ReplyBuffer) {
+    error.log("command failed");
+    out.error(&format!("{} {}", error.code.resp_prefix(), error.detail));
+}
+
+impl CommandError {
+    /// Writes the error reply.
+    pub fn write_to(&self, out: &mut ReplyBuffer) {
+        match self {
+            Self::Error(text) => out.error(text),
+            Self::Failed(error) => write_failure(error, out),
+            // Callers handle these two by rerunning the command.
+            Self::Lock | Self::Hold(_) => out.error("ERR internal"),
+        }
+    }
+
+    /// Whether this error of a pipeline concerns only its first command. Otherwise it concerns all.
+    pub fn is_for_first_command(&self) -> bool {
+        match self {
+            Self::Failed(error) => crate::txn::executor::is_caused_by_content(error),
+            _ => true,
+        }
+    }
 }
 
 impl From<Wait> for CommandError {

@@ -10,11 +10,12 @@ use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, ScanOptions};
 
 use crate::access::{Caller, Scope};
+use crate::data::system::namespace_of_rows;
 use crate::error::Result;
 use crate::redis::types::ttl_index;
 use crate::service::Core;
 use crate::store::ScopedNamespace;
-use crate::txn::{Batch, namespace_of_rows};
+use crate::store::batch::Batch;
 
 /// Maximum index entries per namespace in one pass.
 const BATCH_SIZE: usize = 5_000;
@@ -39,12 +40,7 @@ impl Core {
     /// # Errors
     /// The store cannot read or write.
     pub async fn expire_fields(&self) -> Result<bool> {
-        if self
-            .inner
-            .store
-            .node()
-            .is_some_and(|node| !node.is_leader())
-        {
+        if !self.inner.store.is_leader() {
             return Ok(false);
         }
         let core = self.clone();

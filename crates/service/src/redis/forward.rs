@@ -1,281 +1,305 @@
-//! Runs commands as optimistic transactions, and forwards them to the leader in a cluster.
+//! Sends a [`CommandRequest`] to the executor that should run it: the leader's, or else this server's.
 //!
-//! The writes of a read-modify-write command depend on its reads, and the leader has the newest data. A follower
-//! therefore forwards the whole [`CommandRequest`], with its caller. The leader executes it, commits on the condition
-//! that the read set is unchanged, and replies once a quorum has the write. A conflict causes a retry, and commits on
-//! the conflicting keys are serialized for a while ([`crate::latch`]).
+//! The leader has the newest data, and its latches put all requests for a key into one queue. A follower therefore
+//! forwards the whole request, with its caller. A request that the leader did not accept was not applied, and runs on
+//! this node, which is just as safe. A request without an answer may have been applied, and is retried only if it can
+//! be deduplicated ([`crate::dedup`]).
 //!
-//! A request that did not reach the leader was not applied, so it is executed locally, under the same conditions. That
-//! also happens if the leader's build does not accept forwarded requests. A request without a reply may have been
-//! applied, and is retried only if it can be deduplicated ([`crate::dedup`]).
-//!
-//! ```text
-//! call   := version u8 (1) | caller | flags u8 (1: transaction, 2: stale reads allowed, 4: retry) | proto u8
-//!           | db u8 | wanted events u32 | at least index varint (0: any) | n varint | n * watched
-//!           | n varint | n * command | optional request ID
-//! caller := 0 u8: unrestricted | 1 u8, name bytes, n varint, n * permission bytes
-//! watched:= namespace name bytes | namespace ID varint | key bytes | version varint, plus 1 (0: key absent)
-//! command:= n varint | n * argument bytes    (n = 0: a command that the front end runs)
-//! answer := version u8 (1) | kind u8 | kind 0: index varint | db u8 | n varint | n * end of a reply varint
-//!           | replies bytes | n varint | n * event   | kind 1: a watched key has changed
-//!           | kind 2: reply bytes, an error          | kind 3: error
-//! event  := db u8 | class u32 | name bytes | key bytes
-//! error  := code bytes | detail bytes | 6 * (number varint, plus 1; 0: none)
-//! ```
-//!
-//! *bytes* is a varint length followed by that many bytes.
+//! A blocking command waits at the leader, so that the clients of all nodes are served in one order.
 
-use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_engine::{Condition, SeqNo};
-use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_varint_u64};
-use firn_replica::planted::{self, Bug};
 use firn_replica::{Error as ReplicaError, NodeId, ReadLevel};
 
-use crate::access::Caller;
-use crate::dedup::{self, RequestId, RequestStatus, Slot};
+use crate::dedup::{self, RequestId, RequestStatus};
 use crate::error::Error;
-use crate::expiry::Expiry;
-use crate::message::Message;
-use crate::redis::args::ArgBuffer;
-use crate::redis::context::{Context, MAX_ATTEMPTS, ScriptClock, TxnOutcome, Watched};
-use crate::redis::error::{CommandError, CommandResult, Wait};
-use crate::redis::event::{Event, notify};
+use crate::forwarding::Unblock;
+use crate::redis::error::CommandError;
+use crate::redis::local::Origin;
 use crate::redis::multi::CommandList;
-use crate::redis::reply::Proto;
-use crate::redis::script::limits;
-use crate::redis::supervisor::Supervisor;
-use crate::redis::table::COMMANDS;
-use crate::service::{Core, Service};
+use crate::redis::request::{Answer, CommandRequest, CommandResponse, Delivery, Form};
+use crate::redis::wire;
+use crate::service::Service;
 use crate::store::Node;
-use crate::txn::WriteOutcome;
 
-const VERSION: u8 = 1;
 /// Interval between polls for a new leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// First byte of a forwarded `PUBLISH`, instead of the version.
-const MESSAGE: u8 = 0xff;
-const IS_TRANSACTION: u8 = 1;
-const IS_STALE: u8 = 2;
-const IS_REPEATED: u8 = 4;
+/// Interval between tries to learn the outcome of a blocking command.
+const RESOLVE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a leader that rejected version 2 of requests gets version 1.
+const OLD_LEADER_MS: u64 = 2_000;
 
-/// Commands to execute, with the client state that they depend on.
-#[derive(Clone, Debug)]
-pub struct CommandRequest {
-    /// The commands.
-    pub program: CommandList,
-    /// Whether the commands are a transaction instead of a single command.
-    pub is_transaction: bool,
-    /// Watched keys, which must be unchanged.
-    pub watched: Vec<Watched>,
-    /// The selected database.
-    pub db: usize,
-    /// A namespace to use instead of a numbered database.
-    pub namespace: Option<String>,
-    /// The RESP version of the replies.
-    pub proto: Proto,
-    /// Mask of the event classes to collect.
-    pub wanted: u32,
-    /// Log index of the client's last write, which must be applied before the commands read.
-    pub at_least: Option<u64>,
-    /// Whether stale reads are allowed.
-    pub is_stale: bool,
-    /// Whether this node has already passed a read barrier for these commands.
-    pub is_fresh: bool,
-    /// The request ID, if the request was forwarded.
-    pub once: Option<RequestId>,
-    /// Whether this is a retry, whose earlier attempt may still be running on another node.
-    pub is_retry: bool,
-}
-
-impl CommandRequest {
-    /// A request with default client state. Several commands form a transaction.
-    pub fn of(program: CommandList) -> Self {
-        let (is_transaction, watched, db) = (program.len() != 1, Vec::new(), 0);
-        Self {
-            program,
-            is_transaction,
-            watched,
-            db,
-            namespace: None,
-            proto: Proto::V2,
-            wanted: 0,
-            at_least: None,
-            is_stale: false,
-            is_fresh: false,
-            once: None,
-            is_retry: false,
-        }
-    }
-}
-
-/// The result of a [`CommandRequest`].
-#[derive(Debug)]
-pub struct CommandResponse {
-    /// Whether the commands committed, or a watched key had changed.
-    pub verdict: TxnOutcome,
-    /// The replies.
-    pub reply: Vec<u8>,
-    /// The end offset in `reply` of each reply of a transaction.
-    pub ends: Vec<usize>,
-    /// The events to publish, such as keyspace notifications.
-    pub events: Vec<Event>,
-    /// The selected database after the commands.
-    pub db: usize,
-    /// Raft log index of the write.
-    pub index: Option<u64>,
-}
-
-impl CommandResponse {
-    fn of(context: Context, ends: Vec<usize>, index: Option<u64>) -> Self {
-        Self {
-            verdict: TxnOutcome::Submitted,
-            reply: context.out.bytes,
-            ends,
-            events: context.events,
-            db: context.db,
-            index,
-        }
-    }
-
-    /// Whether the result has one reply for each command of `call`.
-    fn is_for(&self, call: &CommandRequest) -> bool {
-        let ends = &self.ends;
-        let replies = match call.is_transaction && self.verdict == TxnOutcome::Submitted {
-            true => call.program.len(),
-            false => 0,
-        };
-        ends.len() == replies
-            && ends.is_sorted()
-            && ends.last().is_none_or(|&end| end <= self.reply.len())
-    }
-
-    fn changed() -> Self {
-        Self {
-            verdict: TxnOutcome::Aborted,
-            reply: Vec::new(),
-            ends: Vec::new(),
-            events: Vec::new(),
-            db: 0,
-            index: None,
-        }
-    }
+/// A request in the hands of this node, across its tries.
+struct Tries<'a> {
+    request: &'a Arc<CommandRequest>,
+    unblock: &'a Unblock,
+    delivery: Delivery,
+    /// Set while it is unknown whether a blocking command has taken data: since when, on the monotonic clock.
+    unresolved_since: Option<Duration>,
 }
 
 impl Service {
-    /// Runs commands, locally or on the leader, and returns when their writes are acknowledged.
+    /// Runs commands, and returns when their writes are acknowledged.
     ///
     /// # Errors
     /// The error reply of a single command, or a read or write failure. The error code says if the outcome is unknown.
-    pub async fn call(&self, call: Arc<CommandRequest>) -> Result<CommandResponse, CommandError> {
-        if call.program.scripts().next().is_some() {
-            // This node's setting applies even if the leader would run the scripts.
-            self.scripts().need_enabled()?;
+    pub async fn call(
+        &self,
+        request: Arc<CommandRequest>,
+    ) -> Result<CommandResponse, CommandError> {
+        let mut response = self.execute(&request, &Unblock::default()).await?;
+        if let Some(ticket) = response.ack.take().filter(|ticket| !ticket.is_acked()) {
+            ticket.acked().await?;
         }
-        // Scans and large requests run locally, to save the leader's time and the transfer.
-        if let Some(node) = self.inner.store.node()
-            && !call.program.is_slow()
-            && call.namespace.is_none()
-            // A forwarded call carries neither command rules nor channels, and scripts check both.
-            && !(call.program.has_scripts() && self.caller().has_rules())
-            && node.can_forward()
-        {
-            let slot = self.inner.slots.take();
-            let done = self.forward(&**node, call, &slot).await;
-            slot.free();
-            return done;
-        }
-        self.execute_locally(call).await
+        Ok(response)
     }
 
-    /// Forwards a request to the leader, or executes it locally if no other node accepts it as leader.
+    /// Runs commands. Later commands see their writes, but the caller must wait for [`CommandResponse::ack`].
+    ///
+    /// # Errors
+    /// As [`Service::call`].
+    pub async fn execute(
+        &self,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
+        let prefers_leader = self.needs_read_barrier() && self.prefers_leader(request);
+        let origin = Origin {
+            prefers_leader,
+            ..Origin::default()
+        };
+        loop {
+            let answer = match prefers_leader
+                .then(|| self.inner.store.follower())
+                .flatten()
+            {
+                Some(node) => Box::pin(self.forward(&**node, request, unblock)).await,
+                None => self.execute_here(request, origin, unblock).await,
+            };
+            if let Some(response) = answer? {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Whether the leader should run a request. Scans and reads that wait for data save the leader's time by running
+    /// here. So do scripts that this node refuses to run, whatever the leader's setting.
+    fn prefers_leader(&self, request: &CommandRequest) -> bool {
+        let commands = &request.commands;
+        if commands.scripts().next().is_some() {
+            return self.scripts().need_enabled().is_ok();
+        }
+        let only_waits = request.blocking.is_some() && !commands.writes();
+        !only_waits && (commands.keys().next().is_some() || !request.watched.is_empty())
+    }
+
+    /// Tries until the request has an answer, always with the same ID.
     async fn forward(
         &self,
         node: &dyn Node,
-        call: Arc<CommandRequest>,
-        slot: &Slot<'_>,
-    ) -> Result<CommandResponse, CommandError> {
-        let knows_once = node.db().format_level() >= dedup::FORMAT_VERSION;
-        let once = knows_once.then(|| slot.call(|| self.random()));
-        let (answer, is_repeated) = self.call_leader(node, &call, once).await?;
-        if let Some(answer) = answer {
-            let answer = decode_answer(&answer);
-            if matches!(answer, Some(Ok(_) | Err(CommandError::Error(_)))) {
-                let scripts = call.program.scripts();
-                scripts.for_each(|script| self.scripts().record_completed(script));
-            }
-            match answer {
-                // The receiver is no longer the leader, or not yet.
-                Some(Err(CommandError::Failed(error))) if error.code == Code::NoLeader => {}
-                Some(Ok(answer)) if !answer.is_for(&call) => return Err(unreadable()),
-                Some(Ok(answer)) => {
-                    if answer.verdict == TxnOutcome::Submitted && answer.db != call.db {
-                        // Catch up, because this node may not know the selected database yet. Ignore errors: the
-                        // request is applied, and an error would make the client repeat it.
-                        let _ = self.read_barrier(false, answer.index).await;
-                    }
-                    return Ok(answer);
-                }
-                Some(refused) => return refused,
-                None => return Err(unreadable()),
-            }
-        }
-        // An old leader may still be running an earlier attempt.
-        let call = match is_repeated {
-            true => Arc::new(CommandRequest {
-                once,
-                is_retry: is_repeated,
-                ..CommandRequest::clone(&call)
-            }),
-            false => call,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Answer {
+        let slot = self.inner.forwarding.slots.take();
+        let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
+        let id = can_dedup.then(|| slot.call(|| self.random()));
+        let mut tries = Tries {
+            request,
+            unblock,
+            delivery: Delivery {
+                id,
+                ..Delivery::default()
+            },
+            unresolved_since: None,
         };
-        self.execute_locally(call).await
+        let answer = loop {
+            let answer = self.try_once(node, &mut tries).await;
+            let is_open = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
+            // An idle client outlasts an outage, as long as a cached reply would.
+            let limit = request
+                .blocking
+                .filter(|_| !unblock.is_set())
+                .map(|blocking| blocking.limit);
+            let max_wait = limit
+                .unwrap_or_default()
+                .min(Duration::from_millis(dedup::REPLY_TTL_MS / 2));
+            match tries.unresolved_since.filter(|_| is_open) {
+                Some(since)
+                    if self.clock().monotonic() > since + max_wait.max(node.request_timeout()) =>
+                {
+                    let detail = "the leader failed while this command waited for data, and no other took over";
+                    break Err(Error::new(Code::OutcomeUnknown, detail).into());
+                }
+                Some(_) => tokio::time::sleep(RESOLVE_INTERVAL).await,
+                None if matches!(answer, Ok(None)) && tries.delivery.is_retry => {}
+                None => break answer,
+            }
+        };
+        slot.free();
+        if let Ok(Some(response)) = &answer
+            && !response.is_aborted
+            && response.db != request.db
+        {
+            // Catch up, because this node may not know the selected database yet. Ignore errors: the request is
+            // applied, and an error would make the client repeat it.
+            let _ = self.read_barrier(false, response.index).await;
+        }
+        answer
     }
 
-    /// Sends a request to the leader, and retries with the next leader if the first fails without applying it. Returns
-    /// the reply and whether there was a retry. No reply means that the last attempt was not delivered.
-    async fn call_leader(
+    /// Sends the request to the leader, or runs it here if the leader does not accept it.
+    async fn try_once(&self, node: &dyn Node, tries: &mut Tries<'_>) -> Answer {
+        let (request, forwarding) = (tries.request, &self.inner.forwarding);
+        let now_ms = self.clock().monotonic().as_millis() as u64;
+        if !tries.delivery.is_retry {
+            tries.delivery.is_version_1 =
+                now_ms < forwarding.old_leader_until_ms.load(Ordering::Relaxed);
+        }
+        let is_version_1 = tries.delivery.is_version_1;
+        let sent = match is_version_1 {
+            true => self.for_old_leader(request),
+            false => Some(Arc::clone(request)),
+        };
+        let permit = request
+            .may_wait()
+            .then(|| forwarding.remote_waits.try_acquire().ok());
+        let can_wait = permit
+            .as_ref()
+            .is_none_or(|permit| permit.is_some() && tries.delivery.id.is_some());
+        if let Some(sent) = sent.as_ref().filter(|_| can_wait)
+            && let Some(bytes) = self.ask_leader(node, sent, tries).await?
+        {
+            let unreadable =
+                || Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply");
+            let (version, answer) = wire::decode_answer(&bytes).ok_or_else(unreadable)?;
+            match answer {
+                // The receiver is not the leader, or cannot decode the request. It has applied nothing.
+                Err(CommandError::Failed(error)) if error.code == Code::NoLeader => {
+                    if version == 1 && !is_version_1 && !tries.delivery.is_retry {
+                        forwarding
+                            .old_leader_until_ms
+                            .store(now_ms + OLD_LEADER_MS, Ordering::Relaxed);
+                        return Ok(None);
+                    }
+                }
+                Ok(Some(response)) if !response.is_for(sent) => return Err(unreadable().into()),
+                answer => {
+                    self.record_completed_scripts(sent, &answer);
+                    return as_answer_to(request, sent, answer);
+                }
+            }
+        }
+        // An old leader may still be running an earlier try, and its cached reply must fit this one. A blocking command
+        // that waits here takes its data with a write that can be lost like a forwarded request.
+        let delivery =
+            Some(tries.delivery).filter(|delivery| delivery.is_retry || request.blocking.is_some());
+        let origin = Origin {
+            delivery,
+            max_wait: None,
+            prefers_leader: true,
+        };
+        let sent = sent.as_ref().unwrap_or(request);
+        let answer = self.execute_here(sent, origin, tries.unblock).await;
+        let is_unknown = matches!(&answer, Err(CommandError::Failed(error)) if error.code == Code::OutcomeUnknown);
+        if is_unknown && request.blocking.is_some() && tries.delivery.id.is_some() {
+            tries.delivery.is_retry = true;
+            tries
+                .unresolved_since
+                .get_or_insert(self.clock().monotonic());
+        }
+        as_answer_to(request, sent, answer)
+    }
+
+    /// The part of a request that version 1 of the wire format can express: of a pipeline, the first command.
+    fn for_old_leader(&self, request: &Arc<CommandRequest>) -> Option<Arc<CommandRequest>> {
+        let needs_rules = request.commands.scripts().next().is_some() && self.caller().has_rules();
+        if needs_rules || request.namespace.is_some() || request.blocking.is_some() {
+            return None;
+        }
+        let Some((row, args)) = request
+            .commands
+            .rows()
+            .next()
+            .filter(|_| request.form == Form::Pipeline)
+        else {
+            return Some(Arc::clone(request));
+        };
+        Some(Arc::new(CommandRequest {
+            commands: CommandList::of(row, args),
+            form: Form::Single,
+            ..CommandRequest::clone(request)
+        }))
+    }
+
+    fn record_completed_scripts(&self, request: &CommandRequest, answer: &Answer) {
+        let ran = match answer {
+            Ok(Some(response)) if request.form == Form::Pipeline => response.ends.len(),
+            Err(CommandError::Error(_)) if request.form == Form::Pipeline => 1,
+            Ok(Some(_)) | Err(CommandError::Error(_)) => request.commands.len(),
+            _ => 0,
+        };
+        request
+            .commands
+            .scripts_among(ran)
+            .for_each(|script| self.scripts().record_completed(script));
+    }
+
+    /// Sends a request to the leader, and to the next leader if the first fails without applying it. `None` means that
+    /// the last try was not delivered.
+    async fn ask_leader(
         &self,
         node: &dyn Node,
-        call: &CommandRequest,
-        once: Option<RequestId>,
-    ) -> Result<(Option<Bytes>, bool), Error> {
-        let mut is_repeated = false;
+        request: &CommandRequest,
+        tries: &mut Tries<'_>,
+    ) -> Result<Option<Bytes>, Error> {
         loop {
-            let mut request = encode_call(self.caller(), call, is_repeated);
-            let status = node.status();
-            if let Some(once) = &once {
-                once.encode(&mut request);
-            }
-            let called = node.forward(request.into()).await;
-            let (Err(ReplicaError::Unknown(_)), Some(once)) = (&called, once) else {
-                return Ok((called?, is_repeated));
+            let leader = node.status().leader;
+            let mut call =
+                node.forward(wire::encode_request(self.caller(), request, tries.delivery).into());
+            let called = match tries.delivery.id.filter(|_| request.may_wait()) {
+                None => call.await,
+                Some(id) => tokio::select! {
+                    biased;
+                    called = &mut call => called,
+                    // If the message is lost, the leader ends the wait by itself.
+                    () = tries.unblock.wait() => {
+                        let unblock = node.forward(wire::encode_unblock(id).into());
+                        tokio::join!(biased; call, unblock).0
+                    }
+                },
             };
+            let (Err(ReplicaError::Unknown(_)), Some(id)) = (&called, tries.delivery.id) else {
+                return Ok(called?);
+            };
+            tries.delivery.is_retry = true;
+            if request.may_wait() {
+                // The leader may be alive, so ask again. The retry learns the outcome, or prevents a later one.
+                tries
+                    .unresolved_since
+                    .get_or_insert(self.clock().monotonic());
+                return Ok(called?);
+            }
             // If the leader changed in the meantime, the receiver of the request is unknown.
-            let callee = status.leader.filter(|id| node.status().leader == Some(*id));
-            let found = match callee {
-                Some(callee) => self.recover_reply(node, callee, &once).await,
+            let found = match leader.filter(|id| node.status().leader == Some(*id)) {
+                Some(receiver) => self.recover_reply(node, receiver, &id).await,
                 None => None,
             };
             match found {
-                Some(Some(answer)) => return Ok((Some(answer), true)),
-                Some(None) => {
-                    self.need_safe_retry(call)?;
-                    is_repeated = true;
-                }
-                None => return Ok((called?, true)),
+                Some(Some(answer)) => return Ok(Some(answer)),
+                Some(None) => self.need_safe_retry(request)?,
+                None => return Ok(called?),
             }
         }
     }
 
     /// Refuses to retry a script that was running when its leader failed, unless it completed before. The script may
     /// have caused the failure, and retries would then stop one node after the other.
-    fn need_safe_retry(&self, call: &CommandRequest) -> Result<(), Error> {
-        let mut scripts = call.program.scripts();
+    fn need_safe_retry(&self, request: &CommandRequest) -> Result<(), Error> {
+        let mut scripts = request.commands.scripts();
         if scripts.all(|script| self.scripts().has_completed(script)) {
             return Ok(());
         }
@@ -290,19 +314,24 @@ impl Service {
     async fn recover_reply(
         &self,
         node: &dyn Node,
-        callee: NodeId,
-        once: &RequestId,
+        receiver: NodeId,
+        id: &RequestId,
     ) -> Option<Option<Bytes>> {
         let begun = self.clock().monotonic();
         while self.clock().monotonic().saturating_sub(begun) < node.request_timeout() {
             // Once a new leader is established, no further entry of the old leader can commit.
             let barrier = node.read_barrier(ReadLevel::Linearizable).await;
-            if barrier.is_ok() && node.status().leader.is_some_and(|id| id != callee) {
-                let Some(place) = self.system_place(dedup::REPLY_NAMESPACE) else {
+            if barrier.is_ok()
+                && node
+                    .status()
+                    .leader
+                    .is_some_and(|leader| leader != receiver)
+            {
+                let Some(replies) = self.system_place(dedup::REPLY_NAMESPACE).ok()? else {
                     return Some(None);
                 };
-                let entry = self.row(&place, &once.key()).ok()?;
-                return match entry.as_ref().map(|entry| once.status(&entry.value)) {
+                let entry = self.row(&replies, &id.key()).ok()?;
+                return match entry.as_ref().map(|entry| id.status(&entry.value)) {
                     // The request may have been applied, but its reply is not available.
                     Some(RequestStatus::Applied([]) | RequestStatus::Superseded) => None,
                     Some(RequestStatus::Applied(answer)) => {
@@ -315,663 +344,15 @@ impl Service {
         }
         None
     }
-
-    /// Returns the condition that the request's slot is unchanged or, as `Err`, the result of a duplicate request.
-    fn check_duplicate(
-        &self,
-        once: &RequestId,
-    ) -> Result<Condition, Result<CommandResponse, CommandError>> {
-        let unknown = |why| Err(Error::new(Code::OutcomeUnknown, why).into());
-        let Some(place) = self.system_place(dedup::REPLY_NAMESPACE) else {
-            return Ok(Condition::Absent);
-        };
-        let entry = self.row(&place, &once.key());
-        let Some(entry) = entry.map_err(|error| Err(error.into()))? else {
-            return Ok(Condition::Absent);
-        };
-        match once.status(&entry.value) {
-            RequestStatus::NotApplied => Ok(Condition::VersionEquals(entry.version)),
-            RequestStatus::Applied(answer) => {
-                let lost = || unknown("the request was applied, but its reply is lost");
-                Err(decode_answer(answer).unwrap_or_else(lost))
-            }
-            RequestStatus::Superseded => Err(unknown(
-                "the forwarding node no longer waits for this request",
-            )),
-        }
-    }
-
-    /// Adds the reply to the batch, in case the forwarding node does not receive it. An error is stored as an empty
-    /// reply.
-    async fn cache_reply(
-        &self,
-        (once, slot): (&RequestId, Condition),
-        context: &mut Context,
-        ends: &[usize],
-        is_error: bool,
-    ) -> Result<(), CommandError> {
-        let place = self.agree_on_system_place(dedup::REPLY_NAMESPACE).await?;
-        let answer = match context.answers_version() || is_error {
-            // No reply to cache: it is an error, or contains the version of this write, which is not known yet.
-            true => Vec::new(),
-            false => encode_answer(&Ok(CommandResponse {
-                verdict: TxnOutcome::Submitted,
-                reply: context.out.bytes.clone(),
-                ends: ends.to_vec(),
-                // Do not store `MONITOR` events with the cached reply.
-                events: {
-                    let events = context.events.iter();
-                    let events = events.filter(|event| event.class != notify::COMMAND);
-                    events.cloned().collect()
-                },
-                db: context.db,
-                index: None,
-            })),
-        };
-        let value = once.value(&answer);
-        context.batch.require(&place, &once.key(), slot)?;
-        let expiry = Expiry::after(dedup::REPLY_TTL_MS, self.time_ms());
-        let row = (&place, once.key());
-        Ok(context.batch.put(row.0, &row.1, &value, Some(expiry))?)
-    }
-
-    /// Executes the commands once, on the blocking pool if necessary.
-    async fn attempt(
-        &self,
-        call: &Arc<CommandRequest>,
-        is_retry: bool,
-        moment: Option<ScriptClock>,
-    ) -> Result<(Context, Vec<usize>, CommandResult), CommandError> {
-        let forgets = is_retry && planted::is(Bug::DroppedCondition);
-        let run = move |service: Service, call: &CommandRequest, on_thread: bool, supervisor| {
-            let mut context = Context::new(service, &COMMANDS);
-            context.may_block = on_thread;
-            context.out.proto = call.proto;
-            context.notify_flags = call.wanted;
-            context.skips_read_set = forgets;
-            context.moment = moment;
-            context.supervisor = supervisor;
-            let mut ends = Vec::new();
-            let chosen = match &call.namespace {
-                Some(name) => context.select_namespace(name),
-                None if context.select(call.db) => Ok(()),
-                None => Err(Error::new(Code::NamespaceNotFound, "the database was dropped").into()),
-            };
-            let done = chosen.and_then(|()| context.attempt(|s| run_once(call, s, &mut ends)));
-            (context, ends, done)
-        };
-        if !call.program.is_slow() && self.reads_are_cheap() {
-            let tried = run(self.clone(), call, false, None);
-            if !matches!(tried.2, Err(CommandError::Hold(Wait::BlockingPool))) {
-                return Ok(tried);
-            }
-        }
-        let (service, call) = (self.clone(), Arc::clone(call));
-        if call.program.scripts().next().is_none() {
-            return Ok(self
-                .blocking(move || Ok(run(service, &call, true, None)))
-                .await?);
-        }
-        let permit = self.scripts().blocking_permit().await?;
-        let supervisor = Arc::new(Supervisor::default());
-        let shared = Arc::clone(&supervisor);
-        let job = self.blocking(move || {
-            let _permit = permit;
-            Ok(run(service, &call, true, Some(shared)))
-        });
-        tokio::select! {
-            biased;
-            done = job => Ok(done?),
-            reply = supervisor.until_stuck() => {
-                let user = self.caller().name();
-                tracing::error!(user, "a script cannot be stopped and keeps a CPU busy; restart the server to end it");
-                Err(reply)
-            }
-        }
-    }
-
-    async fn execute_locally(
-        &self,
-        call: Arc<CommandRequest>,
-    ) -> Result<CommandResponse, CommandError> {
-        let stripes = call.program.stripes(&call.watched);
-        let is_own = !self.is_node();
-        let (mut at_least, mut is_fresh) =
-            (call.at_least, is_own || call.is_stale || call.is_fresh);
-        if call.program.scans() && !is_fresh {
-            self.read_barrier(false, at_least).await?;
-            is_fresh = true;
-        }
-        let mut held = None;
-        // The sender retries after this timeout, so give up well before it.
-        let timeout = self.inner.store.node().map(|node| node.request_timeout());
-        let begun = self.clock().monotonic();
-        let is_late = || {
-            let passed = self.clock().monotonic().saturating_sub(begun);
-            timeout.is_some_and(|timeout| passed >= timeout / 2)
-        };
-        let mut moment = None;
-        for tries in 0..MAX_ATTEMPTS {
-            if held.is_none() && self.is_hot(stripes) {
-                held = Some(self.hold(stripes).await);
-            }
-            if is_late() {
-                let detail = "timed out waiting for contended keys; the commands were not applied";
-                return Err(Error::overloaded(detail, 100).into());
-            }
-            if at_least.is_some_and(|index| !self.has_applied(index)) {
-                self.read_barrier(true, at_least).await?;
-            }
-            let slot = match call.once.as_ref().map(|once| self.check_duplicate(once)) {
-                Some(Err(answer)) => return answer,
-                Some(Ok(slot)) => slot,
-                None => Condition::Absent,
-            };
-            let (mut context, ends, done) = self.attempt(&call, tries > 0, moment).await?;
-            moment = context.moment;
-            let (reads, writes) = (context.batch.conditions(), !context.batch.is_empty());
-            // A single read needs no validation: a read barrier is enough.
-            let is_simple = call.watched.is_empty() && reads <= 1 && !context.reads_rows;
-            let only_reads = !is_own && !writes && is_simple;
-            if matches!(&done, Err(CommandError::Error(text)) if limits::is_final(text)) {
-                // Running it again on newer data would only double its time.
-                return done.map(|()| CommandResponse::changed());
-            }
-            let is_final = done.is_err() || only_reads;
-            if is_final && !is_fresh && (reads > 0 || done.is_err() || call.program.is_read()) {
-                self.read_barrier(false, at_least).await?;
-                is_fresh = true;
-                continue;
-            }
-            if is_own && done.is_err() {
-                // An error reply may also depend on unacknowledged writes, so wait for them.
-                context.batch.clear();
-                let ticket = self.submit(&mut context.batch, context.durability)?;
-                ticket.acked().await?;
-            }
-            let once = call.once.as_ref().filter(|_| writes || call.is_retry);
-            if is_final && once.is_none() {
-                done?;
-                return Ok(CommandResponse::of(context, ends, None));
-            }
-            if done.is_err() {
-                context.batch.clear();
-            }
-            if let Some(once) = once {
-                self.cache_reply((once, slot), &mut context, &ends, done.is_err())
-                    .await?;
-            }
-            let placed = match self.submit(&mut context.batch, context.durability) {
-                Ok(ticket) => {
-                    if is_own {
-                        context.wake_blocked();
-                    }
-                    ticket.acked().await?
-                }
-                // A standalone server checks conditions on submission.
-                Err(error) if error.code == Code::ConditionFailed => WriteOutcome {
-                    index: 0,
-                    commit: Err(error),
-                },
-                Err(error) => return Err(error.into()),
-            };
-            match placed.commit {
-                Ok(commit) => {
-                    self.note_round(stripes, false);
-                    // The cached reply is the last write of the batch.
-                    let kept = u64::from(once.is_some());
-                    done?;
-                    context.write_version(SeqNo(commit.last.0 - kept));
-                    return Ok(CommandResponse::of(context, ends, Some(placed.index)));
-                }
-                Err(error) if error.code == Code::ConditionFailed => {
-                    let watched_keys = call.watched.len();
-                    if error
-                        .index
-                        .is_some_and(|index| (index as usize) < watched_keys)
-                    {
-                        return Ok(CommandResponse::changed());
-                    }
-                    self.note_round(stripes, true);
-                    at_least = at_least.max(Some(placed.index));
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Err(Error::overloaded("too many write conflicts", 1).into())
-    }
 }
 
-fn unreadable() -> CommandError {
-    Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply").into()
-}
-
-fn run_once(call: &CommandRequest, context: &mut Context, ends: &mut Vec<usize>) -> CommandResult {
-    if call.is_transaction {
-        return call.program.run_once(context, &call.watched, ends);
-    }
-    match call.program.commands().next() {
-        Some((Some(command), args)) => context.run(command.run, command, args),
-        _ => Ok(()),
-    }
-}
-
-impl Core {
-    /// Starts serving the requests that other nodes forward to this node when it is the leader.
-    pub fn serve_forwarded(&self) {
-        self.set_forward_handler(
-            |core, request| async move { core.handle_forwarded(&request).await },
-        );
-    }
-
-    /// Broadcasts a message that a local client has published to the other nodes.
-    pub fn broadcast_message(&self, message: Message<'_>) {
-        if let Some(node) = self.inner.store.node() {
-            let mut told = vec![MESSAGE];
-            put_bytes(&mut told, message.channel);
-            put_bytes(&mut told, message.text);
-            put_u8(&mut told, u8::from(message.is_sharded));
-            node.broadcast(&told.into());
-        }
-    }
-
-    /// Publishes a message to the subscribers on all nodes.
-    pub(crate) fn publish(&self, message: Message<'_>) {
-        if let Some(take) = self.inner.listener.get() {
-            take(message);
-        }
-        self.broadcast_message(message);
-    }
-
-    /// Registers the callback for messages that are published on other nodes. Only the first registration takes effect.
-    pub fn on_message(&self, take: impl Fn(Message<'_>) + Send + Sync + 'static) {
-        let _ = self.inner.listener.set(Box::new(take));
-    }
-
-    fn take_message(&self, told: &[u8]) -> Option<()> {
-        let mut r = Reader::new(told);
-        self.inner.listener.get()?(Message {
-            channel: r.bytes()?,
-            text: r.bytes()?,
-            // Older builds have no sharded messages and omit this byte.
-            is_sharded: r.u8() == Some(1),
-        });
-        Some(())
-    }
-
-    /// Handles a request that another node forwarded.
-    async fn handle_forwarded(&self, request: &[u8]) -> Vec<u8> {
-        if let Some((&MESSAGE, told)) = request.split_first() {
-            // A broadcast gets no reply.
-            let _ = self.take_message(told);
-            return Vec::new();
-        }
-        let Some((mut caller, call)) = decode_call(self, request) else {
-            let detail = "cannot decode the forwarded request: its sender runs another build";
-            return encode_answer(&Err(Error::new(Code::NoLeader, detail).into()));
-        };
-        if planted::is(Bug::ForgottenCaller) {
-            caller = Caller::UNRESTRICTED;
-        }
-        let node = self.inner.store.node();
-        let answer = match call {
-            _ if !node.is_some_and(|node| node.is_leader()) => {
-                Err(Error::new(Code::NoLeader, "this node is not the leader").into())
-            }
-            // The namespace of a watched key was dropped or recreated.
-            None => Ok(CommandResponse::changed()),
-            Some(call) => self.serve(caller).execute_locally(Arc::new(call)).await,
-        };
-        encode_answer(&answer)
-    }
-}
-
-fn encode_call(caller: &Caller, call: &CommandRequest, is_repeated: bool) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    caller.encode(&mut out);
-    let flags = [
-        (call.is_transaction, IS_TRANSACTION),
-        (call.is_stale, IS_STALE),
-        (is_repeated, IS_REPEATED),
-    ];
-    let flags = flags.iter().filter(|(is_set, _)| *is_set);
-    put_u8(&mut out, flags.fold(0, |all, (_, flag)| all | flag));
-    put_u8(&mut out, if call.proto == Proto::V3 { 3 } else { 2 });
-    put_u8(&mut out, call.db as u8);
-    put_u32(&mut out, call.wanted);
-    put_varint_u64(&mut out, call.at_least.unwrap_or(0));
-    put_varint_u64(&mut out, call.watched.len() as u64);
-    for watched in &call.watched {
-        put_bytes(&mut out, watched.ns.name().as_bytes());
-        put_varint_u64(&mut out, u64::from(watched.ns.id()));
-        put_bytes(&mut out, &watched.key);
-        put_varint_u64(&mut out, watched.version.map_or(0, |version| version.0 + 1));
-    }
-    put_varint_u64(&mut out, call.program.len() as u64);
-    for (command, args) in call.program.commands() {
-        let args = if command.is_some() {
-            args
-        } else {
-            args.from(usize::MAX)
-        };
-        put_varint_u64(&mut out, args.len() as u64);
-        args.iter().for_each(|arg| put_bytes(&mut out, arg));
-    }
-    out
-}
-
-/// Returns `None` for malformed input. The call is `None` if the namespace of a watched key was dropped or recreated,
-/// which counts as a change of the key.
-fn decode_call(core: &Core, bytes: &[u8]) -> Option<(Caller, Option<CommandRequest>)> {
-    let mut r = Reader::new(bytes);
-    if r.u8()? != VERSION {
-        return None;
-    }
-    let caller = Caller::decode(&mut r)?;
-    let service = core.serve(caller.clone());
-    let flags = r.u8()?;
-    let proto = if r.u8()? == 3 { Proto::V3 } else { Proto::V2 };
-    let (db, wanted, at_least) = (usize::from(r.u8()?), r.u32()?, r.varint_u64()?);
-    let (mut watched, mut is_same) = (Vec::new(), true);
-    for _ in 0..r.varint_u64()? {
-        let (name, id) = (std::str::from_utf8(r.bytes()?).ok()?, r.varint_u64()?);
-        let (key, version) = (r.bytes()?.to_vec(), r.varint_u64()?);
-        match service.scoped_namespace(name) {
-            Ok(ns) if u64::from(ns.id()) == id => watched.push(Watched {
-                ns,
-                key,
-                version: version.checked_sub(1).map(SeqNo),
-                touched: false,
-            }),
-            _ => is_same = false,
-        }
-    }
-    let mut program = CommandList::default();
-    for _ in 0..r.varint_u64()? {
-        let mut joined = ArgBuffer::default();
-        for _ in 0..r.varint_u64()? {
-            joined.push(r.bytes()?);
-        }
-        let args = joined.args();
-        let row = match args.is_empty() {
-            true => u16::MAX,
-            false => COMMANDS.row_of(args)?,
-        };
-        program.push(row, args);
-    }
-    let call = CommandRequest {
-        program,
-        is_transaction: flags & IS_TRANSACTION != 0,
-        watched,
-        db,
-        namespace: None,
-        proto,
-        wanted,
-        at_least: Some(at_least).filter(|&index| index > 0),
-        is_stale: flags & IS_STALE != 0,
-        is_fresh: false,
-        once: match r.is_empty() {
-            true => None,
-            false => Some(RequestId::decode(&mut r)?),
-        },
-        is_retry: flags & IS_REPEATED != 0,
-    };
-    r.is_empty().then_some((caller, is_same.then_some(call)))
-}
-
-fn encode_answer(answer: &Result<CommandResponse, CommandError>) -> Vec<u8> {
-    let mut out = vec![VERSION];
+/// Converts the answer to the first command of a pipeline, which was `sent` alone, to an answer to the pipeline.
+fn as_answer_to(request: &CommandRequest, sent: &CommandRequest, answer: Answer) -> Answer {
     match answer {
-        Ok(answer) if answer.verdict == TxnOutcome::Aborted => put_u8(&mut out, 1),
-        Ok(answer) => {
-            put_u8(&mut out, 0);
-            put_varint_u64(&mut out, answer.index.unwrap_or(0));
-            put_u8(&mut out, answer.db as u8);
-            put_varint_u64(&mut out, answer.ends.len() as u64);
-            for &end in &answer.ends {
-                put_varint_u64(&mut out, end as u64);
-            }
-            put_bytes(&mut out, &answer.reply);
-            put_varint_u64(&mut out, answer.events.len() as u64);
-            for event in &answer.events {
-                put_u8(&mut out, event.db as u8);
-                put_u32(&mut out, event.class);
-                put_bytes(&mut out, event.name.as_bytes());
-                put_bytes(&mut out, &event.key);
-            }
-        }
-        Err(CommandError::Error(text)) => {
-            put_u8(&mut out, 2);
-            put_bytes(&mut out, text.as_bytes());
-        }
-        Err(CommandError::Failed(error)) => encode_error(&mut out, error),
-        Err(CommandError::Lock | CommandError::Hold(_)) => {
-            let detail = "the commands did not complete";
-            encode_error(&mut out, &Error::new(Code::Internal, detail));
-        }
-    }
-    out
-}
-
-fn numbers(error: &Error) -> [Option<u64>; 6] {
-    [
-        error.limit,
-        error.actual,
-        error.version,
-        error.index.map(u64::from),
-        error.oldest_version,
-        error.retry_after_ms,
-    ]
-}
-
-fn encode_error(out: &mut Vec<u8>, error: &Error) {
-    put_u8(out, 3);
-    put_bytes(out, error.code.name().as_bytes());
-    put_bytes(out, error.detail.as_bytes());
-    for number in numbers(error) {
-        put_varint_u64(out, number.map_or(0, |number| number.saturating_add(1)));
-    }
-}
-
-fn decode_answer(bytes: &[u8]) -> Option<Result<CommandResponse, CommandError>> {
-    let mut r = Reader::new(bytes);
-    if r.u8()? != VERSION {
-        return None;
-    }
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let answer = match r.u8()? {
-        0 => {
-            let (index, db) = (r.varint_u64()?, usize::from(r.u8()?));
-            let ends = (0..r.varint_u64()?).map(|_| usize::try_from(r.varint_u64()?).ok());
-            let ends = ends.collect::<Option<Vec<_>>>()?;
-            let reply = r.bytes()?.to_vec();
-            let mut events = Vec::new();
-            for _ in 0..r.varint_u64()? {
-                let (db, class) = (usize::from(r.u8()?), r.u32()?);
-                let (name, key) = (Cow::Owned(text(r.bytes()?)), r.bytes()?.to_vec());
-                events.push(Event {
-                    db,
-                    class,
-                    name,
-                    key,
-                });
-            }
-            Ok(CommandResponse {
-                verdict: TxnOutcome::Submitted,
-                reply,
-                ends,
-                events,
-                db,
-                index: Some(index).filter(|&index| index > 0),
-            })
-        }
-        1 => Ok(CommandResponse::changed()),
-        2 => Err(CommandError::Error(Cow::Owned(text(r.bytes()?)))),
-        3 => {
-            let code = Code::from_name(&text(r.bytes()?)).unwrap_or(Code::Internal);
-            let detail = text(r.bytes()?);
-            let mut next = || r.varint_u64().map(|number| number.checked_sub(1));
-            let (limit, actual, version) = (next()?, next()?, next()?);
-            let (index, oldest_version, retry_after_ms) = (next()?, next()?, next()?);
-            Err(CommandError::from(Error {
-                limit,
-                actual,
-                version,
-                index: index.and_then(|index| u32::try_from(index).ok()),
-                oldest_version,
-                retry_after_ms,
-                ..Error::new(code, detail)
-            }))
-        }
-        _ => return None,
-    };
-    r.is_empty().then_some(answer)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use firn_api::limits::Limits;
-    use firn_engine::{Db, Durability};
-    use firn_io::clock::ManualClock;
-    use firn_io::exec::ThreadPool;
-    use firn_io::fs::mem::MemFs;
-    use firn_io::rng::SeededEntropy;
-
-    use super::*;
-    use crate::access::{Grant, Right, Settings};
-    use crate::service::Parts;
-
-    fn core() -> Core {
-        let env = firn_io::Env {
-            fs: Arc::new(MemFs::new()),
-            clock: Arc::new(ManualClock::new(1_700_000_000_000)),
-            entropy: Arc::new(SeededEntropy::new(1)),
-            exec: Arc::new(ThreadPool::new(2)),
-        };
-        let parts = Parts {
-            clock: Arc::clone(&env.clock),
-            fs: Arc::clone(&env.fs),
-            exec: Arc::clone(&env.exec),
-            limits: Limits::default(),
-            durability: Durability::Sync,
-            write_delay: Duration::from_secs(1),
-            checkpoint_dir: "/checkpoints".into(),
-            access: Settings::default(),
-            entropy: Arc::clone(&env.entropy),
-        };
-        let db = Db::open_with(env, "/db", firn_engine::Options::default()).unwrap();
-        Core::new(db, parts)
-    }
-
-    fn call(commands: &[&[&str]]) -> CommandRequest {
-        let mut program = CommandList::default();
-        for words in commands {
-            program.add(words).unwrap();
-        }
-        CommandRequest::of(program)
-    }
-
-    async fn replies(service: &Service, call: CommandRequest) -> String {
-        match service.call(Arc::new(call)).await {
-            Ok(answer) => String::from_utf8(answer.reply).unwrap(),
-            Err(stop) => format!("{stop:?}"),
-        }
-    }
-
-    #[tokio::test]
-    async fn commands_are_done_alone_and_together() {
-        let service = core().serve(Caller::UNRESTRICTED);
-        let incr = || call(&[&["incr", "n"]]);
-        assert_eq!(replies(&service, incr()).await, ":1\r\n");
-        let both = call(&[&["incr", "n"], &["append", "n", "x"], &["incr", "n"]]);
-        let told = replies(&service, both).await;
-        assert!(told.starts_with(":2\r\n:2\r\n-ERR value is not"), "{told}");
-        let told = replies(&service, incr()).await;
-        assert!(told.contains("not an integer"), "{told}");
-        let mut old = call(&[&["set", "n", "9"]]);
-        old.is_transaction = true;
-        old.watched.push(Watched {
-            ns: service.default_place(),
-            key: b"n".to_vec(),
-            version: None,
-            touched: false,
-        });
-        let answer = service.call(Arc::new(old)).await.unwrap();
-        assert_eq!(answer.verdict, TxnOutcome::Aborted);
-        assert!(CommandList::default().add(&["incr"]).is_err());
-        assert!(CommandList::default().add(&["nothing", "n"]).is_err());
-    }
-
-    #[tokio::test]
-    async fn a_call_is_the_same_at_the_other_end() {
-        let core = core();
-        let grants = vec![Grant::parse("write:default/a%20b").unwrap()];
-        let caller = Caller::of("ada", Arc::default(), grants);
-        let mut sent = call(&[&["object", "encoding", "k"], &["set", "a b", "v"]]);
-        // A placeholder for a command that the front end runs.
-        sent.program.push(u16::MAX, ArgBuffer::default().args());
-        sent.watched.push(Watched {
-            ns: core.serve(caller.clone()).default_place(),
-            key: b"w".to_vec(),
-            version: Some(SeqNo(7)),
-            touched: false,
-        });
-        (sent.db, sent.wanted, sent.at_least) = (3, 77, Some(12));
-        (sent.proto, sent.is_stale) = (Proto::V3, true);
-        let bytes = encode_call(&caller, &sent, false);
-        let (who, got) = decode_call(&core, &bytes).unwrap();
-        let got = got.unwrap();
-        assert_eq!(encode_call(&who, &got, false), bytes);
-        assert_eq!((who.name(), got.program.len(), got.db), ("ada", 3, 3));
-        assert!(who.scope("default").need(Right::Write, b"a b").is_ok());
-        assert!(who.scope("default").need(Right::Write, b"b").is_err());
-        for cut in 0..bytes.len() {
-            assert!(decode_call(&core, &bytes[..cut]).is_none(), "{cut}");
-        }
-        // The watched key's namespace no longer exists.
-        sent.watched[0].ns = core
-            .serve(Caller::UNRESTRICTED)
-            .place_or_create("db4")
-            .unwrap();
-        let bytes = encode_call(&caller, &sent, false);
-        core.engine().drop_namespace("db4").unwrap();
-        assert!(decode_call(&core, &bytes).unwrap().1.is_none());
-    }
-
-    #[test]
-    fn an_answer_is_the_same_at_the_other_end() {
-        let done = CommandResponse {
-            verdict: TxnOutcome::Submitted,
-            reply: b":1\r\n:2\r\n".to_vec(),
-            ends: vec![4, 8],
-            events: vec![Event {
-                db: 2,
-                class: 8,
-                name: Cow::Borrowed("incrby"),
-                key: b"k".to_vec(),
-            }],
-            db: 2,
-            index: Some(300),
-        };
-        let failed = Error {
-            retry_after_ms: Some(0),
-            index: Some(3),
-            ..Error::new(Code::Overloaded, "much to do")
-        };
-        for sent in [
-            Ok(done),
-            Ok(CommandResponse::changed()),
-            Err(CommandError::Error("ERR no".into())),
-            Err(failed.into()),
-        ] {
-            let bytes = Bytes::from(encode_answer(&sent));
-            let got = decode_answer(&bytes).unwrap();
-            assert_eq!(format!("{got:?}"), format!("{sent:?}"));
-            for cut in 0..bytes.len() {
-                assert!(decode_answer(&bytes.slice(..cut)).is_none(), "{cut}");
-            }
-        }
+        Ok(Some(response)) if request.form != sent.form => Ok(Some(CommandResponse {
+            ends: vec![response.reply.len()],
+            ..response
+        })),
+        answer => answer,
     }
 }

@@ -18,12 +18,13 @@ use firn_engine::{Condition, Durability, ScanOptions};
 use firn_io::codec::Reader;
 
 use crate::access::Scope;
+use crate::data::system::namespace_of_rows;
 use crate::error::Result;
 use crate::redis::types::{Collection, chunks, read_prefix, unfinished};
-use crate::redis::write_set::KeyEntry;
 use crate::service::Core;
 use crate::store::ScopedNamespace;
-use crate::txn::{Batch, namespace_of_rows};
+use crate::store::batch::Batch;
+use crate::txn::write_set::KeyEntry;
 
 /// Maximum collections deleted per batch.
 const BATCH_SIZE: usize = 1_000;
@@ -35,12 +36,7 @@ impl Core {
     /// # Errors
     /// The store cannot read or write.
     pub fn collect_garbage(&self) -> Result<usize> {
-        if self
-            .inner
-            .store
-            .node()
-            .is_some_and(|node| !node.is_leader())
-        {
+        if !self.inner.store.is_leader() {
             return Ok(0);
         }
         let mut swept = 0;

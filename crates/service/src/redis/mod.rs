@@ -1,8 +1,7 @@
 //! Semantics of the Redis commands: the data types, the replies, and atomicity.
 //!
-//! A front end parses arguments and sends replies. A [`DataCommand`] runs on a [`Context`], and the commands of one
-//! transaction form a [`CommandList`]. In a cluster, read-modify-write commands are forwarded to the leader as a
-//! [`CommandRequest`].
+//! A front end parses arguments and sends replies. A [`DataCommand`] runs on a [`Context`]. Commands that
+//! read and then write go to the executor ([`crate::txn`]) as a [`CommandRequest`], in a cluster to the leader's.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -15,8 +14,7 @@
 //! | [`spec`] | command specifications and lookup |
 //! | `scan_options` | the options of scans |
 //! | `reply_limit` | the size limit of replies to requests that repeat a name |
-//! | [`write_set`] | the write set of a transaction |
-//! | [`blocking`] | clients blocked on keys |
+//! | [`wait`], [`blocking`] | the waits of blocking commands |
 //! | `gc`, `field_expiry` | garbage collection of orphaned subkeys; deletion of expired hash fields |
 //! | `post_restore` | fix-ups after a restore from backup |
 //! | [`recent_writes`] | the versions that one client wrote |
@@ -25,7 +23,9 @@
 //! | `commands` | the commands, one module per group |
 //! | [`table`] | the command table |
 //! | [`script`] | Lua scripts |
-//! | [`multi`], [`forward`] | transactions, and forwarding to the leader |
+//! | [`multi`], [`request`] | lists of commands; requests to run them, and their results |
+//! | `job`, `local` | a request as a job of the executor; running it on this server |
+//! | `wire`, `forward`, `serve_forwarded` | messages between nodes; the follower's side and the leader's |
 //! | [`value`] | commands for front ends other than RESP |
 
 pub mod args;
@@ -38,9 +38,11 @@ pub(crate) mod encoding;
 pub mod error;
 pub mod event;
 pub(crate) mod field_expiry;
-pub mod forward;
+mod forward;
 pub(crate) mod gc;
 pub mod glob;
+mod job;
+mod local;
 pub(crate) mod meter;
 pub mod multi;
 pub mod number;
@@ -51,18 +53,21 @@ pub mod rdb;
 pub mod recent_writes;
 pub mod reply;
 pub(crate) mod reply_limit;
+pub mod request;
 pub(crate) mod scan_options;
 pub mod script;
+mod serve_forwarded;
 pub mod spec;
 mod supervisor;
 pub mod table;
 pub(crate) mod types;
 pub mod value;
-pub mod write_set;
+pub mod wait;
+mod wire;
 
 pub use commands::strings::int;
-pub use context::{Context, TxnOutcome, Watched};
+pub use context::{Context, Watched};
 pub use databases::{DATABASES, database_name};
-pub use forward::{CommandRequest, CommandResponse};
 pub use multi::CommandList;
+pub use request::{CommandRequest, CommandResponse, Form};
 pub use spec::{DataCommand, DataHandler};

@@ -1,17 +1,13 @@
-//! The commands of one transaction: `MULTI` to `EXEC`, or a single command.
-//!
-//! The commands see the latest state and their own writes. Their writes form one batch, conditional on the watched keys
-//! and the read set being unchanged. The batch is one log record, so it survives a crash entirely or not at all.
+//! The commands of one request: a single command, a pipeline, or `MULTI` to `EXEC`.
 
-use crate::latch::stripe_of;
 use crate::redis::args::{ArgBuffer, Args, Span};
-use crate::redis::context::{Context, TxnOutcome, Watched, WriteSet, max_request};
+use crate::redis::context::{Context, max_request};
 use crate::redis::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::redis::spec::{DataCommand, ExecMode};
 use crate::redis::table::COMMANDS;
 use crate::service::INLINE_WRITE_BYTES;
 
-/// A list of commands that run as one transaction.
+/// A list of commands with their arguments.
 #[derive(Clone, Debug, Default)]
 pub struct CommandList {
     bytes: Vec<u8>,
@@ -55,6 +51,44 @@ impl CommandList {
         self.commands.is_empty()
     }
 
+    /// The total length of the arguments, in bytes.
+    pub fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Removes the first `count` commands, and keeps the memory.
+    pub fn remove_first(&mut self, count: usize) {
+        let spans = self
+            .commands
+            .drain(..count)
+            .next_back()
+            .map_or(0, |(_, end)| end);
+        let bytes = self
+            .spans
+            .drain(..spans)
+            .next_back()
+            .map_or(0, |(_, end)| end);
+        self.bytes.drain(..bytes as usize);
+        self.commands.iter_mut().for_each(|(_, end)| *end -= spans);
+        self.spans
+            .iter_mut()
+            .for_each(|span| *span = (span.0 - bytes, span.1 - bytes));
+    }
+
+    /// The specification and arguments of the command at `index`.
+    pub(crate) fn get(&self, index: usize) -> (Option<&'static DataCommand>, Args<'_>) {
+        let Some(&(row, to)) = self.commands.get(index) else {
+            return (None, Args::new(&[], &[]));
+        };
+        let from = index
+            .checked_sub(1)
+            .map_or(0, |before| self.commands[before].1);
+        (
+            COMMANDS.rows.get(usize::from(row)),
+            Args::new(&self.bytes, &self.spans[from..to]),
+        )
+    }
+
     /// Bytes of memory that the list would use with one more command of these arguments.
     pub fn bytes_with(&self, args: Args<'_>) -> usize {
         let more: usize = args.iter().map(|arg| arg.len() + size_of::<Span>()).sum();
@@ -92,7 +126,8 @@ impl CommandList {
             .map(move |(row, args)| (rows.get(usize::from(row)), args))
     }
 
-    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+    /// The keys that the commands declare.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.commands().flat_map(|(command, args)| {
             let positions = command.map(|command| command.key_positions(args));
             positions.into_iter().flatten().map(move |at| args.get(at))
@@ -108,27 +143,24 @@ impl CommandList {
         })
     }
 
-    /// Whether this is a single read-only command, whose reads no condition validates.
-    pub(crate) fn is_read(&self) -> bool {
-        let is_read = |command: &DataCommand| command.how == ExecMode::Read;
-        self.len() == 1
-            && self
-                .commands()
-                .any(|(command, _)| command.is_some_and(is_read))
-    }
-
-    /// Whether a script is among the commands.
-    pub(crate) fn has_scripts(&self) -> bool {
-        let mut commands = self.commands();
-        commands.any(|(command, _)| command.is_some_and(|c| c.group == "scripting"))
+    /// Whether a command may write.
+    pub(crate) fn writes(&self) -> bool {
+        self.commands()
+            .any(|(command, _)| command.is_some_and(|command| command.flags.writes))
     }
 
     /// The source, SHA-1 or function name of each script that the commands run.
     pub(crate) fn scripts(&self) -> impl Iterator<Item = &[u8]> {
+        self.scripts_among(self.len())
+    }
+
+    /// Like `scripts`, for the first `count` commands.
+    pub(crate) fn scripts_among(&self, count: usize) -> impl Iterator<Item = &[u8]> {
         let runs_script =
             |command: &DataCommand| command.group == "scripting" && command.keys.0 > 0;
         let commands = self
             .commands()
+            .take(count)
             .filter(move |(command, _)| command.is_some_and(runs_script));
         commands.map(|(_, args)| args.get(1))
     }
@@ -138,60 +170,12 @@ impl CommandList {
         self.bytes.len() > INLINE_WRITE_BYTES || self.scans()
     }
 
-    /// Bit mask of the latches for the commands' keys and the watched keys.
-    pub(crate) fn stripes(&self, watched: &[Watched]) -> u64 {
-        if self.scans() {
-            return u64::MAX;
-        }
-        let watched = watched.iter().map(|watched| watched.key.as_slice());
-        self.keys()
-            .chain(watched)
-            .fold(0, |all, key| all | stripe_of(key))
+    /// Runs all commands as one transaction. `ends` receives the end offset of each reply.
+    pub(crate) fn run_all(&self, context: &mut Context, ends: &mut Vec<usize>) -> CommandResult {
+        context.nested(|context| self.run_each(context, ends))
     }
 
-    /// Runs the transaction on a standalone server. `ends` receives the end offset of each reply, relative to the start
-    /// of the first.
-    ///
-    /// # Errors
-    /// The transaction failed or must be rerun. The context is unchanged.
-    pub fn run(
-        &self,
-        context: &mut Context,
-        watched: &[Watched],
-        ends: &mut Vec<usize>,
-    ) -> Result<TxnOutcome, CommandError> {
-        if context.may_block {
-            context.warm(self.keys())?;
-        }
-        let place = (context.db, context.ns.clone());
-        let verdict = context.run_optimistic(self.stripes(watched), watched.len(), |context| {
-            (context.db, context.ns) = place.clone();
-            self.run_once(context, watched, ends)
-        });
-        if !matches!(verdict, Ok(TxnOutcome::Submitted)) {
-            (context.db, context.ns) = place;
-        }
-        verdict
-    }
-
-    /// Runs the commands once and builds the batch of their writes.
-    pub(crate) fn run_once(
-        &self,
-        context: &mut Context,
-        watched: &[Watched],
-        ends: &mut Vec<usize>,
-    ) -> CommandResult {
-        context.require(watched)?;
-        context.overlay = Some(WriteSet::default());
-        let run = self.run_all(context, ends);
-        if run.is_ok() {
-            return context.collect();
-        }
-        context.overlay = None;
-        run
-    }
-
-    fn run_all(&self, context: &mut Context, ends: &mut Vec<usize>) -> CommandResult {
+    fn run_each(&self, context: &mut Context, ends: &mut Vec<usize>) -> CommandResult {
         let max_bytes = max_request(context.service().limits());
         let before = context.out.bytes.len();
         ends.clear();
@@ -201,11 +185,11 @@ impl CommandList {
             }
             let bytes = context.out.bytes.len() - before;
             if bytes > max_bytes {
-                context.out.bytes.truncate(before);
                 return Err(command_error_with(format!(
                     "ERR the replies of the transaction exceed {max_bytes} bytes: split it into smaller ones"
                 )));
             }
+            context.charge_replies()?;
             ends.push(bytes);
         }
         Ok(())

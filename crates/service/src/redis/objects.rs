@@ -3,6 +3,7 @@
 use firn_api::code::Code;
 
 use crate::budget::Usage;
+use crate::data::read::CollectionSnapshot;
 use crate::error::Error;
 use crate::expiry::Expiry;
 use crate::redis::args::Args;
@@ -21,7 +22,6 @@ use crate::redis::types::zset::{MemberRange, SortedSet};
 use crate::redis::types::{Collection, Type, type_name};
 use crate::service::Service;
 use crate::store::ScopedNamespace;
-use crate::txn::CollectionSnapshot;
 
 /// CPU time for a byte of a `RESTORE` payload, which may expand to 88 bytes.
 const DECODE_NANOS_PER_BYTE: usize = 40;

@@ -6,13 +6,14 @@ use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, Error as EngineError, ScanOptions};
 
 use crate::access::{Caller, USERS};
+use crate::data::system::namespace_of_rows;
 use crate::dedup::REPLY_NAMESPACE;
 use crate::error::Result;
 use crate::redis::types::ttl_index;
 use crate::redis::value::Reply;
 use crate::service::Core;
+use crate::store::batch::Batch;
 use crate::store::read_error;
-use crate::txn::{Batch, namespace_of_rows};
 
 /// The system namespace that records the location of the store's backups.
 const BACKUPS: &str = "\u{1}backups";
@@ -26,7 +27,7 @@ impl Core {
     /// # Errors
     /// The store cannot be read.
     pub fn backup_note(&self) -> Result<Option<Vec<u8>>> {
-        let Some(place) = self.system_place(BACKUPS) else {
+        let Some(place) = self.system_place(BACKUPS)? else {
             return Ok(None);
         };
         let (db, namespace) = self.inner.store.pinned(&place.namespace)?;

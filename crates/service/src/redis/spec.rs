@@ -22,7 +22,7 @@ pub enum ExecMode {
     Direct,
     /// Reads keys.
     Read,
-    /// Read-modify-write, with the keys latched.
+    /// Read-modify-write, in the executor.
     Modify,
     /// Joins the batch of pipelined plain writes if it reads nothing. Otherwise like `Modify`.
     Blind,
@@ -30,7 +30,7 @@ pub enum ExecMode {
     Container,
     /// Waits for the connection's earlier writes, then runs on the blocking pool.
     BlockingPool,
-    /// Like `BlockingPool`, for range writes. Holds all latches.
+    /// Writes keys that its arguments do not name. The executor runs it on the blocking pool.
     RangeWrite,
 }
 
@@ -109,6 +109,8 @@ pub struct Flags {
     pub is_open: bool,
     /// `blocking`: the command may block until data arrives.
     pub blocks: bool,
+    /// `fast`: the command's cost does not grow with the size of a collection.
+    pub is_fast: bool,
 }
 
 impl Flags {
@@ -119,6 +121,7 @@ impl Flags {
             writes: has_word(text.as_bytes(), b"write"),
             is_open: has_word(text.as_bytes(), b"no_auth"),
             blocks: has_word(text.as_bytes(), b"blocking"),
+            is_fast: has_word(text.as_bytes(), b"fast"),
         }
     }
 }

@@ -33,24 +33,11 @@ macro_rules! commands {
             };
             fn run(context: &mut Context, args: Args<'_>) -> CommandResult {
                 need_keys(ROW, context, args)?;
-                if const { works_on_collections(ROW) } {
-                    return context.in_transaction(|context| $run(context, args));
-                }
                 $run(context, args)
             }
             ROW.with(run as DataHandler)
         },)*];
     };
-}
-
-/// Whether a command may read its own uncommitted writes.
-const fn works_on_collections(command: &Command<()>) -> bool {
-    matches!(command.how, ExecMode::Modify)
-        && matches!(
-            command.group.as_bytes(),
-            b"hash" | b"list" | b"set" | b"sorted-set" | b"stream" | b"geo" | b"scripting"
-        )
-        || matches!(command.name.as_bytes(), b"sort" | b"bitop" | b"restore")
 }
 
 /// Checks the caller's permissions on the keys of a command.

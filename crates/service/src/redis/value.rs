@@ -9,9 +9,9 @@ use crate::redis::args::ArgBuffer;
 use crate::redis::databases::database_of;
 use crate::redis::error::CommandError;
 use crate::redis::event::Event;
-use crate::redis::forward::CommandRequest;
 use crate::redis::multi::CommandList;
 use crate::redis::reply::Proto;
+use crate::redis::request::CommandRequest;
 use crate::redis::table::COMMANDS;
 use crate::service::Service;
 

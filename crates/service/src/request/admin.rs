@@ -39,10 +39,7 @@ impl Service {
     /// # Errors
     /// I/O.
     pub fn sync_now(&self) -> Result<()> {
-        match self.inner.store.node() {
-            Some(node) => Ok(node.sync_log()?),
-            None => Ok(self.engine().sync()?),
-        }
+        self.inner.store.sync()
     }
 
     /// Compacts a range of a namespace into the bottom level.

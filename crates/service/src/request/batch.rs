@@ -13,7 +13,7 @@ use crate::redis::table::COMMANDS;
 use crate::request::kv::Condition;
 use crate::service::Service;
 use crate::store::ScopedNamespace;
-use crate::txn::{Batch, OPERATION_BYTES};
+use crate::store::batch::{Batch, OPERATION_BYTES};
 
 /// What an operation does.
 #[derive(Clone, Debug)]

@@ -13,8 +13,8 @@ use crate::expiry::Expiry;
 use crate::limits;
 use crate::redis::types::type_name;
 use crate::service::{Consistency, Core, Service};
+use crate::store::batch::{Batch, OPERATION_BYTES};
 use crate::store::{Node, read_error};
-use crate::txn::{Batch, OPERATION_BYTES};
 
 /// Attempts of a lease read before it falls back to a linearizable read.
 const MAX_LEASE_ATTEMPTS: usize = 2;

@@ -3,19 +3,9 @@
 use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
 
-use firn_engine::Outcome;
-use firn_engine::options::MAX_NAMESPACE_BYTES;
-use firn_replica::Write;
-
-use crate::access::Caller;
 use crate::error::{Error, Result};
-use crate::limits;
-use crate::service::{Consistency, DEFAULT_NAMESPACE, Service};
-use crate::store::{Node, ScopedNamespace, is_system};
-
-fn unexpected(outcome: &Outcome) -> Error {
-    Error::new(Code::Internal, format!("unexpected outcome: {outcome:?}"))
-}
+use crate::service::{Consistency, Service};
+use crate::store::{ScopedNamespace, is_system};
 
 impl Service {
     /// The namespaces that the caller can access, with their sizes, sorted by name.
@@ -82,16 +72,7 @@ impl Service {
             )));
         }
         self.caller().scope(name).need_admin()?;
-        if let Some(node) = self.inner.store.node() {
-            return self.create_namespace_replicated(&**node, name).await;
-        }
-        let (service, name) = (self.clone(), name.to_owned());
-        self.blocking(move || match service.engine().create_namespace(&name) {
-            Ok(_) => Ok(true),
-            Err(firn_engine::Error::NamespaceExists(_)) => Ok(false),
-            Err(e) => Err(e.into()),
-        })
-        .await
+        self.inner.store.create_namespace(self.pool(), name).await
     }
 
     /// Drops a namespace with everything in it. Durable on return.
@@ -102,46 +83,7 @@ impl Service {
         self.check_name(name)?;
         self.caller().scope(name).need_admin()?;
         self.need_command("flushdb")?;
-        if let Some(node) = self.inner.store.node() {
-            return self.drop_namespace_replicated(&**node, name).await;
-        }
-        let (service, name) = (self.clone(), name.to_owned());
-        self.blocking(move || Ok(service.engine().drop_namespace(&name)?))
-            .await
-    }
-
-    /// Creates a namespace through Raft, and waits until this node has applied the change.
-    async fn create_namespace_replicated(&self, node: &dyn Node, name: &str) -> Result<bool> {
-        let max = MAX_NAMESPACE_BYTES as u64;
-        let code = Code::LimitExceeded;
-        limits::within(code, "namespace_bytes", max, name.len() as u64)?;
-        let written = node.propose(Write::create_namespace(name)).await?;
-        node.wait_applied(written.id.index).await?;
-        match written.outcome {
-            Outcome::Created(_) => Ok(true),
-            Outcome::NamespaceExists(_) => Ok(false),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn drop_namespace_replicated(&self, node: &dyn Node, name: &str) -> Result<()> {
-        if name == DEFAULT_NAMESPACE {
-            return Err(Error::invalid("the default namespace cannot be dropped"));
-        }
-        let missing = || {
-            let detail = format!("namespace {name:?} does not exist");
-            Error::new(Code::NamespaceNotFound, detail)
-        };
-        if name.is_empty() || name.len() > MAX_NAMESPACE_BYTES {
-            return Err(missing());
-        }
-        let written = node.propose(Write::drop_namespace(name)).await?;
-        node.wait_applied(written.id.index).await?;
-        match written.outcome {
-            Outcome::Dropped => Ok(()),
-            Outcome::NamespaceNotFound => Err(missing()),
-            other => Err(unexpected(&other)),
-        }
+        self.inner.store.drop_namespace(self.pool(), name).await
     }
 
     /// Looks up a namespace and creates it if it is missing. Creating it blocks on the disk.
@@ -155,13 +97,7 @@ impl Service {
                 if scope.is_empty() {
                     scope.need_admin()?;
                 }
-                if !self.is_node() {
-                    let made = self.engine().namespace_or_create(name)?;
-                    return Ok(self.place_of(made));
-                }
-                // This code runs on the blocking pool.
-                let made = self.serve(Caller::UNRESTRICTED);
-                tokio::runtime::Handle::current().block_on(made.create_namespace(name))?;
+                self.inner.store.create_namespace_blocking(name)?;
                 self.scoped_namespace(name)
             }
             found => found,

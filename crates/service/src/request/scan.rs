@@ -226,7 +226,7 @@ impl Service {
             keys_only: query.keys_only,
         };
         let (steps, shown) = match query.keys_only {
-            true => (self.iter_range(&scoped, options, Vec::new())?, None),
+            true => (self.iter_range(&scoped, options, None)?, None),
             false => {
                 let frozen = self.freeze(&scoped)?;
                 let steps = self.iter_snapshot(&scoped, options, &frozen)?;

@@ -11,18 +11,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_engine::{Condition, Durability, ScanOptions, SeqNo, formats};
-use firn_replica::Write;
+use firn_engine::{Condition, ScanOptions, SeqNo};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::access::credential::{self, MARKER_PREFIX, Markers};
 use crate::access::user::{check_name, decode, encode};
-use crate::access::{ADMIN, Right, Role, Scope, USERS, User, UserSet};
+use crate::access::{ADMIN, Right, Role, USERS, User, UserSet};
 use crate::error::{Error, Result};
 use crate::service::{Consistency, Core, Service};
-use crate::store::{ScopedNamespace, read_error};
-use crate::txn::Batch;
+use crate::store::batch::Batch;
+use crate::store::read_error;
+use crate::txn::closure;
 
 const CHANGED: &[u8] = b"changed";
 const USER: &str = "user/";
@@ -32,8 +32,6 @@ const LEVEL: u16 = 2;
 /// How long a client waits for the node to load its users.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum attempts of a change that conflicts with other changes.
-const MAX_ATTEMPTS: usize = 16;
 
 /// Whether users and roles were reloaded.
 type IsNew = bool;
@@ -154,23 +152,23 @@ impl Service {
     }
 
     /// Creates, updates or deletes a user. `change` receives the current record. On return the change is durable and in
-    /// effect on this server.
+    /// effect on this server. Returns whether the user existed.
     ///
     /// # Errors
     /// Permission denied; an error of `change`; users come from a file; a write failure.
     pub async fn change_user(
         &self,
         name: &str,
-        change: impl FnMut(Option<User>) -> Result<Option<User>>,
-    ) -> Result<()> {
+        change: impl FnMut(Option<User>) -> Result<Option<User>> + Send + 'static,
+    ) -> Result<bool> {
         check_name(name).map_err(|what| Error::invalid(format!("user {name:?}: {what}")))?;
         if name == ADMIN {
             let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
                           another name";
             return Err(Error::invalid(detail));
         }
-        let mut change = change;
-        let change = |before: Option<User>, mut book: UserSet| {
+        let (mut change, service, own_name) = (change, self.clone(), name.to_owned());
+        let change = move |before: Option<User>, mut book: UserSet| {
             let had = before
                 .as_ref()
                 .map_or_else(Vec::new, |user| user.roles.clone());
@@ -183,14 +181,15 @@ impl Service {
                         let detail = format!("there is no role {role:?}; create it first");
                         return Err(Error::invalid(detail));
                     }
-                    book.user.insert(name.to_owned(), user.clone());
+                    book.user.insert(own_name.clone(), user.clone());
                 }
-                None => drop(book.user.remove(name)),
+                None => drop(book.user.remove(&own_name)),
             }
-            self.need_admin_in(&book)?;
+            service.need_admin_in(&book)?;
             Ok(after)
         };
-        let markers = |user: &User| credential::keys_of(name, user);
+        let own_name = name.to_owned();
+        let markers = move |user: &User| credential::keys_of(&own_name, user);
         self.change_record(&format!("{USER}{name}"), markers, change)
             .await
     }
@@ -202,17 +201,17 @@ impl Service {
     pub async fn change_role(
         &self,
         name: &str,
-        change: impl FnMut(Option<Role>) -> Result<Option<Role>>,
-    ) -> Result<()> {
+        change: impl FnMut(Option<Role>) -> Result<Option<Role>> + Send + 'static,
+    ) -> Result<bool> {
         check_name(name).map_err(|what| Error::invalid(format!("role {name:?}: {what}")))?;
-        let mut change = change;
-        let change = |before, mut book: UserSet| {
+        let (mut change, service, own_name) = (change, self.clone(), name.to_owned());
+        let change = move |before, mut book: UserSet| {
             let after = change(before)?;
             match &after {
-                Some(role) => drop(book.role.insert(name.to_owned(), role.clone())),
-                None => drop(book.role.remove(name)),
+                Some(role) => drop(book.role.insert(own_name.clone(), role.clone())),
+                None => drop(book.role.remove(&own_name)),
             }
-            self.need_admin_in(&book)?;
+            service.need_admin_in(&book)?;
             Ok(after)
         };
         self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
@@ -235,115 +234,68 @@ impl Service {
         )))
     }
 
-    /// `markers` returns the keys of the credential markers that belong to a record.
+    /// `markers` returns the keys of the credential markers that belong to a record. Returns whether the record
+    /// existed.
     async fn change_record<T: Serialize + DeserializeOwned>(
         &self,
         key: &str,
-        markers: impl Fn(&T) -> BTreeSet<String>,
-        mut change: impl FnMut(Option<T>, UserSet) -> Result<Option<T>>,
-    ) -> Result<()> {
+        markers: impl Fn(&T) -> BTreeSet<String> + Send + 'static,
+        mut change: impl FnMut(Option<T>, UserSet) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<bool> {
         self.caller().require_global(Right::Admin)?;
         if self.access().is_from_file() {
             let detail = "users are loaded from users_file; edit that file, then send SIGHUP";
             return Err(Error::new(Code::Unsupported, detail));
         }
-        let place = self.system().await?;
-        for _ in 0..MAX_ATTEMPTS {
-            self.inner
-                .store
-                .scan_barrier(Consistency::Linearizable)
-                .await?;
-            let (core, at, owned) = (Core::clone(self), place.clone(), key.to_owned());
-            let read = move || {
-                let (version, book, _) = core.stored_users()?;
-                let (db, namespace) = core.inner.store.pinned(&at.namespace)?;
-                let found = db.get_entry(&namespace, owned.as_bytes());
-                Ok((version, book, found.map_err(read_error)?))
+        let core = Core::clone(self);
+        self.blocking(move || Ok(core.engine().need_format_level(LEVEL)?))
+            .await?;
+        self.read_barrier(false, None).await?;
+        let users = self.ensure_system_place(USERS).await?;
+        let (core, own_key) = (Core::clone(self), key.to_owned());
+        let body = move |batch: &mut Batch| {
+            let key = own_key.as_bytes();
+            // The change is validated against all users and roles, and every change rewrites this entry.
+            let (version, book, _) = core.stored_users()?;
+            let unchanged = match version {
+                0 => Condition::Absent,
+                version => Condition::VersionEquals(SeqNo(version)),
             };
-            let (version, book, found) = self.blocking(read).await?;
-            let condition = match &found {
-                Some(entry) => Condition::VersionEquals(entry.version),
-                None => Condition::Absent,
-            };
-            let before = match &found {
-                Some(entry) => {
-                    let record = decode(&entry.value);
-                    Some(record.map_err(|e| Error::new(Code::Corruption, format!("{key}: {e}")))?)
-                }
-                None => None,
-            };
-            let old_markers = before.as_ref().map(&markers).unwrap_or_default();
+            batch.require(&users, CHANGED, unchanged)?;
+            let before = core
+                .row(&users, key)?
+                .map(|entry| decode(&entry.value))
+                .transpose();
+            let before = before
+                .map_err(|error| Error::new(Code::Corruption, format!("{own_key}: {error}")))?;
+            let (existed, old_markers) = (
+                before.is_some(),
+                before.as_ref().map(&markers).unwrap_or_default(),
+            );
             let after = change(before, book)?;
             let new_markers = after.as_ref().map(&markers).unwrap_or_default();
-            let after = after.map(|record| encode(&record));
-            let (at, owned) = (place.clone(), key.to_owned());
-            let build = move || {
-                let mut batch = Batch::default();
-                batch.require(&at, owned.as_bytes(), condition)?;
-                // The change was validated against all users and roles, so none of them may have changed.
-                let others = match version {
-                    0 => Condition::Absent,
-                    version => Condition::VersionEquals(SeqNo(version)),
-                };
-                batch.require(&at, CHANGED, others)?;
-                match &after {
-                    Some(record) => batch.put(&at, owned.as_bytes(), record, None)?,
-                    None => batch.delete(&at, owned.as_bytes())?,
-                }
-                for added in new_markers.difference(&old_markers) {
-                    batch.put(&at, added.as_bytes(), &[], None)?;
-                }
-                for removed in old_markers.difference(&new_markers) {
-                    batch.delete(&at, removed.as_bytes())?;
-                }
-                batch.put(&at, CHANGED, &[], None)?;
-                Ok(batch)
-            };
-            // A separate task audits and applies the change, even if the client cancels its request.
-            let (service, key) = (self.clone(), key.to_owned());
-            let apply = tokio::spawn(async move {
-                service.commit(0, true, Durability::Sync, build).await?;
-                tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
-                let store = &service.inner.store;
-                store.scan_barrier(Consistency::Linearizable).await?;
-                let core = Core::clone(&service);
-                service.blocking(move || core.refresh_access()).await
-            });
-            match apply.await.map_err(|_| Error::shutting_down())? {
-                Err(error) if error.code == Code::ConditionFailed => {}
-                applied => return applied.map(drop),
+            match &after {
+                Some(record) => batch.put(&users, key, &encode(record), None)?,
+                None => batch.delete(&users, key)?,
             }
-        }
-        Err(Error::overloaded(
-            format!("cannot update {key}: too many write conflicts; retry later"),
-            100,
-        ))
-    }
-
-    /// The system namespace of users, created if it is missing.
-    async fn system(&self) -> Result<ScopedNamespace> {
-        let core = Core::clone(self);
-        self.blocking(move || {
-            Ok(core
-                .engine()
-                .need_format_level(LEVEL.min(formats::NEWEST))?)
-        })
-        .await?;
-        let namespace = match self.inner.store.namespace_to_write(USERS).await {
-            Err(error) if error.code == Code::NamespaceNotFound => {
-                if let Some(node) = self.inner.store.node() {
-                    let made = node.propose(Write::create_namespace(USERS)).await?;
-                    node.wait_applied(made.id.index).await?;
-                    self.inner.store.namespace(USERS)?
-                } else {
-                    let core = Core::clone(self);
-                    let make = move || Ok(core.engine().namespace_or_create(USERS)?);
-                    self.blocking(make).await?
-                }
+            for added in new_markers.difference(&old_markers) {
+                batch.put(&users, added.as_bytes(), &[], None)?;
             }
-            found => found?,
+            for removed in old_markers.difference(&new_markers) {
+                batch.delete(&users, removed.as_bytes())?;
+            }
+            batch.put(&users, CHANGED, &[], None)?;
+            Ok(existed)
         };
-        let scope = Scope::EVERYTHING;
-        Ok(ScopedNamespace { namespace, scope })
+        // A separate task audits and applies the change, even if the client cancels its request.
+        let (service, key) = (self.clone(), key.to_owned());
+        let apply = tokio::spawn(async move {
+            let existed = closure::run(service.executor(), USERS.as_bytes(), body).await?;
+            tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
+            let core = Core::clone(&service);
+            service.blocking(move || core.refresh_access()).await?;
+            Ok(existed)
+        });
+        apply.await.map_err(|_| Error::shutting_down())?
     }
 }

@@ -1,7 +1,5 @@
 //! One interface to the data, whether it is in a local database or replicated in a cluster.
 //!
-//! Higher layers distinguish the two only for operations that differ between them.
-//!
 //! On a cluster node:
 //!
 //! * *Writes* are forwarded to the leader, and acknowledged once a quorum has synced them and they are applied. Their
@@ -15,6 +13,11 @@
 //! A Raft snapshot can replace the database at any time. No reference to the database is kept between requests, and
 //! namespace handles are looked up again (`Store::pinned`).
 
+pub mod batch;
+mod namespaces;
+pub mod ticket;
+pub mod write;
+
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -22,8 +25,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_engine::{Commit, DEFAULT_NAMESPACE, Db, Namespace, Outcome};
-use firn_replica::node::CallHandler;
+use firn_engine::{
+    Commit, DEFAULT_NAMESPACE, Db, Entry, Namespace, Outcome, Scan, ScanOptions, SeqNo,
+};
+use firn_replica::node::{CallHandler, WriteGate};
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Error as ReplicaError, ReadLevel, Replicator, Written};
 
@@ -100,6 +105,8 @@ pub trait Node: Replicator + fmt::Debug {
     fn broadcast(&self, call: &Bytes);
     /// Registers the handler of requests that other nodes forward.
     fn take_calls(&self, serve: CallHandler);
+    /// Registers the check that may delay the writes that other nodes forward.
+    fn set_write_gate(&self, gate: WriteGate);
 }
 
 impl Node for firn_replica::Node {
@@ -150,9 +157,14 @@ impl Node for firn_replica::Node {
     fn take_calls(&self, serve: CallHandler) {
         self.set_call_handler(serve);
     }
+
+    fn set_write_gate(&self, gate: WriteGate) {
+        self.set_write_gate(gate);
+    }
 }
 
 /// The storage backend of a server.
+#[derive(Clone)]
 pub(crate) enum Store {
     /// The database of a standalone server.
     Local { db: Db, default: Namespace },
@@ -280,6 +292,66 @@ impl Store {
         }
     }
 
+    /// Reads the published state of a key, or its state at `at_least` if that is later.
+    #[inline]
+    pub(crate) fn get(
+        &self,
+        namespace: &Namespace,
+        key: &[u8],
+        at_least: SeqNo,
+    ) -> Result<Option<Entry>> {
+        if let Self::Local { db, .. } = self {
+            return Ok(db.get_entry_at_least(namespace, key, at_least)?);
+        }
+        let (db, namespace) = self.pinned(namespace)?;
+        db.get_entry(&namespace, key).map_err(read_error)
+    }
+
+    /// Scans the newest versions of keys, published or not.
+    pub(crate) fn scan_newest(&self, namespace: &Namespace, options: ScanOptions) -> Result<Scan> {
+        if let Self::Local { db, .. } = self {
+            return Ok(db.scan_newest(namespace, options)?);
+        }
+        let (db, namespace) = self.pinned(namespace)?;
+        db.scan(&namespace, options).map_err(read_error)
+    }
+
+    /// Whether the local state can lack acknowledged writes.
+    #[inline]
+    pub(crate) fn needs_read_barrier(&self) -> bool {
+        matches!(self, Self::Node(_))
+    }
+
+    /// Waits for a read barrier, unless `stale`, and until the log is applied up to `at_least`.
+    pub(crate) async fn read_barrier(&self, stale: bool, at_least: Option<u64>) -> Result<()> {
+        let Self::Node(node) = self else {
+            return Ok(());
+        };
+        if !stale {
+            node.read_barrier(ReadLevel::Linearizable).await?;
+        }
+        if let Some(index) = at_least {
+            node.wait_applied(index).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the log entry at `index` is applied.
+    pub(crate) fn has_applied(&self, index: u64) -> bool {
+        self.node().is_none_or(|node| node.is_applied(index))
+    }
+
+    /// Whether this server orders the writes, and so runs the background tasks that write.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.node().is_none_or(|node| node.is_leader())
+    }
+
+    /// This node, if another node is the leader and accepts forwarded requests.
+    #[inline]
+    pub(crate) fn follower(&self) -> Option<&Arc<dyn Node>> {
+        self.node().filter(|node| node.can_forward())
+    }
+
     /// Waits for the read barrier that a scan requires.
     pub(crate) async fn scan_barrier(&self, consistency: Consistency) -> Result<()> {
         if let Self::Node(node) = self
@@ -288,6 +360,15 @@ impl Store {
             node.read_barrier(ReadLevel::Linearizable).await?;
         }
         Ok(())
+    }
+}
+
+/// Looks up a namespace. `None` means that it does not exist, never that the lookup failed.
+pub(crate) fn find_namespace(db: &Db, name: &str) -> Result<Option<Namespace>> {
+    match db.namespace(name) {
+        Ok(namespace) => Ok(Some(namespace)),
+        Err(firn_engine::Error::NamespaceNotFound(_)) => Ok(None),
+        Err(error) => Err(read_error(error)),
     }
 }
 

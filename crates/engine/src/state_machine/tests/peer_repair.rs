@@ -188,7 +188,7 @@ fn run_repair(seed: u64, tally: &mut Tally) {
 }
 
 #[test]
-fn a_damaged_table_is_made_whole_by_another_copy() {
+fn a_corrupt_table_is_repaired_from_another_replica() {
     let mut tally = Tally::default();
     for seed in 0..200 {
         run_repair(seed, &mut tally);
@@ -258,7 +258,7 @@ fn read_all(node: &Node) -> Result<usize, Error> {
 }
 
 #[test]
-fn a_sector_that_cannot_be_read_is_refilled() {
+fn an_unreadable_sector_is_repaired() {
     // The bad sector is in a data block, then in the footer.
     for from_end in [false, true] {
         let (node, other, fs, path) = two_copies();

@@ -83,9 +83,13 @@ impl Session {
     /// Whether users have changed since the login was checked. A command that has begun ends as its original caller.
     #[inline]
     pub fn is_login_outdated(&self) -> bool {
+        self.have_users_changed() && self.waiting.is_none() && self.executed.is_none()
+    }
+
+    /// Whether users have changed since the login was checked.
+    #[inline]
+    pub fn have_users_changed(&self) -> bool {
         self.generation != self.shared.core.access().generation()
-            && self.waiting.is_none()
-            && self.executed.is_none()
     }
 
     /// Applies changes of users. Returns `false` if the connection must close. No plain writes may be pending.

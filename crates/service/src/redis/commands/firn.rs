@@ -148,7 +148,7 @@ pub(crate) fn prefix(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 /// Deletes a range, after converting its bounds to the engine's half-open form.
 fn delete_bounds(s: &mut Context, bounds: Bounds) -> CommandResult {
-    if s.overlay.is_some() {
+    if s.is_nested() {
         return Err(NOT_IN_MULTI);
     }
     if range::is_empty(&bounds) {
@@ -175,7 +175,7 @@ fn delete_bounds(s: &mut Context, bounds: Bounds) -> CommandResult {
     }
     let ns = s.ns.clone();
     if end.as_ref().is_none_or(|end| start < *end) {
-        s.batch.delete_range(&ns, &start, end.as_deref())?;
+        s.delete_range(&ns, start, end)?;
     }
     s.out.ok();
     Ok(())
@@ -191,6 +191,7 @@ pub(crate) fn delprefix(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn getv(s: &mut Context, args: Args<'_>) -> CommandResult {
+    s.need_version(args.get(1))?;
     match s.view(args.get(1))? {
         Some(found) => {
             s.out.array(2);
@@ -210,7 +211,7 @@ fn version(text: &[u8]) -> Result<u64, CommandError> {
 }
 
 pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
-    if s.overlay.is_some() {
+    if s.is_nested() {
         return Err(NOT_IN_MULTI);
     }
     let (key, wanted, value) = (args.get(1), version(args.get(2))?, args.get(3));
@@ -228,6 +229,7 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     }
+    s.need_version(key)?;
     let found = s.fetch(key)?;
     if found.as_ref().map_or(0, |f| f.version) != wanted {
         s.out.null();
@@ -242,6 +244,7 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn cad(s: &mut Context, args: Args<'_>) -> CommandResult {
     let (key, wanted) = (args.get(1), version(args.get(2))?);
+    s.need_version(key)?;
     let found = s.fetch(key)?.filter(|f| f.version == wanted && wanted != 0);
     if found.is_some() {
         s.delete(key)?;

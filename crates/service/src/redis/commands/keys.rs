@@ -7,7 +7,7 @@ use firn_engine::ScanOptions;
 
 use crate::access::Right;
 use crate::expiry::Expiry;
-use crate::range::{Bounds, EntryRef, Range, RangeIter, bounds_of};
+use crate::range::{Bounds, EntryRef, Range, bounds_of};
 use crate::redis::args::{Args, integer};
 use crate::redis::commands::hash;
 use crate::redis::commands::strings::{Unit, int};
@@ -417,23 +417,30 @@ pub(crate) fn scan_range(
     keys_only: bool,
     mut visit: impl FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
 ) -> CommandResult {
+    s.needs_fresh_state
+        .store(true, std::sync::atomic::Ordering::Relaxed);
     let overlay = s.overlay.as_ref();
     let now = s.time_ms();
-    let own = overlay.map_or_else(Vec::new, |o| o.within(ns.id(), &bounds, now));
-    let mut steps = match overlay.is_some_and(|overlay| overlay.is_emptied(ns.id())) {
-        true => RangeIter::of_own(own, reverse, keys_only),
-        false => {
-            let (start, end) = bounds;
-            let options = ScanOptions {
-                start,
-                end,
-                reverse,
-                keys_only,
-            };
-            s.service().iter_range(ns, options, own)?
-        }
+    let own = overlay.map(|o| o.within(ns.id(), &bounds, now));
+    let (start, end) = bounds;
+    let options = ScanOptions {
+        start,
+        end,
+        reverse,
+        keys_only,
     };
+    let is_emptied = overlay.is_some_and(|overlay| overlay.is_emptied(ns.id()));
+    let mut steps = s.service().iter_range(ns, options, own)?;
+    if is_emptied {
+        // The permission check above still applies: the pending writes may be another user's.
+        steps = steps.without_stored();
+    }
     while let Some(entry) = steps.next()? {
+        let is_stored = entry.version != 0;
+        if is_stored && overlay.is_some_and(|overlay| overlay.is_range_deleted(ns.id(), entry.key))
+        {
+            continue;
+        }
         if !visit(entry)? {
             break;
         }

@@ -9,7 +9,7 @@ use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, co
 use crate::redis::event::notify;
 use crate::redis::reply::ReplyBuffer;
 use crate::redis::types::list::{End, List, range_of};
-use crate::redis::types::type_name;
+use crate::redis::wait::WaitKind;
 
 /// Parses the timeout of a blocking command, in seconds. 0 means no timeout.
 pub(crate) fn timeout(text: &[u8]) -> Result<f64, CommandError> {
@@ -176,7 +176,8 @@ pub(crate) fn rpop(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 fn pop_first(s: &mut Context, args: Args<'_>, end: End) -> CommandResult {
-    timeout(args.get(args.len() - 1))?;
+    let seconds = timeout(args.get(args.len() - 1))?;
+    s.wait_if_null(WaitKind::Pop, args.to(args.len() - 1).from(1), seconds);
     for at in 1..args.len() - 1 {
         let key = args.get(at);
         if let Some(list) = List::fetch(s, key)?
@@ -251,7 +252,8 @@ pub(crate) fn lmpop(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn blmpop(s: &mut Context, args: Args<'_>) -> CommandResult {
-    timeout(args.get(1))?;
+    let seconds = timeout(args.get(1))?;
+    s.wait_if_null(WaitKind::Pop, counted_keys(args, 2, SYNTAX)?.0, seconds);
     pop_many(s, args, 2)
 }
 
@@ -287,23 +289,12 @@ fn move_element(s: &mut Context, from: &[u8], to: &[u8], out: End, into: End) ->
     Ok(())
 }
 
-impl Context {
-    /// Whether `key` holds a value of the type `name`, as `TYPE` spells it.
-    ///
-    /// # Errors
-    /// The key cannot be read.
-    pub fn holds(&mut self, key: &[u8], name: &str) -> Result<bool, CommandError> {
-        let found = self.view(key)?;
-        Ok(found.is_some_and(|found| type_name(&found.value, found.is_typed) == name))
-    }
-}
-
 pub(crate) fn rpoplpush(s: &mut Context, args: Args<'_>) -> CommandResult {
     move_element(s, args.get(1), args.get(2), End::Right, End::Left)
 }
 
 pub(crate) fn brpoplpush(s: &mut Context, args: Args<'_>) -> CommandResult {
-    timeout(args.get(3))?;
+    s.wait_if_null(WaitKind::Move, args.to(2).from(1), timeout(args.get(3))?);
     rpoplpush(s, args)
 }
 
@@ -313,7 +304,7 @@ pub(crate) fn lmove(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn blmove(s: &mut Context, args: Args<'_>) -> CommandResult {
-    timeout(args.get(5))?;
+    s.wait_if_null(WaitKind::Move, args.to(2).from(1), timeout(args.get(5))?);
     lmove(s, args)
 }
 

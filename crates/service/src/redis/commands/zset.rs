@@ -16,6 +16,7 @@ use crate::redis::scan_options::{PageOptions, write_page};
 use crate::redis::types::hash::Fields;
 use crate::redis::types::list::range_of;
 use crate::redis::types::zset::{MemberRange, SortedSet, read_score};
+use crate::redis::wait::WaitKind;
 
 /// A member and its score.
 pub(crate) type Member = (Vec<u8>, f64);
@@ -336,7 +337,8 @@ pub(crate) fn zpopmax(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 fn pop_first(s: &mut Context, args: Args<'_>, is_max: bool) -> CommandResult {
-    timeout(args.get(args.len() - 1))?;
+    let seconds = timeout(args.get(args.len() - 1))?;
+    s.wait_if_null(WaitKind::Pop, args.to(args.len() - 1).from(1), seconds);
     for at in 1..args.len() - 1 {
         // A damaged sorted set may have a count and no members.
         if let Some(set) = SortedSet::fetch(s, args.get(at))?
@@ -397,7 +399,8 @@ pub(crate) fn zmpop(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn bzmpop(s: &mut Context, args: Args<'_>) -> CommandResult {
-    timeout(args.get(1))?;
+    let seconds = timeout(args.get(1))?;
+    s.wait_if_null(WaitKind::Pop, counted_keys(args, 2, SYNTAX)?.0, seconds);
     pop_many(s, args, 2)
 }
 

@@ -7,12 +7,12 @@
 use firn_engine::batch;
 
 use super::Context;
-use crate::redis::write_set;
+use crate::txn::write_set;
 
 /// The state of a [`Context`] before a command.
 #[derive(Debug)]
 pub(super) struct Savepoint {
-    /// `None` outside a transaction. A command that opens an overlay of its own drops it when it fails.
+    /// `None` outside a transaction.
     overlay: Option<write_set::Savepoint>,
     batch: batch::Savepoint,
     plain: batch::Savepoint,
@@ -21,7 +21,6 @@ pub(super) struct Savepoint {
     events: usize,
     script_event_bytes: [usize; 2],
     known_keys: usize,
-    awaited: usize,
     answer_version: bool,
 }
 
@@ -40,7 +39,6 @@ impl Context {
             events: self.events.len(),
             script_event_bytes: self.script_event_bytes,
             known_keys: self.known_keys.len(),
-            awaited: self.awaited.len(),
             answer_version: self.answer_version,
         }
     }
@@ -66,7 +64,6 @@ impl Context {
         self.events.truncate(savepoint.events);
         self.script_event_bytes = savepoint.script_event_bytes;
         self.known_keys.truncate(savepoint.known_keys);
-        self.awaited.truncate(savepoint.awaited);
         self.answer_version = savepoint.answer_version;
         for at in self.newly_touched.drain(..) {
             self.watched[at].touched = false;

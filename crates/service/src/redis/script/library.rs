@@ -202,7 +202,7 @@ fn load_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
 
 /// Makes the interpreter load the current libraries. Adds the stamp to the read set.
 fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
-    let Some(place) = s.service().system_place(LIBRARIES) else {
+    let Some(place) = s.service().system_place(LIBRARIES)? else {
         vm.libraries = Cache::default();
         return Ok(());
     };
@@ -382,7 +382,7 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     // Runs no library, so that it also removes one that no longer loads.
-    if let Some(place) = s.service().system_place(LIBRARIES) {
+    if let Some(place) = s.service().system_place(LIBRARIES)? {
         let stamp = s.random().to_le_bytes();
         within(s, &place, |s| {
             s.empty(&place)?;

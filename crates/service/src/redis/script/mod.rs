@@ -144,7 +144,7 @@ fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<Known>, Comm
             cached_in: Some(generation),
         }));
     }
-    let Some(place) = core.system_place(SCRIPTS) else {
+    let Some(place) = core.system_place(SCRIPTS)? else {
         return Ok(None);
     };
     let Some(entry) = core.row(&place, id.as_bytes())? else {
@@ -264,7 +264,7 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
             ));
         }
     }
-    if let Some(place) = s.service().system_place(SCRIPTS) {
+    if let Some(place) = s.service().system_place(SCRIPTS)? {
         s.batch.delete_range(&place, &[], None)?;
     }
     let stored_up_to = s.service().engine().snapshot().seqno();

@@ -35,7 +35,7 @@ use crate::redis::error::{CommandError, CommandResult};
 use crate::redis::types::unfinished::Registration;
 use crate::service::Core;
 use crate::store::ScopedNamespace;
-use crate::txn::{Batch, OPERATION_BYTES};
+use crate::store::batch::{Batch, OPERATION_BYTES};
 
 /// Bytes of subkeys that go to the transaction. A smaller collection needs no chunks.
 const MAX_TRANSACTION_BYTES: usize = 256 << 10;

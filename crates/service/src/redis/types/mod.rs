@@ -61,8 +61,8 @@ use crate::redis::event::notify;
 use crate::redis::meter::cost;
 use crate::redis::types::chunks::ChunkWriter;
 use crate::redis::types::cursor::{Cursor, PAGE_BYTES};
-use crate::redis::write_set::Bytes;
 use crate::store::ScopedNamespace;
+use crate::txn::write_set::Bytes;
 
 pub(crate) use inline::InlineTable;
 
@@ -416,7 +416,7 @@ impl Collection {
         if let Some(chunks) = &self.chunks {
             chunks.lock().finish(s)?;
         }
-        s.put_as(&self.key, &self.encode(), self.expiry, true)
+        s.put_as(&self.key, self.encode(), self.expiry, true)
     }
 
     /// Deletes the metadata and all subkeys.
@@ -645,7 +645,7 @@ impl Context {
         found: &KeyEntry,
         expiry: Option<Expiry>,
     ) -> CommandResult {
-        self.put_as(key, &found.value, expiry, found.is_typed)
+        self.put_as(key, &*found.value, expiry, found.is_typed)
     }
 }
 

@@ -6,8 +6,8 @@ use firn_engine::options::MAX_KEY_BYTES;
 use crate::range::{Bounds, EntryRef, RangeIter};
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, command_error_with};
-use crate::redis::write_set::{Bytes, PendingWrite};
 use crate::store::ScopedNamespace;
+use crate::txn::write_set::{Bytes, PendingWrite};
 
 impl Context {
     /// Takes a snapshot for the command's remaining reads. Does nothing inside a transaction.
@@ -20,26 +20,25 @@ impl Context {
     }
 
     /// The hidden namespace with the subkeys of the selected database, if it exists.
-    fn rows_place(&mut self) -> Option<ScopedNamespace> {
+    fn rows_place(&mut self) -> Result<Option<ScopedNamespace>, CommandError> {
         let is_it = |(id, _): &&(u32, ScopedNamespace)| *id == self.ns.id();
         if let Some((_, place)) = self.rows.as_ref().filter(is_it) {
-            return Some(place.clone());
+            return Ok(Some(place.clone()));
         }
         let place = self.service().subkeys_of(&self.ns)?;
-        self.rows = Some((self.ns.id(), place.clone()));
-        Some(place)
+        self.rows = place.clone().map(|place| (self.ns.id(), place));
+        Ok(place)
     }
 
     pub(super) fn row(&mut self, key: &[u8]) -> Result<Option<Bytes>, CommandError> {
         if let Some(frozen) = &self.snapshot {
             return Ok(frozen.subkey(key)?.map(|entry| Bytes::Stored(entry.value)));
         }
-        self.reads_rows = true;
-        let Some(place) = self.rows_place() else {
+        let Some(place) = self.rows_place()? else {
             return Ok(None);
         };
         if let Some(overlay) = &self.overlay
-            && let Some(known) = overlay.get(place.id(), key, 0)
+            && let Some(known) = overlay.get(place.id(), key, || 0)
         {
             return Ok(known.map(|found| found.value));
         }
@@ -55,44 +54,40 @@ impl Context {
                 key.len()
             )));
         }
-        let place = match self.rows_place() {
+        let place = match self.rows_place()? {
             Some(place) => place,
             None => {
                 self.need_blocking_pool()?;
                 self.service().make_rows_of(&self.ns)?
             }
         };
-        if let Some(overlay) = &mut self.overlay {
-            let slot = PendingWrite {
-                value: Some(value.to_vec()),
-                ..PendingWrite::DELETED
-            };
-            overlay.insert(&place, key, slot);
-            return self.check_overlay();
-        }
-        Ok(self.batch.put(&place, key, value, None)?)
+        let write = PendingWrite {
+            value: Some(value.to_vec()),
+            ..PendingWrite::DELETED
+        };
+        self.overlay
+            .as_mut()
+            .ok_or(CommandError::Lock)?
+            .insert(&place, key, write);
+        self.check_overlay()
     }
 
     pub(super) fn delete_row(&mut self, key: &[u8]) -> CommandResult {
-        let Some(place) = self.rows_place() else {
+        let Some(place) = self.rows_place()? else {
             return Ok(());
         };
-        match &mut self.overlay {
-            Some(overlay) => overlay.insert(&place, key, PendingWrite::DELETED),
-            None => self.batch.delete(&place, key)?,
-        }
+        self.overlay
+            .as_mut()
+            .ok_or(CommandError::Lock)?
+            .insert(&place, key, PendingWrite::DELETED);
         Ok(())
     }
 
     pub(super) fn delete_rows(&mut self, start: Vec<u8>, end: Vec<u8>) -> CommandResult {
-        let Some(place) = self.rows_place() else {
+        let Some(place) = self.rows_place()? else {
             return Ok(());
         };
-        match &mut self.overlay {
-            Some(overlay) => overlay.remove_range(&place, start, end),
-            None => self.batch.delete_range(&place, &start, Some(&end))?,
-        }
-        Ok(())
+        self.delete_range(&place, start, Some(end))
     }
 
     pub(super) fn walk_rows(
@@ -111,8 +106,7 @@ impl Context {
             reverse,
             keys_only,
         };
-        self.reads_rows |= self.snapshot.is_none();
-        let place = self.rows_place();
+        let place = self.rows_place()?;
         let steps = match (&self.snapshot, &place) {
             (Some(frozen), _) => {
                 let scan = frozen.scan(options(bounds))?;

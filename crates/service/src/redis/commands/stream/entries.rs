@@ -1,6 +1,6 @@
 //! Commands on the entries of streams.
 
-use crate::redis::args::Args;
+use crate::redis::args::{ArgBuffer, Args};
 use crate::redis::commands::stream::id::Id;
 use crate::redis::commands::stream::{Entry, Stream, write_entries};
 use crate::redis::commands::strings::int;
@@ -8,6 +8,7 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::redis::event::notify;
 use crate::redis::reply_limit::RepeatLimit;
+use crate::redis::wait::WaitKind;
 
 /// The trimming threshold: `MAXLEN` or `MINID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -326,6 +327,7 @@ pub(crate) fn xsetid(s: &mut Context, args: Args<'_>) -> CommandResult {
 pub(crate) struct ReadOptions<'a> {
     pub(crate) count: u64,
     pub(crate) no_ack: bool,
+    block_ms: Option<i64>,
     /// Group and consumer.
     pub(crate) group: Option<(&'a [u8], &'a [u8])>,
     /// Each stream's key and the ID after which to read.
@@ -337,6 +339,7 @@ impl<'a> ReadOptions<'a> {
         let mut options = Self {
             count: u64::MAX,
             no_ack: false,
+            block_ms: None,
             group: None,
             streams: Vec::new(),
         };
@@ -352,6 +355,7 @@ impl<'a> ReadOptions<'a> {
                     if ms < 0 {
                         return Err(command_error("ERR timeout is negative"));
                     }
+                    options.block_ms = Some(ms);
                     at += 1;
                 }
                 b"count" if left > 1 => {
@@ -398,6 +402,14 @@ impl<'a> ReadOptions<'a> {
         }
         Ok(options)
     }
+
+    /// Declares the wait for the streams, if there is a `BLOCK` option.
+    pub(crate) fn declare_wait(&self, s: &mut Context, kind: WaitKind, args: Args<'_>) {
+        if let Some(ms) = self.block_ms {
+            let keys = args.from(args.len() - 2 * self.streams.len());
+            s.wait_if_null(kind, keys.to(self.streams.len()), ms as f64 / 1_000.0);
+        }
+    }
 }
 
 /// Writes the entries read from several streams, or null if there are none.
@@ -420,10 +432,22 @@ pub(crate) fn write_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v
 
 pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = ReadOptions::read(args, false)?;
+    options.declare_wait(s, WaitKind::Read, args);
     s.take_snapshot()?;
     let mut found = Vec::new();
+    let mut retry_with: ArgBuffer = args.to(args.len() - options.streams.len()).iter().collect();
     for (key, after) in &options.streams {
         let stream = Stream::view(s, key)?;
+        match *after {
+            b"$" => retry_with.push(
+                stream
+                    .as_ref()
+                    .map_or(Id::ZERO, |stream| stream.last)
+                    .to_string()
+                    .as_bytes(),
+            ),
+            after => retry_with.push(after),
+        }
         let after = match *after {
             b"$" => continue,
             b">" => {
@@ -446,6 +470,9 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
             }
         }
     }
+    if let Some(wait) = &mut s.wait {
+        wait.retry_with = Some(retry_with);
+    }
     let is_v3 = s.out.proto == crate::redis::reply::Proto::V3;
     match found.len() {
         0 => s.out.null_array(),
@@ -464,16 +491,4 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.charge_replies()?;
     }
     Ok(())
-}
-
-impl Context {
-    /// The last ID of a stream, for a blocking read of only new entries.
-    ///
-    /// # Errors
-    /// The key has another type or cannot be read.
-    pub fn last_stream_id(&mut self, key: &[u8]) -> Result<String, CommandError> {
-        let last = Stream::view(self, key)?.map_or(Id::ZERO, |stream| stream.last);
-        self.snapshot = None;
-        Ok(last.to_string())
-    }
 }

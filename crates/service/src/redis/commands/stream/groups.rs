@@ -14,6 +14,7 @@ use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, co
 use crate::redis::event::notify;
 use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::reply_limit::RepeatLimit;
+use crate::redis::wait::WaitKind;
 
 /// A consumer group.
 #[derive(Clone, Debug)]
@@ -436,6 +437,7 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> CommandResult {
     let Some((name, consumer)) = options.group else {
         return Err(SYNTAX);
     };
+    options.declare_wait(s, WaitKind::ReadGroup, args);
     let mut found = Vec::new();
     let mut limit = RepeatLimit::new(s, options.streams.iter().map(|(key, _)| key));
     for (key, after) in &options.streams {

@@ -1,0 +1,117 @@
+//! Waits for a connection's request to the executor.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use firn_service::forwarding::Unblock;
+
+use super::Socket;
+use crate::net::input_buffer::Peer;
+use crate::resp::blocked::Ended;
+use crate::resp::session::Session;
+
+/// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
+/// takes nothing when a leader returns.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Runs the session's request, and hands it the result.
+pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
+    let (request, service, unblock) = (
+        session.take_request(),
+        session.service().clone(),
+        Unblock::default(),
+    );
+    let outcome = {
+        let mut call = pin!(service.execute(&request, &unblock));
+        match poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx))).await {
+            Poll::Ready(outcome) => outcome,
+            Poll::Pending if session.blocked.is_some() => {
+                Box::pin(wait_blocked(session, socket, call, &unblock)).await?
+            }
+            Poll::Pending => call.await,
+        }
+    };
+    if session.complete(request, outcome) {
+        // The pipeline took long, so give other connections a turn.
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+/// Waits for a blocking command, and ends its wait if the client or the server needs that.
+async fn wait_blocked<T>(
+    session: &mut Session,
+    socket: &mut Socket,
+    mut call: Pin<&mut impl Future<Output = T>>,
+    unblock: &Unblock,
+) -> io::Result<T> {
+    let core = session.shared.core.clone();
+    let mut has_waited = false;
+    if let Some(blocked) = &mut session.blocked {
+        has_waited = blocked.request.since_ms.is_some();
+        if blocked.counted.is_none() {
+            // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous command.
+            socket.poll_mail(&mut Context::from_waker(std::task::Waker::noop()))?;
+            socket.unblock = None;
+            blocked.counted = Some(core.count_blocked());
+            socket.client.note_blocked(true);
+        }
+    }
+    let wait = async {
+        // The replies to earlier commands must not wait for this one.
+        session.settle().await;
+        session.acked();
+        if !session.out.bytes.is_empty() {
+            socket.write(session).await?;
+        }
+        poll_fn(|cx| match must_end(session, socket, cx)? {
+            None => call
+                .as_mut()
+                .poll(cx)
+                .map(|outcome| Ok((Some(outcome), false))),
+            Some(is_gone) => Poll::Ready(Ok((None, is_gone))),
+        })
+        .await
+    };
+    let waited: io::Result<_> = wait.await;
+    unblock.set();
+    match waited {
+        Ok((Some(outcome), _)) => Ok(outcome),
+        // A client that has only closed its sending side gets the data that was there when it asked.
+        Ok((None, is_gone)) if !is_gone || !has_waited => Ok(call.await),
+        gone => {
+            let _ = tokio::time::timeout(LEAVE_TIMEOUT, call).await;
+            Err(gone.err().unwrap_or_else(super::disconnected))
+        }
+    }
+}
+
+/// Returns `Some` if the wait must end, with `true` if the client has left.
+fn must_end(
+    session: &mut Session,
+    socket: &mut Socket,
+    cx: &mut Context<'_>,
+) -> io::Result<Option<bool>> {
+    socket.poll_mail(cx)?;
+    let needs_check = session.have_users_changed() || session.closing;
+    let is_paused = session.shared.pause.is_on();
+    let Some(blocked) = &mut session.blocked else {
+        return Ok(Some(false));
+    };
+    match socket.unblock.take() {
+        Some(true) => blocked.ended = Some(Ended::WithError),
+        Some(false) => blocked.ended = Some(Ended::AsTimeout),
+        None if socket.leaving => drop(blocked.ended.get_or_insert(Ended::AsTimeout)),
+        None => {}
+    }
+    Ok(match socket.ahead.poll_peer(&mut socket.stream, cx) {
+        Peer::Gone => Some(true),
+        Peer::Overflowing => Some(false),
+        Peer::Connected | Peer::Sending => {
+            (needs_check || blocked.ended.is_some() || is_paused && blocked.writes).then_some(false)
+        }
+    })
+}

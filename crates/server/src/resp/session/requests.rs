@@ -1,0 +1,243 @@
+//! A connection's requests to the executor.
+//!
+//! Consecutive commands that read and then write are collected in a pipeline, and are sent as one request. Plain writes
+//! and point reads join a pipeline that has begun. `EXEC` and blocking commands are requests of their own: the command
+//! starts the request, waits for [`Wait::Outcome`], and takes the response when it is run again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_engine::SeqNo;
+use firn_service::redis::event::notify;
+use firn_service::redis::spec::ExecMode;
+use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Form};
+
+use super::{CommandError, MAX_BATCH_BYTES, Outcome, PendingCall, ReplyMode, Session, Wait};
+use crate::resp::command::CommandHandler;
+use crate::resp::parse::Args;
+use crate::resp::shared::Count;
+
+/// Maximum number of commands in a pipeline.
+const MAX_PIPELINE_COMMANDS: usize = 1_024;
+/// A connection keeps the memory of a pipeline of up to this many bytes.
+const KEPT_PIPELINE_BYTES: usize = 4 << 10;
+
+impl Session {
+    /// The classes of events that commands must collect.
+    pub(super) fn notify_flags_now(&self) -> u32 {
+        self.shared.notify()
+            | if self.shared.monitors.any() {
+                notify::COMMAND
+            } else {
+                0
+            }
+    }
+
+    /// Adds a command to the pipeline, if it passes every check of a command and needs no work between commands.
+    pub(super) fn join_pipeline(&mut self, args: Args<'_>) -> bool {
+        let Some(row) = self.table.find(args.get(0)) else {
+            return false;
+        };
+        let command = &self.table.rows[usize::from(row)];
+        let fits = match command.how {
+            ExecMode::Modify | ExecMode::Blind => !command.flags.blocks,
+            // Other reads may be large, and stream their replies.
+            ExecMode::Read => command.flags.is_fast,
+            _ => false,
+        };
+        let joins = fits
+            && matches!(command.run, CommandHandler::Data(_))
+            && command.accepts_arity(args.len())
+            && !args.get(0).contains(&b'|')
+            && self.pipeline.len() < MAX_PIPELINE_COMMANDS
+            && self.pipeline.size() + args.size() <= MAX_BATCH_BYTES
+            && self.reply_mode == ReplyMode::On
+            && self.tracking.is_none()
+            && self.watched.is_empty()
+            && self.may_run(row)
+            && !self.is_login_outdated()
+            && !self.shared.pause.is_on()
+            && !self.shared.core.is_full()
+            && self
+                .rated_as
+                .as_ref()
+                .is_none_or(|client| self.shared.core.admit(client).is_ok());
+        if joins {
+            self.client.note_command(row);
+            self.pipeline.push(row, args);
+        }
+        joins
+    }
+
+    /// Submits the pipeline or the batch of plain writes.
+    ///
+    /// # Errors
+    /// The event to wait for before this method is called again.
+    #[inline]
+    pub fn flush_writes(&mut self) -> Result<(), Wait> {
+        match self.pipeline.is_empty() {
+            true => self.flush_plain_writes(),
+            false if self.are_writes_visible() => Err(Wait::Outcome),
+            false => Err(Wait::Ack),
+        }
+    }
+
+    /// A request with this connection's state.
+    pub(crate) fn request(&self, commands: CommandList, form: Form) -> CommandRequest {
+        CommandRequest {
+            form,
+            db: self.db,
+            proto: self.out.proto,
+            notify_flags: self.notify_flags,
+            durability: Some(self.durability),
+            at_least: self.written,
+            is_stale: self.stale,
+            is_fresh: self.fresh,
+            ..CommandRequest::of(commands)
+        }
+    }
+
+    /// Starts the request of the current command, and returns the wait that the command must end with.
+    pub(crate) fn start_call(
+        &mut self,
+        make: impl FnOnce(&Self) -> CommandRequest,
+    ) -> CommandError {
+        if !self.are_writes_visible() {
+            return Wait::Ack.into();
+        }
+        self.waiting = Some(PendingCall::New(Arc::new(make(self))));
+        Wait::Outcome.into()
+    }
+
+    /// Takes the result of the current command's request, if it has made one. The replies are left to the caller.
+    pub(crate) fn take_outcome(&mut self) -> Option<Outcome> {
+        let PendingCall::Done(outcome) = self.waiting.take()? else {
+            return None;
+        };
+        let mut outcome = *outcome;
+        if let Ok(response) = &mut outcome {
+            self.accept(response);
+            // The command's time is what the executor spent on it.
+            self.clock = self.clock.saturating_sub(response.durations.iter().sum());
+        }
+        Some(outcome)
+    }
+
+    /// Whether the current command has made a request.
+    pub fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Takes the request that [`Wait::Outcome`] waits for.
+    pub fn take_request(&mut self) -> Arc<CommandRequest> {
+        if let Some(PendingCall::New(request)) = self
+            .waiting
+            .as_mut()
+            .map(|call| std::mem::replace(call, PendingCall::Running))
+        {
+            return request;
+        }
+        let commands = std::mem::take(&mut self.pipeline);
+        Arc::new(self.request(commands, Form::Pipeline))
+    }
+
+    /// Records the result of a request. Returns whether commands of the pipeline are left.
+    pub fn complete(&mut self, request: Arc<CommandRequest>, outcome: Outcome) -> bool {
+        if let Some(call) = &mut self.waiting {
+            *call = PendingCall::Done(Box::new(outcome));
+            return false;
+        }
+        let mut commands = Arc::unwrap_or_clone(request).commands;
+        let answered = match outcome {
+            Ok(response) => self.reply_to_pipeline(&commands, response),
+            Err(error) => self.fail_pipeline(&commands, &error),
+        };
+        if answered < commands.len() || commands.size() <= KEPT_PIPELINE_BYTES {
+            commands.remove_first(answered);
+            self.pipeline = commands;
+        }
+        self.note_created_watched_keys();
+        !self.pipeline.is_empty()
+    }
+
+    /// Writes the replies of a pipeline, and returns their number.
+    fn reply_to_pipeline(
+        &mut self,
+        commands: &CommandList,
+        mut response: CommandResponse,
+    ) -> usize {
+        self.accept(&mut response);
+        let mut from = 0;
+        for (at, ((row, args), &end)) in commands.rows().zip(&response.ends).enumerate() {
+            let (before, reply) = (self.out.bytes.len(), &response.reply[from..end]);
+            self.out.bytes.extend_from_slice(reply);
+            let took = response.durations.get(at).copied().unwrap_or_default();
+            self.finish(row, args, before, reply.starts_with(b"-"), Some(took));
+            self.clock += took;
+            from = end;
+        }
+        response.ends.len()
+    }
+
+    /// Handles a pipeline that wrote nothing, or whose outcome is unknown. Returns how many commands have ended.
+    fn fail_pipeline(&mut self, commands: &CommandList, error: &CommandError) -> usize {
+        let mut reply = firn_service::redis::reply::ReplyBuffer::new();
+        match error {
+            CommandError::Failed(error) if self.is_lost(error) => {
+                self.lose(error);
+                return commands.len();
+            }
+            error => error.write_to(&mut reply),
+        }
+        let failed = if error.is_for_first_command() {
+            1
+        } else {
+            commands.len()
+        };
+        for (row, args) in commands.rows().take(failed) {
+            let before = self.out.bytes.len();
+            self.out.bytes.extend_from_slice(&reply.bytes);
+            self.finish(row, args, before, true, Some(Duration::ZERO));
+        }
+        failed
+    }
+
+    /// Applies everything of a response but its replies, which must be written next.
+    fn accept(&mut self, response: &mut CommandResponse) {
+        if let Some(ticket) = response.ack.take() {
+            self.wait_for_ticket(ticket);
+        }
+        if let (Some(wrote), Some(commit)) = (&self.wrote, response.commit) {
+            wrote.record(commit);
+        }
+        self.written = self.written.max(response.index);
+        // The leader's reply may reflect writes after this node's last read barrier.
+        self.fresh &= response.index.is_some();
+        self.add_events(std::mem::take(&mut response.events));
+        for &ran in &response.script_calls {
+            self.tally(Count { ran, ns: 0 });
+        }
+        for (code, &count) in &response.script_errors.codes {
+            self.shared.note_errors(code, count);
+        }
+        if !response.is_aborted && response.db != self.db && !self.select(response.db) {
+            // Close, because later commands would otherwise use the wrong database.
+            self.closing = true;
+        }
+    }
+
+    /// Notes the watched keys that were absent and exist now, so that deleting them again does not hide the change.
+    fn note_created_watched_keys(&mut self) {
+        for at in 0..self.watched.len() {
+            let watched = &self.watched[at];
+            let exists = || {
+                self.service()
+                    .read(&watched.ns, &watched.key, SeqNo::MAX)
+                    .is_ok_and(|entry| entry.is_some())
+            };
+            if watched.version.is_none() && !watched.touched && exists() {
+                self.watched[at].touched = true;
+            }
+        }
+    }
+}

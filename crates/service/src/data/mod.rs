@@ -1,0 +1,5 @@
+//! Access to the store with the caller's permissions and the limits of requests.
+
+pub mod read;
+pub(crate) mod system;
+mod write;

@@ -1,0 +1,228 @@
+//! Point reads, scans and snapshots, with the caller's permissions. They may block on disk I/O.
+
+use std::ops::Bound;
+
+use firn_engine::{Entry, Namespace, Scan, ScanOptions, SeqNo, Snapshot};
+
+use crate::access::Right;
+use crate::data::system::rows_name;
+use crate::error::Result;
+use crate::limits;
+use crate::range::{PendingEntry, RangeIter, is_empty};
+use crate::service::{Core, Service};
+use crate::store::{ScopedNamespace, find_namespace, read_error};
+
+/// A snapshot of a namespace.
+#[derive(Debug)]
+pub struct NamespaceSnapshot {
+    snapshot: Snapshot,
+    place: ScopedNamespace,
+}
+
+impl NamespaceSnapshot {
+    /// Reads a key from the snapshot.
+    ///
+    /// # Errors
+    /// Permission denied, corruption, I/O.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
+        self.place.scope.need(Right::Read, key)?;
+        Ok(self.snapshot.get_entry(&self.place.namespace, key)?)
+    }
+}
+
+/// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
+#[derive(Debug)]
+pub(crate) struct CollectionSnapshot {
+    snapshot: Snapshot,
+    namespace: Namespace,
+    rows: Option<Namespace>,
+}
+
+impl CollectionSnapshot {
+    /// Reads a top-level key. The caller must have checked permissions.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
+        Ok(self.snapshot.get_entry(&self.namespace, key)?)
+    }
+
+    /// Scans top-level keys.
+    pub(crate) fn scan_keys(&self, options: ScanOptions) -> Result<Scan> {
+        Ok(self.snapshot.scan(&self.namespace, options)?)
+    }
+
+    /// Reads a subkey.
+    pub(crate) fn subkey(&self, key: &[u8]) -> Result<Option<Entry>> {
+        match &self.rows {
+            Some(rows) => Ok(self.snapshot.get_entry(rows, key)?),
+            None => Ok(None),
+        }
+    }
+
+    /// Scans subkeys. Returns `None` if the namespace has no subkey namespace.
+    pub(crate) fn scan(&self, options: ScanOptions) -> Result<Option<Scan>> {
+        match &self.rows {
+            Some(rows) => Ok(Some(self.snapshot.scan(rows, options)?)),
+            None => Ok(None),
+        }
+    }
+}
+
+impl Core {
+    /// Reads the newest version of a key of a system namespace, published or not.
+    pub(crate) fn row(&self, rows: &ScopedNamespace, key: &[u8]) -> Result<Option<Entry>> {
+        self.inner.store.get(&rows.namespace, key, SeqNo::MAX)
+    }
+
+    /// Scans the newest versions of subkeys, published or not.
+    pub(crate) fn scan_rows(&self, rows: &ScopedNamespace, options: ScanOptions) -> Result<Scan> {
+        self.inner.store.scan_newest(&rows.namespace, options)
+    }
+
+    /// Waits for a read barrier, unless `stale`, and until the log is applied up to `at_least`.
+    ///
+    /// # Errors
+    /// There is no leader.
+    pub async fn read_barrier(&self, stale: bool, at_least: Option<u64>) -> Result<()> {
+        self.inner.store.read_barrier(stale, at_least).await
+    }
+
+    /// Whether reads must pass [`Core::read_barrier`] to see all acknowledged writes.
+    #[inline]
+    pub fn needs_read_barrier(&self) -> bool {
+        self.inner.store.needs_read_barrier()
+    }
+
+    /// Whether the log entry at `index` is applied.
+    pub fn has_applied(&self, index: u64) -> bool {
+        self.inner.store.has_applied(index)
+    }
+}
+
+impl Service {
+    /// Reads the published state of a key, or its state at `at_least` if that is later. See
+    /// [`firn_engine::Db::get_entry_at_least`] for the caller's obligations. May block on disk I/O.
+    ///
+    /// # Errors
+    /// Permission denied, key too large, namespace not found, corruption, I/O.
+    pub fn read(
+        &self,
+        place: &ScopedNamespace,
+        key: &[u8],
+        at_least: SeqNo,
+    ) -> Result<Option<Entry>> {
+        place.scope.need(Right::Read, key)?;
+        limits::key(self.limits(), key)?;
+        self.inner.store.get(&place.namespace, key, at_least)
+    }
+
+    /// Reads the published state of several keys at once. May block on disk I/O.
+    ///
+    /// # Errors
+    /// As [`Service::read`].
+    pub fn read_many(&self, place: &ScopedNamespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+        for key in keys {
+            place.scope.need(Right::Read, key)?;
+        }
+        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        db.multi_get(&namespace, keys).map_err(read_error)
+    }
+
+    /// Takes a snapshot of a namespace.
+    ///
+    /// # Errors
+    /// The namespace was dropped.
+    pub fn instant(&self, place: &ScopedNamespace) -> Result<NamespaceSnapshot> {
+        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        let scope = place.scope.clone();
+        Ok(NamespaceSnapshot {
+            snapshot: db.snapshot(),
+            place: ScopedNamespace { namespace, scope },
+        })
+    }
+
+    /// Takes a snapshot of a namespace and of its collections' subkeys.
+    ///
+    /// # Errors
+    /// The namespace was dropped.
+    pub(crate) fn freeze(&self, place: &ScopedNamespace) -> Result<CollectionSnapshot> {
+        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        let rows = find_namespace(&db, &rows_name(place.id()))?;
+        Ok(CollectionSnapshot {
+            snapshot: db.snapshot(),
+            namespace,
+            rows,
+        })
+    }
+
+    /// Estimates the number of keys in a namespace.
+    ///
+    /// # Errors
+    /// Permission denied, namespace not found.
+    pub fn approximate_count(&self, place: &ScopedNamespace) -> Result<u64> {
+        place.scope.need_range(Right::Read, &[], None)?;
+        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        Ok(db.approximate_count(&namespace))
+    }
+
+    /// Scans the published state of a range, or in a transaction the newest state merged with its `pending` writes.
+    ///
+    /// # Errors
+    /// Permission denied, namespace not found, corruption, I/O.
+    pub(crate) fn iter_range<'w>(
+        &self,
+        place: &ScopedNamespace,
+        options: ScanOptions,
+        pending: Option<Vec<PendingEntry<'w>>>,
+    ) -> Result<RangeIter<'w>> {
+        let is_in_txn = pending.is_some();
+        let steps = RangeIter::of_own(
+            pending.unwrap_or_default(),
+            options.reverse,
+            options.keys_only,
+        );
+        if is_empty(&(options.start.clone(), options.end.clone())) {
+            // An empty range is not an error.
+            return Ok(steps);
+        }
+        need_bounds(place, &options)?;
+        if is_in_txn {
+            return Ok(steps.with(self.inner.store.scan_newest(&place.namespace, options)?));
+        }
+        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        Ok(steps.with(db.scan(&namespace, options).map_err(read_error)?))
+    }
+
+    /// Scans a range in the snapshot `then`.
+    ///
+    /// # Errors
+    /// As [`Service::iter_range`].
+    pub(crate) fn iter_snapshot(
+        &self,
+        place: &ScopedNamespace,
+        options: ScanOptions,
+        then: &CollectionSnapshot,
+    ) -> Result<RangeIter<'static>> {
+        let steps = RangeIter::of_own(Vec::new(), options.reverse, options.keys_only);
+        if is_empty(&(options.start.clone(), options.end.clone())) {
+            return Ok(steps);
+        }
+        need_bounds(place, &options)?;
+        Ok(steps.with(then.scan_keys(options)?))
+    }
+}
+
+/// Checks that the caller may read the whole range of a scan.
+fn need_bounds(place: &ScopedNamespace, options: &ScanOptions) -> Result<()> {
+    let start = match &options.start {
+        Bound::Unbounded => &[][..],
+        Bound::Included(key) | Bound::Excluded(key) => key,
+    };
+    match &options.end {
+        Bound::Unbounded => place.scope.need_range(Right::Read, start, None),
+        Bound::Excluded(end) => place.scope.need_range(Right::Read, start, Some(end)),
+        Bound::Included(end) => {
+            // The successor of a key is that key followed by a zero byte.
+            let end = [end.as_slice(), &[0]].concat();
+            place.scope.need_range(Right::Read, start, Some(&end))
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! System namespaces, which clients cannot see, and the store's format version.
+
+use firn_api::code::Code;
+
+use crate::access::Scope;
+use crate::error::{Error, Result};
+use crate::service::Core;
+use crate::store::{ScopedNamespace, find_namespace};
+
+/// The name of the system namespace that holds the subkeys of another namespace's large collections. Namespace IDs are
+/// never reused.
+pub(super) fn rows_name(namespace: u32) -> String {
+    format!("\u{1}rows/{namespace}")
+}
+
+/// The ID of the namespace that owns the subkey namespace `name`.
+pub(crate) fn namespace_of_rows(name: &str) -> Option<u32> {
+    name.strip_prefix("\u{1}rows/")?.parse().ok()
+}
+
+impl Core {
+    /// Drops the subkey namespace of a dropped namespace. Blocks.
+    pub(crate) fn drop_rows(&self, name: &str) -> Result<()> {
+        self.inner.store.drop_namespace_blocking(name)
+    }
+
+    /// The subkey namespace of `owner`, if it exists.
+    pub(crate) fn subkeys_of(&self, owner: &ScopedNamespace) -> Result<Option<ScopedNamespace>> {
+        self.system_place(&rows_name(owner.id()))
+    }
+
+    /// The subkey namespace of `owner`, created if it is missing. Blocks.
+    pub(crate) fn make_rows_of(&self, owner: &ScopedNamespace) -> Result<ScopedNamespace> {
+        self.make_system_place(&rows_name(owner.id()))
+    }
+
+    /// Looks up a system namespace. `None` means that it does not exist, never that the lookup failed.
+    pub(crate) fn system_place(&self, name: &str) -> Result<Option<ScopedNamespace>> {
+        let (namespace, scope) = (find_namespace(&self.engine(), name)?, Scope::EVERYTHING);
+        Ok(namespace.map(|namespace| ScopedNamespace { namespace, scope }))
+    }
+
+    /// Looks up a system namespace, and creates it if it is missing. Blocks.
+    pub(crate) fn make_system_place(&self, name: &str) -> Result<ScopedNamespace> {
+        if let Some(found) = self.system_place(name)? {
+            return Ok(found);
+        }
+        self.inner.store.create_namespace_blocking(name)?;
+        self.system_place(name)?.ok_or_else(dropped)
+    }
+
+    /// The async variant of `make_system_place`.
+    pub(crate) async fn ensure_system_place(&self, name: &str) -> Result<ScopedNamespace> {
+        if let Some(found) = self.system_place(name)? {
+            return Ok(found);
+        }
+        self.inner.store.create_namespace(self.pool(), name).await?;
+        self.system_place(name)?.ok_or_else(dropped)
+    }
+
+    /// Upgrades the store to format version `level` before data that requires it is written. Blocks.
+    pub(crate) fn require_format_version(&self, level: u16) -> Result<()> {
+        self.inner.store.require_format_version(level)
+    }
+}
+
+fn dropped() -> Error {
+    Error::new(Code::NamespaceNotFound, "the namespace was dropped")
+}

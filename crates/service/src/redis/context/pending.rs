@@ -1,0 +1,165 @@
+//! A connection's writes that are not acknowledged yet, and the replies that wait for them.
+//!
+//! Consecutive plain writes form one batch, which the front end submits before it runs any other command. The engine
+//! acknowledges writes in order, so only the last [`Ticket`] is kept.
+
+use firn_engine::SeqNo;
+
+use super::Context;
+use crate::error::Error;
+use crate::expiry::Expiry;
+use crate::redis::error::CommandResult;
+use crate::redis::event::{Event, notify};
+use crate::store::ticket::Ticket;
+
+impl Context {
+    /// Writes a string without reading it, as a plain write if possible. Call [`Context::end_plain_write`] after the
+    /// last one.
+    pub fn blind_put(&mut self, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
+        if self.overlay.is_some() {
+            return self.put(key, value, expiry);
+        }
+        if self.notify_flags & notify::NEW != 0 {
+            // The `new` notification requires reading the key.
+            return self.need_lock();
+        }
+        self.check_size(key, value.len())?;
+        self.note_write(key);
+        self.plain.batch.put(&self.ns, key, value, expiry)?;
+        Ok(())
+    }
+
+    /// Ends a command's plain writes. Call before writing its reply.
+    pub fn end_plain_write(&mut self) {
+        if self.overlay.is_some() {
+            return;
+        }
+        if self.plain.commands == 0 {
+            self.plain.from = (self.out.bytes.len(), self.replies);
+        }
+        self.plain.commands += 1;
+    }
+
+    /// Size in bytes of the pending plain writes, or `None` if there are none.
+    #[inline]
+    pub fn plain_bytes(&self) -> Option<usize> {
+        (self.plain.commands > 0).then(|| self.plain.batch.encoded_len())
+    }
+
+    /// Whether a transaction has priority on a key of the plain writes, so that they must wait.
+    #[inline]
+    pub fn is_plain_reserved(&mut self) -> bool {
+        let reservations = &self.service.executor().reservations;
+        reservations.any() && reservations.blocks(self.plain.batch.reader(), None)
+    }
+
+    /// Waits until no transaction has priority on a key of the plain writes.
+    pub async fn admit_plain(&mut self) {
+        self.service
+            .executor()
+            .reservations
+            .admit(&mut self.plain.batch, None)
+            .await;
+    }
+
+    /// Submits the plain writes.
+    ///
+    /// # Errors
+    /// The batch was not submitted. The writes stay pending.
+    pub fn submit_plain(&mut self) -> Result<(), Error> {
+        let ticket = self
+            .service
+            .submit(&mut self.plain.batch, self.durability)?;
+        if let (Some(wrote), Some(commit)) = (&self.wrote, ticket.commit()) {
+            wrote.record(commit);
+        }
+        let (from, replies) = self.plain.from;
+        self.note_ticket(ticket, from, replies);
+        self.clear_plain();
+        Ok(())
+    }
+
+    /// Discards the pending plain writes and replaces their replies with `error`.
+    pub fn fail_plain(&mut self, error: &Error) {
+        let (from, before) = self.plain.from;
+        self.out.bytes.truncate(from);
+        for _ in before..self.replies {
+            self.write_failure(error);
+        }
+        self.events.clear();
+        self.clear_plain();
+    }
+
+    fn clear_plain(&mut self) {
+        self.plain.batch.clear();
+        self.plain.commands = 0;
+    }
+
+    /// Makes the replies from here on wait for a ticket.
+    pub fn wait_for_ticket(&mut self, ticket: Ticket) {
+        self.note_ticket(ticket, self.out.bytes.len(), self.replies);
+    }
+
+    /// Whether a transaction that starts now sees all of the client's writes.
+    #[inline]
+    pub fn are_writes_visible(&self) -> bool {
+        self.ticket.as_ref().is_none_or(Ticket::is_visible)
+    }
+
+    fn note_ticket(&mut self, ticket: Ticket, reply_at: usize, replies: u64) {
+        if ticket.is_acked() {
+            // Acknowledgements are in order, so all earlier writes are acknowledged too.
+            self.take_ticket();
+            return;
+        }
+        if self.ticket.is_none() {
+            self.unacked = (reply_at, replies);
+        }
+        self.last = ticket.commit().map_or(SeqNo::ZERO, |commit| commit.last);
+        self.ticket = Some(ticket);
+    }
+
+    /// Takes the ticket that the buffered replies wait for.
+    pub fn take_ticket(&mut self) -> Option<Ticket> {
+        self.last = SeqNo::ZERO;
+        self.ticket.take()
+    }
+
+    /// Whether all of the client's writes are acknowledged.
+    #[inline]
+    pub fn is_acked(&self) -> bool {
+        self.ticket.is_none()
+    }
+
+    /// Takes the queued events. Call only after their writes are acknowledged.
+    pub fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// Queues the events of commands that ran in another context, such as on the leader.
+    pub fn add_events(&mut self, events: Vec<Event>) {
+        self.events.extend(events);
+    }
+
+    /// Whether there are events.
+    #[inline]
+    pub fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
+    /// Drops the queued events and the replies that depend on unacknowledged writes.
+    pub fn forget_unacked(&mut self) {
+        self.out.bytes.truncate(self.unacked.0);
+        self.events.clear();
+    }
+
+    /// Handles a WAL failure: replaces the replies that wait for the ticket with `error`.
+    pub fn ack_failed(&mut self, error: &Error) {
+        let (from, before) = self.unacked;
+        self.out.bytes.truncate(from);
+        for _ in before..self.replies {
+            self.write_failure(error);
+        }
+        self.events.clear();
+    }
+}

@@ -1,0 +1,129 @@
+//! A context as part of an attempt of the executor: its reads join the read set, and its writes the write set.
+
+use firn_engine::Condition;
+
+use super::{Context, ErrorStats, KeyEntry};
+use crate::access::Right;
+use crate::limits;
+use crate::redis::error::{CommandError, CommandResult, Wait};
+use crate::store::ScopedNamespace;
+use crate::txn::job::Txn;
+
+impl Context {
+    /// Borrows the state of an attempt until [`Context::leave`].
+    #[inline]
+    pub(crate) fn enter(&mut self, txn: &mut Txn) {
+        std::mem::swap(&mut self.batch, &mut txn.batch);
+        self.overlay = Some(std::mem::take(&mut txn.writes));
+        (self.may_block, self.holds_locks) = (txn.may_block, txn.is_latched);
+    }
+
+    #[inline]
+    pub(crate) fn leave(&mut self, txn: &mut Txn) {
+        std::mem::swap(&mut self.batch, &mut txn.batch);
+        txn.writes = self.overlay.take().unwrap_or_default();
+        txn.needs_fresh_state |= std::mem::take(self.needs_fresh_state.get_mut());
+    }
+
+    /// Discards the replies, events and statistics of an earlier attempt.
+    pub(crate) fn discard_results(&mut self) {
+        self.out.bytes.clear();
+        self.events.clear();
+        self.ran.clear();
+        self.errors = ErrorStats::default();
+        self.answer_version = false;
+        self.rows = None;
+        self.meter.unfinished.clear();
+        self.reset_work();
+    }
+
+    /// Runs an atomic step, and appends its writes to the batch. A step that fails leaves nothing but its reads.
+    #[inline]
+    pub(crate) fn run_step(
+        &mut self,
+        run: impl FnOnce(&mut Self) -> CommandResult,
+    ) -> CommandResult {
+        self.known_keys.clear();
+        (self.moment, self.script_event_bytes) = (None, [0; 2]);
+        let (savepoint, reply_at) = (self.savepoint(), self.out.bytes.len());
+        let done = run(self).and_then(|()| match &mut self.overlay {
+            Some(writes) => Ok(writes.emit(&mut self.batch)?),
+            None => Ok(()),
+        });
+        match done {
+            Ok(()) => self.release(savepoint),
+            Err(_) => self.rollback(savepoint),
+        }
+        if !self.errors.last.is_empty() {
+            let error = match &done {
+                Err(CommandError::Error(text)) => Some(text.as_bytes()),
+                _ => self.out.bytes[reply_at..].strip_prefix(b"-"),
+            };
+            self.errors.end_command(error);
+        }
+        done
+    }
+
+    /// Runs the commands of `MULTI`.
+    pub(crate) fn nested(&mut self, run: impl FnOnce(&mut Self) -> CommandResult) -> CommandResult {
+        self.depth += 1;
+        let done = run(self);
+        self.depth -= 1;
+        done
+    }
+
+    /// Whether the running command is part of `MULTI` or a script.
+    pub(crate) fn is_nested(&self) -> bool {
+        self.depth > 1
+    }
+
+    /// Stops the command, to be rerun in the next attempt, if it needs the version of a write that has none yet.
+    pub(crate) fn need_version(&self, key: &[u8]) -> CommandResult {
+        match &self.overlay {
+            Some(writes) if writes.is_written_earlier(self.ns.id(), key) => Err(Wait::Ack.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the newest state of a key, and adds it to the read set. Requires `read` or `write` on the key.
+    pub(crate) fn read_in_txn(
+        &mut self,
+        ns: &ScopedNamespace,
+        key: &[u8],
+    ) -> Result<Option<KeyEntry>, CommandError> {
+        self.read_from(Some(ns), key)
+    }
+
+    /// Like `read_in_txn`. `None` is the selected database.
+    #[inline]
+    pub(super) fn read_from(
+        &mut self,
+        ns: Option<&ScopedNamespace>,
+        key: &[u8],
+    ) -> Result<Option<KeyEntry>, CommandError> {
+        let ns = ns.unwrap_or(&self.ns);
+        if ns.is_limited() && ns.need(Right::Write, key).is_err() {
+            ns.need(Right::Read, key)?;
+        }
+        if let Some(known) = self
+            .overlay
+            .as_ref()
+            .and_then(|writes| writes.get(ns.id(), key, || self.time_ms()))
+        {
+            return Ok(known);
+        }
+        limits::key(self.service.limits(), key)?;
+        let entry = self.service.row(ns, key)?;
+        let condition = entry.as_ref().map_or(Condition::Absent, |entry| {
+            Condition::VersionEquals(entry.version)
+        });
+        let found = entry.map(KeyEntry::from);
+        if let Some(writes) = &mut self.overlay {
+            if !self.skips_read_set {
+                self.batch.require(ns, key, condition)?;
+            }
+            writes.record_read(ns, key, &found);
+        }
+        Ok(found)
+    }
+}

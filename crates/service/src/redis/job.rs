@@ -1,0 +1,452 @@
+//! A [`CommandRequest`] as a job of the executor.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::{Commit, SeqNo};
+use firn_replica::planted::{self, Bug};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::dedup::{self, RequestStatus};
+use crate::error::{Error, Result};
+use crate::expiry::Expiry;
+use crate::redis::context::Context;
+use crate::redis::error::{CommandError, CommandResult, Wait};
+use crate::redis::event::notify;
+use crate::redis::request::{Answer, Blocked, CommandRequest, CommandResponse, Delivery, Form};
+use crate::redis::script::limits;
+use crate::redis::spec::{DataCommand, ExecMode};
+use crate::redis::table::COMMANDS;
+use crate::redis::wait::{WaitKind, WaitSpec};
+use crate::redis::wire;
+use crate::service::Service;
+use crate::store::ScopedNamespace;
+use crate::store::ticket::Ticket;
+use crate::store::write::Receipt;
+use crate::txn::job::{Job, Step, Txn, WaitKeys};
+use crate::txn::write_set::PendingWrite;
+
+/// A pipeline ends once its replies have this many bytes.
+const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// The approximate cost of an in-memory update of a collection, in point reads.
+const READS_PER_COLLECTION_UPDATE: u32 = 4;
+/// Commands with replies of at least this many bytes are not used to estimate the read cost.
+const SHORT_REPLY: usize = 4 << 10;
+
+/// The outcome of the job's last run, apart from the replies in its context.
+#[derive(Debug, Default)]
+struct Run {
+    /// The number of steps that have a result.
+    steps: usize,
+    ends: Vec<usize>,
+    durations: Vec<Duration>,
+    /// The positions of the job's writes in the attempt's batch.
+    writes: Range<usize>,
+    /// Set if the result is not the replies.
+    answer: Option<Answer>,
+    is_duplicate: bool,
+    is_blocked: bool,
+    /// The result holds without validation.
+    is_final: bool,
+    /// The end of the last step, on the monotonic clock.
+    clock: Duration,
+}
+
+/// Runs the commands of a request.
+#[derive(Debug)]
+pub(super) struct CommandJob {
+    request: Arc<CommandRequest>,
+    pub(super) context: Context,
+    run: Run,
+    /// The identity of a forwarded request, and the namespace of cached replies.
+    pub(super) dedup: Option<(Delivery, ScopedNamespace)>,
+    /// The monotonic time after which the job no longer starts, because its sender will soon time out.
+    pub(super) start_by: Option<Duration>,
+    /// Whether the job gives up after a conflict if it can be forwarded to a leader instead.
+    pub(super) prefers_leader: bool,
+    /// Set if a script needs more time than a job with latches may take.
+    pub(super) is_too_slow: bool,
+    /// Limits the number of such scripts.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
+    needs_pool: bool,
+    /// When the client began to wait, if the command may block.
+    pub(super) since_ms: Option<u64>,
+    /// Receives the command's timeout when it first blocks. The job is never parked without this sender.
+    pub(super) on_blocked: Option<oneshot::Sender<Duration>>,
+    /// Set once the command has found no data.
+    wait: Option<WaitSpec>,
+    is_parked: bool,
+    /// The generation of the users from which the caller's permissions come.
+    users: u64,
+}
+
+impl CommandJob {
+    pub(super) fn new(service: &Service, request: &Arc<CommandRequest>) -> Self {
+        let mut context = Context::new(service.clone(), &COMMANDS);
+        (context.out.proto, context.notify_flags) = (request.proto, request.notify_flags);
+        let since_ms = request
+            .blocking
+            .map(|blocking| blocking.since_ms.unwrap_or_else(|| service.time_ms()));
+        Self {
+            request: Arc::clone(request),
+            context,
+            run: Run::default(),
+            dedup: None,
+            start_by: None,
+            prefers_leader: false,
+            is_too_slow: false,
+            permit: None,
+            needs_pool: request.commands.is_slow(),
+            since_ms,
+            on_blocked: None,
+            wait: None,
+            is_parked: false,
+            users: service.access().generation(),
+        }
+    }
+
+    /// Whether the job must go back to its caller instead of running now.
+    fn must_return(&self, txn: &Txn, now: Duration) -> bool {
+        let service = self.context.service();
+        match self.is_parked {
+            // The front end must check the command again if users have changed, or the store has become full.
+            true => {
+                let adds_data = || {
+                    self.request
+                        .commands
+                        .get(0)
+                        .0
+                        .is_some_and(|command| command.is("denyoom"))
+                };
+                self.users != service.access().generation() || service.is_full() && adds_data()
+            }
+            false => {
+                self.start_by.is_some_and(|deadline| now >= deadline)
+                    || txn.conflicts > 0
+                        && self.prefers_leader
+                        && service.inner.store.follower().is_some()
+            }
+        }
+    }
+
+    /// Selects the database. Returns an answer if the commands must not run.
+    fn prepare(&mut self) -> Result<Option<CommandResponse>, CommandError> {
+        let (context, request) = (&mut self.context, &*self.request);
+        if let Some((delivery, replies)) = &self.dedup
+            && let Some(id) = delivery.id
+        {
+            let slot = context.read_in_txn(replies, &id.key())?;
+            let unknown = |why| Error::new(Code::OutcomeUnknown, why).into();
+            let status = slot
+                .as_ref()
+                .map_or(RequestStatus::NotApplied, |slot| id.status(&slot.value));
+            self.run.is_duplicate = status != RequestStatus::NotApplied;
+            match status {
+                RequestStatus::NotApplied => {}
+                RequestStatus::Applied(answer) => {
+                    let answer =
+                        wire::decode_answer(answer).and_then(|(_, answer)| answer.transpose());
+                    let lost = || Err(unknown("the request was applied, but its reply is lost"));
+                    return answer.unwrap_or_else(lost).map(Some);
+                }
+                RequestStatus::Superseded => {
+                    return Err(unknown(
+                        "the forwarding node no longer waits for this request",
+                    ));
+                }
+            }
+            if delivery.is_retry && request.may_wait() {
+                // This try only records that the earlier one must take nothing. The client may be gone by now.
+                return Ok(Some(self.still_blocked()));
+            }
+        }
+        match &request.namespace {
+            Some(name) => context.select_namespace(name)?,
+            None => context.select_existing(request.db)?,
+        }
+        for watched in &request.watched {
+            let found = context.read_in_txn(&watched.ns, &watched.key)?;
+            // In a cluster, reads see a value for a moment after its expiry, until the next log entry.
+            let has_expired = found
+                .as_ref()
+                .and_then(|found| found.expiry)
+                .is_some_and(|expiry| expiry.at_ms <= context.time_ms());
+            if has_expired || found.map(|found| SeqNo(found.version)) != watched.version {
+                return Ok(Some(CommandResponse::aborted()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Runs the next command, or the whole transaction.
+    fn run_commands(&mut self) -> CommandResult {
+        let (context, request, ends) = (&mut self.context, &*self.request, &mut self.run.ends);
+        if request.form == Form::Transaction {
+            return context.run_step(|context| request.commands.run_all(context, ends));
+        }
+        let (Some(command), args) = request.commands.get(self.run.steps) else {
+            return Ok(());
+        };
+        let has_blocked = self.is_parked
+            || request
+                .blocking
+                .is_some_and(|blocking| blocking.since_ms.is_some());
+        context.run_step(|context| match context.run(command.run, command, args) {
+            Err(error) if has_blocked => context.after_wakeup(error),
+            done => done,
+        })
+    }
+
+    /// Records the result of a step that has run, and whose reply begins at `reply_at`.
+    fn record(&mut self, result: CommandResult, reply_at: usize) -> Step {
+        let (context, run) = (&mut self.context, &mut self.run);
+        let now = context.service().clock().monotonic();
+        let took = now.saturating_sub(std::mem::replace(&mut run.clock, now));
+        if let (Some(command), _) = self.request.commands.get(run.steps)
+            && self.request.form != Form::Transaction
+            && context.out.bytes.len() < reply_at + SHORT_REPLY
+            && let Some(reads) = point_reads(command)
+        {
+            context.service().note_read(took / reads);
+        }
+        run.durations.push(took);
+        run.steps += 1;
+        match result {
+            Err(error) if self.request.form == Form::Pipeline => context.write_stop(error),
+            Err(error) => run.answer = Some(Err(error)),
+            Ok(()) => {}
+        }
+        if self.request.form != Form::Pipeline {
+            return Step::Done;
+        }
+        run.ends.push(context.out.bytes.len());
+        // A version is appended to the replies after the commit, so its command must be the last.
+        let must_end =
+            context.answers_version() || context.out.bytes.len() >= MAX_PIPELINE_REPLY_BYTES;
+        match run.steps < self.request.commands.len() && !must_end && !self.is_too_slow {
+            true => Step::More,
+            false => Step::Done,
+        }
+    }
+
+    /// Handles a command that found no data.
+    fn block(&mut self, wait: WaitSpec) -> Step {
+        self.run.is_blocked = true;
+        let timeout = self.wait.insert(wait).timeout;
+        // A parked job has no result, so one that wrote, such as a new consumer, first completes.
+        if !self.run.writes.is_empty() {
+            return Step::Done;
+        }
+        if let Some(on_blocked) = self.on_blocked.take() {
+            self.is_parked = on_blocked.send(timeout).is_ok();
+        }
+        if self.is_parked {
+            Step::Blocked
+        } else {
+            Step::Done
+        }
+    }
+
+    fn blocked(&self) -> Blocked {
+        Blocked {
+            since_ms: self.since_ms.unwrap_or_default(),
+            timeout: self
+                .wait
+                .as_ref()
+                .map_or(Duration::MAX, |wait| wait.timeout),
+        }
+    }
+
+    /// The response of a blocking command that must run again.
+    fn still_blocked(&self) -> CommandResponse {
+        CommandResponse {
+            blocked: Some(self.blocked()),
+            db: self.request.db,
+            ..CommandResponse::default()
+        }
+    }
+
+    /// Moves the result of the last run out of the job.
+    fn take_answer(&mut self) -> Answer {
+        self.run.answer.take().unwrap_or_else(|| {
+            Ok(Some(CommandResponse {
+                blocked: self.run.is_blocked.then(|| self.blocked()),
+                reply: std::mem::take(&mut self.context.out.bytes),
+                ends: std::mem::take(&mut self.run.ends),
+                events: self.context.take_events(),
+                db: self.context.db,
+                ..CommandResponse::default()
+            }))
+        })
+    }
+
+    /// The result of the job, after the executor has given it back.
+    pub(super) async fn into_answer(mut self: Box<Self>, receipt: Option<Receipt>) -> Answer {
+        let Some(Receipt { commit, index, ack }) = receipt else {
+            return match self.run.is_final {
+                true => self.take_answer(),
+                false => Ok(self.is_parked.then(|| self.still_blocked())),
+            };
+        };
+        let ack = ack.map(Ticket::Own);
+        let mut response = match self.take_answer() {
+            Ok(Some(response)) => response,
+            other => {
+                // An error may also depend on writes that are not acknowledged yet.
+                if let Some(ticket) = ack.filter(|ticket| !ticket.is_acked()) {
+                    ticket.acked().await?;
+                }
+                return other;
+            }
+        };
+        let writes = &self.run.writes;
+        response.commit = (!writes.is_empty()).then(|| Commit {
+            first: SeqNo(commit.first.0 + writes.start as u64),
+            last: SeqNo(commit.first.0 + writes.end as u64 - 1),
+        });
+        if let Some(own) = response.commit.filter(|_| self.context.answers_version()) {
+            self.context.out.number(own.last.0);
+            response.reply.append(&mut self.context.out.bytes);
+            if let Some(end) = response.ends.last_mut() {
+                *end = response.reply.len();
+            }
+        }
+        Ok(Some(CommandResponse {
+            index,
+            ack,
+            durations: self.run.durations,
+            script_calls: self.context.ran,
+            script_errors: self.context.errors,
+            ..response
+        }))
+    }
+
+    /// Runs one step. The context holds the attempt's batch and write set.
+    fn step_in_context(&mut self, is_first: bool) -> Step {
+        if is_first && let Some(answer) = self.prepare().transpose() {
+            *self.context.needs_fresh_state.get_mut() |= answer.is_err();
+            self.run.answer = Some(answer.map(Some));
+            return Step::Done;
+        }
+        let reply_at = self.context.out.bytes.len();
+        let result = self.run_commands();
+        self.run.writes.end = self.context.batch.len();
+        match &result {
+            Err(CommandError::Hold(Wait::BlockingPool)) => return Step::NeedsPool,
+            // The caller sends the remaining commands again.
+            Err(CommandError::Hold(_)) if !is_first => return Step::Done,
+            Err(CommandError::Hold(Wait::Ack)) => return Step::Later,
+            Err(CommandError::Hold(_)) if !self.is_too_slow => {
+                self.is_too_slow = true;
+                return Step::Return;
+            }
+            // Running a script again after its timeout would only double the time.
+            Err(CommandError::Error(text)) => {
+                self.run.is_final = self.is_too_slow && limits::is_final(text)
+            }
+            _ => {}
+        }
+        // An error such as NOSCRIPT can depend on more than keys.
+        *self.context.needs_fresh_state.get_mut() |= result.is_err();
+        let wait = self
+            .context
+            .take_wait(reply_at)
+            .filter(|_| self.request.blocking.is_some());
+        match (self.record(result, reply_at), wait) {
+            _ if self.run.is_final => Step::Return,
+            (_, Some(wait)) => self.block(wait),
+            (step, None) => step,
+        }
+    }
+}
+
+/// How many point reads a command costs, if its duration says something about disk latency.
+fn point_reads(command: &DataCommand) -> Option<u32> {
+    match (command.how, command.group) {
+        (_, "scripting") => None,
+        (ExecMode::Read, _) | (ExecMode::Modify, "string") => Some(1),
+        (ExecMode::Modify, _) => Some(READS_PER_COLLECTION_UPDATE),
+        _ => None,
+    }
+}
+
+impl Job for CommandJob {
+    fn step(&mut self, txn: &mut Txn, is_first: bool) -> Step {
+        if is_first {
+            let service = self.context.service();
+            let (clock, at) = (service.clock().monotonic(), txn.batch.len());
+            let needs_pool = self.needs_pool || !service.reads_are_cheap();
+            let steps = if self.request.form == Form::Pipeline {
+                self.request.commands.len()
+            } else {
+                1
+            };
+            self.run = Run {
+                ends: Vec::with_capacity(steps),
+                durations: Vec::with_capacity(steps),
+                writes: at..at,
+                clock,
+                ..Run::default()
+            };
+            self.context.discard_results();
+            if self.must_return(txn, clock) {
+                return Step::Return;
+            }
+            if needs_pool && !txn.may_block {
+                return Step::NeedsPool;
+            }
+        }
+        self.context.skips_read_set = txn.conflicts > 0 && planted::is(Bug::DroppedCondition);
+        self.context.enter(txn);
+        let before = self.context.out.bytes.len();
+        let step = self.step_in_context(is_first);
+        self.context.leave(txn);
+        txn.result_bytes += self.context.out.bytes.len().saturating_sub(before);
+        step
+    }
+
+    /// Adds the answer to the batch, in case the forwarding node does not receive it.
+    fn finish(&mut self, txn: &mut Txn) -> Result<()> {
+        let is_needed =
+            |(delivery, _): &(Delivery, _)| delivery.is_retry || !self.run.writes.is_empty();
+        let dedup = self
+            .dedup
+            .clone()
+            .filter(is_needed)
+            .filter(|_| !self.run.is_duplicate);
+        let Some((delivery @ Delivery { id: Some(id), .. }, replies)) = dedup else {
+            return Ok(());
+        };
+        let answer = self.take_answer();
+        // An empty answer is reported as lost. The version of a write is not known yet.
+        let mut cached = match self.context.answers_version() {
+            true => Vec::new(),
+            false => wire::encode_answer(&answer, delivery.is_version_1, notify::COMMAND),
+        };
+        if cached.len() > dedup::MAX_REPLY_BYTES {
+            cached.clear();
+        }
+        self.run.answer = Some(answer);
+        let write = PendingWrite {
+            value: Some(id.value(&cached)),
+            is_typed: false,
+            expiry: Some(Expiry::after(dedup::REPLY_TTL_MS, self.context.time_ms())),
+        };
+        txn.writes.insert(&replies, &id.key(), write);
+        txn.writes.emit(&mut txn.batch)
+    }
+
+    fn wait_keys(&mut self) -> Option<WaitKeys> {
+        let wait = self.wait.as_mut()?;
+        Some(WaitKeys {
+            namespace: self.context.ns.name().to_owned(),
+            keys: std::mem::take(&mut wait.keys),
+            sees_every_change: matches!(wait.kind, WaitKind::Read | WaitKind::ReadGroup),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,152 @@
+//! Runs a [`CommandRequest`] in this server's executor.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::dedup;
+use crate::error::Result;
+use crate::forwarding::Unblock;
+use crate::redis::error::CommandError;
+use crate::redis::job::CommandJob;
+use crate::redis::request::{Answer, CommandRequest, Delivery};
+use crate::redis::supervisor::Supervisor;
+use crate::service::Service;
+use crate::store::write::Receipt;
+use crate::txn::job::JobOptions;
+
+/// How often a blocked client checks whether another node has become the leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where a request comes from, and the limits that follow from that.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Origin {
+    /// Set if the request was forwarded, by another node or earlier by this one.
+    pub(super) delivery: Option<Delivery>,
+    /// How long the request may wait for latches or for data, so that its sender does not time out.
+    pub(super) max_wait: Option<Duration>,
+    /// Whether the request is better run by another node, as soon as one leads.
+    pub(super) prefers_leader: bool,
+}
+
+type Returned = (Box<CommandJob>, Option<Receipt>);
+
+impl Service {
+    /// Runs a request here, even if another node is the leader.
+    pub(super) async fn execute_here(
+        &self,
+        request: &Arc<CommandRequest>,
+        origin: Origin,
+        unblock: &Unblock,
+    ) -> Answer {
+        let mut job = Box::new(CommandJob::new(self, request));
+        job.prefers_leader = origin.prefers_leader;
+        job.start_by = origin.max_wait.map(|wait| self.clock().monotonic() + wait);
+        let mut options = JobOptions {
+            durability: request.durability.unwrap_or(job.context.durability),
+            is_fresh: request.is_fresh || request.is_stale,
+            is_slow: false,
+            waits_since_ms: job.since_ms,
+        };
+        // A scan would otherwise run twice, before and after a read barrier.
+        let needs_barrier =
+            !options.is_fresh && self.needs_read_barrier() && request.commands.scans();
+        if needs_barrier
+            || request
+                .at_least
+                .is_some_and(|index| !self.has_applied(index))
+        {
+            Box::pin(self.read_barrier(!needs_barrier, request.at_least)).await?;
+            options.is_fresh |= needs_barrier;
+        }
+        if let Some(delivery) = origin.delivery.filter(|delivery| delivery.id.is_some()) {
+            let replies = Box::pin(self.ensure_system_place(dedup::REPLY_NAMESPACE)).await?;
+            job.dedup = Some((delivery, replies));
+        }
+        let watched = request.watched.iter().map(|watched| &watched.key[..]);
+        let latches = self
+            .executor()
+            .latches_of(request.commands.keys().chain(watched));
+        let (mut job, mut receipt) = match request.blocking.filter(|_| request.may_wait()) {
+            Some(blocking) => {
+                let limit = blocking.limit.min(origin.max_wait.unwrap_or(Duration::MAX));
+                Box::pin(self.wait_for_data(job, latches, options, limit, unblock)).await?
+            }
+            None => {
+                self.executor()
+                    .start(job, latches, options)
+                    .finished()
+                    .await?
+            }
+        };
+        if job.is_too_slow {
+            (job, receipt) = Box::pin(self.run_slow_script(job, options)).await?;
+        }
+        job.into_answer(receipt).await
+    }
+
+    /// Runs a blocking command, and waits for data until its timeout, `limit` or `unblock`.
+    async fn wait_for_data(
+        &self,
+        mut job: Box<CommandJob>,
+        latches: Vec<u64>,
+        options: JobOptions,
+        limit: Duration,
+        unblock: &Unblock,
+    ) -> Result<Returned> {
+        let (on_blocked, blocked) = oneshot::channel();
+        job.on_blocked = Some(on_blocked);
+        let may_move = job.prefers_leader && self.needs_read_barrier();
+        let mut running = self.executor().start(job, latches, options);
+        let timed_out = async {
+            match blocked.await.map(|timeout| limit.min(timeout)) {
+                Ok(timeout) if timeout < Duration::MAX => sleep(timeout).await,
+                _ => pending().await,
+            }
+        };
+        let leader_moved = async {
+            sleep(LEADER_CHECK_INTERVAL).await;
+            while self.inner.store.follower().is_none() {
+                sleep(LEADER_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            returned = running.finished() => return returned,
+            () = unblock.wait() => {}
+            () = timed_out => {}
+            () = leader_moved, if may_move => {}
+        }
+        running.cancel();
+        running.finished().await
+    }
+
+    /// Runs a job whose first step is a script that takes long, and gives up if the script cannot be stopped.
+    async fn run_slow_script(
+        &self,
+        mut job: Box<CommandJob>,
+        options: JobOptions,
+    ) -> Result<Returned, CommandError> {
+        let supervisor = Arc::new(Supervisor::default());
+        job.context.supervisor = Some(Arc::clone(&supervisor));
+        job.start_by = None;
+        // The job holds the permit, because a script that is stuck keeps its thread.
+        job.permit = Some(self.scripts().blocking_permit().await?);
+        let is_slow = true;
+        let mut running = self
+            .executor()
+            .start(job, Vec::new(), JobOptions { is_slow, ..options });
+        tokio::select! {
+            biased;
+            returned = running.finished() => Ok(returned?),
+            reply = supervisor.until_stuck() => {
+                let user = self.caller().name();
+                tracing::error!(user, "a script cannot be stopped and keeps a CPU busy; restart the server to end it");
+                Err(reply)
+            }
+        }
+    }
+}

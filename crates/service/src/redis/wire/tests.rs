@@ -1,0 +1,201 @@
+use std::sync::Arc;
+
+use firn_api::limits::Limits;
+use firn_engine::{Db, Durability};
+use firn_io::clock::ManualClock;
+use firn_io::exec::ThreadPool;
+use firn_io::fs::mem::MemFs;
+use firn_io::rng::SeededEntropy;
+
+use super::*;
+use crate::access::{Grant, Right, Settings, User};
+use crate::dedup::Slots;
+use crate::service::{Parts, Service};
+
+pub(crate) fn core() -> Core {
+    let env = firn_io::Env {
+        fs: Arc::new(MemFs::new()),
+        clock: Arc::new(ManualClock::new(1_700_000_000_000)),
+        entropy: Arc::new(SeededEntropy::new(1)),
+        exec: Arc::new(ThreadPool::new(2)),
+    };
+    let parts = Parts {
+        clock: Arc::clone(&env.clock),
+        fs: Arc::clone(&env.fs),
+        exec: Arc::clone(&env.exec),
+        limits: Limits::default(),
+        durability: Durability::Sync,
+        write_delay: Duration::from_secs(1),
+        checkpoint_dir: "/checkpoints".into(),
+        access: Settings::default(),
+        entropy: Arc::clone(&env.entropy),
+    };
+    let db = Db::open_with(env, "/db", firn_engine::Options::default()).unwrap();
+    Core::new(db, parts)
+}
+
+pub(crate) fn call(commands: &[&[&str]]) -> CommandRequest {
+    let mut program = CommandList::default();
+    for words in commands {
+        program.add(words).unwrap();
+    }
+    CommandRequest::of(program)
+}
+
+async fn replies(service: &Service, call: CommandRequest) -> String {
+    match service.call(Arc::new(call)).await {
+        Ok(answer) => String::from_utf8(answer.reply).unwrap(),
+        Err(stop) => format!("{stop:?}"),
+    }
+}
+
+#[tokio::test]
+async fn commands_run_alone_and_as_a_transaction() {
+    let service = core().serve(Caller::UNRESTRICTED);
+    let incr = || call(&[&["incr", "n"]]);
+    assert_eq!(replies(&service, incr()).await, ":1\r\n");
+    let both = call(&[&["incr", "n"], &["append", "n", "x"], &["incr", "n"]]);
+    let reply = replies(&service, both).await;
+    assert!(
+        reply.starts_with(":2\r\n:2\r\n-ERR value is not"),
+        "{reply}"
+    );
+    let reply = replies(&service, incr()).await;
+    assert!(reply.contains("not an integer"), "{reply}");
+    let mut old = call(&[&["set", "n", "9"]]);
+    old.form = Form::Transaction;
+    old.watched.push(Watched {
+        ns: service.default_place(),
+        key: b"n".to_vec(),
+        version: None,
+        touched: false,
+    });
+    let answer = service.call(Arc::new(old)).await.unwrap();
+    assert!(answer.is_aborted);
+    assert!(CommandList::default().add(&["incr"]).is_err());
+    assert!(CommandList::default().add(&["nothing", "n"]).is_err());
+}
+
+#[tokio::test]
+async fn a_request_round_trips_in_both_versions() {
+    let core = core();
+    let grants = vec![Grant::parse("write:default/a%20b").unwrap()];
+    let caller = Caller::of(
+        "ada",
+        Arc::new(User {
+            commands: vec!["-get".into()],
+            ..User::default()
+        }),
+        grants,
+    );
+    let mut sent = call(&[&["object", "encoding", "k"], &["set", "a b", "v"]]);
+    // A placeholder for a command that the front end runs.
+    sent.commands.push(u16::MAX, ArgBuffer::default().args());
+    sent.watched.push(Watched {
+        ns: core.serve(caller.clone()).default_place(),
+        key: b"w".to_vec(),
+        version: Some(SeqNo(7)),
+        touched: false,
+    });
+    (sent.db, sent.notify_flags, sent.at_least) = (3, 77, Some(12));
+    (sent.proto, sent.is_stale) = (Proto::V3, true);
+    let id = Some(Slots::default().take().call(|| 7));
+    for is_version_1 in [true, false] {
+        let delivery = Delivery {
+            id: id.filter(|_| !is_version_1),
+            is_retry: true,
+            is_version_1,
+        };
+        if !is_version_1 {
+            (sent.form, sent.namespace) = (Form::Pipeline, Some("app".into()));
+            sent.blocking = Some(Blocking {
+                since_ms: Some(0),
+                limit: Duration::MAX,
+            });
+        }
+        let bytes = encode_request(&caller, &sent, delivery);
+        let (who, got, delivered) = decode_request(&core, &bytes).unwrap();
+        assert_eq!(format!("{:?}", got.unwrap()), format!("{sent:?}"));
+        assert_eq!(
+            (who.name(), who.has_rules(), delivered),
+            ("ada", !is_version_1, delivery)
+        );
+        assert_eq!(
+            matches!(decode_header(&bytes), Header::MayWait(_)),
+            !is_version_1
+        );
+        assert!(who.scope("default").need(Right::Write, b"a b").is_ok());
+        assert!(who.scope("default").need(Right::Write, b"b").is_err());
+        for cut in 0..bytes.len() {
+            assert!(decode_request(&core, &bytes[..cut]).is_none(), "{cut}");
+        }
+    }
+    // The watched key's namespace no longer exists.
+    sent.watched[0].ns = core
+        .serve(Caller::UNRESTRICTED)
+        .place_or_create("db4")
+        .unwrap();
+    let bytes = encode_request(&caller, &sent, Delivery::default());
+    core.engine().drop_namespace("db4").unwrap();
+    assert!(decode_request(&core, &bytes).unwrap().1.is_none());
+}
+
+#[test]
+fn an_answer_round_trips() {
+    let done = CommandResponse {
+        blocked: Some(Blocked {
+            since_ms: 5,
+            timeout: Duration::from_millis(1_500),
+        }),
+        reply: b":1\r\n:2\r\n".to_vec(),
+        ends: vec![4, 8],
+        events: vec![Event {
+            db: 2,
+            class: 8,
+            name: Cow::Borrowed("incrby"),
+            key: b"k".to_vec(),
+        }],
+        db: 2,
+        index: Some(300),
+        ..CommandResponse::default()
+    };
+    let failed = Error {
+        retry_after_ms: Some(0),
+        index: Some(3),
+        ..Error::new(Code::Overloaded, "much to do")
+    };
+    for sent in [
+        Ok(Some(done)),
+        Ok(None),
+        Ok(Some(CommandResponse::aborted())),
+        Err(CommandError::Error("ERR no".into())),
+        Err(failed.into()),
+    ] {
+        let bytes = encode_answer(&sent, false, 0);
+        let got = decode_answer(&bytes).unwrap().1;
+        assert_eq!(format!("{got:?}"), format!("{sent:?}"));
+        for cut in 0..bytes.len() {
+            assert!(decode_answer(&bytes[..cut]).is_none(), "{cut}");
+        }
+    }
+}
+
+#[test]
+fn requests_have_golden_bytes() {
+    let id = Some(Slots::default().take().call(|| 7));
+    let encode = |is_version_1| {
+        let delivery = Delivery {
+            id,
+            is_retry: false,
+            is_version_1,
+        };
+        encode_request(&Caller::UNRESTRICTED, &call(&[&["incr", "n"]]), delivery)
+    };
+    let id = b"\x07\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
+    let body = b"\x02\0\0\0\0\0\0\0\x01\x02\x04incr\x01n";
+    assert_eq!(encode(true), [&b"\x01\0\0"[..], body, id].concat());
+    assert_eq!(
+        encode(false),
+        [&b"\x02\x20"[..], id, b"\0\0", body].concat()
+    );
+}

@@ -1,0 +1,179 @@
+//! Writing a batch, in two steps: [`Store::begin_write`] takes CPU time and may read from disk, and
+//! [`Store::finish_write`] waits for the cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::batch::Requirement;
+use firn_engine::{Commit, Db, Durability, WriteOptions};
+use firn_replica::Write;
+use firn_replica::command::MAX_REQUIREMENTS;
+use tokio::sync::oneshot;
+
+use super::batch::Batch;
+use super::ticket::{Ticket, WriteOutcome};
+use super::{Node, Store, commit_of, read_error};
+use crate::error::{Error, Result};
+use crate::limits;
+
+/// Batches up to this many bytes are encoded on the event loop.
+pub const INLINE_WRITE_BYTES: usize = 128 << 10;
+
+/// How a batch is written.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteMode {
+    pub(crate) durability: Durability,
+    /// The batch is an attempt of a transaction. Its caller retries on a conflict, and the next transaction must see
+    /// the result. Without writes, its conditions are checked against the local state.
+    pub(crate) is_optimistic: bool,
+    /// Whether [`Store::begin_write`] must run on the blocking pool.
+    pub(crate) may_block: bool,
+}
+
+/// A write between its two steps.
+pub(crate) enum PendingCommit {
+    Done(Receipt),
+    Proposal(Arc<dyn Node>, Write),
+}
+
+/// A batch whose conditions held.
+#[derive(Clone, Debug)]
+pub(crate) struct Receipt {
+    /// The versions of its writes.
+    pub(crate) commit: Commit,
+    /// Its Raft log index.
+    pub(crate) index: Option<u64>,
+    /// If set, nothing about the batch may be revealed until this ticket is acknowledged.
+    pub(crate) ack: Option<firn_engine::Ticket>,
+}
+
+impl Store {
+    /// Submits a batch without waiting for its outcome.
+    pub(crate) fn submit(&self, batch: &mut Batch, durability: Durability) -> Result<Ticket> {
+        let node = match self {
+            Self::Local { db, .. } => {
+                return Ok(Ticket::Own(
+                    db.submit_reusing(&mut batch.0, &options(durability))?,
+                ));
+            }
+            Self::Node(node) => Arc::clone(node),
+        };
+        let write = encode(batch)?;
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(async move {
+            let written = node.propose(write).await;
+            let outcome = written.map_err(Error::from).map(|written| WriteOutcome {
+                index: written.id.index,
+                commit: commit_of(written),
+            });
+            // The receiver is gone if the connection has closed.
+            let _ = sender.send(outcome);
+        });
+        Ok(Ticket::Node(receiver))
+    }
+
+    /// Appends a batch to the local WAL, or encodes it for the cluster. Never waits for backpressure: it fails as
+    /// overloaded, with a delay after which to retry.
+    pub(crate) fn begin_write(&self, batch: &mut Batch, mode: WriteMode) -> Result<PendingCommit> {
+        let receipt = match self {
+            Self::Local { db, .. } => {
+                let options = options(mode.durability);
+                let ticket = match mode.is_optimistic {
+                    true => db.submit_optimistic(&mut batch.0, &options)?,
+                    false => db.submit_reusing(&mut batch.0, &options)?,
+                };
+                Receipt {
+                    commit: ticket.commit(),
+                    index: None,
+                    ack: Some(ticket),
+                }
+            }
+            Self::Node(node) if mode.is_optimistic && batch.is_empty() => Receipt {
+                commit: validate(&node.db(), batch.conditions())?,
+                index: None,
+                ack: None,
+            },
+            Self::Node(node) => {
+                return Ok(PendingCommit::Proposal(Arc::clone(node), encode(batch)?));
+            }
+        };
+        Ok(PendingCommit::Done(receipt))
+    }
+
+    /// Waits for the outcome of a write. A proposal that is still queued is abandoned if this future is dropped.
+    pub(crate) async fn finish_write(pending: PendingCommit, mode: WriteMode) -> Result<Receipt> {
+        let (node, write) = match pending {
+            PendingCommit::Done(receipt) => return Ok(receipt),
+            PendingCommit::Proposal(node, write) => (node, write),
+        };
+        let written = node.propose(write).await?;
+        let index = written.id.index;
+        let commit = commit_of(written);
+        // Catch up, so that the next attempt sees this write, the conflicting one, or the dropped namespace.
+        let is_dropped = commit
+            .as_ref()
+            .is_err_and(|error| error.code == Code::NamespaceNotFound);
+        if (mode.is_optimistic || is_dropped) && !node.is_applied(index) {
+            let applied = node.wait_applied(index).await;
+            // An error after a commit would make the client repeat its request.
+            if commit.is_err() {
+                applied?;
+            }
+        }
+        Ok(Receipt {
+            commit: commit?,
+            index: Some(index),
+            ack: None,
+        })
+    }
+
+    /// Blocks until all writes on this server are synced to its disk.
+    pub(crate) fn sync(&self) -> Result<()> {
+        match self {
+            Self::Local { db, .. } => Ok(db.sync()?),
+            Self::Node(node) => Ok(node.sync_log()?),
+        }
+    }
+}
+
+fn options(durability: Durability) -> WriteOptions {
+    WriteOptions {
+        durability,
+        max_delay: Some(Duration::ZERO),
+    }
+}
+
+/// Encodes a batch for the Raft log. No node could apply an entry with too many conditions.
+fn encode(batch: &mut Batch) -> Result<Write> {
+    let (max, count) = (MAX_REQUIREMENTS as u64, batch.conditions().len() as u64);
+    limits::within(
+        Code::LimitExceeded,
+        "keys read by one transaction in a cluster",
+        max,
+        count,
+    )
+    .map_err(|error| Error {
+        detail: format!("{}; name fewer keys at a time", error.detail),
+        ..error
+    })?;
+    Ok(Write::batch(&mut batch.0))
+}
+
+/// Checks that all conditions hold in one snapshot.
+fn validate(db: &Db, conditions: &[Requirement]) -> Result<Commit> {
+    let (snapshot, namespaces) = (db.snapshot(), db.namespaces());
+    for required in conditions {
+        let namespace = namespaces
+            .iter()
+            .find(|namespace| namespace.id() == required.namespace);
+        let dropped = || Error::new(Code::NamespaceNotFound, "the namespace was dropped");
+        let entry = snapshot.get_entry(namespace.ok_or_else(dropped)?, &required.key);
+        let version = entry.map_err(read_error)?.map(|entry| entry.version);
+        if !required.condition.holds(version) {
+            return Err(Error::new(Code::ConditionFailed, "a condition failed"));
+        }
+    }
+    let (first, last) = (snapshot.seqno(), snapshot.seqno());
+    Ok(Commit { first, last })
+}

@@ -1,0 +1,122 @@
+//! What the executor runs, and the state that an attempt lends to it.
+
+use std::any::Any;
+
+use firn_engine::Durability;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use crate::error::Result;
+use crate::store::batch::Batch;
+use crate::store::write::Receipt;
+use crate::txn::write_set::WriteSet;
+
+/// The state of one attempt of a group.
+#[derive(Debug, Default)]
+pub(crate) struct Txn {
+    /// The writes of finished steps, and the read set as conditions.
+    pub(crate) batch: Batch,
+    pub(crate) writes: WriteSet,
+    /// Whether the attempt runs on the blocking pool.
+    pub(crate) may_block: bool,
+    /// Whether the group holds latches, so that other jobs may be waiting for it.
+    pub(crate) is_latched: bool,
+    /// How many earlier attempts had a conflict.
+    pub(crate) conflicts: u32,
+    /// Set by a step whose result depends on more than the read set, such as a scan or a missing namespace. Such a
+    /// result counts only if the attempt began after a read barrier.
+    pub(crate) needs_fresh_state: bool,
+    /// The size of the results that the steps hold, in bytes.
+    pub(crate) result_bytes: usize,
+    /// Set by a step to have the jobs run that wait for these keys, each with the name of its namespace.
+    pub(crate) recheck: Vec<(String, Vec<u8>)>,
+}
+
+/// The result of a step. Only `More` and `Done` may leave writes.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// The job has another step. The attempt may end before it.
+    More,
+    /// The job has no further step in this attempt.
+    Done,
+    /// The job found no data. It runs again when one of its keys changes.
+    Blocked,
+    /// The attempt must run on the blocking pool.
+    NeedsPool,
+    /// The job's first step cannot follow the attempt's uncommitted writes, and waits for the next attempt.
+    Later,
+    /// The job's first step will not run. The job goes back to its caller without a result.
+    Return,
+}
+
+/// The keys that a blocked job waits for.
+#[derive(Clone, Debug)]
+pub(crate) struct WaitKeys {
+    pub(crate) namespace: String,
+    pub(crate) keys: Vec<Vec<u8>>,
+    /// Whether the job runs after every change. Otherwise it runs only while the key may exist.
+    pub(crate) sees_every_change: bool,
+}
+
+/// Work for the executor. A job may run any number of times, and only its last run counts.
+pub(crate) trait Job: Any + Send {
+    /// Runs the next step. With `is_first` it starts over, and discards the results of earlier runs.
+    fn step(&mut self, txn: &mut Txn, is_first: bool) -> Step;
+
+    /// Called after the job's last step in an attempt. An error fails the attempt.
+    fn finish(&mut self, _txn: &mut Txn) -> Result<()> {
+        Ok(())
+    }
+
+    /// The keys that the job waits for. Called after its first [`Step::Blocked`].
+    fn wait_keys(&mut self) -> Option<WaitKeys> {
+        None
+    }
+}
+
+/// How a job is run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JobOptions {
+    pub(crate) durability: Durability,
+    /// Whether the local state is new enough for the job, so that a result without writes needs no read barrier.
+    pub(crate) is_fresh: bool,
+    /// The job takes long. It runs alone on the blocking pool, and other jobs wait for it only after a conflict.
+    pub(crate) is_slow: bool,
+    /// Set if the job may block: when its client began to wait, in Unix milliseconds.
+    pub(crate) waits_since_ms: Option<u64>,
+}
+
+/// A job's position among blocked jobs: the time since which it waits, and a number that breaks ties.
+pub(super) type Turn = (u64, u64);
+
+/// A job that has left the executor. Without a receipt it has no result, and has written nothing.
+pub(super) type Finished = Result<(Box<dyn Job>, Option<Receipt>)>;
+
+/// A job inside the executor.
+pub(super) struct Member {
+    pub(super) job: Box<dyn Job>,
+    pub(super) options: JobOptions,
+    /// `None` if nothing waits for the result.
+    pub(super) reply: Option<oneshot::Sender<Finished>>,
+    /// The runtime of the caller, if the job had to wait for latches.
+    pub(super) runtime: Option<Handle>,
+    /// Set if the job may block.
+    pub(super) turn: Option<Turn>,
+    /// Whether the group took the job from the waiters, and holds no latches for it.
+    pub(super) is_woken: bool,
+}
+
+impl Member {
+    /// Whether the caller has stopped waiting, so that the job must not take effect.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.reply.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
+    /// Gives the job back to its caller.
+    pub(super) fn complete(self, outcome: Result<Option<Receipt>>) {
+        if let Some(reply) = self.reply {
+            // The caller may have stopped waiting.
+            let _ = reply.send(outcome.map(|receipt| (self.job, receipt)));
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Priority after a conflict.
+//!
+//! Latches cover only the keys that a job declares, and blind writes take none. A group that has had a conflict
+//! therefore *reserves* the keys that it read. Until it ends, every write to them waits, unless its writer has an
+//! older reservation. So the oldest group meets no new conflicts, and each group becomes the oldest in turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use firn_engine::batch::{BatchReader, Requirement};
+use firn_engine::key::{Kind, NamespaceId};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::store::batch::Batch;
+
+type Keys = BTreeMap<NamespaceId, BTreeSet<Vec<u8>>>;
+
+#[derive(Debug, Default)]
+struct State {
+    /// Reserved keys by the number of their reservation.
+    keys: BTreeMap<u64, Keys>,
+    last_number: u64,
+}
+
+/// The reservations of a server.
+#[derive(Debug, Default)]
+pub(crate) struct Reservations {
+    state: Mutex<State>,
+    /// The number of reservations, which writers read without the lock.
+    count: AtomicUsize,
+    released: Notify,
+}
+
+/// The keys that one group has reserved. Dropping it releases them.
+#[derive(Debug)]
+pub(crate) struct Reservation<'a> {
+    all: &'a Reservations,
+    number: u64,
+}
+
+impl Reservations {
+    /// Starts a reservation without keys.
+    pub(super) fn begin(&self) -> Reservation<'_> {
+        let mut state = self.state.lock();
+        state.last_number += 1;
+        let number = state.last_number;
+        state.keys.insert(number, Keys::new());
+        self.count.store(state.keys.len(), Ordering::Relaxed);
+        Reservation { all: self, number }
+    }
+
+    /// Whether any key is reserved.
+    #[inline]
+    pub(crate) fn any(&self) -> bool {
+        self.count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether a batch writes a key of a reservation that is older than the writer's `own`.
+    pub(crate) fn blocks(
+        &self,
+        batch: Option<BatchReader<'_>>,
+        own: Option<&Reservation<'_>>,
+    ) -> bool {
+        let state = self.state.lock();
+        let older = state.keys.range(..own.map_or(u64::MAX, |own| own.number));
+        let mut operations = batch
+            .into_iter()
+            .flat_map(BatchReader::operations)
+            .flatten();
+        operations.any(|operation| {
+            let mut reserved = older
+                .clone()
+                .filter_map(|(_, keys)| keys.get(&operation.namespace));
+            reserved.any(|keys| match operation.kind {
+                Kind::RangeDelete => {
+                    let from = (Bound::Included(operation.key), Bound::Unbounded);
+                    keys.range::<[u8], _>(from)
+                        .next()
+                        .is_some_and(|key| **key < *operation.value)
+                }
+                _ => keys.contains(operation.key),
+            })
+        })
+    }
+
+    /// Waits while `is_blocked`, which is evaluated again whenever a reservation ends.
+    pub(crate) async fn wait_while(&self, mut is_blocked: impl FnMut() -> bool) {
+        while self.any() {
+            let released = self.released.notified();
+            if !is_blocked() {
+                return;
+            }
+            released.await;
+        }
+    }
+
+    /// Waits until a batch may be written.
+    pub(crate) async fn admit(&self, batch: &mut Batch, own: Option<&Reservation<'_>>) {
+        self.wait_while(|| self.blocks(batch.reader(), own)).await;
+    }
+}
+
+impl Reservation<'_> {
+    /// Adds the keys of a read set.
+    pub(super) fn extend(&self, read_set: &[Requirement]) {
+        let mut state = self.all.state.lock();
+        let keys = state.keys.entry(self.number).or_default();
+        for read in read_set {
+            keys.entry(read.namespace)
+                .or_default()
+                .insert(read.key.clone());
+        }
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        let mut state = self.all.state.lock();
+        state.keys.remove(&self.number);
+        self.all.count.store(state.keys.len(), Ordering::Relaxed);
+        drop(state);
+        self.all.released.notify_waiters();
+    }
+}

@@ -1,0 +1,445 @@
+//! The pending writes and cached reads of an attempt.
+//!
+//! A step sees the writes of earlier steps and its own. Reads are repeatable. Within a step, the last write of a key
+//! replaces earlier ones; `emit` then moves the step's writes to the batch.
+//!
+//! While a savepoint is open, each write adds a record to an undo log. A rollback therefore costs as much as the writes
+//! that it undoes, whatever the size of the transaction. Reads are never undone.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use firn_engine::{Entry, Value};
+use firn_replica::planted::{self, Bug};
+
+use crate::access::Scope;
+use crate::error::Result;
+use crate::expiry::Expiry;
+use crate::range::{Bounds, EntryRef, PendingEntry};
+use crate::store::ScopedNamespace;
+use crate::store::batch::Batch;
+
+/// A value that a transaction has written and not committed.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingWrite {
+    /// The value; `None`: deleted.
+    pub(crate) value: Option<Vec<u8>>,
+    /// Whether it is a collection.
+    pub(crate) is_typed: bool,
+    /// When it expires.
+    pub(crate) expiry: Option<Expiry>,
+}
+
+/// The entry that a read found under a key.
+#[derive(Clone, Debug)]
+pub struct KeyEntry {
+    /// Its value.
+    pub value: Bytes,
+    /// Whether the value is a collection rather than a string.
+    pub is_typed: bool,
+    /// When it expires.
+    pub expiry: Option<Expiry>,
+    /// Its version; 0 if a transaction has written it and not yet submitted.
+    pub version: u64,
+}
+
+/// A value from the engine, or from a transaction.
+#[derive(Clone, Debug)]
+pub enum Bytes {
+    /// Read from the engine.
+    Stored(Value),
+    /// Written by the transaction.
+    Written(Vec<u8>),
+}
+
+impl std::ops::Deref for Bytes {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Stored(value) => value,
+            Self::Written(bytes) => bytes,
+        }
+    }
+}
+
+impl Bytes {
+    /// Converts to a `Vec`, copying only if necessary.
+    pub fn into_vec(self) -> Vec<u8> {
+        match self {
+            Self::Stored(value) => value.into_vec(),
+            Self::Written(bytes) => bytes,
+        }
+    }
+}
+
+impl From<Entry> for KeyEntry {
+    #[inline]
+    fn from(entry: Entry) -> Self {
+        Self {
+            is_typed: entry.value.is_typed(),
+            value: Bytes::Stored(entry.value),
+            expiry: entry.expires_at_ms.map(Expiry::at),
+            version: entry.version.0,
+        }
+    }
+}
+
+impl PendingWrite {
+    pub(crate) const DELETED: Self = Self {
+        value: None,
+        is_typed: false,
+        expiry: None,
+    };
+
+    fn is_live(&self, now_ms: u64) -> bool {
+        self.value.is_some() && self.expiry.is_none_or(|expiry| expiry.at_ms > now_ms)
+    }
+
+    fn entry<'s>(&'s self, key: &'s [u8], now_ms: u64) -> Option<EntryRef<'s>> {
+        self.is_live(now_ms).then_some(EntryRef {
+            key,
+            value: self.value.as_deref(),
+            is_typed: self.is_typed,
+            kind: None,
+            version: 0,
+            expires_at_ms: self.expiry.map(|expiry| expiry.at_ms),
+        })
+    }
+
+    fn found(&self, now_ms: u64) -> Option<KeyEntry> {
+        let value = self.value.as_ref().filter(|_| self.is_live(now_ms))?;
+        Some(KeyEntry {
+            value: Bytes::Written(value.clone()),
+            is_typed: self.is_typed,
+            expiry: self.expiry,
+            version: 0,
+        })
+    }
+}
+
+/// What an attempt knows about a key.
+#[derive(Debug)]
+enum State {
+    /// Nothing, because its only write was rolled back.
+    Unknown,
+    Read(Option<KeyEntry>),
+    /// Written by the running step.
+    Dirty(PendingWrite),
+    /// Written, and in the batch or covered by a range delete.
+    Clean(PendingWrite),
+}
+
+#[derive(Debug)]
+struct Slot {
+    space: usize,
+    key: Arc<[u8]>,
+    state: State,
+}
+
+/// The keys and deleted ranges of one namespace.
+#[derive(Debug)]
+struct Space {
+    /// Permissions are checked before a write gets here, because the steps have different callers.
+    namespace: ScopedNamespace,
+    is_system: bool,
+    /// Indexes into [`WriteSet::slots`].
+    keys: BTreeMap<Arc<[u8]>, usize>,
+    /// Deleted ranges. An end of `None` is unbounded.
+    ranges: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// How many of `ranges` are in the batch.
+    emitted_ranges: usize,
+}
+
+impl Space {
+    fn is_range_deleted(&self, key: &[u8]) -> bool {
+        let mut ranges = self.ranges.iter();
+        ranges.any(|(start, end)| **start <= *key && end.as_deref().is_none_or(|end| key < end))
+    }
+}
+
+#[derive(Debug)]
+enum Undo {
+    /// Give a slot its previous state.
+    Slot(usize, State),
+    /// Forget the last deleted range of a space.
+    Range(usize),
+}
+
+/// A state of a [`WriteSet`] that it can return to.
+#[derive(Debug)]
+pub(crate) struct Savepoint {
+    undo_len: usize,
+    bytes: usize,
+}
+
+/// The writes of an attempt, and the values that it has read.
+#[derive(Debug, Default)]
+pub struct WriteSet {
+    spaces: Vec<Space>,
+    slots: Vec<Slot>,
+    /// The slots that the running step has written. It may also list slots that were rolled back.
+    dirty: Vec<usize>,
+    /// The slots of users' keys that were emitted and not yet taken by `take_changed`.
+    changed: Vec<usize>,
+    /// Bytes that the running step has written.
+    pub(crate) bytes: usize,
+    /// Changes since the outermost open savepoint, oldest first.
+    undo: Vec<Undo>,
+    savepoints: usize,
+}
+
+impl WriteSet {
+    /// Opens a savepoint. Savepoints end in reverse order, by [`WriteSet::release`] or [`WriteSet::rollback`].
+    pub(crate) fn savepoint(&mut self) -> Savepoint {
+        self.savepoints += 1;
+        Savepoint {
+            undo_len: self.undo.len(),
+            bytes: self.bytes,
+        }
+    }
+
+    /// Ends a savepoint and keeps its writes. An enclosing savepoint can still undo them.
+    pub(crate) fn release(&mut self, _: Savepoint) {
+        self.savepoints -= 1;
+        if self.savepoints == 0 {
+            self.undo.clear();
+        }
+    }
+
+    /// Ends a savepoint and undoes its writes.
+    pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
+        for undo in self.undo.drain(savepoint.undo_len..).rev() {
+            match undo {
+                Undo::Slot(slot, state) => self.slots[slot].state = state,
+                Undo::Range(space) => {
+                    let space = &mut self.spaces[space];
+                    space.ranges.pop();
+                    space.emitted_ranges = space.emitted_ranges.min(space.ranges.len());
+                }
+            }
+        }
+        self.bytes = savepoint.bytes;
+        self.release(savepoint);
+    }
+
+    fn space(&self, id: u32) -> Option<&Space> {
+        self.spaces.iter().find(|space| space.namespace.id() == id)
+    }
+
+    /// The index of a namespace in `spaces`, to which it is added if necessary.
+    fn space_index(&mut self, namespace: &ScopedNamespace) -> usize {
+        let known = self
+            .spaces
+            .iter()
+            .position(|space| space.namespace.id() == namespace.id());
+        known.unwrap_or_else(|| {
+            self.spaces.push(Space {
+                namespace: ScopedNamespace {
+                    namespace: namespace.namespace.clone(),
+                    scope: Scope::EVERYTHING,
+                },
+                is_system: namespace.is_system(),
+                keys: BTreeMap::new(),
+                ranges: Vec::new(),
+                emitted_ranges: 0,
+            });
+            self.spaces.len() - 1
+        })
+    }
+
+    /// The index of a key in `slots`, to which it is added if necessary.
+    fn slot_index(&mut self, namespace: &ScopedNamespace, key: &[u8]) -> usize {
+        let space = self.space_index(namespace);
+        // A command usually writes the key that it has just read.
+        let is_last = |last: &Slot| last.space == space && *last.key == *key;
+        if self.slots.last().is_some_and(is_last) {
+            return self.slots.len() - 1;
+        }
+        let (key, slots) = (Arc::<[u8]>::from(key), &mut self.slots);
+        *self.spaces[space]
+            .keys
+            .entry(Arc::clone(&key))
+            .or_insert_with(|| {
+                let state = State::Unknown;
+                slots.push(Slot { space, key, state });
+                slots.len() - 1
+            })
+    }
+
+    fn set(&mut self, slot: usize, state: State) {
+        let previous = std::mem::replace(&mut self.slots[slot].state, state);
+        if self.savepoints > 0 {
+            self.undo.push(Undo::Slot(slot, previous));
+        }
+    }
+
+    /// Whether all keys of the namespace were deleted.
+    pub(crate) fn is_emptied(&self, id: u32) -> bool {
+        let is_all = |(start, end): &(Vec<u8>, Option<Vec<u8>>)| start.is_empty() && end.is_none();
+        self.space(id)
+            .is_some_and(|space| space.ranges.iter().any(is_all))
+    }
+
+    /// Whether a range delete of the attempt covers `key`.
+    pub(crate) fn is_range_deleted(&self, id: u32, key: &[u8]) -> bool {
+        self.space(id)
+            .is_some_and(|space| space.is_range_deleted(key))
+    }
+
+    /// Looks up a key. `Some(None)` means that it is absent, `None` that the caller must read it from the store.
+    pub(crate) fn get(
+        &self,
+        id: u32,
+        key: &[u8],
+        now_ms: impl FnOnce() -> u64,
+    ) -> Option<Option<KeyEntry>> {
+        let space = self.space(id)?;
+        match space.keys.get(key).map(|&slot| &self.slots[slot].state) {
+            Some(State::Dirty(write) | State::Clean(write)) => {
+                Some(write.found(write.expiry.map_or(0, |_| now_ms())))
+            }
+            Some(State::Read(found)) => Some(found.clone()),
+            Some(State::Unknown) | None => space.is_range_deleted(key).then_some(None),
+        }
+    }
+
+    /// Whether the attempt has deleted the key, or has read that it is absent.
+    pub(super) fn is_known_absent(&self, namespace: &str, key: &[u8]) -> bool {
+        let space = self
+            .spaces
+            .iter()
+            .find(|space| space.namespace.name() == namespace);
+        match space
+            .and_then(|space| space.keys.get(key))
+            .map(|&slot| &self.slots[slot].state)
+        {
+            Some(State::Dirty(write) | State::Clean(write)) => write.value.is_none(),
+            Some(State::Read(found)) => found.is_none(),
+            Some(State::Unknown) | None => false,
+        }
+    }
+
+    /// Whether an earlier step has written the key, so that its version is not known yet.
+    pub(crate) fn is_written_earlier(&self, id: u32, key: &[u8]) -> bool {
+        let slot = self.space(id).and_then(|space| space.keys.get(key));
+        slot.is_some_and(
+            |&slot| matches!(&self.slots[slot].state, State::Clean(write) if write.value.is_some()),
+        )
+    }
+
+    /// Caches the result of a read.
+    pub(crate) fn record_read(
+        &mut self,
+        namespace: &ScopedNamespace,
+        key: &[u8],
+        found: &Option<KeyEntry>,
+    ) {
+        let slot = self.slot_index(namespace, key);
+        self.slots[slot].state = State::Read(found.clone());
+    }
+
+    /// The attempt's writes within a range, in key order.
+    pub(crate) fn within(&self, id: u32, range: &Bounds, now_ms: u64) -> Vec<PendingEntry<'_>> {
+        let Some(space) = self.space(id).filter(|_| !crate::range::is_empty(range)) else {
+            return Vec::new();
+        };
+        let (start, end) = (range.0.as_ref(), range.1.as_ref());
+        let slots = space
+            .keys
+            .range::<[u8], _>((start.map(Vec::as_slice), end.map(Vec::as_slice)));
+        let written = slots.filter_map(|(key, &slot)| match &self.slots[slot].state {
+            State::Dirty(write) | State::Clean(write) => Some((&**key, write.entry(key, now_ms))),
+            State::Unknown | State::Read(_) => None,
+        });
+        written.collect()
+    }
+
+    /// Records a write.
+    pub(crate) fn insert(&mut self, namespace: &ScopedNamespace, key: &[u8], write: PendingWrite) {
+        self.bytes += key.len() + write.value.as_ref().map_or(0, Vec::len);
+        let slot = self.slot_index(namespace, key);
+        if !matches!(self.slots[slot].state, State::Dirty(_)) {
+            self.dirty.push(slot);
+        }
+        self.set(slot, State::Dirty(write));
+    }
+
+    /// Records a range delete. An `end` of `None` is unbounded.
+    pub(crate) fn remove_range(
+        &mut self,
+        namespace: &ScopedNamespace,
+        start: Vec<u8>,
+        end: Option<Vec<u8>>,
+    ) {
+        let space = self.space_index(namespace);
+        let bounds = (
+            Bound::Included(&start[..]),
+            end.as_deref().map_or(Bound::Unbounded, Bound::Excluded),
+        );
+        let covered: Vec<usize> = self.spaces[space]
+            .keys
+            .range::<[u8], _>(bounds)
+            .map(|(_, &slot)| slot)
+            .collect();
+        for slot in covered {
+            self.set(slot, State::Clean(PendingWrite::DELETED));
+        }
+        self.spaces[space].ranges.push((start, end));
+        if self.savepoints > 0 {
+            self.undo.push(Undo::Range(space));
+        }
+    }
+
+    /// Ends a step: appends its writes to `batch`. After an error, roll back both to before the step.
+    pub(crate) fn emit(&mut self, batch: &mut Batch) -> Result<()> {
+        for space in &mut self.spaces {
+            for (start, end) in &space.ranges[space.emitted_ranges..] {
+                batch.delete_range(&space.namespace, start, end.as_deref())?;
+            }
+            space.emitted_ranges = space.ranges.len();
+        }
+        // Subkeys go first: a reader that sees the metadata before the batch is published must also see the subkeys.
+        for is_system in [true, false] {
+            for &index in &self.dirty {
+                let Slot { space, key, state } = &mut self.slots[index];
+                let space = &self.spaces[*space];
+                let (true, State::Dirty(write)) = (space.is_system == is_system, &mut *state)
+                else {
+                    continue;
+                };
+                let namespace = &space.namespace;
+                match &write.value {
+                    Some(value) if write.is_typed => {
+                        batch.put_typed(namespace, key, value, write.expiry)?
+                    }
+                    Some(value) => batch.put(namespace, key, value, write.expiry)?,
+                    None => batch.delete(namespace, key)?,
+                }
+                *state = State::Clean(std::mem::replace(write, PendingWrite::DELETED));
+                if !is_system {
+                    self.changed.push(index);
+                    if planted::is(Bug::HalfTransaction) {
+                        break;
+                    }
+                }
+            }
+        }
+        self.dirty.clear();
+        self.bytes = 0;
+        Ok(())
+    }
+
+    /// Takes the namespace names and keys that were emitted since the last call.
+    pub(super) fn take_changed(&mut self) -> impl Iterator<Item = (&str, &[u8])> {
+        let (slots, spaces) = (&self.slots, &self.spaces);
+        self.changed.drain(..).map(|slot| {
+            (
+                spaces[slots[slot].space].namespace.name(),
+                &*slots[slot].key,
+            )
+        })
+    }
+}
