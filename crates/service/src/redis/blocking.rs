@@ -1,6 +1,6 @@
 //! What blocking commands such as `BLPOP` declare about their wait. The executor keeps the queues ([`crate::txn`]).
 //!
-//! A blocking command calls [`Context::wait_if_null`] and replies null if it finds no data. Inside a transaction or
+//! A blocking command calls `Context::wait_if_null` and replies null if it finds no data. Inside a transaction or
 //! script, and for front ends that do not wait, that reply is final.
 
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
-//! Writing a batch, in two steps: [`Store::begin_write`] takes CPU time and may read from disk, and
-//! [`Store::finish_write`] waits for the cluster.
+//! Writing a batch, in two steps: `Store::begin_write` takes CPU time and may read from disk, and
+//! `Store::finish_write` waits for the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
