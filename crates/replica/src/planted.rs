@@ -45,11 +45,21 @@ pub enum Bug {
     HalfTransaction,
     /// A forwarded request runs without the original caller's permission checks.
     ForgottenCaller,
+    /// The jobs of a group get their results before the group's batch commits.
+    EarlyReply,
+    /// The write set of a failed attempt is kept for the next attempt.
+    KeptWriteSet,
+    /// A job without writes keeps a result that it read from uncommitted writes, even if their batch fails.
+    DirtyRead,
+    /// A command's error is returned without validating the reads that caused it.
+    UnvalidatedError,
+    /// The cached reply of a forwarded request is ignored, so a retry applies the request again.
+    SkippedDedup,
 }
 
 impl Bug {
     /// Every variant.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 25] = [
         Self::EarlyAck,
         Self::LostVote,
         Self::FlushAhead,
@@ -70,6 +80,11 @@ impl Bug {
         Self::DroppedCondition,
         Self::HalfTransaction,
         Self::ForgottenCaller,
+        Self::EarlyReply,
+        Self::KeptWriteSet,
+        Self::DirtyRead,
+        Self::UnvalidatedError,
+        Self::SkippedDedup,
     ];
 }
 

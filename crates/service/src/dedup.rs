@@ -19,6 +19,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use firn_io::codec::{Reader, put_u32, put_u64};
+use firn_replica::planted::{self, Bug};
 use parking_lot::Mutex;
 
 /// The system namespace of cached replies.
@@ -85,6 +86,7 @@ impl RequestId {
     pub(crate) fn status<'v>(&self, value: &'v [u8]) -> RequestStatus<'v> {
         let mut r = Reader::new(value);
         match r.u64().map(|number| number.cmp(&self.number)) {
+            _ if planted::is(Bug::SkippedDedup) => RequestStatus::NotApplied,
             Some(Ordering::Equal) => RequestStatus::Applied(r.rest()),
             Some(Ordering::Greater) => RequestStatus::Superseded,
             Some(Ordering::Less) | None => RequestStatus::NotApplied,

@@ -20,9 +20,11 @@ use crate::cluster::{Cluster, Endpoint, Endpoints};
 use crate::collections::Collectors;
 use crate::counters::Callers;
 use crate::history::{Counts, History, MAP_KEYS, Object};
+use crate::hot_keys::HotKeys;
 use crate::lincheck::{Map, Register, Value};
 use crate::locks::Lockers;
 use crate::net::Net;
+use crate::queues::Queues;
 
 /// Workload parameters.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +51,10 @@ pub struct LoadSettings {
     pub callers: u64,
     /// Number of list and sorted-set clients on the service layer. They raise the cluster's format version.
     pub collectors: u64,
+    /// Whether clients send bursts of commands, pipelines and scripts for one key.
+    pub has_hot_keys: bool,
+    /// Whether clients use blocking pops. They begin when the collection clients have raised the format version.
+    pub has_queues: bool,
 }
 
 impl Default for LoadSettings {
@@ -65,6 +71,8 @@ impl Default for LoadSettings {
             lockers: 0,
             callers: 0,
             collectors: 0,
+            has_hot_keys: false,
+            has_queues: false,
         }
     }
 }
@@ -78,6 +86,9 @@ pub struct Load {
     lockers: Lockers,
     callers: Callers,
     collectors: Collectors,
+    hot_keys: Option<HotKeys>,
+    queues: Option<Queues>,
+    nodes: Arc<Mutex<Endpoints>>,
 }
 
 impl Load {
@@ -103,6 +114,13 @@ impl Load {
             lockers: Lockers::start(cluster.endpoints(), seed, settings.lockers),
             callers: Callers::start(&cluster.endpoints(), seed ^ 0xca11, settings.callers),
             collectors: Collectors::start(&cluster.endpoints(), seed ^ 0xc011, settings.collectors),
+            hot_keys: settings
+                .has_hot_keys
+                .then(|| HotKeys::start(cluster.endpoints(), seed ^ 0x407)),
+            queues: settings
+                .has_queues
+                .then(|| Queues::start(&cluster.endpoints(), seed ^ 0xb10c)),
+            nodes: cluster.endpoints(),
             history,
             is_over,
             tasks,
@@ -124,6 +142,18 @@ impl Load {
         let mut violations = self.lockers.stop().await;
         violations.extend(self.callers.stop().await);
         violations.extend(self.collectors.stop().await);
+        if let Some(hot_keys) = self.hot_keys.take() {
+            match hot_keys.stop(&self.nodes).await {
+                Ok(replies) => self.history.lock().counts.hot_commands += replies,
+                Err(violation) => violations.push(violation),
+            }
+        }
+        if let Some(queues) = self.queues.take() {
+            match queues.stop(&self.nodes).await {
+                Ok(popped) => self.history.lock().counts.blocking_pops += popped,
+                Err(violation) => violations.push(violation),
+            }
+        }
         for violation in violations {
             self.history.lock().violation(violation);
         }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_io::rng::Rng;
-use firn_replica::{Replicator, Write, formats};
+use firn_replica::{Replicator, Write};
 use firn_service::redis::value::Reply;
 use firn_service::{Caller, Core};
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Endpoint, Endpoints};
+use crate::commands::UpgradedNodes;
 use crate::lincheck::{Call, Model, Value, Verdict, check};
 
 /// How long each collection is used. Short histories are fast to check.
@@ -254,6 +255,7 @@ fn members(reply: &Reply) -> Option<Vec<(u8, i64)>> {
 
 impl Client {
     async fn run(mut self, is_first: bool) {
+        let mut upgraded = UpgradedNodes::default();
         while !self.shared.is_over.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(self.rng.between(5, 80))).await;
             let chosen = {
@@ -277,8 +279,7 @@ impl Client {
                 }
                 continue;
             }
-            // A lagging node does not have the hidden namespaces yet.
-            if served.node.format_version() < formats::TYPED {
+            if !upgraded.allow(&self.frontend, &served) {
                 continue;
             }
             let epoch = (self.begun.elapsed().as_millis() / EPOCH.as_millis()) as u64;

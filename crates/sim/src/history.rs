@@ -76,6 +76,10 @@ pub struct Counts {
     pub unknown: u64,
     /// Requests that were rejected.
     pub refused: u64,
+    /// Commands for hot keys that got a reply other than an error.
+    pub hot_commands: u64,
+    /// Blocking pops that got an element.
+    pub blocking_pops: u64,
 }
 
 impl std::ops::AddAssign for Counts {
@@ -84,6 +88,8 @@ impl std::ops::AddAssign for Counts {
         self.reads += other.reads;
         self.unknown += other.unknown;
         self.refused += other.refused;
+        self.hot_commands += other.hot_commands;
+        self.blocking_pops += other.blocking_pops;
     }
 }
 

@@ -9,7 +9,8 @@
 //!    ├── damage ── corruption of files at rest
 //!    └── client ── key/value workload, recorded in a history and checked by lincheck
 //!          ├── locks ── keys with a TTL, and their checker
-//!          └── callers, collectors ── service commands: counters, lists, sorted sets
+//!          ├── counters, collections ── service commands: counters, lists, sorted sets
+//!          └── hot_keys, queues ── the transaction executor: groups, pipelines, scripts, blocking pops
 //! ```
 //!
 //! A run depends only on its seed: [`swarm::Report::trace`] is the same in every rerun on any machine. `cargo xtask sim
@@ -19,8 +20,8 @@
 //! seconds take milliseconds. This crate is not part of the product, and no other crate uses it.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `lincheck`, `clock`,
-//! `exec`, `invariants`, `net`, `cluster`, `builds`, `counters`, `collections`, `locks`, `history`, `client`,
-//! `corruption`, `recovery_checks`, `swarm`, `runtime`, `main`.
+//! `exec`, `invariants`, `net`, `cluster`, `builds`, `commands`, `counters`, `collections`, `hot_keys`, `queues`,
+//! `locks`, `history`, `client`, `corruption`, `recovery_checks`, `swarm`, `runtime`, `main`.
 
 #![deny(missing_docs)]
 #![allow(
@@ -34,14 +35,17 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod collections;
+mod commands;
 pub mod corruption;
 pub mod counters;
 pub mod exec;
 pub mod history;
+pub mod hot_keys;
 pub mod invariants;
 pub mod lincheck;
 pub mod locks;
 pub mod net;
+pub mod queues;
 pub mod recovery_checks;
 pub mod runtime;
 pub mod swarm;

@@ -211,6 +211,10 @@ impl Summary {
             self.snapshots,
             self.compared
         );
+        println!(
+            "{} commands for hot keys, {} blocking pops",
+            self.counts.hot_commands, self.counts.blocking_pops
+        );
         let faults: Vec<String> = self
             .happened
             .iter()

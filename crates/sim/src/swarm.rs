@@ -188,7 +188,7 @@ impl Plan {
         let follows_walls = [Fault::Builds, Fault::WallJump]
             .iter()
             .all(|fault| faults.contains(fault));
-        let load = LoadSettings {
+        let mut load = LoadSettings {
             clients: rng.between(2, 5),
             think_ms: [20, 40, 80][rng.index(3)],
             epoch_ms: rng.between(500, 2000),
@@ -206,6 +206,7 @@ impl Plan {
             },
             ..LoadSettings::default()
         };
+        (load.has_hot_keys, load.has_queues) = (load.callers > 0, load.collectors > 0);
         Self {
             seed,
             nodes,

@@ -348,6 +348,8 @@ impl CommandJob {
             }
             _ => {}
         }
+        self.run.is_final |=
+            planted::is(Bug::UnvalidatedError) && result.is_err() && self.run.steps == 0;
         // An error such as NOSCRIPT can depend on more than keys.
         *self.context.needs_fresh_state.get_mut() |= result.is_err();
         let wait = self

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use firn_io::clock::Clock;
+use firn_replica::planted::{self, Bug};
 
 use crate::error::{Error, Result};
 use crate::txn::job::{Member, Step, Txn};
@@ -103,7 +104,7 @@ impl Attempt {
         if member.is_abandoned() {
             return Ok(None);
         }
-        let mut is_first = true;
+        let (mut is_first, earlier_writes) = (true, self.txn.batch.len());
         let outcome = loop {
             let step = member
                 .job
@@ -132,6 +133,11 @@ impl Attempt {
             }
             return Ok(None);
         };
+        let only_reads = earlier_writes > 0 && earlier_writes == self.txn.batch.len();
+        if planted::is(Bug::DirtyRead) && only_reads && outcome.is_ok() {
+            member.complete_unvalidated();
+            return Ok(None);
+        }
         self.done.push(member);
         outcome.map(|()| None)
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Durability;
+use firn_replica::planted::{self, Bug};
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
@@ -114,6 +115,9 @@ impl Group {
                 }
             }
             let may_abandon = !txn.batch.is_empty() && pending.is_empty();
+            if may_abandon && planted::is(Bug::EarlyReply) {
+                done.drain(..).for_each(Member::complete_unvalidated);
+            }
             let mut batch = Some(std::mem::take(&mut txn.batch));
             let written = tokio::select! {
                 biased;
@@ -147,13 +151,16 @@ impl Group {
         let (is_latched, mut may_block) = (!self.is_slow, self.is_slow);
         loop {
             self.attempt.reset(&self.executor.waiters);
-            let txn = Txn {
+            let mut txn = Txn {
                 batch: Batch::with_capacity(BATCH_BYTES),
                 may_block,
                 is_latched,
                 conflicts,
                 ..Txn::default()
             };
+            if conflicts > 0 && planted::is(Bug::KeptWriteSet) {
+                txn.writes = std::mem::take(&mut self.attempt.txn.writes);
+            }
             let ran = match may_block {
                 true => self.attempt_on_pool(txn).await?,
                 false => self

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use firn_engine::Durability;
+use firn_engine::{Commit, Durability, SeqNo};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -110,6 +110,13 @@ impl Member {
     /// Whether the caller has stopped waiting, so that the job must not take effect.
     pub(super) fn is_abandoned(&self) -> bool {
         self.reply.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
+    /// Gives the job its result with a made-up receipt. Only planted bugs do this.
+    pub(super) fn complete_unvalidated(self) {
+        let (first, last, index, ack) = (SeqNo(1), SeqNo(1), None, None);
+        let commit = Commit { first, last };
+        self.complete(Ok(Some(Receipt { commit, index, ack })));
     }
 
     /// Gives the job back to its caller.

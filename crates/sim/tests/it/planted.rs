@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use firn_replica::planted::{Bug, plant};
-use firn_sim::runtime::perform;
+use firn_sim::runtime::run_plan;
 use firn_sim::swarm::{Fault, Plan};
 
 /// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `most` seeds do not.
@@ -15,7 +15,7 @@ fn seeds_until(bug: Bug, faults: &[Fault], most: u64) -> Option<(u64, String)> {
             plan.faults = faults.iter().copied().collect::<BTreeSet<_>>();
             plan.load.leases_in_ten = 6 * u64::from(faults.contains(&Fault::Leases));
         }
-        let violations = perform(plan).violations;
+        let violations = run_plan(plan).violations;
         let first = violations.into_iter().next()?;
         Some((seed + 1, first.chars().take(150).collect()))
     });
@@ -26,8 +26,7 @@ fn seeds_until(bug: Bug, faults: &[Fault], most: u64) -> Option<(u64, String)> {
 #[test]
 fn s42_planted_bugs_are_found() {
     use Fault::*;
-    // Each bug, the faults that expose it, and the maximum number of seeds.
-    let rows: [(Bug, &[Fault], u64); 20] = [
+    assert_found(&[
         (Bug::EarlyAck, &[], 40),
         (Bug::LostVote, &[], 150),
         (Bug::StaleLease, &[Leases, Partition, Pause], 40),
@@ -45,12 +44,28 @@ fn s42_planted_bugs_are_found() {
         (Bug::ForgottenLoss, &[ShortLog, Kill], 20),
         (Bug::FullForGood, &[FullDisks, Kill], 20),
         (Bug::BlindUpgrade, &[Builds, Transfer], 20),
+    ]);
+}
+
+#[test]
+fn s42_planted_executor_bugs_are_found() {
+    use Fault::*;
+    assert_found(&[
         (Bug::DroppedCondition, &[Kill, Delay], 60),
         (Bug::HalfTransaction, &[], 20),
         (Bug::ForgottenCaller, &[], 20),
-    ];
+        (Bug::EarlyReply, &[], 20),
+        (Bug::KeptWriteSet, &[], 20),
+        (Bug::DirtyRead, &[], 40),
+        (Bug::UnvalidatedError, &[Partition, Delay, OneWay], 100),
+        (Bug::SkippedDedup, &[Kill, Transfer, SlowLog], 200),
+    ]);
+}
+
+/// Each row is a bug, the faults that expose it, and the maximum number of seeds.
+fn assert_found(rows: &[(Bug, &[Fault], u64)]) {
     let mut missed = Vec::new();
-    for (bug, faults, most) in rows {
+    for &(bug, faults, most) in rows {
         match seeds_until(bug, faults, most) {
             Some((seeds, how)) => println!("{bug:?}: after {seeds} seeds: {how}"),
             None => missed.push(bug),

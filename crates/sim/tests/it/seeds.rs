@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
+use firn_sim::history::Counts;
 use firn_sim::runtime::run_plan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
@@ -47,13 +48,14 @@ fn what_was_found_once_is_not_found_again() {
 
 /// Runs seeds, alternating between 3 and 5 nodes.
 fn some(seeds: std::ops::Range<u64>) {
-    let (mut writes, mut undecided) = (0, 0);
+    let (mut counts, mut undecided) = (Counts::default(), 0);
     for seed in seeds {
         let report = sound(Plan::new(seed, [3, 5][seed as usize % 2]));
-        writes += report.counts.writes;
+        counts += report.counts;
         undecided += report.undecided;
     }
-    assert!(writes > 500, "{writes} writes");
+    assert!(counts.writes.min(counts.hot_commands) > 500, "{counts:?}");
+    assert!(counts.blocking_pops > 100, "{counts:?}");
     assert!(undecided <= 1, "{undecided} histories too hard to decide");
 }
 
