@@ -448,7 +448,7 @@ fn peer_words() -> Vec<Seed> {
         frame(peer::Kind::Request, 2, 0, b"some request".to_vec()),
         frame(peer::Kind::Ping, 2, 1, Vec::new()),
     ];
-    let told = [
+    let reported = [
         frame(peer::Kind::Response, 2, 0, b"some answer".to_vec()),
         frame(peer::Kind::Pong, 2, 1, Vec::new()),
         frame(peer::Kind::Credit, 2, 0, 12_u64.to_le_bytes().to_vec()),
@@ -460,7 +460,7 @@ fn peer_words() -> Vec<Seed> {
         ("called", frame(peer::Kind::Hello, 0, 0, hello.encode())),
         ("refused", frame(peer::Kind::Refusal, 0, 0, refusal)),
         ("ask", ask.concat()),
-        ("told", told.concat()),
+        ("told", reported.concat()),
     ]
 }
 

@@ -524,13 +524,13 @@ impl Db {
         self.core().oldest_watchable()
     }
 
-    /// Retains the WAL from version `from` regardless of age, up to `most` bytes, unless the disk is full. `others`
+    /// Retains the WAL from version `from` regardless of age, up to `max_bytes`, unless the disk is full. `others`
     /// replaces [`Options::changefeed_bytes`] as the retention for other readers. Each call overrides the previous one.
     /// Errors: as for [`Db::watch`].
     #[doc(hidden)]
-    pub fn keep_log(&self, from: SeqNo, (most, others): (u64, u64)) -> Result<()> {
+    pub fn keep_log(&self, from: SeqNo, (max_bytes, others): (u64, u64)) -> Result<()> {
         self.core().check_open()?;
-        self.core().keep_log(from, (most, others))
+        self.core().keep_log(from, (max_bytes, others))
     }
 
     // ---- upkeep ---------------------------------------------------------------------------------
@@ -626,16 +626,21 @@ impl Db {
         peer_repair::damages(self.core())
     }
 
-    /// Returns the visible entries in a key range, up to about `most` bytes of keys and values, for repairing another
+    /// Returns the visible entries in a key range, up to about `max_bytes` of keys and values, for repairing another
     /// replica. In a mostly deleted range the view ends early, possibly without entries, but it always advances.
     /// Expired values are included until compaction drops them.
     #[doc(hidden)]
-    pub fn view(&self, namespace: NamespaceId, range: KeyRange, most: usize) -> Result<RangeView> {
+    pub fn view(
+        &self,
+        namespace: NamespaceId,
+        range: KeyRange,
+        max_bytes: usize,
+    ) -> Result<RangeView> {
         let Some(tree) = self.tree(namespace)? else {
             let detail = format!("there is no namespace {}", namespace.0);
             return Err(Error::InvalidArgument(detail));
         };
-        peer_repair::view(self.core(), &tree, range, most)
+        peer_repair::view(self.core(), &tree, range, max_bytes)
     }
 
     /// Repairs a damaged SSTable online from another replica's views. The views must cover the damaged ranges in order,
@@ -712,8 +717,8 @@ impl Db {
     }
 
     /// Like [`Db::close`], but limits the time spent flushing. Unflushed data stays in the WAL and slows the next open.
-    pub fn close_within(&self, most: Duration) -> Result<()> {
-        close(self.core(), Some(most))
+    pub fn close_within(&self, timeout: Duration) -> Result<()> {
+        close(self.core(), Some(timeout))
     }
 }
 
@@ -881,7 +886,7 @@ fn stats(core: &Arc<Core>) -> Stats {
     stats
 }
 
-fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
+fn close(core: &Arc<Core>, timeout: Option<Duration>) -> Result<()> {
     if core.log.is_none() && core.external.is_none() {
         core.closed.store(true, Ordering::Release);
         return Ok(());
@@ -898,7 +903,7 @@ fn close(core: &Arc<Core>, most: Option<Duration>) -> Result<()> {
                 .iter()
                 .try_for_each(|tree| core.rotate(&commit, tree).map(|_| ()))
         };
-        let until = most.and_then(|most| core.env.clock.monotonic().checked_add(most));
+        let until = timeout.and_then(|timeout| core.env.clock.monotonic().checked_add(timeout));
         let _ = rotated.and_then(|()| scheduler::wait_for_flushes_until(core, until));
     }
     {

@@ -140,12 +140,12 @@ impl Write {
                     left.next_if(|lifetime| lifetime.position == position);
                 }
                 let is_range = operation.kind == Kind::RangeDelete;
-                let most = match operation.kind {
+                let max = match operation.kind {
                     Kind::RangeDelete => MAX_KEY_BYTES,
                     Kind::PutExpiring => MAX_VALUE_BYTES + 8,
                     _ => MAX_VALUE_BYTES,
                 };
-                if operation.key.len() > MAX_KEY_BYTES || operation.value.len() > most {
+                if operation.key.len() > MAX_KEY_BYTES || operation.value.len() > max {
                     return Err(error("a key or value is too long"));
                 }
                 if is_range && operation.key >= operation.value {

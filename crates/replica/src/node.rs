@@ -496,7 +496,7 @@ impl Inner {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (sender, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let inner = Arc::clone(self);
         let job = move || {
             // The caller may have dropped the receiver.
@@ -504,7 +504,7 @@ impl Inner {
         };
         // High priority, because closing the engine waits for compactions, which need the low-priority threads.
         self.world.env.exec.submit(Priority::High, Box::new(job));
-        told.await.unwrap_or(Err(Error::Closed))
+        receiver.await.unwrap_or(Err(Error::Closed))
     }
 
     fn fail_all(&self, error: &dyn Fn() -> Error) {
@@ -532,8 +532,8 @@ impl Inner {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let running = metrics.running_state.as_ref();
-        let told = || running.err().map(ToString::to_string);
-        let failure = self.machine.failure().or_else(told);
+        let raft_failure = || running.err().map(ToString::to_string);
+        let failure = self.machine.failure().or_else(raft_failure);
         let role = match metrics.state {
             _ if failure.is_some() => Role::Stopped,
             ServerState::Learner => Role::Learner,

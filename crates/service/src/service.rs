@@ -466,27 +466,27 @@ impl Service {
     pub fn scoped_namespace(&self, name: &str) -> Result<ScopedNamespace> {
         self.check_name(name)?;
         let namespace = self.inner.store.namespace(name)?;
-        Ok(self.place_of(namespace))
+        Ok(self.scope_namespace(namespace))
     }
 
     /// The default namespace, with the caller's permissions.
-    pub fn default_place(&self) -> ScopedNamespace {
-        self.place_of(self.engine().default_namespace())
+    pub fn default_namespace(&self) -> ScopedNamespace {
+        self.scope_namespace(self.engine().default_namespace())
     }
 
-    /// The namespace of `place`, with this caller's permissions instead.
-    pub fn enter(&self, place: &ScopedNamespace) -> ScopedNamespace {
-        self.place_of(place.namespace.clone())
+    /// The namespace of `scoped`, with this caller's permissions instead.
+    pub fn enter(&self, scoped: &ScopedNamespace) -> ScopedNamespace {
+        self.scope_namespace(scoped.namespace.clone())
     }
 
-    pub(crate) fn place_of(&self, namespace: firn_engine::Namespace) -> ScopedNamespace {
+    pub(crate) fn scope_namespace(&self, namespace: firn_engine::Namespace) -> ScopedNamespace {
         let scope = self.caller.scope(namespace.name());
         ScopedNamespace { namespace, scope }
     }
 
     /// Like [`Service::scoped_namespace`], for a write. A cluster node catches up before it reports a namespace as
     /// missing.
-    pub(crate) async fn place_to_write(&self, name: &str) -> Result<ScopedNamespace> {
+    pub(crate) async fn namespace_to_write(&self, name: &str) -> Result<ScopedNamespace> {
         let scope = self.scope_of(name)?;
         let namespace = self.inner.store.namespace_to_write(name).await?;
         Ok(ScopedNamespace { namespace, scope })
@@ -514,10 +514,10 @@ impl Service {
         Ok(())
     }
 
-    /// The current namespace of the same name, if that of `place` was dropped and created again.
-    pub fn replaced(&self, place: &ScopedNamespace) -> Option<ScopedNamespace> {
-        let (_, now) = self.inner.store.pinned(&place.namespace).ok()?;
-        (now.id() != place.namespace.id()).then(|| self.place_of(now))
+    /// The current namespace of the same name, if that of `scoped` was dropped and created again.
+    pub fn replaced(&self, scoped: &ScopedNamespace) -> Option<ScopedNamespace> {
+        let (_, now) = self.inner.store.pinned(&scoped.namespace).ok()?;
+        (now.id() != scoped.namespace.id()).then(|| self.scope_namespace(now))
     }
 }
 

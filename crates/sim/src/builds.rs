@@ -30,10 +30,10 @@ impl Builds {
             if !asked.is_finished() {
                 return false;
             }
-            let told = asked.await;
+            let outcome = asked.await;
             self.asked = None;
             let is_refused = matches!(
-                told,
+                outcome,
                 Ok(Err(Error::InvalidArgument(_) | Error::NotLeader { .. }))
             );
             self.is_raised |= !is_refused;

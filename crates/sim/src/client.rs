@@ -226,14 +226,14 @@ impl Client {
         let task = pace.spawn(work(node));
         let result = timeout(self.settings.timeout, task).await;
         let history = &mut *self.history.lock();
-        let (told, code) = match result {
+        let (reported, code) = match result {
             Ok(Ok(Ok(done))) => (WriteOutcome::Done(done), 0),
             Ok(Ok(Err(error))) if is_refusal(&error) => (WriteOutcome::Refused, 1),
             Ok(Ok(Err(_)) | Err(_)) | Err(_) => (WriteOutcome::Unknown, 2),
         };
         history.counts.refused += u64::from(code == 1);
         self.net.note(&[code], 1 << 40);
-        told
+        reported
     }
 
     async fn read(&mut self, object: Object, parts: u8) -> Option<(u64, u64, ReadResult)> {
@@ -311,11 +311,11 @@ impl Client {
         }
         let write = Write::batch(&mut batch);
         let begin = self.history.lock().tick();
-        let told = self
+        let reported = self
             .call(move |node| async move { node.propose(write).await })
             .await;
         let history = &mut *self.history.lock();
-        let written = match told {
+        let written = match reported {
             WriteOutcome::Done(written) => written,
             WriteOutcome::Refused => {
                 let values = writes.iter().map(|(_, value)| *value);

@@ -341,8 +341,8 @@ impl Cluster {
         let clock = SimClock::new(origin, machine.rate_ppm, Arc::clone(&machine.wall));
         let clock = Arc::new(clock);
         let pace = SimProcess::new(machine.rate_ppm);
-        let env = |salt: u64, most: &Arc<AtomicU64>| {
-            let exec = Workers::new(seed ^ salt, clock.clone(), Arc::clone(most));
+        let env = |salt: u64, max: &Arc<AtomicU64>| {
+            let exec = Workers::new(seed ^ salt, clock.clone(), Arc::clone(max));
             pace.spawn(Arc::clone(&exec).work(seed ^ salt));
             Env {
                 fs: Arc::new(fault.clone()),
@@ -497,14 +497,14 @@ impl Cluster {
         let machine = self.machines.get(&id).expect("a machine");
         let disk = machine.disk.fork();
         disk.set_capacity(u64::MAX);
-        let told = |what: &str, error: String| format!("node {id}: {what}: {error}");
+        let describe = |what: &str, error: String| format!("node {id}: {what}: {error}");
         if !disk.exists(Path::new(ROOT)).unwrap_or(false) {
             return Ok(());
         }
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let entropy = SeededEntropy::new(id);
         let home = DataDir::open(Arc::clone(&fs), Path::new(ROOT), id, &entropy);
-        let home = home.map_err(|error| told("HOME", error.to_string()))?;
+        let home = home.map_err(|error| describe("HOME", error.to_string()))?;
         let wall = WallOffset::default();
         let clock = Arc::new(SimClock::new(self.net.origin(), 1_000_000, wall));
         let env = Env {
@@ -516,9 +516,9 @@ impl Cluster {
         if env.fs.exists(&home.log_dir()).unwrap_or(false) {
             let nothing = |_: firn_io::wal::Record<'_>| Ok::<(), firn_io::Error>(());
             let report = firn_io::wal::reader::verify(&*env.fs, &home.log_dir(), None, nothing);
-            let report = report.map_err(|error| told("log", error.to_string()))?;
+            let report = report.map_err(|error| describe("log", error.to_string()))?;
             if let Some(problem) = report.problems.first() {
-                return Err(told("log", problem.to_string()));
+                return Err(describe("log", problem.to_string()));
             }
         }
         if disk
@@ -526,9 +526,9 @@ impl Cluster {
             .unwrap_or(false)
         {
             let report = verify_dir(&env, &home.state_dir(), &mut |_| ());
-            let report = report.map_err(|error| told("state", error.to_string()))?;
+            let report = report.map_err(|error| describe("state", error.to_string()))?;
             if let Some(problem) = report.problems.first() {
-                return Err(told("state", problem.to_string()));
+                return Err(describe("state", problem.to_string()));
             }
         }
         Ok(())

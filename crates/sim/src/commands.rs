@@ -53,7 +53,9 @@ impl Outcome {
             CommandError::Failed(error) => {
                 Self::Refused(format!("{:?}: {}", error.code, error.detail))
             }
-            CommandError::Lock | CommandError::Hold(_) => panic!("a client got {error:?}"),
+            CommandError::NeedsTransaction | CommandError::Wait(_) => {
+                panic!("a client got {error:?}")
+            }
         }
     }
 }

@@ -42,21 +42,24 @@ struct Observation {
 #[derive(Debug, Default)]
 pub struct CounterHistory {
     /// Observations by counter key.
-    told: BTreeMap<String, Vec<Observation>>,
+    observed: BTreeMap<String, Vec<Observation>>,
     wrong: Vec<String>,
 }
 
 impl CounterHistory {
-    fn record(&mut self, key: &str, told: Observation) {
-        self.told.entry(key.to_owned()).or_default().push(told);
+    fn record(&mut self, key: &str, observed: Observation) {
+        self.observed
+            .entry(key.to_owned())
+            .or_default()
+            .push(observed);
     }
 
     /// Checks the history and returns up to five violations.
     fn check_history(mut self) -> Vec<String> {
-        for (key, told) in &mut self.told {
-            told.sort_by_key(|told| told.number);
-            for (at, low) in told.iter().enumerate() {
-                for high in &told[at + 1..] {
+        for (key, observed) in &mut self.observed {
+            observed.sort_by_key(|observed| observed.number);
+            for (at, low) in observed.iter().enumerate() {
+                for high in &observed[at + 1..] {
                     let is_twice = low.number == high.number && !low.is_read && !high.is_read;
                     // The counter went back: the larger value was returned before the request for the smaller one
                     // began.
@@ -195,8 +198,8 @@ impl Client {
             let end = Instant::now();
             let mut story = self.story.lock();
             match done {
-                Ok(told) => {
-                    for (key, number, is_read) in told {
+                Ok(observed) => {
+                    for (key, number, is_read) in observed {
                         story.record(
                             key,
                             Observation {
@@ -248,8 +251,10 @@ async fn act(core: &firn_service::Core, what: u64) -> Acted {
     if numbers.len() != keys.len() || numbers.iter().any(|&number| number != numbers[0]) {
         return Err(format!("{command} {keys:?} returned {numbers:?}"));
     }
-    let told = keys.iter().zip(numbers);
-    Ok(told.map(|(&key, number)| (key, number, is_read)).collect())
+    let observed = keys.iter().zip(numbers);
+    Ok(observed
+        .map(|(&key, number)| (key, number, is_read))
+        .collect())
 }
 
 #[cfg(test)]
@@ -260,22 +265,22 @@ mod tests {
     fn numbers_told_twice_or_backwards_are_found() {
         let zero = Instant::now();
         let at = |seconds| zero + Duration::from_secs(seconds);
-        let told = |number, begin, is_read| Observation {
+        let observed = |number, begin, is_read| Observation {
             number,
             begin: at(begin),
             end: at(begin + 1),
             is_read,
         };
         for (second, wrong) in [
-            (told(7, 3, false), 1),
-            (told(7, 3, true), 0),
-            (told(8, 3, false), 0),
-            (told(6, 3, false), 1),
-            (told(6, 3, true), 1),
-            (told(6, 0, true), 0),
+            (observed(7, 3, false), 1),
+            (observed(7, 3, true), 0),
+            (observed(8, 3, false), 0),
+            (observed(6, 3, false), 1),
+            (observed(6, 3, true), 1),
+            (observed(6, 0, true), 0),
         ] {
             let mut story = CounterHistory::default();
-            story.record("count", told(7, 0, false));
+            story.record("count", observed(7, 0, false));
             story.record("count", second);
             assert_eq!(story.check_history().len(), wrong, "{second:?}");
         }

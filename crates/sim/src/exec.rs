@@ -51,8 +51,8 @@ impl Workers {
                 let _ = tokio::time::timeout(wait, self.submitted.notified()).await;
                 continue;
             }
-            let most = self.max_delay_ms.load(Ordering::Relaxed).max(1);
-            sleep(Duration::from_micros(rng.between(100, most * 1000))).await;
+            let max = self.max_delay_ms.load(Ordering::Relaxed).max(1);
+            sleep(Duration::from_micros(rng.between(100, max * 1000))).await;
             for _ in 0..rng.between(1, 3) {
                 if !self.stepper.run_one() {
                     break;

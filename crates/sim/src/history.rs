@@ -44,9 +44,9 @@ impl Object {
 /// Encodes a value as its number followed by padding derived from that number.
 pub fn encode(value: Value) -> Vec<u8> {
     let spread = value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let most = if spread.is_multiple_of(16) { 900 } else { 120 };
+    let max = if spread.is_multiple_of(16) { 900 } else { 120 };
     let mut out = value.to_le_bytes().to_vec();
-    out.resize(8 + ((spread >> 32) % most) as usize, spread as u8);
+    out.resize(8 + ((spread >> 32) % max) as usize, spread as u8);
     out
 }
 

@@ -220,7 +220,7 @@ impl Locker {
             let is_look = self.rng.one_in(3);
             let begin = Instant::now();
             // The outcome, if known: the lock's version, and whether this request acquired it.
-            let told = pace.spawn(async move {
+            let reported = pace.spawn(async move {
                 if is_look {
                     return Ok(Some((read_lock(node, name).await?, false)));
                 }
@@ -231,8 +231,8 @@ impl Locker {
                     _ => None,
                 })
             });
-            let told = timeout(Duration::from_secs(3), told).await;
-            let Ok(Ok(Ok(Some((version, is_taken))))) = told else {
+            let reported = timeout(Duration::from_secs(3), reported).await;
+            let Ok(Ok(Ok(Some((version, is_taken))))) = reported else {
                 continue;
             };
             let end = Instant::now();

@@ -382,7 +382,7 @@ impl Transport for Link {
         to: &Peer,
         class: Class,
         request: Bytes,
-        most: Duration,
+        max: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         if let (Class::Bulk, Ok(Request::SnapshotInstall { last, .. })) =
             (class, Request::decode(&request))
@@ -399,7 +399,7 @@ impl Transport for Link {
             let nobody = format!("no node is listening at {}", to.address);
             return Box::pin(std::future::ready(Err(TransportError::Unreachable(nobody))));
         }
-        let (tell, told) = oneshot::channel();
+        let (tell, outcome) = oneshot::channel();
         let mut tell = Some(tell);
         for arrives in self.net.send(self.from, to.id, (class, &request)) {
             tokio::spawn(deliver(
@@ -412,11 +412,11 @@ impl Transport for Link {
             ));
         }
         Box::pin(async move {
-            match timeout(most, told).await {
+            match timeout(max, outcome).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => {
                     // The message was lost. The caller finds out only by timing out.
-                    sleep(most).await;
+                    sleep(max).await;
                     Err(TransportError::Timeout)
                 }
                 Err(_) => Err(TransportError::Timeout),

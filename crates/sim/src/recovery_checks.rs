@@ -28,14 +28,14 @@ async fn write(
     let begin = Instant::now();
     loop {
         let leader = cluster.wait_for_leader().await?;
-        let told = match cluster.node(leader).propose(write.clone()).await {
-            told @ (Ok(_) | Err(Error::DiskFull)) => return Ok(told),
-            told => told,
+        let outcome = match cluster.node(leader).propose(write.clone()).await {
+            outcome @ (Ok(_) | Err(Error::DiskFull)) => return Ok(outcome),
+            outcome => outcome,
         };
         if begin.elapsed() > STEP_TIMEOUT {
             let statuses = cluster.statuses();
             return Err(format!(
-                "{what}: timed out after {STEP_TIMEOUT:?}: {told:?}, {statuses:?}"
+                "{what}: timed out after {STEP_TIMEOUT:?}: {outcome:?}, {statuses:?}"
             ));
         }
         sleep(Duration::from_millis(20)).await;

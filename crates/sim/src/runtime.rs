@@ -17,7 +17,7 @@ static HOOK: Once = Once::new();
 /// Installs a panic hook that records panics inside simulations and passes all others to the previous hook.
 fn install_panic_hook() {
     HOOK.call_once(|| {
-        let told = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             let is_noted = PANICS.try_with(|panics| match &mut *panics.borrow_mut() {
                 Some(panics) => {
@@ -27,7 +27,7 @@ fn install_panic_hook() {
                 None => false,
             });
             if !is_noted.unwrap_or(false) {
-                told(info);
+                previous_hook(info);
             }
         }));
     });

@@ -202,7 +202,7 @@ pub struct RetentionHold {
     /// The oldest segment to retain.
     pub from: u32,
     /// Maximum bytes to retain for this request.
-    pub most: u64,
+    pub max: u64,
     /// Bytes to retain for other watches; overrides the configured changefeed size.
     pub others: u64,
 }
@@ -435,7 +435,7 @@ impl Feed {
             let begin = *since.entry(number).or_insert(now);
             kept = kept.saturating_add(size);
             let is_young = kept <= bytes && now.saturating_sub(begin) <= age;
-            let is_held = held.is_some_and(|held| number >= held.from && kept <= held.most);
+            let is_held = held.is_some_and(|held| number >= held.from && kept <= held.max);
             if !is_young && !is_held {
                 break;
             }
@@ -501,8 +501,8 @@ mod tests {
         assert_eq!(keep((200, second), Duration::ZERO), 4);
         assert_eq!(keep((1000, second), second), 3);
         assert_eq!(keep((1000, second), 2 * second), 7);
-        let hold = |from, most, others| {
-            feed.hold(Some(RetentionHold { from, most, others }));
+        let hold = |from, max, others| {
+            feed.hold(Some(RetentionHold { from, max, others }));
         };
         hold(4, 250, 0);
         assert_eq!(keep((0, second), 2 * second), 4);

@@ -694,15 +694,15 @@ impl Core {
         })
     }
 
-    /// Retains up to `most` bytes of the WAL from version `from` on, until the next call or until the disk is full.
+    /// Retains up to `max` bytes of the WAL from version `from` on, until the next call or until the disk is full.
     /// `others` replaces the configured number of bytes retained for watches.
-    pub fn keep_log(&self, from: SeqNo, (most, others): (u64, u64)) -> Result<()> {
+    pub fn keep_log(&self, from: SeqNo, (max, others): (u64, u64)) -> Result<()> {
         if self.external.is_none() {
             let from = match from {
                 SeqNo::ZERO => 0,
                 from => self.locate(Some(from))?.1.segment(),
             };
-            self.feed.hold(Some(RetentionHold { from, most, others }));
+            self.feed.hold(Some(RetentionHold { from, max, others }));
         }
         Ok(())
     }

@@ -47,19 +47,19 @@ fn expired_tables_are_removed_without_being_read() {
         let db = world.open(tiny()).unwrap();
         fill(&db, 0..100, b"stays", None);
         db.flush().unwrap();
-        let mut most = 0;
+        let mut max = 0;
         for round in 0..20 {
             let keys = 1000 + round * 500;
             let expires = START_MS + (round + 1) * 10_000;
             fill(&db, keys..keys + 500, &value, Some(expires));
             world.step(u64::MAX);
-            most = most.max(db.stats().disk_bytes);
+            max = max.max(db.stats().disk_bytes);
             pass(&world, 10);
         }
         pass(&world, 10);
         let stats = db.stats();
         let written = 20 * 500 * value.len() as u64;
-        assert!(most < written / 5, "{most} of {written}");
+        assert!(max < written / 5, "{max} of {written}");
         assert!(stats.disk_bytes < written / 20, "{stats:?}");
         assert!(stats.counters.files_dropped > 20);
         // Most of the data was dropped without being read.

@@ -62,10 +62,10 @@ fn reported(batch: &WatchBatch) -> Vec<Reported> {
     events.collect()
 }
 
-/// Up to `most` batches, without waiting.
-fn take(watch: &mut Watch, most: usize) -> Result<Vec<Reported>, Error> {
+/// Up to `max` batches, without waiting.
+fn take(watch: &mut Watch, max: usize) -> Result<Vec<Reported>, Error> {
     let mut out = Vec::new();
-    for _ in 0..most {
+    for _ in 0..max {
         match watch.step()? {
             Step::Batch(batch) => out.extend(reported(&batch)),
             Step::Passed => {}
@@ -256,11 +256,11 @@ fn a_watch_reports_exactly_what_was_committed() {
                     history.db = db;
                 }
                 5..=9 => {
-                    let most = history.rng.index(60);
+                    let max = history.rng.index(60);
                     if !watches.is_empty() {
                         let index = history.rng.index(watches.len());
                         let (_, watch, got) = &mut watches[index];
-                        got.extend(take(watch.as_mut().unwrap(), most).unwrap());
+                        got.extend(take(watch.as_mut().unwrap(), max).unwrap());
                     }
                 }
                 10 => world.step(3),

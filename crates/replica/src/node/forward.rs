@@ -54,11 +54,11 @@ impl Node {
             return Ok(None);
         };
         let request = Request::Forward(call).encode().into();
-        let (transport, most) = (
+        let (transport, limit) = (
             &self.inner.world.transport,
             self.inner.options.request_timeout,
         );
-        let answer = match transport.call(&leader, Class::Call, request, most).await {
+        let answer = match transport.call(&leader, Class::Call, request, limit).await {
             Ok(answer) => answer,
             Err(TransportError::Unreachable(_)) => {
                 // Pre-release builds negotiate the same protocol version but do not support calls.
@@ -86,16 +86,16 @@ impl Node {
     pub fn broadcast(&self, call: &Bytes) {
         let inner = &self.inner;
         let membership = inner.status().membership;
-        let mut told = inner.broadcast_queues.lock();
-        told.retain(|id, _| membership.nodes.contains_key(id));
+        let mut queues = inner.broadcast_queues.lock();
+        queues.retain(|id, _| membership.nodes.contains_key(id));
         for (&id, member) in membership.nodes.iter().filter(|(id, _)| **id != inner.id) {
             let peer = Peer {
                 id,
                 address: member.address.clone(),
             };
-            let queue = told.entry(id).or_insert_with(|| {
-                let (queue, told) = mpsc::channel(BROADCAST_QUEUE_LEN);
-                let _task = inner.spawn(Arc::clone(inner).send_broadcasts(told));
+            let queue = queues.entry(id).or_insert_with(|| {
+                let (queue, receiver) = mpsc::channel(BROADCAST_QUEUE_LEN);
+                let _task = inner.spawn(Arc::clone(inner).send_broadcasts(receiver));
                 queue
             });
             let _ = queue.try_send((peer, call.clone()));
@@ -125,8 +125,8 @@ impl Inner {
         waited.await.map_err(|_| Error::Overloaded)
     }
 
-    async fn send_broadcasts(self: Arc<Self>, mut told: mpsc::Receiver<(Peer, Bytes)>) {
-        while let Some((peer, call)) = told.recv().await {
+    async fn send_broadcasts(self: Arc<Self>, mut receiver: mpsc::Receiver<(Peer, Bytes)>) {
+        while let Some((peer, call)) = receiver.recv().await {
             let speaks = self.world.transport.negotiated_version(peer.id);
             if speaks.is_none_or(|version| version >= VERSION) {
                 let request = Request::Forward(call).encode().into();

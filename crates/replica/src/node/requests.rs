@@ -95,7 +95,7 @@ impl Inner {
             Request::AddressUpdate(node, member) => {
                 Response::Here(self.handle_address_update(node, member).await)
             }
-            Request::Time(told) => self.answer_time(told).await,
+            Request::Time(sample) => self.answer_time(sample).await,
             Request::DiskSpace(cluster) => self.handle_space_request(cluster),
             Request::Forward(call) => self.answer_call(call).await,
         }

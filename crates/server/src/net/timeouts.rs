@@ -166,7 +166,7 @@ pub struct TimeoutStream {
     /// A write has been blocked long enough that the client may be blocked on its own write.
     is_stuck: bool,
     /// Input buffered while the write is blocked.
-    ahead: InputBuffer,
+    input_buffer: InputBuffer,
     /// Deadline for the client to close after the server has shut down its side.
     closing: Option<Pin<Box<Sleep>>>,
     /// Bytes consumed by protocol detection, to be returned by the next read.
@@ -247,7 +247,7 @@ impl TimeoutStream {
             reading: None,
             writing: None,
             is_stuck: false,
-            ahead: InputBuffer::new(service.clone()),
+            input_buffer: InputBuffer::new(service.clone()),
             core: service,
             closing: None,
             first: Vec::new(),
@@ -321,7 +321,7 @@ impl TimeoutStream {
             if self.is_stuck
                 && is_trusted
                 && !self.multiplexed
-                && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
+                && let Poll::Ready(read) = self.input_buffer.poll_more(&mut self.stream, cx)
             {
                 read?;
                 // The client is still sending, so restart the write timeout.
@@ -359,10 +359,10 @@ impl AsyncRead for TimeoutStream {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
-        let read = if self.ahead.is_empty() {
+        let read = if self.input_buffer.is_empty() {
             Pin::new(&mut self.stream).poll_read(cx, buf)
         } else {
-            self.ahead
+            self.input_buffer
                 .take(buf.remaining(), |bytes| buf.put_slice(bytes));
             Poll::Ready(Ok(()))
         };

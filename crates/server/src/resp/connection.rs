@@ -66,7 +66,7 @@ enum Next {
     /// The connection must close, for example after `QUIT` or a protocol error.
     Close,
     /// A command has to wait.
-    Hold(Wait),
+    Wait(Wait),
 }
 
 /// The state of a connection, apart from its socket.
@@ -95,7 +95,7 @@ impl Connection {
             if self.session.out.bytes.len() > out_bytes {
                 return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Flush,
-                    Err(hold) => Next::Hold(hold),
+                    Err(reason) => Next::Wait(reason),
                 };
             }
             if !self.has_request {
@@ -106,13 +106,13 @@ impl Connection {
                         self.session.clear_prefetch();
                         return match self.session.flush_writes() {
                             Ok(()) => Next::Input,
-                            Err(hold) => Next::Hold(hold),
+                            Err(reason) => Next::Wait(reason),
                         };
                     }
                     Err(error) => {
-                        if let Err(hold) = self.session.flush_writes() {
+                        if let Err(reason) = self.session.flush_writes() {
                             self.protocol_error = Some(error);
-                            return Next::Hold(hold);
+                            return Next::Wait(reason);
                         }
                         self.session.out.error(&format!("ERR {error}"));
                         return Next::Close;
@@ -131,18 +131,18 @@ impl Connection {
             }
             if name.eq_ignore_ascii_case(b"get") {
                 let rest = &self.buffer[self.parser.consumed()..];
-                self.session.look_ahead_of(args, rest);
+                self.session.prefetch_gets(args, rest);
             } else {
                 self.session.clear_prefetch();
             }
-            if let Err(hold) = self.session.step(args) {
-                return Next::Hold(hold);
+            if let Err(reason) = self.session.step(args) {
+                return Next::Wait(reason);
             }
             self.has_request = false;
             if self.session.closing {
                 return match self.session.flush_plain_writes() {
                     Ok(()) => Next::Close,
-                    Err(hold) => Next::Hold(hold),
+                    Err(reason) => Next::Wait(reason),
                 };
             }
         }
@@ -180,7 +180,7 @@ impl Connection {
 struct Registration {
     shared: Arc<Shared>,
     client: Arc<Client>,
-    _place: ConnectionSlot,
+    _slot: ConnectionSlot,
 }
 
 impl Drop for Registration {
@@ -194,7 +194,7 @@ pub(crate) async fn serve_connection(
     stream: Stream,
     shared: Arc<Shared>,
     pace: RespTimeouts,
-    place: ConnectionSlot,
+    slot: ConnectionSlot,
     alive: mpsc::Sender<()>,
 ) {
     let name = |address: io::Result<std::net::SocketAddr>| {
@@ -212,13 +212,13 @@ pub(crate) async fn serve_connection(
     let registration = Registration {
         shared: Arc::clone(&shared),
         client: Arc::clone(&client),
-        _place: place,
+        _slot: slot,
     };
     if shared.core.is_draining() {
         client.send(Mail::Drain);
     }
     let parser = Parser::new(shared.max_bulk, shared.max_request);
-    let ahead = InputBuffer::new(shared.core.clone());
+    let input_buffer = InputBuffer::new(shared.core.clone());
     if !shared.core.access().is_loaded() {
         // After a timeout the client is unauthenticated, and its commands get `NOAUTH`.
         let _ = shared.core.wait_for_users().await;
@@ -237,7 +237,7 @@ pub(crate) async fn serve_connection(
         client: Arc::clone(&registration.client),
         mail,
         pace,
-        ahead,
+        input_buffer,
         messages: Vec::new(),
         leaving: false,
         unblock: None,
@@ -271,17 +271,17 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                     }
                     break;
                 }
-                Next::Hold(Wait::Ack) => connection.session.settle().await,
-                Next::Hold(Wait::ReadBarrier) => {
+                Next::Wait(Wait::Ack) => connection.session.settle().await,
+                Next::Wait(Wait::ReadBarrier) => {
                     connection.session.settle().await;
                     let (stale, at_least) = connection.session.read_point();
                     let service = connection.session.service().clone();
                     let point = service.read_barrier(stale, at_least).await;
                     connection.session.barrier_done(point);
                 }
-                Next::Hold(Wait::Outcome) => executor::run(&mut connection.session, socket).await?,
-                Next::Hold(Wait::Reservation) => connection.session.admit_plain().await,
-                Next::Hold(Wait::FrontEnd) => {
+                Next::Wait(Wait::Outcome) => executor::run(&mut connection.session, socket).await?,
+                Next::Wait(Wait::Reservation) => connection.session.admit_plain().await,
+                Next::Wait(Wait::FrontEnd) => {
                     connection.session.settle().await;
                     if let Some((credentials, from)) = connection.session.take_login() {
                         let core = connection.session.shared.core.clone();
@@ -310,8 +310,8 @@ async fn talk(mut connection: Box<Connection>, socket: &mut Socket) -> io::Resul
                         connection.has_request = false;
                     }
                 }
-                Next::Hold(Wait::Backpressure(pause)) => tokio::time::sleep(pause).await,
-                Next::Hold(Wait::BlockingPool) => {
+                Next::Wait(Wait::Backpressure(pause)) => tokio::time::sleep(pause).await,
+                Next::Wait(Wait::BlockingPool) => {
                     (connection, next) = pool::run(connection, socket).await?;
                     continue;
                 }
@@ -375,7 +375,7 @@ struct Socket {
     mail: UnboundedReceiver<Mail>,
     pace: RespTimeouts,
     /// Input that arrived while the connection was waiting.
-    ahead: InputBuffer,
+    input_buffer: InputBuffer,
     /// Pushed messages that have not been sent yet.
     messages: Vec<bytes::Bytes>,
     /// The server is shutting down: close once no commands are pending.
@@ -434,10 +434,10 @@ impl Socket {
                 if !self.messages.is_empty() {
                     return Poll::Ready(Ok(None));
                 }
-                if !self.ahead.is_empty() {
+                if !self.input_buffer.is_empty() {
                     let before = buffer.len();
                     let room = buffer.capacity() - before;
-                    self.ahead
+                    self.input_buffer
                         .take(room, |bytes| buffer.extend_from_slice(bytes));
                     return Poll::Ready(Ok(Some(buffer.len() - before)));
                 }
@@ -487,21 +487,21 @@ impl Socket {
         let mut rest = bytes;
         let (mut timer, mut is_stuck) = (None, false);
         loop {
-            let wrote = poll_fn(|cx| {
+            let written = poll_fn(|cx| {
                 let stream = Pin::new(&mut self.stream);
-                let wrote = match rest {
+                let written = match rest {
                     // TLS may still have buffered output.
                     [] => stream.poll_flush(cx).map_ok(|()| 0),
                     rest => stream.poll_write(cx, rest),
                 };
-                if let Poll::Ready(wrote) = wrote {
-                    return Poll::Ready(wrote);
+                if let Poll::Ready(written) = written {
+                    return Poll::Ready(written);
                 }
                 self.poll_mail(cx)?;
                 loop {
                     if is_stuck
                         && may_read_ahead
-                        && let Poll::Ready(read) = self.ahead.poll_more(&mut self.stream, cx)
+                        && let Poll::Ready(read) = self.input_buffer.poll_more(&mut self.stream, cx)
                     {
                         read?;
                         // The client is still sending, so restart the timeout.
@@ -523,10 +523,10 @@ impl Socket {
                     (timer, is_stuck) = (None, true);
                 }
             });
-            match wrote.await? {
+            match written.await? {
                 0 if rest.is_empty() => return Ok(()),
                 0 => return Err(io::ErrorKind::WriteZero.into()),
-                wrote => rest = &rest[wrote..],
+                written => rest = &rest[written..],
             }
             (timer, is_stuck) = (None, false);
         }
@@ -541,7 +541,7 @@ impl Socket {
                 return Poll::Ready(Err(killed()));
             }
             if !session.is_unauthenticated()
-                && self.ahead.poll_peer(&mut self.stream, cx) == Peer::Gone
+                && self.input_buffer.poll_peer(&mut self.stream, cx) == Peer::Gone
             {
                 return Poll::Ready(Err(disconnected()));
             }
@@ -555,10 +555,12 @@ impl Socket {
 
     /// Fails if the client has left. If that cannot be known, refuses the blocking command and closes the session.
     async fn need_connected(&mut self, session: &mut Session) -> io::Result<()> {
-        let peer = poll_fn(|cx| match self.ahead.poll_peer(&mut self.stream, cx) {
-            Peer::Sending => Poll::Pending,
-            peer => Poll::Ready(peer),
-        });
+        let peer = poll_fn(
+            |cx| match self.input_buffer.poll_peer(&mut self.stream, cx) {
+                Peer::Sending => Poll::Pending,
+                peer => Poll::Ready(peer),
+            },
+        );
         match peer.await {
             Peer::Gone => return Err(disconnected()),
             Peer::Overflowing if !session.closing => {

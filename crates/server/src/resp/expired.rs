@@ -159,8 +159,8 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>) -> Result<()> {
             .await?;
         let due = feed.sink.take(core.clock().unix_ms());
         due.iter().for_each(|(_, key)| shared.trackers.expired(key));
-        let is_told = shared.notify() & notify::EXPIRED != 0;
-        let due = due.into_iter().filter(|_| is_told);
+        let is_enabled = shared.notify() & notify::EXPIRED != 0;
+        let due = due.into_iter().filter(|_| is_enabled);
         let events = due.map(|(db, key)| Event {
             db,
             class: notify::EXPIRED,

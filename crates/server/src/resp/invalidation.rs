@@ -25,7 +25,7 @@ pub struct Invalidation {
     /// The content of the invalidation.
     pub news: InvalidationKind,
     /// With `NOLOOP`, the client's own writes, which are filtered out.
-    pub wrote: Option<Arc<RecentWrites>>,
+    pub recent_writes: Option<Arc<RecentWrites>>,
     /// Whether the invalidation was redirected from another connection.
     pub is_redirected: bool,
 }
@@ -67,8 +67,8 @@ impl Invalidation {
             out.null();
             return Some(out.bytes);
         };
-        if let Some(wrote) = &self.wrote {
-            keys.retain(|(_, version)| !wrote.has(*version));
+        if let Some(recent_writes) = &self.recent_writes {
+            keys.retain(|(_, version)| !recent_writes.has(*version));
         }
         out.array(keys.len());
         keys.iter().for_each(|(key, _)| out.bulk(key));
@@ -84,14 +84,14 @@ mod tests {
 
     #[test]
     fn a_client_is_told_by_its_protocol_and_not_of_its_own() {
-        let wrote = Arc::new(RecentWrites::default());
-        wrote.record(Commit {
+        let recent_writes = Arc::new(RecentWrites::default());
+        recent_writes.record(Commit {
             first: SeqNo(5),
             last: SeqNo(6),
         });
         let of = |news, is_redirected| Invalidation {
             news,
-            wrote: Some(Arc::clone(&wrote)),
+            recent_writes: Some(Arc::clone(&recent_writes)),
             is_redirected,
         };
         let keys = |versions: &[u64]| {
@@ -112,8 +112,11 @@ mod tests {
             text(of(InvalidationKind::All, true), Proto::V2, false),
             None
         );
-        let told = text(of(InvalidationKind::All, true), Proto::V2, true).unwrap();
-        assert!(told.ends_with("__redis__:invalidate\r\n$-1\r\n"), "{told}");
+        let invalidated = text(of(InvalidationKind::All, true), Proto::V2, true).unwrap();
+        assert!(
+            invalidated.ends_with("__redis__:invalidate\r\n$-1\r\n"),
+            "{invalidated}"
+        );
         let lost = text(
             of(InvalidationKind::RedirectBroken(9), true),
             Proto::V3,

@@ -154,7 +154,7 @@ impl RespFrontend {
                 () = reached(&mut phase, Phase::Draining) => break,
                 accepted = listener.accept() => accepted,
             };
-            let Some((stream, _, place)) = gate.admit(accepted, &handshake).await else {
+            let Some((stream, _, slot)) = gate.admit(accepted, &handshake).await else {
                 continue;
             };
             let Ok(stream) = stream.into_std() else {
@@ -163,7 +163,7 @@ impl RespFrontend {
             let worker = &workers[turn % workers.len()];
             turn += 1;
             // Cannot fail: a worker runs as long as this sender exists.
-            let _ = worker.send((stream, place, alive.clone()));
+            let _ = worker.send((stream, slot, alive.clone()));
         }
         drop(workers);
         drop(listener);
@@ -215,7 +215,7 @@ fn start_worker(
         loop {
             tokio::select! {
                 next = dealt.recv() => {
-                    let Some((stream, place, alive)) = next else { break };
+                    let Some((stream, slot, alive)) = next else { break };
                     let (shared, handshake) = (Arc::clone(&shared), Arc::clone(&handshake));
                     let mut phase = phase.clone();
                     connections.spawn(async move {
@@ -226,7 +226,7 @@ fn start_worker(
                             () = reached(&mut phase, Phase::Draining) => return,
                         };
                         match begun {
-                            Ok(stream) => serve_connection(stream, shared, pace, place, alive).await,
+                            Ok(stream) => serve_connection(stream, shared, pace, slot, alive).await,
                             Err(error) => shared.metrics.handshake_failed(&error),
                         }
                     });

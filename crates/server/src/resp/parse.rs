@@ -479,16 +479,16 @@ mod tests {
 
     #[test]
     fn gets_ahead_are_those_that_the_parser_would_find() {
-        let ahead = |bytes: &[u8]| {
+        let keys_ahead = |bytes: &[u8]| {
             let mut keys = Vec::new();
             gets_ahead(bytes, 3, &mut keys);
             keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>()
         };
         let get = b"*2\r\n$3\r\nGeT\r\n$2\r\nab\r\n";
-        assert_eq!(ahead(&get.repeat(2)), [b"ab", b"ab"]);
-        assert_eq!(ahead(&get.repeat(9)).len(), 3);
+        assert_eq!(keys_ahead(&get.repeat(2)), [b"ab", b"ab"]);
+        assert_eq!(keys_ahead(&get.repeat(9)).len(), 3);
         for cut in 0..get.len() {
-            assert!(ahead(&get[..cut]).is_empty());
+            assert!(keys_ahead(&get[..cut]).is_empty());
         }
         for other in [
             &b"*2\r\n$3\r\nset\r\n$2\r\nab\r\n"[..],
@@ -499,7 +499,7 @@ mod tests {
             b"*2\r\n$3\r\nget\r\n$2\r\nabc\r\n",
             b"get ab\r\n",
         ] {
-            assert!(ahead(other).is_empty());
+            assert!(keys_ahead(other).is_empty());
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 pub struct Queue {
     /// A command was rejected, so `EXEC` will abort.
     pub failed: bool,
-    pub(crate) program: CommandList,
+    pub(crate) commands: CommandList,
     /// The memory reserved beyond [`FREE_BYTES`], in multiples of that size.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -22,12 +22,12 @@ const FREE_BYTES: usize = 64 << 10;
 impl Queue {
     /// The number of queued commands.
     pub fn len(&self) -> usize {
-        self.program.len()
+        self.commands.len()
     }
 
     /// Whether no command is queued.
     pub fn is_empty(&self) -> bool {
-        self.program.is_empty()
+        self.commands.is_empty()
     }
 
     /// Queues a command. `max` limits the total bytes of the queue.
@@ -38,7 +38,7 @@ impl Queue {
         args: Args<'_>,
         max: usize,
     ) -> Result<(), CommandError> {
-        let after = self.program.bytes_with(args);
+        let after = self.commands.bytes_with(args);
         if after > max {
             return Err(command_error_with(format!(
                 "ERR a transaction can hold at most {max} bytes of commands"
@@ -58,7 +58,7 @@ impl Queue {
                 None => self.permit = Some(permit),
             }
         }
-        self.program.push(row, args);
+        self.commands.push(row, args);
         Ok(())
     }
 }

@@ -282,7 +282,7 @@ impl Session {
         }
         self.admitted = true;
         let mut outcome = self.dispatch(&mut row, args, false);
-        if matches!(outcome, Err(CommandError::Lock)) {
+        if matches!(outcome, Err(CommandError::NeedsTransaction)) {
             self.flush_plain_writes()?;
             outcome = self.dispatch(&mut row, args, true);
         }
@@ -296,15 +296,15 @@ impl Session {
                 return Ok(());
             }
             Ok(()) => {}
-            Err(CommandError::Hold(hold)) => {
+            Err(CommandError::Wait(wait)) => {
                 self.out.bytes.truncate(before);
-                return Err(hold);
+                return Err(wait);
             }
-            Err(stop) => {
+            Err(error) => {
                 self.out.bytes.truncate(before);
-                match &stop {
+                match &error {
                     CommandError::Failed(error) if self.is_lost(error) => self.lose(error),
-                    _ => self.write_stop(stop),
+                    _ => self.write_error(error),
                 }
                 self.end_exec(args);
             }
@@ -406,13 +406,13 @@ impl Session {
             }
             let (ok, bad) = (u32::from(!failed), u32::from(failed));
             let ns = took.as_nanos() as u64;
-            let ran = CallStats {
+            let calls = CallStats {
                 row,
                 ok,
                 bad,
                 refused: 0,
             };
-            self.tally(Count { ran, ns });
+            self.tally(Count { calls, ns });
             // Commands that were refused or only queued are not recorded. Nor are unknown ones, whose secrets cannot be
             // told from their other arguments.
             let is_run = || {
@@ -434,19 +434,24 @@ impl Session {
     }
 
     fn tally(&mut self, new: Count) {
-        let row = new.ran.row;
-        match self.counts.iter_mut().find(|count| count.ran.row == row) {
+        let row = new.calls.row;
+        match self.counts.iter_mut().find(|count| count.calls.row == row) {
             Some(count) => {
-                count.ran.ok += new.ran.ok;
-                count.ran.bad += new.ran.bad;
-                count.ran.refused += new.ran.refused;
+                count.calls.ok += new.calls.ok;
+                count.calls.bad += new.calls.bad;
+                count.calls.refused += new.calls.refused;
                 count.ns += new.ns;
             }
             None => self.counts.push(new),
         }
     }
 
-    fn dispatch(&mut self, row: &mut u16, args: Args<'_>, lock: bool) -> Result<(), CommandError> {
+    fn dispatch(
+        &mut self,
+        row: &mut u16,
+        args: Args<'_>,
+        needs_transaction: bool,
+    ) -> Result<(), CommandError> {
         let Some(mut command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
             return Err(unknown_command(args, self.shared.core.access().is_on()));
@@ -478,7 +483,7 @@ impl Session {
         self.client.note_command(*row);
         if self.executed.is_some() || self.waiting.is_some() {
             // The command has run, so no check may prevent its replies.
-            return self.execute(*row, args, lock);
+            return self.execute(*row, args, needs_transaction);
         }
         if let Err(refused) = self.need_command(*row) {
             self.fail_queue();
@@ -504,7 +509,7 @@ impl Session {
         if self.queue.is_some() && !runs_in_multi(command) {
             return self.enqueue(*row, args);
         }
-        self.execute(*row, args, lock)
+        self.execute(*row, args, needs_transaction)
     }
 
     /// Rejects commands that add data while the store exceeds `maxmemory`.
@@ -518,7 +523,7 @@ impl Session {
             };
         };
         if command.name == "exec" {
-            let mut rows = queue.program.rows();
+            let mut rows = queue.commands.rows();
             if !rows.any(|(row, _)| adds(&self.table.rows[usize::from(row)])) {
                 return Ok(());
             }
@@ -535,8 +540,8 @@ impl Session {
         Err(OUT_OF_MEMORY)
     }
 
-    /// Runs a command whose arity has been checked. With `lock`, a write that may be plain has turned out to read.
-    fn execute(&mut self, row: u16, args: Args<'_>, lock: bool) -> CommandResult {
+    /// Runs a command whose arity has been checked. `needs_transaction`: a blind write has turned out to read.
+    fn execute(&mut self, row: u16, args: Args<'_>, needs_transaction: bool) -> CommandResult {
         let command = &self.table.rows[usize::from(row)];
         self.notify_flags = self.notify_flags_now();
         if self.service().needs_read_barrier() {
@@ -553,7 +558,7 @@ impl Session {
         match command.how {
             _ if command.flags.blocks => blocked::run(self, row, args),
             ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
-            ExecMode::Blind if !lock => self.run_row(command, args),
+            ExecMode::Blind if !needs_transaction => self.run_row(command, args),
             ExecMode::Read => self.read(command, args),
             ExecMode::BlockingPool => {
                 self.need_acked()?;
@@ -615,8 +620,8 @@ impl Session {
             return Err(Wait::Reservation);
         }
         if let Err(error) = self.submit_plain() {
-            if let Some(hold) = self.may_wait(&error) {
-                return Err(hold);
+            if let Some(wait) = self.may_wait(&error) {
+                return Err(wait);
             }
             self.fail_plain(&error);
         }
@@ -654,10 +659,10 @@ impl Session {
         match commit {
             // A local write was recorded when it was submitted.
             Ok(commit) => drop(
-                self.wrote
+                self.recent_writes
                     .as_ref()
                     .filter(|_| !is_local)
-                    .inspect(|wrote| wrote.record(commit)),
+                    .inspect(|recent_writes| recent_writes.record(commit)),
             ),
             Err(error) if !is_local && self.is_lost(&error) => {
                 self.forget_unacked();
@@ -732,7 +737,7 @@ impl Session {
 
     /// Before a `GET` runs, prefetches its key together with those of the `GET`s that follow in `rest`, the remaining
     /// input. Does nothing if that would not help, or would change the results.
-    pub fn look_ahead_of(&mut self, args: Args<'_>, rest: &[u8]) {
+    pub fn prefetch_gets(&mut self, args: Args<'_>, rest: &[u8]) {
         let is_plain = self.queue.is_none()
             && self.pipeline.is_empty()
             && !self.service().needs_read_barrier()
@@ -773,9 +778,9 @@ impl Session {
             }
         }
         if let Some(queue) = &mut self.queue {
-            if let Err(stop) = queue.add(&self.shared.core, row, args, max) {
+            if let Err(error) = queue.add(&self.shared.core, row, args, max) {
                 queue.failed = true;
-                return Err(stop);
+                return Err(error);
             }
             self.client.note_queued(queue.len() as i64);
         }

@@ -125,7 +125,7 @@ pub struct Shared {
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
     /// The row, and the number of calls by outcome.
-    pub ran: CallStats,
+    pub calls: CallStats,
     /// Total duration, in nanoseconds.
     pub ns: u64,
 }
@@ -259,8 +259,8 @@ impl Shared {
     pub fn count(&self, counts: &mut Vec<Count>, took: Duration) {
         let (times, op) = match counts[..] {
             [] => return,
-            [Count { ran, .. }] => {
-                let row = usize::from(ran.row);
+            [Count { calls, .. }] => {
+                let row = usize::from(calls.row);
                 (&self.durations[row], self.names[row])
             }
             _ => (&self.pipelines, "pipeline"),
@@ -268,17 +268,18 @@ impl Shared {
         times
             .get_or_init(|| self.metrics.durations_of("resp", op))
             .observe(took.as_secs_f64());
-        let sum =
-            |of: fn(&CallStats) -> u32| counts.iter().map(|count| u64::from(of(&count.ran))).sum();
+        let sum = |of: fn(&CallStats) -> u32| {
+            counts.iter().map(|count| u64::from(of(&count.calls))).sum()
+        };
         self.metrics
             .history
-            .record(sum(|ran| ran.ok), sum(|ran| ran.bad), took);
-        for Count { ran, ns } in counts.drain(..) {
-            let (row, ok, bad) = (usize::from(ran.row), ran.ok, ran.bad);
+            .record(sum(|calls| calls.ok), sum(|calls| calls.bad), took);
+        for Count { calls, ns } in counts.drain(..) {
+            let (row, ok, bad) = (usize::from(calls.row), calls.ok, calls.bad);
             self.commands
                 .fetch_add(u64::from(ok + bad), Ordering::Relaxed);
             self.nanos[row].fetch_add(ns, Ordering::Relaxed);
-            self.refused[row].fetch_add(u64::from(ran.refused), Ordering::Relaxed);
+            self.refused[row].fetch_add(u64::from(calls.refused), Ordering::Relaxed);
             let counters = &self.counters[row];
             let name = self.names[row];
             for (amount, counter, code) in [(ok, &counters[0], "ok"), (bad, &counters[1], "error")]
@@ -429,7 +430,7 @@ impl Shared {
                     .show(now, event.db, "lua", redact::of_script(args.args()));
                 continue;
             }
-            let tell = |channel: &[u8], text: &[u8]| {
+            let send_invalidations = |channel: &[u8], text: &[u8]| {
                 self.broker.publish(Message {
                     channel,
                     text,
@@ -439,11 +440,11 @@ impl Shared {
             if flags & notify::KEYSPACE != 0 {
                 let mut channel = format!("__keyspace@{}__:", event.db).into_bytes();
                 channel.extend_from_slice(&event.key);
-                tell(&channel, event.name.as_bytes());
+                send_invalidations(&channel, event.name.as_bytes());
             }
             if flags & notify::KEYEVENT != 0 {
                 let channel = format!("__keyevent@{}__:{}", event.db, event.name);
-                tell(channel.as_bytes(), &event.key);
+                send_invalidations(channel.as_bytes(), &event.key);
             }
         }
     }

@@ -92,7 +92,7 @@ pub(crate) fn exec(s: &mut Session, _: Args<'_>) -> CommandResult {
         return Ok(());
     }
     if s.shared.monitors.any() {
-        for (row, args) in queue.program.rows() {
+        for (row, args) in queue.commands.rows() {
             s.show(&s.table.rows[usize::from(row)], args, false);
         }
     }
@@ -124,7 +124,7 @@ fn start_exec(s: &mut Session) -> CommandResult {
         ));
     }
     // Users may have changed since a command was queued.
-    let mut rows = queue.program.rows();
+    let mut rows = queue.commands.rows();
     let refused = rows.find_map(|(row, _)| s.need_command(row).err());
     drop(rows);
     if let Some(refused) = refused {
@@ -136,7 +136,7 @@ fn start_exec(s: &mut Session) -> CommandResult {
         s.out.null_array();
         return Ok(());
     }
-    let commands = queue.program.clone();
+    let commands = queue.commands.clone();
     if s.tracking.is_some() {
         for (row, args) in commands.rows() {
             s.note_reads(&s.table.rows[usize::from(row)], args)?;
@@ -150,7 +150,7 @@ fn start_exec(s: &mut Session) -> CommandResult {
 
 /// Whether the queue contains connection or server commands.
 fn has_own(s: &Session, queue: &Queue) -> bool {
-    let mut rows = queue.program.rows();
+    let mut rows = queue.commands.rows();
     rows.any(|(row, _)| !matches!(s.table.rows[usize::from(row)].run, CommandHandler::Data(_)))
 }
 
@@ -165,7 +165,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
     } = executed;
     s.is_in_exec = true;
     let mut held = None;
-    for (at, (row, args)) in queue.program.rows().enumerate().skip(next) {
+    for (at, (row, args)) in queue.commands.rows().enumerate().skip(next) {
         let command = &s.table.rows[usize::from(row)];
         if matches!(command.run, CommandHandler::Data(_)) {
             let from = at.checked_sub(1).map_or(0, |before| ends[before]);
@@ -184,16 +184,16 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
         }
         match run {
             Ok(()) => {}
-            Err(CommandError::Hold(hold)) => {
-                held = Some((at, hold));
+            Err(CommandError::Wait(wait)) => {
+                held = Some((at, wait));
                 break;
             }
-            Err(stop) => s.write_stop(stop),
+            Err(error) => s.write_error(error),
         }
         done.extend(s.out.bytes.drain(reply_at..));
     }
     s.is_in_exec = false;
-    if let Some((next, hold)) = held {
+    if let Some((next, wait)) = held {
         s.executed = Some(Executed {
             queue,
             replies,
@@ -201,7 +201,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> CommandResult {
             next,
             done,
         });
-        return Err(hold.into());
+        return Err(wait.into());
     }
     s.out.bytes.append(&mut done);
     Ok(())

@@ -23,8 +23,8 @@ use tokio::time::timeout;
 use crate::certificates::{Authority, authority, issue};
 use crate::resp_client::{Resp, bulk, ok};
 use crate::rpc::Rpc;
+use crate::slow_clients::{pipeline_of_http, pipeline_of_resp};
 use crate::support::{Running, request};
-use crate::unread::{pipeline_of_http, pipeline_of_resp};
 
 const HTTP: &[&[u8]] = &[b"h2", b"http/1.1"];
 const HTTP1: &[&[u8]] = &[b"http/1.1"];

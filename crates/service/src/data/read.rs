@@ -16,7 +16,7 @@ use crate::store::{ScopedNamespace, find_namespace, read_error};
 #[derive(Debug)]
 pub struct NamespaceSnapshot {
     snapshot: Snapshot,
-    place: ScopedNamespace,
+    ns: ScopedNamespace,
 }
 
 impl NamespaceSnapshot {
@@ -25,8 +25,8 @@ impl NamespaceSnapshot {
     /// # Errors
     /// Permission denied, corruption, I/O.
     pub fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
-        self.place.scope.need(Right::Read, key)?;
-        Ok(self.snapshot.get_entry(&self.place.namespace, key)?)
+        self.ns.scope.need(Right::Read, key)?;
+        Ok(self.snapshot.get_entry(&self.ns.namespace, key)?)
     }
 }
 
@@ -103,26 +103,21 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, key too large, namespace not found, corruption, I/O.
-    pub fn read(
-        &self,
-        place: &ScopedNamespace,
-        key: &[u8],
-        at_least: SeqNo,
-    ) -> Result<Option<Entry>> {
-        place.scope.need(Right::Read, key)?;
+    pub fn read(&self, ns: &ScopedNamespace, key: &[u8], at_least: SeqNo) -> Result<Option<Entry>> {
+        ns.scope.need(Right::Read, key)?;
         limits::key(self.limits(), key)?;
-        self.inner.store.get(&place.namespace, key, at_least)
+        self.inner.store.get(&ns.namespace, key, at_least)
     }
 
     /// Reads the published state of several keys at once. May block on disk I/O.
     ///
     /// # Errors
     /// As [`Service::read`].
-    pub fn read_many(&self, place: &ScopedNamespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+    pub fn read_many(&self, ns: &ScopedNamespace, keys: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         for key in keys {
-            place.scope.need(Right::Read, key)?;
+            ns.scope.need(Right::Read, key)?;
         }
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
         db.multi_get(&namespace, keys).map_err(read_error)
     }
 
@@ -130,12 +125,12 @@ impl Service {
     ///
     /// # Errors
     /// The namespace was dropped.
-    pub fn instant(&self, place: &ScopedNamespace) -> Result<NamespaceSnapshot> {
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
-        let scope = place.scope.clone();
+    pub fn instant(&self, ns: &ScopedNamespace) -> Result<NamespaceSnapshot> {
+        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let scope = ns.scope.clone();
         Ok(NamespaceSnapshot {
             snapshot: db.snapshot(),
-            place: ScopedNamespace { namespace, scope },
+            ns: ScopedNamespace { namespace, scope },
         })
     }
 
@@ -143,9 +138,9 @@ impl Service {
     ///
     /// # Errors
     /// The namespace was dropped.
-    pub(crate) fn freeze(&self, place: &ScopedNamespace) -> Result<CollectionSnapshot> {
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
-        let rows = find_namespace(&db, &rows_name(place.id()))?;
+    pub(crate) fn freeze(&self, ns: &ScopedNamespace) -> Result<CollectionSnapshot> {
+        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let rows = find_namespace(&db, &rows_name(ns.id()))?;
         Ok(CollectionSnapshot {
             snapshot: db.snapshot(),
             namespace,
@@ -157,9 +152,9 @@ impl Service {
     ///
     /// # Errors
     /// Permission denied, namespace not found.
-    pub fn approximate_count(&self, place: &ScopedNamespace) -> Result<u64> {
-        place.scope.need_range(Right::Read, &[], None)?;
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+    pub fn approximate_count(&self, ns: &ScopedNamespace) -> Result<u64> {
+        ns.scope.need_range(Right::Read, &[], None)?;
+        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
         Ok(db.approximate_count(&namespace))
     }
 
@@ -169,7 +164,7 @@ impl Service {
     /// Permission denied, namespace not found, corruption, I/O.
     pub(crate) fn iter_range<'w>(
         &self,
-        place: &ScopedNamespace,
+        ns: &ScopedNamespace,
         options: ScanOptions,
         pending: Option<Vec<PendingEntry<'w>>>,
     ) -> Result<RangeIter<'w>> {
@@ -183,11 +178,11 @@ impl Service {
             // An empty range is not an error.
             return Ok(steps);
         }
-        need_bounds(place, &options)?;
+        need_bounds(ns, &options)?;
         if is_in_txn {
-            return Ok(steps.with(self.inner.store.scan_newest(&place.namespace, options)?));
+            return Ok(steps.with(self.inner.store.scan_newest(&ns.namespace, options)?));
         }
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
         Ok(steps.with(db.scan(&namespace, options).map_err(read_error)?))
     }
 
@@ -197,7 +192,7 @@ impl Service {
     /// As [`Service::iter_range`].
     pub(crate) fn iter_snapshot(
         &self,
-        place: &ScopedNamespace,
+        ns: &ScopedNamespace,
         options: ScanOptions,
         then: &CollectionSnapshot,
     ) -> Result<RangeIter<'static>> {
@@ -205,24 +200,24 @@ impl Service {
         if is_empty(&(options.start.clone(), options.end.clone())) {
             return Ok(steps);
         }
-        need_bounds(place, &options)?;
+        need_bounds(ns, &options)?;
         Ok(steps.with(then.scan_keys(options)?))
     }
 }
 
 /// Checks that the caller may read the whole range of a scan.
-fn need_bounds(place: &ScopedNamespace, options: &ScanOptions) -> Result<()> {
+fn need_bounds(ns: &ScopedNamespace, options: &ScanOptions) -> Result<()> {
     let start = match &options.start {
         Bound::Unbounded => &[][..],
         Bound::Included(key) | Bound::Excluded(key) => key,
     };
     match &options.end {
-        Bound::Unbounded => place.scope.need_range(Right::Read, start, None),
-        Bound::Excluded(end) => place.scope.need_range(Right::Read, start, Some(end)),
+        Bound::Unbounded => ns.scope.need_range(Right::Read, start, None),
+        Bound::Excluded(end) => ns.scope.need_range(Right::Read, start, Some(end)),
         Bound::Included(end) => {
             // The successor of a key is that key followed by a zero byte.
             let end = [end.as_slice(), &[0]].concat();
-            place.scope.need_range(Right::Read, start, Some(&end))
+            ns.scope.need_range(Right::Read, start, Some(&end))
         }
     }
 }

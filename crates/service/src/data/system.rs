@@ -26,36 +26,36 @@ impl Core {
 
     /// The subkey namespace of `owner`, if it exists.
     pub(crate) fn subkeys_of(&self, owner: &ScopedNamespace) -> Result<Option<ScopedNamespace>> {
-        self.system_place(&rows_name(owner.id()))
+        self.system_namespace(&rows_name(owner.id()))
     }
 
     /// The subkey namespace of `owner`, created if it is missing. Blocks.
     pub(crate) fn make_rows_of(&self, owner: &ScopedNamespace) -> Result<ScopedNamespace> {
-        self.make_system_place(&rows_name(owner.id()))
+        self.create_system_namespace(&rows_name(owner.id()))
     }
 
     /// Looks up a system namespace. `None` means that it does not exist, never that the lookup failed.
-    pub(crate) fn system_place(&self, name: &str) -> Result<Option<ScopedNamespace>> {
+    pub(crate) fn system_namespace(&self, name: &str) -> Result<Option<ScopedNamespace>> {
         let (namespace, scope) = (find_namespace(&self.engine(), name)?, Scope::EVERYTHING);
         Ok(namespace.map(|namespace| ScopedNamespace { namespace, scope }))
     }
 
     /// Looks up a system namespace, and creates it if it is missing. Blocks.
-    pub(crate) fn make_system_place(&self, name: &str) -> Result<ScopedNamespace> {
-        if let Some(found) = self.system_place(name)? {
+    pub(crate) fn create_system_namespace(&self, name: &str) -> Result<ScopedNamespace> {
+        if let Some(found) = self.system_namespace(name)? {
             return Ok(found);
         }
         self.inner.store.create_namespace_blocking(name)?;
-        self.system_place(name)?.ok_or_else(dropped)
+        self.system_namespace(name)?.ok_or_else(dropped)
     }
 
-    /// The async variant of `make_system_place`.
-    pub(crate) async fn ensure_system_place(&self, name: &str) -> Result<ScopedNamespace> {
-        if let Some(found) = self.system_place(name)? {
+    /// The async variant of `create_system_namespace`.
+    pub(crate) async fn ensure_system_namespace(&self, name: &str) -> Result<ScopedNamespace> {
+        if let Some(found) = self.system_namespace(name)? {
             return Ok(found);
         }
         self.inner.store.create_namespace(self.pool(), name).await?;
-        self.system_place(name)?.ok_or_else(dropped)
+        self.system_namespace(name)?.ok_or_else(dropped)
     }
 
     /// Upgrades the store to format version `level` before data that requires it is written. Blocks.

@@ -170,7 +170,7 @@ pub struct Context {
     /// Durability that a write must reach before it is acknowledged.
     pub durability: Durability,
     /// The write set. `Some` only inside a transaction.
-    pub overlay: Option<WriteSet>,
+    pub write_set: Option<WriteSet>,
     /// Keys that the next transaction depends on.
     pub watched: Vec<Watched>,
     /// Indexes in `watched` of the keys that the running command was the first to write.
@@ -182,13 +182,13 @@ pub struct Context {
     /// Number of replies so far.
     pub replies: u64,
     /// Call counts of the commands that scripts have run.
-    pub ran: Vec<CallStats>,
+    pub script_calls: Vec<CallStats>,
     /// Errors that those commands returned to scripts.
     pub errors: ErrorStats,
     /// Bytes that scripts have queued for `MONITOR` and for `PUBLISH`.
     script_event_bytes: [usize; 2],
     /// Records the versions that this client writes, if the front end needs them.
-    pub wrote: Option<Arc<RecentWrites>>,
+    pub recent_writes: Option<Arc<RecentWrites>>,
     /// Events of writes that are not acknowledged yet.
     pub(crate) events: Vec<Event>,
     /// Inside a transaction: the writes of earlier steps, and the read set as conditions.
@@ -202,17 +202,17 @@ pub struct Context {
     /// Snapshot for a command that reads more than one entry.
     pub(crate) snapshot: Option<CollectionSnapshot>,
     /// Time and seed for the scripts of this command or transaction.
-    pub(crate) moment: Option<ScriptClock>,
+    pub(crate) script_clock: Option<ScriptClock>,
     /// State of the running script's random number generator.
     pub(crate) seed: Option<u64>,
     /// Whether the running command holds key latches, so that other clients may be waiting for it.
-    pub(crate) holds_locks: bool,
+    pub(crate) is_latched: bool,
     /// Watches the scripts that run on the blocking pool without latches.
     pub(crate) supervisor: Option<Arc<Supervisor>>,
     /// Set once the store's format version is known to allow collections, so that the check is not repeated.
     has_typed: bool,
     /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
-    pub(crate) rows: Option<(u32, ScopedNamespace)>,
+    pub(crate) subkey_namespace_cache: Option<(u32, ScopedNamespace)>,
     /// Planted bug for tests: reads are not added to the read set.
     pub(crate) skips_read_set: bool,
     /// Whether the running command replies with the version that it writes.
@@ -224,7 +224,7 @@ pub struct Context {
     /// The work and memory of the running command.
     pub(crate) meter: Meter,
     plain: PlainWrites,
-    ahead: Prefetch,
+    prefetched: Prefetch,
     ticket: Option<Ticket>,
     /// Sequence number of the client's last unacknowledged write. Its reads must see that write.
     last: SeqNo,
@@ -236,41 +236,41 @@ impl Context {
     /// Creates the context of a new client.
     pub fn new(service: Service, commands: &'static Table<DataHandler>) -> Self {
         Self {
-            ns: service.default_place(),
+            ns: service.default_namespace(),
             durability: service.default_durability(),
             service,
             commands,
             out: ReplyBuffer::new(),
             db: 0,
-            overlay: None,
+            write_set: None,
             watched: Vec::new(),
             newly_touched: Vec::new(),
             notify_flags: 0,
             may_block: false,
             replies: 0,
-            ran: Vec::new(),
+            script_calls: Vec::new(),
             errors: ErrorStats::default(),
             script_event_bytes: [0; 2],
-            wrote: None,
+            recent_writes: None,
             events: Vec::new(),
             batch: Batch::default(),
             known_keys: Vec::new(),
             depth: 0,
             shows_values: false,
             snapshot: None,
-            moment: None,
+            script_clock: None,
             seed: None,
-            holds_locks: false,
+            is_latched: false,
             supervisor: None,
             has_typed: false,
-            rows: None,
+            subkey_namespace_cache: None,
             skips_read_set: false,
             answer_version: false,
             needs_fresh_state: AtomicBool::new(false),
             wait: None,
             meter: Meter::default(),
             plain: PlainWrites::default(),
-            ahead: Prefetch::default(),
+            prefetched: Prefetch::default(),
             ticket: None,
             last: SeqNo::ZERO,
             unacked: (0, 0),
@@ -299,8 +299,8 @@ impl Context {
     /// Current time for expiry, in Unix milliseconds. Fixed while a script runs.
     #[inline]
     pub fn time_ms(&self) -> u64 {
-        match self.moment {
-            Some(moment) => moment.time_ms,
+        match self.script_clock {
+            Some(clock) => clock.time_ms,
             None => self.service.time_ms(),
         }
     }
@@ -322,7 +322,7 @@ impl Context {
     /// Selects a database that must exist.
     pub(crate) fn select_existing(&mut self, index: usize) -> CommandResult {
         self.ns = match index {
-            0 => self.service.default_place(),
+            0 => self.service.default_namespace(),
             _ => self
                 .service
                 .scoped_namespace(&database_name(index))
@@ -356,10 +356,10 @@ impl Context {
     // ---- preconditions --------------------------------------------------------------------------
 
     /// Stops the command, to be rerun by the executor, unless it is inside a transaction.
-    pub fn need_lock(&self) -> CommandResult {
-        match self.overlay {
+    pub fn need_transaction(&self) -> CommandResult {
+        match self.write_set {
             Some(_) => Ok(()),
-            None => Err(CommandError::Lock),
+            None => Err(CommandError::NeedsTransaction),
         }
     }
 
@@ -384,12 +384,12 @@ impl Context {
     /// Reads a key of any type for a read-only command.
     #[inline]
     pub fn view(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        if self.overlay.is_some() {
+        if self.write_set.is_some() {
             return self.fetch(key);
         }
-        if let Some(frozen) = &self.snapshot {
+        if let Some(snapshot) = &self.snapshot {
             self.ns.need(Right::Read, key)?;
-            return Ok(frozen.get(key)?.map(KeyEntry::from));
+            return Ok(snapshot.get(key)?.map(KeyEntry::from));
         }
         let entry = self.service.read(&self.ns, key, self.last)?;
         Ok(entry.map(KeyEntry::from))
@@ -408,7 +408,7 @@ impl Context {
 
     /// Reads a key of any type and adds it to the read set.
     pub fn fetch(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        let found = self.look(key)?;
+        let found = self.read_selected(key)?;
         if self.notify_flags & notify::NEW != 0 {
             let id = self.ns.id();
             self.known_keys.push((id, key.to_vec(), found.is_some()));
@@ -416,7 +416,7 @@ impl Context {
         Ok(found)
     }
 
-    fn look(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
+    fn read_selected(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
         if self.ns.is_limited() && self.shows_values {
             self.ns.need(Right::Read, key)?;
         }
@@ -429,7 +429,7 @@ impl Context {
         let is_it = |(ns, known, _): &&(u32, Vec<u8>, bool)| *ns == id && known == key;
         let exists = match self.known_keys.iter().rfind(is_it) {
             Some((_, _, exists)) => *exists,
-            None => self.look(key)?.is_some(),
+            None => self.read_selected(key)?.is_some(),
         };
         if !exists {
             self.event(notify::NEW, "new", key);
@@ -465,27 +465,30 @@ impl Context {
             expiry,
         };
         self.write(key, write)?;
-        self.check_overlay()
+        self.check_write_set()
     }
 
     #[inline]
     fn write(&mut self, key: &[u8], write: PendingWrite) -> CommandResult {
         self.ns.need(Right::Write, key)?;
-        let writes = self.overlay.as_mut().ok_or(CommandError::Lock)?;
+        let writes = self
+            .write_set
+            .as_mut()
+            .ok_or(CommandError::NeedsTransaction)?;
         writes.insert(&self.ns, key, write);
         Ok(())
     }
 
     /// Fails if the transaction's write set exceeds the size limit.
-    pub(crate) fn check_overlay(&self) -> CommandResult {
+    pub(crate) fn check_write_set(&self) -> CommandResult {
         let limit = max_request(self.service.limits());
-        match &self.overlay {
-            Some(overlay) if overlay.bytes > limit => Err(command_error_with(format!(
+        match &self.write_set {
+            Some(write_set) if write_set.bytes > limit => Err(command_error_with(format!(
                 "ERR a transaction writes at most {limit} bytes: split it into smaller ones"
             ))),
             // The write set, its undo log and the batch each have a copy.
-            Some(overlay) if overlay.bytes > UNCOUNTED_BYTES / 4 => {
-                Ok(self.memory().raise(Usage::WriteSet, 3 * overlay.bytes)?)
+            Some(write_set) if write_set.bytes > UNCOUNTED_BYTES / 4 => {
+                Ok(self.memory().raise(Usage::WriteSet, 3 * write_set.bytes)?)
             }
             _ => Ok(()),
         }
@@ -519,9 +522,9 @@ impl Context {
         end: Option<Vec<u8>>,
     ) -> CommandResult {
         ns.scope.need_range(Right::Write, &start, end.as_deref())?;
-        self.overlay
+        self.write_set
             .as_mut()
-            .ok_or(CommandError::Lock)?
+            .ok_or(CommandError::NeedsTransaction)?
             .remove_range(ns, start, end);
         Ok(())
     }
@@ -586,27 +589,27 @@ impl Context {
 
     /// Whether a prefetch may start: no transaction, pending write or prefetched entry is outstanding.
     pub fn can_prefetch(&self) -> bool {
-        self.overlay.is_none()
+        self.write_set.is_none()
             && self.ticket.is_none()
             && self.plain.commands == 0
-            && self.ahead.is_empty()
+            && self.prefetched.is_empty()
     }
 
     /// Prefetches the keys of `GET`s that were received together. The current values are valid replies for all of them.
     pub fn prefetch(&mut self, keys: &[&[u8]]) {
-        self.ahead.load(&self.service, &self.ns, keys);
+        self.prefetched.load(&self.service, &self.ns, keys);
     }
 
     /// Discards prefetched entries. Call before any other command runs, because it may make them stale.
     #[inline]
     pub fn clear_prefetch(&mut self) {
-        self.ahead.clear();
+        self.prefetched.clear();
     }
 
     /// Takes the entry that [`Context::prefetch`] prefetched for the running `GET`.
     #[inline]
     pub(crate) fn take_prefetched(&mut self, key: &[u8]) -> Option<Option<KeyEntry>> {
-        Some(self.ahead.take(key)?.map(KeyEntry::from))
+        Some(self.prefetched.take(key)?.map(KeyEntry::from))
     }
 
     // ---- commands -------------------------------------------------------------------------------
@@ -643,12 +646,12 @@ impl Context {
     /// Runs a command of a transaction. A command error becomes its reply; a server error aborts the transaction.
     pub(crate) fn run_queued(&mut self, command: &DataCommand, args: Args<'_>) -> CommandResult {
         match self.run(command.run, command, args) {
-            Err(CommandError::Hold(hold)) => Err(hold.into()),
+            Err(CommandError::Wait(reason)) => Err(reason.into()),
             Err(CommandError::Failed(error)) if error.code.http_status() >= 500 => {
                 Err(error.into())
             }
-            Err(stop) => {
-                self.write_stop(stop);
+            Err(error) => {
+                self.write_error(error);
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -659,19 +662,19 @@ impl Context {
 
     /// Counts a script's call of the command at index `row` of the command table.
     pub(crate) fn record_call(&mut self, row: u16, ended: CallOutcome) {
-        let at = self.ran.iter().position(|ran| ran.row == row);
+        let at = self.script_calls.iter().position(|stats| stats.row == row);
         let at = at.unwrap_or_else(|| {
-            self.ran.push(CallStats {
+            self.script_calls.push(CallStats {
                 row,
                 ..CallStats::default()
             });
-            self.ran.len() - 1
+            self.script_calls.len() - 1
         });
-        let ran = &mut self.ran[at];
+        let stats = &mut self.script_calls[at];
         match ended {
-            CallOutcome::Ok => ran.ok += 1,
-            CallOutcome::Failed => ran.bad += 1,
-            CallOutcome::Rejected => ran.refused += 1,
+            CallOutcome::Ok => stats.ok += 1,
+            CallOutcome::Failed => stats.bad += 1,
+            CallOutcome::Rejected => stats.refused += 1,
         }
     }
 
@@ -692,8 +695,8 @@ impl Context {
     // ---- errors ---------------------------------------------------------------------------------
 
     /// Writes the error reply of a failed command.
-    pub fn write_stop(&mut self, stop: CommandError) {
-        stop.write_to(&mut self.out);
+    pub fn write_error(&mut self, error: CommandError) {
+        error.write_to(&mut self.out);
     }
 
     /// Writes a service error as an error reply.

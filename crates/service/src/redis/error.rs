@@ -17,9 +17,9 @@ pub enum CommandError {
     /// An error from the service.
     Failed(Box<Error>),
     /// The command must be rerun by the executor.
-    Lock,
+    NeedsTransaction,
     /// The command must be rerun after a wait.
-    Hold(Wait),
+    Wait(Wait),
 }
 
 /// The event that a command must wait for before it can run.
@@ -54,7 +54,7 @@ impl CommandError {
             Self::Error(text) => out.error(text),
             Self::Failed(error) => write_failure(error, out),
             // Callers handle these two by rerunning the command.
-            Self::Lock | Self::Hold(_) => out.error("ERR internal"),
+            Self::NeedsTransaction | Self::Wait(_) => out.error("ERR internal"),
         }
     }
 
@@ -68,8 +68,8 @@ impl CommandError {
 }
 
 impl From<Wait> for CommandError {
-    fn from(hold: Wait) -> Self {
-        Self::Hold(hold)
+    fn from(wait: Wait) -> Self {
+        Self::Wait(wait)
     }
 }
 

@@ -327,7 +327,7 @@ impl Service {
                     .leader
                     .is_some_and(|leader| leader != receiver)
             {
-                let Some(replies) = self.system_place(dedup::REPLY_NAMESPACE).ok()? else {
+                let Some(replies) = self.system_namespace(dedup::REPLY_NAMESPACE).ok()? else {
                     return Some(None);
                 };
                 let entry = self.row(&replies, &id.key()).ok()?;

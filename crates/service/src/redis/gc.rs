@@ -45,13 +45,13 @@ impl Core {
             let Some(id) = namespace_of_rows(rows.name()) else {
                 continue;
             };
-            let place = |namespace: &firn_engine::Namespace| ScopedNamespace {
+            let scoped = |namespace: &firn_engine::Namespace| ScopedNamespace {
                 namespace: namespace.clone(),
                 scope: Scope::EVERYTHING,
             };
             let owner = all.iter().find(|ns| ns.id() == NamespaceId(id));
             match owner {
-                Some(owner) => swept += self.sweep_one(&place(owner), &place(rows))?,
+                Some(owner) => swept += self.sweep_one(&scoped(owner), &scoped(rows))?,
                 None => self.drop_rows(rows.name())?,
             }
         }

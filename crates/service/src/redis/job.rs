@@ -214,7 +214,7 @@ impl CommandJob {
         run.durations.push(took);
         run.steps += 1;
         match result {
-            Err(error) if self.request.form == Form::Pipeline => context.write_stop(error),
+            Err(error) if self.request.form == Form::Pipeline => context.write_error(error),
             Err(error) => run.answer = Some(Err(error)),
             Ok(()) => {}
         }
@@ -317,7 +317,7 @@ impl CommandJob {
             index,
             ack,
             durations: self.run.durations,
-            script_calls: self.context.ran,
+            script_calls: self.context.script_calls,
             script_errors: self.context.errors,
             ..response
         }))
@@ -334,11 +334,11 @@ impl CommandJob {
         let result = self.run_commands();
         self.run.writes.end = self.context.batch.len();
         match &result {
-            Err(CommandError::Hold(Wait::BlockingPool)) => return Step::NeedsPool,
+            Err(CommandError::Wait(Wait::BlockingPool)) => return Step::NeedsPool,
             // The caller sends the remaining commands again.
-            Err(CommandError::Hold(_)) if !is_first => return Step::Done,
-            Err(CommandError::Hold(Wait::Ack)) => return Step::Later,
-            Err(CommandError::Hold(_)) if !self.is_too_slow => {
+            Err(CommandError::Wait(_)) if !is_first => return Step::Done,
+            Err(CommandError::Wait(Wait::Ack)) => return Step::Later,
+            Err(CommandError::Wait(_)) if !self.is_too_slow => {
                 self.is_too_slow = true;
                 return Step::Return;
             }

@@ -63,7 +63,7 @@ impl Service {
             options.is_fresh |= needs_barrier;
         }
         if let Some(delivery) = origin.delivery.filter(|delivery| delivery.id.is_some()) {
-            let replies = Box::pin(self.ensure_system_place(dedup::REPLY_NAMESPACE)).await?;
+            let replies = Box::pin(self.ensure_system_namespace(dedup::REPLY_NAMESPACE)).await?;
             job.dedup = Some((delivery, replies));
         }
         let watched = request.watched.iter().map(|watched| &watched.key[..]);

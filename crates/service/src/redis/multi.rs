@@ -19,9 +19,9 @@ pub struct CommandList {
 impl CommandList {
     /// Creates a list of one command.
     pub fn of(row: u16, args: Args<'_>) -> Self {
-        let mut program = Self::default();
-        program.push(row, args);
-        program
+        let mut commands = Self::default();
+        commands.push(row, args);
+        commands
     }
 
     /// Appends a command given as words, for callers without a RESP parser.

@@ -134,15 +134,15 @@ pub(crate) fn write(
 pub(crate) struct SnapshotDumper(Box<Context>);
 
 impl SnapshotDumper {
-    /// Creates a reader for the namespace `place` at the snapshot `frozen`.
+    /// Creates a reader for a namespace at a snapshot.
     pub(crate) fn new(
         service: &Service,
-        place: &ScopedNamespace,
-        frozen: CollectionSnapshot,
+        scoped: &ScopedNamespace,
+        snapshot: CollectionSnapshot,
     ) -> Self {
         let mut context = Context::new(service.clone(), &COMMANDS);
-        context.ns = place.clone();
-        context.snapshot = Some(frozen);
+        context.ns = scoped.clone();
+        context.snapshot = Some(snapshot);
         context.may_block = true;
         Self(Box::new(context))
     }
@@ -170,18 +170,18 @@ impl Service {
     /// The engine cannot read the collection.
     pub fn dumped(
         &self,
-        place: &ScopedNamespace,
+        scoped: &ScopedNamespace,
         key: &[u8],
     ) -> Result<Option<(&'static str, Vec<u8>)>, Error> {
-        let frozen = self.freeze(place)?;
-        let head = frozen.get(key)?.filter(|head| head.value.is_typed());
+        let snapshot = self.freeze(scoped)?;
+        let head = snapshot.get(key)?.filter(|head| head.value.is_typed());
         let Some(head) = head else {
             return Ok(None);
         };
         let kind = type_name(&head.value, true);
         Ok(Some((
             kind,
-            SnapshotDumper::new(self, place, frozen).dump(key)?,
+            SnapshotDumper::new(self, scoped, snapshot).dump(key)?,
         )))
     }
 }

@@ -27,10 +27,10 @@ impl Core {
     /// # Errors
     /// The store cannot be read.
     pub fn backup_note(&self) -> Result<Option<Vec<u8>>> {
-        let Some(place) = self.system_place(BACKUPS)? else {
+        let Some(scoped) = self.system_namespace(BACKUPS)? else {
             return Ok(None);
         };
-        let (db, namespace) = self.inner.store.pinned(&place.namespace)?;
+        let (db, namespace) = self.inner.store.pinned(&scoped.namespace)?;
         let note = db.get_in(&namespace, NOTE).map_err(read_error)?;
         Ok(note.map(|note| note.into_vec()))
     }
@@ -40,9 +40,9 @@ impl Core {
     /// # Errors
     /// The store cannot be written.
     pub fn set_backup_note(&self, note: &[u8]) -> Result<()> {
-        let place = self.make_system_place(BACKUPS)?;
+        let scoped = self.create_system_namespace(BACKUPS)?;
         let mut batch = Batch::default();
-        batch.put(&place, NOTE, note, None)?;
+        batch.put(&scoped, NOTE, note, None)?;
         let ticket = self.submit(&mut batch, Durability::Sync)?;
         ticket.wait()?.commit.map(drop)
     }

@@ -44,7 +44,7 @@ macro_rules! commands {
 #[inline]
 fn need_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> CommandResult {
     // The store checks reads itself, except those served from a transaction's write set.
-    let is_asked_below = command.how == ExecMode::Read && context.overlay.is_none();
+    let is_asked_below = command.how == ExecMode::Read && context.write_set.is_none();
     if is_asked_below || !context.ns.is_limited() {
         return Ok(());
     }

@@ -81,7 +81,7 @@ fn error_of(stop: CommandError) -> Error {
     let text = match stop {
         CommandError::Failed(error) => return *error,
         CommandError::Error(text) => text,
-        CommandError::Hold(_) | CommandError::Lock => {
+        CommandError::Wait(_) | CommandError::NeedsTransaction => {
             return Error::new(Code::Internal, "unexpected wait in a command");
         }
     };
@@ -105,7 +105,7 @@ impl Service {
     /// A command is unknown, is a connection or server command, has the wrong arity or is not permitted; a single
     /// command fails; or the store cannot read or write.
     pub async fn command(&self, namespace: &str, commands: &[Vec<Vec<u8>>]) -> Result<Vec<Reply>> {
-        let mut program = CommandList::default();
+        let mut command_list = CommandList::default();
         // An error needs a command index only if there are several commands.
         let at = |error: Error, index: usize| match commands.len() {
             1 => error,
@@ -144,14 +144,14 @@ impl Service {
                 let detail = format!("the user has no permission to run {name}");
                 return Err(at(Error::denied(detail), index));
             }
-            program.push(row, args);
+            command_list.push(row, args);
         }
         let db = database_of(namespace);
         let call = CommandRequest {
             db: db.unwrap_or(0),
             namespace: db.is_none().then(|| namespace.to_owned()),
             proto: Proto::V3,
-            ..CommandRequest::of(program)
+            ..CommandRequest::of(command_list)
         };
         let answer = self.call(Arc::new(call)).await.map_err(error_of)?;
         for message in answer.events.iter().filter_map(Event::message) {

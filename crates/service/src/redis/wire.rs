@@ -275,7 +275,7 @@ pub(super) fn encode_answer(answer: &Answer, is_version_1: bool, omitted_class: 
             put_bytes(&mut out, text.as_bytes());
         }
         Err(CommandError::Failed(error)) => encode_error(&mut out, error),
-        Err(CommandError::Lock | CommandError::Hold(_)) => {
+        Err(CommandError::NeedsTransaction | CommandError::Wait(_)) => {
             let detail = "the commands did not complete";
             encode_error(&mut out, &Error::new(Code::Internal, detail));
         }

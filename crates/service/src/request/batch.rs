@@ -96,7 +96,7 @@ impl Service {
                 Some((before, found)) if before.namespace == op.namespace => found.clone(),
                 _ => {
                     let name = op.namespace.as_deref().unwrap_or(namespace);
-                    let found = self.place_to_write(name).await;
+                    let found = self.namespace_to_write(name).await;
                     found.map_err(|e| e.at(index))?
                 }
             };

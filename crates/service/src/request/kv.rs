@@ -180,7 +180,7 @@ impl Service {
             self.limits(),
             write.value.as_ref().map_or(0, Bytes::len) as u64,
         )?;
-        let scoped = self.place_to_write(namespace).await?;
+        let scoped = self.namespace_to_write(namespace).await?;
         scoped.need(Right::Write, &write.key)?;
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();

@@ -90,7 +90,7 @@ impl Service {
     ///
     /// # Errors
     /// A write failure, or permission denied if the caller has no permission in the namespace.
-    pub fn place_or_create(&self, name: &str) -> Result<ScopedNamespace> {
+    pub fn namespace_or_create(&self, name: &str) -> Result<ScopedNamespace> {
         match self.scoped_namespace(name) {
             Err(error) if error.code == Code::NamespaceNotFound => {
                 let scope = self.caller().scope(name);

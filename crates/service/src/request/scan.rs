@@ -228,9 +228,9 @@ impl Service {
         let (steps, shown) = match query.keys_only {
             true => (self.iter_range(&scoped, options, None)?, None),
             false => {
-                let frozen = self.freeze(&scoped)?;
-                let steps = self.iter_snapshot(&scoped, options, &frozen)?;
-                (steps, Some(SnapshotDumper::new(self, &scoped, frozen)))
+                let snapshot = self.freeze(&scoped)?;
+                let steps = self.iter_snapshot(&scoped, options, &snapshot)?;
+                (steps, Some(SnapshotDumper::new(self, &scoped, snapshot)))
             }
         };
         Ok(RangeScan {

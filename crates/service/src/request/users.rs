@@ -251,7 +251,7 @@ impl Service {
         self.blocking(move || Ok(core.engine().need_format_level(LEVEL)?))
             .await?;
         self.read_barrier(false, None).await?;
-        let users = self.ensure_system_place(USERS).await?;
+        let users = self.ensure_system_namespace(USERS).await?;
         let (core, own_key) = (Core::clone(self), key.to_owned());
         let body = move |batch: &mut Batch| {
             let key = own_key.as_bytes();

@@ -160,8 +160,8 @@ impl<S: Sink> Feed<S> {
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<bool> {
         let mut passed = 0;
         loop {
-            if let Some((batch, place)) = self.batch.take() {
-                let mut events = batch.events_at(place);
+            if let Some((batch, cursor)) = self.batch.take() {
+                let mut events = batch.events_at(cursor);
                 while let Some(event) = events.next() {
                     if is_system(event.namespace) {
                         continue;
@@ -184,8 +184,8 @@ impl<S: Sink> Feed<S> {
                     })?;
                     self.progress = event.version.0;
                     if more && self.sink.waiting_bytes() >= chunk_bytes {
-                        let place = events.place();
-                        self.batch = Some((batch, place));
+                        let cursor = events.place();
+                        self.batch = Some((batch, cursor));
                         return Ok(false);
                     }
                 }
@@ -196,8 +196,8 @@ impl<S: Sink> Feed<S> {
             }
             match self.watch.step()? {
                 Step::Batch(batch) => {
-                    let place = batch.events().place();
-                    self.batch = Some((batch, place));
+                    let cursor = batch.events().place();
+                    self.batch = Some((batch, cursor));
                 }
                 Step::Passed => {
                     passed += 1;
@@ -309,14 +309,14 @@ async fn send<S: StreamEncoder>(
 ) -> Option<usize> {
     let mut sent = 0;
     while let Some(chunk) = feed.sink.take() {
-        let place = match chunks.try_reserve() {
-            Ok(place) => place,
+        let slot = match chunks.try_reserve() {
+            Ok(slot) => slot,
             Err(_) => {
                 feed.watch.rest();
                 chunks.reserve().await.ok()?
             }
         };
-        place.send(chunk);
+        slot.send(chunk);
         sent += 1;
     }
     Some(sent)
@@ -341,7 +341,7 @@ impl Service {
             range: query.range.clone(),
         };
         permit.check()?;
-        let Ok(place) = Arc::clone(&self.inner.watches.permits).try_acquire_owned() else {
+        let Ok(slot) = Arc::clone(&self.inner.watches.permits).try_acquire_owned() else {
             let max = self.limits().watches;
             let detail = format!("too many open watches: limits.watches is {max}");
             return Err(Error {
@@ -372,7 +372,7 @@ impl Service {
                 watch,
                 batch: None,
                 permit,
-                _permit: place,
+                _permit: slot,
             })
         })
         .await

@@ -28,19 +28,13 @@ impl Batch {
     #[inline]
     pub fn put(
         &mut self,
-        place: &ScopedNamespace,
+        ns: &ScopedNamespace,
         key: &[u8],
         value: &[u8],
         expiry: Option<Expiry>,
     ) -> Result<()> {
-        place.scope.need(Right::Write, key)?;
-        Ok(Expiry::put(
-            expiry,
-            &mut self.0,
-            &place.namespace,
-            key,
-            value,
-        )?)
+        ns.scope.need(Right::Write, key)?;
+        Ok(Expiry::put(expiry, &mut self.0, &ns.namespace, key, value)?)
     }
 
     /// Writes the metadata of a collection.
@@ -49,13 +43,13 @@ impl Batch {
     /// Permission denied; the engine's limits.
     pub(crate) fn put_typed(
         &mut self,
-        place: &ScopedNamespace,
+        ns: &ScopedNamespace,
         key: &[u8],
         value: &[u8],
         expiry: Option<Expiry>,
     ) -> Result<()> {
-        place.scope.need(Right::Write, key)?;
-        let (batch, namespace) = (&mut self.0, &place.namespace);
+        ns.scope.need(Right::Write, key)?;
+        let (batch, namespace) = (&mut self.0, &ns.namespace);
         Ok(Expiry::put_typed(expiry, batch, namespace, key, value)?)
     }
 
@@ -63,9 +57,9 @@ impl Batch {
     ///
     /// # Errors
     /// Permission denied; the engine's limits.
-    pub fn delete(&mut self, place: &ScopedNamespace, key: &[u8]) -> Result<()> {
-        place.scope.need(Right::Write, key)?;
-        self.0.delete(&place.namespace, key)?;
+    pub fn delete(&mut self, ns: &ScopedNamespace, key: &[u8]) -> Result<()> {
+        ns.scope.need(Right::Write, key)?;
+        self.0.delete(&ns.namespace, key)?;
         Ok(())
     }
 
@@ -75,21 +69,21 @@ impl Batch {
     /// Permission denied; the engine's limits.
     pub fn delete_range(
         &mut self,
-        place: &ScopedNamespace,
+        ns: &ScopedNamespace,
         start: &[u8],
         end: Option<&[u8]>,
     ) -> Result<()> {
-        place.scope.need_range(Right::Write, start, end)?;
+        ns.scope.need_range(Right::Write, start, end)?;
         if let Some(end) = end {
-            self.0.delete_range(&place.namespace, start, end)?;
+            self.0.delete_range(&ns.namespace, start, end)?;
             return Ok(());
         }
         // The engine requires an upper bound. Use the greatest possible key, and delete that key separately.
         let last = vec![0xff; firn_engine::options::MAX_KEY_BYTES];
         if start < last.as_slice() {
-            self.0.delete_range(&place.namespace, start, &last)?;
+            self.0.delete_range(&ns.namespace, start, &last)?;
         }
-        self.0.delete(&place.namespace, &last)?;
+        self.0.delete(&ns.namespace, &last)?;
         Ok(())
     }
 
@@ -99,14 +93,14 @@ impl Batch {
     /// Permission denied; the engine's limits.
     pub fn require(
         &mut self,
-        place: &ScopedNamespace,
+        ns: &ScopedNamespace,
         key: &[u8],
         condition: Condition,
     ) -> Result<()> {
-        if place.scope.need(Right::Write, key).is_err() {
-            place.scope.need(Right::Read, key)?;
+        if ns.scope.need(Right::Write, key).is_err() {
+            ns.scope.need(Right::Read, key)?;
         }
-        self.0.require(&place.namespace, key, condition)?;
+        self.0.require(&ns.namespace, key, condition)?;
         Ok(())
     }
 

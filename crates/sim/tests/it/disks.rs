@@ -102,11 +102,11 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
         // Every node rejects writes once it has learned that the disks are full.
         sleep(Duration::from_millis(500)).await;
         for id in 1..=3 {
-            let told = cluster.node(id).propose(put(b"k", &[7; 3000], None)).await;
+            let outcome = cluster.node(id).propose(put(b"k", &[7; 3000], None)).await;
             // Compactions may have freed space meanwhile.
             assert!(
-                matches!(told, Ok(_) | Err(Error::DiskFull)),
-                "node {id}: {told:?}"
+                matches!(outcome, Ok(_) | Err(Error::DiskFull)),
+                "node {id}: {outcome:?}"
             );
         }
         // A delete is accepted even if it is forwarded together with a put that is rejected.

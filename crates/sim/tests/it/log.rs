@@ -209,16 +209,16 @@ fn the_log_is_bounded_beside_an_idle_namespace() {
         let mut batch = WriteBatch::new();
         batch.put(idle, b"once", b"and never again").unwrap();
         node.propose(Write::batch(&mut batch)).await.unwrap();
-        let mut most = 0;
+        let mut max = 0;
         for round in 0..10 {
             fill(&cluster, leader, 300).await;
             for (id, bytes) in log_sizes(&cluster) {
                 assert!(bytes < 300 << 10, "node {id}, round {round}: {bytes} bytes");
-                most = most.max(bytes);
+                max = max.max(bytes);
             }
         }
         // A megabyte was written in total, and the log exceeded its snapshot threshold.
-        assert!(most > 48 << 10, "{most}");
+        assert!(max > 48 << 10, "{max}");
         cluster.settle().await.unwrap();
         for id in 1..=3 {
             let db = cluster.node(id).db();

@@ -83,13 +83,13 @@ fn s47_nodes_move() {
             // An unreachable address is rejected and does not enter the membership.
             let leader = cluster.wait_for_leader().await.unwrap();
             let other = follower_of(&cluster, leader);
-            let told = cluster
+            let outcome = cluster
                 .node(other)
                 .announce_address(leader, place(other, 3))
                 .await;
             assert!(
-                matches!(told, Ok(Some(AddressUpdateResponse::Refused(_)))),
-                "{told:?}"
+                matches!(outcome, Ok(Some(AddressUpdateResponse::Refused(_)))),
+                "{outcome:?}"
             );
             finish(cluster, load).await;
         });

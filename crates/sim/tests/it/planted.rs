@@ -6,10 +6,10 @@ use firn_replica::planted::{Bug, plant};
 use firn_sim::runtime::run_plan;
 use firn_sim::swarm::{Fault, Plan};
 
-/// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `most` seeds do not.
-fn seeds_until(bug: Bug, faults: &[Fault], most: u64) -> Option<(u64, String)> {
+/// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `max` seeds do not.
+fn seeds_until(bug: Bug, faults: &[Fault], max: u64) -> Option<(u64, String)> {
     plant(Some(bug));
-    let found = (0..most).find_map(|seed| {
+    let found = (0..max).find_map(|seed| {
         let mut plan = Plan::new(seed, 3);
         if !faults.is_empty() {
             plan.faults = faults.iter().copied().collect::<BTreeSet<_>>();
@@ -65,8 +65,8 @@ fn s42_planted_executor_bugs_are_found() {
 /// Each row is a bug, the faults that expose it, and the maximum number of seeds.
 fn assert_found(rows: &[(Bug, &[Fault], u64)]) {
     let mut missed = Vec::new();
-    for &(bug, faults, most) in rows {
-        match seeds_until(bug, faults, most) {
+    for &(bug, faults, max) in rows {
+        match seeds_until(bug, faults, max) {
             Some((seeds, how)) => println!("{bug:?}: after {seeds} seeds: {how}"),
             None => missed.push(bug),
         }

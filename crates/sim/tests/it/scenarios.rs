@@ -153,10 +153,10 @@ fn s01_leader_kill() {
                         None => sleep(Duration::from_millis(2)).await,
                     }
                 };
-                let most = cluster.settings.timing.election_max * 2;
+                let max = cluster.settings.timing.election_max * 2;
                 let took = begin.elapsed();
                 // A split vote costs one more election round.
-                assert!(took < most * 2, "{took:?}");
+                assert!(took < max * 2, "{took:?}");
                 sleep(Duration::from_millis(300)).await;
                 cluster.start(leader).await.unwrap();
                 leader = next;
@@ -727,7 +727,7 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
         let (mut cluster, leader) = booted(35, 3).await;
         fill(&cluster, leader, 5).await;
         let granter = follower_of(&cluster, leader);
-        let most = cluster.settings.timing.election_max;
+        let max = cluster.settings.timing.election_max;
         // Isolate all nodes, so that they receive only this test's requests.
         for id in 1..=3 {
             cluster.partition(&[id].into());
@@ -759,12 +759,12 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
         cluster.start(granter).await.unwrap();
         let node = cluster.node(granter);
         let started = Instant::now();
-        for wait in [Duration::ZERO, most / 2, most - Duration::from_millis(1)] {
+        for wait in [Duration::ZERO, max / 2, max - Duration::from_millis(1)] {
             tokio::time::sleep_until(begin + wait).await;
             assert!(!ask(node.clone(), false, false).await, "after {wait:?}");
             assert!(!ask(node.clone(), true, false).await, "after {wait:?}");
         }
-        tokio::time::sleep_until(started + most + Duration::from_millis(2)).await;
+        tokio::time::sleep_until(started + max + Duration::from_millis(2)).await;
         assert!(ask(node.clone(), false, false).await, "it would vote now");
         assert_eq!(node.status().role, Role::Follower);
 
@@ -790,7 +790,7 @@ fn who_starts_again_votes_when_no_lease_can_be_left() {
 /// Leases granted before a power cut delay the next leader by at most one election timeout.
 #[test]
 fn after_a_power_cut_somebody_leads_soon() {
-    for (nodes, most) in [(1, 100), (3, 600), (5, 600)] {
+    for (nodes, max) in [(1, 100), (3, 600), (5, 600)] {
         for seed in 0..20 {
             let took = simulate(async {
                 let (mut cluster, leader) = booted(seed, nodes).await;
@@ -806,7 +806,7 @@ fn after_a_power_cut_somebody_leads_soon() {
                 begin.elapsed()
             });
             assert!(
-                took < Duration::from_millis(most),
+                took < Duration::from_millis(max),
                 "seed {seed}, {nodes} nodes: {took:?}"
             );
         }
@@ -1066,12 +1066,12 @@ fn s36_follower_forward_loop() {
 
 /// The key space reconstructed from the changefeed.
 #[derive(Default)]
-struct Told {
+struct Watched {
     next: u64,
     keys: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
 }
 
-impl Told {
+impl Watched {
     /// Consumes a node's changefeed until `end`. Returns whether the node could serve it.
     async fn listen(&mut self, node: &firn_replica::Node, end: Instant) -> bool {
         let barrier = timeout(
@@ -1127,16 +1127,16 @@ fn s37_changes_across_leaders() {
     simulate(async {
         let (mut cluster, mut leader) = booted(37, 3).await;
         let load = load(&mut cluster);
-        let mut told = Told {
+        let mut reported = Watched {
             next: 1,
-            ..Told::default()
+            ..Watched::default()
         };
         let mut heard = BTreeSet::new();
         for round in 0..9 {
             let id = [leader, leader % 3 + 1, (leader + 1) % 3 + 1][round % 3];
             let node = cluster.node(id);
             let end = Instant::now() + Duration::from_millis(300);
-            if told.listen(&node, end).await {
+            if reported.listen(&node, end).await {
                 heard.insert(id);
             }
             drop(node);
@@ -1149,7 +1149,7 @@ fn s37_changes_across_leaders() {
             // Catch up before further restarts discard the changes not yet consumed.
             let node = cluster.node(leader);
             assert!(
-                told.listen(&node, Instant::now()).await,
+                reported.listen(&node, Instant::now()).await,
                 "the new leader knows"
             );
         }
@@ -1158,8 +1158,8 @@ fn s37_changes_across_leaders() {
         load.end().await;
         cluster.settle().await.unwrap();
         let node = cluster.node(cluster.wait_for_leader().await.unwrap());
-        assert!(told.listen(&node, Instant::now()).await);
-        assert!(told.next > 100, "{} versions", told.next);
+        assert!(reported.listen(&node, Instant::now()).await);
+        assert!(reported.next > 100, "{} versions", reported.next);
         let db = node.db();
         let namespace = db.default_namespace();
         let mut scan = db.scan(&namespace, ScanOptions::default()).unwrap();
@@ -1169,10 +1169,10 @@ fn s37_changes_across_leaders() {
             there.insert(scan.key().to_vec(), (entry.value.to_vec(), entry.version.0));
         }
         assert!(
-            there == told.keys,
+            there == reported.keys,
             "{} keys and {}",
             there.len(),
-            told.keys.len()
+            reported.keys.len()
         );
         assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
     });

@@ -109,8 +109,8 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
         let mut watch = node.db().watch(WatchOptions::from(SeqNo(1))).unwrap();
         let mut next = 1;
         listen(&mut watch, &mut next).unwrap();
-        let told = next;
-        assert!(told > 20, "{told}");
+        let outcome = next;
+        assert!(outcome > 20, "{outcome}");
         cluster.partition(&[away].into());
         fill(&cluster, leader, 400).await;
         cluster.node(leader).snapshot().await.unwrap();
@@ -118,7 +118,7 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
         let purged = cluster.node(leader).status().purged.unwrap().index;
         assert!(purged > node.status().last_index.unwrap(), "{purged}");
         listen(&mut watch, &mut next).unwrap();
-        assert_eq!(next, told, "it is cut off");
+        assert_eq!(next, outcome, "it is cut off");
         cluster.settle().await.unwrap();
         assert!(
             node.status().purged.unwrap().index >= purged,
@@ -127,10 +127,13 @@ fn a_watch_ends_where_a_snapshot_replaces_its_state() {
 
         let ended = listen(&mut watch, &mut next).unwrap_err();
         assert!(matches!(ended, Error::Closed(_)), "{ended}");
-        assert_eq!(next, told, "nothing is told after what it lacks");
-        match node.db().watch(WatchOptions::from(SeqNo(told))) {
+        assert_eq!(next, outcome, "nothing is told after what it lacks");
+        match node.db().watch(WatchOptions::from(SeqNo(outcome))) {
             Err(Error::WatchTooOld { wanted, oldest }) => {
-                assert!(wanted == told && oldest >= told + 400, "{wanted} {oldest}");
+                assert!(
+                    wanted == outcome && oldest >= outcome + 400,
+                    "{wanted} {oldest}"
+                );
             }
             other => panic!("{other:?}"),
         }

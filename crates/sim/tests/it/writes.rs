@@ -116,8 +116,8 @@ fn what_nobody_waits_for_any_more_is_not_written() {
             sleep(Duration::from_millis(1)).await;
         }
         for result in waiting {
-            let told = result.await.unwrap();
-            assert!(told.is_err(), "{told:?}");
+            let outcome = result.await.unwrap();
+            assert!(outcome.is_err(), "{outcome:?}");
         }
         let other = cluster.node(follower_of(&cluster, old));
         for n in 0..16_u8 {

@@ -107,11 +107,14 @@ fn must_end(
         None if socket.leaving => drop(blocked.ended.get_or_insert(Ended::AsTimeout)),
         None => {}
     }
-    Ok(match socket.ahead.poll_peer(&mut socket.stream, cx) {
-        Peer::Gone => Some(true),
-        Peer::Overflowing => Some(false),
-        Peer::Connected | Peer::Sending => {
-            (needs_check || blocked.ended.is_some() || is_paused && blocked.writes).then_some(false)
-        }
-    })
+    Ok(
+        match socket.input_buffer.poll_peer(&mut socket.stream, cx) {
+            Peer::Gone => Some(true),
+            Peer::Overflowing => Some(false),
+            Peer::Connected | Peer::Sending => {
+                (needs_check || blocked.ended.is_some() || is_paused && blocked.writes)
+                    .then_some(false)
+            }
+        },
+    )
 }

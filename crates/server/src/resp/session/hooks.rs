@@ -24,7 +24,7 @@ impl Session {
         };
         match &self.queue {
             Some(queue) if command.name == "exec" => {
-                let mut rows = queue.program.rows();
+                let mut rows = queue.commands.rows();
                 rows.any(|(row, _)| is_one(&self.table.rows[usize::from(row)]))
             }
             // Inside `MULTI` the command is only queued.
@@ -117,7 +117,7 @@ impl Session {
         if self.tracking.take().is_some() {
             self.shared.trackers.leave(self.client.id);
             self.client.note_tracking(None);
-            self.wrote = None;
+            self.recent_writes = None;
         }
     }
 }

@@ -207,15 +207,15 @@ impl Session {
         if let Some(ticket) = response.ack.take() {
             self.wait_for_ticket(ticket);
         }
-        if let (Some(wrote), Some(commit)) = (&self.wrote, response.commit) {
-            wrote.record(commit);
+        if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, response.commit) {
+            recent_writes.record(commit);
         }
         self.written = self.written.max(response.index);
         // The leader's reply may reflect writes after this node's last read barrier.
         self.fresh &= response.index.is_some();
         self.add_events(std::mem::take(&mut response.events));
-        for &ran in &response.script_calls {
-            self.tally(Count { ran, ns: 0 });
+        for &calls in &response.script_calls {
+            self.tally(Count { calls, ns: 0 });
         }
         for (code, &count) in &response.script_errors.codes {
             self.shared.note_errors(code, count);

@@ -164,14 +164,14 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
         let clients = s.shared.clients.lock();
         clients.get(&id).cloned()
     });
-    if opts.no_loop && s.wrote.is_none() {
-        s.wrote = Some(Arc::new(RecentWrites::default()));
+    if opts.no_loop && s.recent_writes.is_none() {
+        s.recent_writes = Some(Arc::new(RecentWrites::default()));
     }
     let tracker = Tracker {
         client: Arc::clone(&s.client),
         target: target.unwrap_or_else(|| Arc::clone(&s.client)),
         opts: opts.clone(),
-        wrote: s.wrote.clone().filter(|_| opts.no_loop),
+        recent_writes: s.recent_writes.clone().filter(|_| opts.no_loop),
     };
     let version = s.shared.core.engine_stats().last_seqno;
     s.shared.trackers.join(tracker, version.0);

@@ -44,11 +44,11 @@ pub(super) struct Tracker {
     /// The receiver of the invalidations: the client itself, or its redirect target.
     pub(super) target: Arc<Client>,
     pub(super) opts: TrackingOptions,
-    pub(super) wrote: Option<Arc<RecentWrites>>,
+    pub(super) recent_writes: Option<Arc<RecentWrites>>,
 }
 
 impl Tracker {
-    fn tell(&self, news: InvalidationKind) {
+    fn send_invalidations(&self, news: InvalidationKind) {
         let is_redirected = self.opts.redirect.is_some();
         let (target, news) = match is_redirected && self.target.is_gone() {
             true => (
@@ -59,7 +59,7 @@ impl Tracker {
         };
         let changed = Invalidation {
             news,
-            wrote: self.wrote.clone(),
+            recent_writes: self.recent_writes.clone(),
             is_redirected,
         };
         let size = changed.size();
@@ -90,7 +90,7 @@ pub struct Trackers {
 
 impl State {
     /// Invalidates a changed key for the readers that have an older version.
-    fn change(&mut self, (key, version): (&Key, u64), told: &mut Invalidations) {
+    fn change(&mut self, (key, version): (&Key, u64), invalidated: &mut Invalidations) {
         if let Some(tracked) = self.keys.get_mut(key) {
             tracked.readers.retain_mut(|(reader, seen)| {
                 let is_old = match seen {
@@ -103,7 +103,8 @@ impl State {
                     Seen::Version(seen) => *seen < version,
                 };
                 if is_old {
-                    told.entry(*reader)
+                    invalidated
+                        .entry(*reader)
                         .or_default()
                         .push((key.1.clone(), version));
                 }
@@ -118,12 +119,15 @@ impl State {
         }
     }
 
-    fn change_prefix(&self, key: &[u8], version: u64, told: &mut Invalidations) {
+    fn change_prefix(&self, key: &[u8], version: u64, invalidated: &mut Invalidations) {
         for (id, tracker) in &self.trackers {
             if let TrackingMode::Broadcast(prefixes) = &tracker.opts.keys
                 && prefixes.iter().any(|prefix| key.starts_with(prefix))
             {
-                told.entry(*id).or_default().push((key.to_vec(), version));
+                invalidated
+                    .entry(*id)
+                    .or_default()
+                    .push((key.to_vec(), version));
             }
         }
     }
@@ -174,12 +178,12 @@ impl Trackers {
     pub(crate) fn note(&self, db: usize, key: &[u8], reader: u64) -> bool {
         let state = &mut *self.state.lock();
         let key = (db, key.to_vec());
-        let mut told = Invalidations::new();
+        let mut invalidated = Invalidations::new();
         if state.keys.len() >= MAX_KEYS
             && !state.keys.contains_key(&key)
             && let Some(other) = state.keys.keys().next().cloned()
         {
-            state.change((&other, u64::MAX), &mut told);
+            state.change((&other, u64::MAX), &mut invalidated);
         }
         let readers = &mut state.keys.entry(key).or_default().readers;
         // A reader whose earlier read was denied is still `Reading`, and must read again.
@@ -191,7 +195,7 @@ impl Trackers {
             }
             readers.push((reader, Seen::Reading(0)));
         }
-        tell(state, told);
+        send_invalidations(state, invalidated);
         is_new
     }
 
@@ -222,9 +226,9 @@ impl Trackers {
         }
         *seen = Seen::Version(version);
         if newest > version {
-            let mut told = Invalidations::new();
-            state.change((&key, newest), &mut told);
-            tell(state, told);
+            let mut invalidated = Invalidations::new();
+            state.change((&key, newest), &mut invalidated);
+            send_invalidations(state, invalidated);
             return true;
         }
         let old = std::mem::replace(&mut tracked.expires_at_ms, expires_at_ms);
@@ -242,10 +246,10 @@ impl Trackers {
     /// Sends invalidations for changed keys and for keys that have expired.
     pub(super) fn changed(&self, keys: &[(Key, u64)], now_ms: u64) {
         let state = &mut *self.state.lock();
-        let mut told = Invalidations::new();
+        let mut invalidated = Invalidations::new();
         for (key, version) in keys {
-            state.change((key, *version), &mut told);
-            state.change_prefix(&key.1, *version, &mut told);
+            state.change((key, *version), &mut invalidated);
+            state.change_prefix(&key.1, *version, &mut invalidated);
         }
         while state.due.first().is_some_and(|(at, _)| *at <= now_ms) {
             let Some((at, key)) = state.due.pop_first() else {
@@ -257,18 +261,18 @@ impl Trackers {
                 .get(&key)
                 .and_then(|tracked| tracked.expires_at_ms);
             if expires == Some(at) {
-                state.change((&key, u64::MAX), &mut told);
+                state.change((&key, u64::MAX), &mut invalidated);
             }
         }
-        tell(state, told);
+        send_invalidations(state, invalidated);
     }
 
     /// Sends invalidations for an expired key to `BCAST` clients.
     pub(crate) fn expired(&self, key: &[u8]) {
         let state = &*self.state.lock();
-        let mut told = Invalidations::new();
-        state.change_prefix(key, u64::MAX, &mut told);
-        tell(state, told);
+        let mut invalidated = Invalidations::new();
+        state.change_prefix(key, u64::MAX, &mut invalidated);
+        send_invalidations(state, invalidated);
     }
 
     /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there.
@@ -280,16 +284,16 @@ impl Trackers {
             state.from = version;
         }
         for tracker in state.trackers.values() {
-            tracker.tell(InvalidationKind::All);
+            tracker.send_invalidations(InvalidationKind::All);
         }
     }
 }
 
-fn tell(state: &State, told: Invalidations) {
-    for (id, keys) in told {
+fn send_invalidations(state: &State, invalidated: Invalidations) {
+    for (id, keys) in invalidated {
         // A client that has left may still be listed as a reader.
         if let Some(tracker) = state.trackers.get(&id) {
-            tracker.tell(InvalidationKind::Keys(keys));
+            tracker.send_invalidations(InvalidationKind::Keys(keys));
         }
     }
 }
@@ -311,30 +315,30 @@ mod tests {
             ..TrackingOptions::default()
         };
         let target = Arc::clone(&client);
-        let wrote = None;
+        let recent_writes = None;
         (
             Tracker {
                 client,
                 target,
                 opts,
-                wrote,
+                recent_writes,
             },
             mail,
         )
     }
 
-    fn told(mail: &mut UnboundedReceiver<Mail>) -> Vec<String> {
-        let mut told = Vec::new();
+    fn invalidated(mail: &mut UnboundedReceiver<Mail>) -> Vec<String> {
+        let mut invalidated = Vec::new();
         while let Ok(Mail::Changed(changed)) = mail.try_recv() {
             match changed.news {
                 InvalidationKind::Keys(keys) => {
                     let names = keys.iter().map(|(key, _)| String::from_utf8_lossy(key));
-                    told.extend(names.map(String::from));
+                    invalidated.extend(names.map(String::from));
                 }
-                _ => told.push("*".into()),
+                _ => invalidated.push("*".into()),
             }
         }
-        told
+        invalidated
     }
 
     #[test]
@@ -360,23 +364,27 @@ mod tests {
             &[change(0, "a", 12), change(1, "a", 13), change(0, "b", 14)],
             0,
         );
-        assert_eq!(told(&mut hears_one), ["a"]);
-        assert_eq!(told(&mut hears_two), [""; 0]);
-        assert_eq!(told(&mut hears_three), ["a", "a"]);
+        assert_eq!(invalidated(&mut hears_one), ["a"]);
+        assert_eq!(invalidated(&mut hears_two), [""; 0]);
+        assert_eq!(invalidated(&mut hears_three), ["a", "a"]);
         trackers.changed(&[change(0, "a", 15), change(0, "a", 16)], 0);
-        assert_eq!(told(&mut hears_one), [""; 0], "it has not read it again");
-        assert_eq!(told(&mut hears_two), ["a"]);
+        assert_eq!(
+            invalidated(&mut hears_one),
+            [""; 0],
+            "it has not read it again"
+        );
+        assert_eq!(invalidated(&mut hears_two), ["a"]);
         // A change between `note` and `refine` is either seen by the read or causes a retry.
         assert!(trackers.note(0, b"a", 1));
         trackers.changed(&[change(0, "a", 17)], 0);
         assert!(!trackers.refine((0, b"a"), 1, (16, None), false));
         trackers.changed(&[change(0, "a", 18)], 0);
         assert!(trackers.refine((0, b"a"), 1, (18, None), false));
-        assert_eq!(told(&mut hears_one), [""; 0]);
+        assert_eq!(invalidated(&mut hears_one), [""; 0]);
         assert!(trackers.note(0, b"b", 1));
         trackers.changed(&[change(0, "b", 19)], 0);
         assert!(trackers.refine((0, b"b"), 1, (14, None), true));
-        assert_eq!(told(&mut hears_one), ["b"]);
+        assert_eq!(invalidated(&mut hears_one), ["b"]);
     }
 
     #[test]
@@ -389,14 +397,14 @@ mod tests {
             trackers.refine((0, key), 1, (1, Some(at)), false);
         }
         trackers.changed(&[((0, b"a".to_vec()), 2)], 5);
-        assert_eq!(told(&mut hears), ["a"]);
+        assert_eq!(invalidated(&mut hears), ["a"]);
         trackers.note(0, b"a", 1);
         trackers.refine((0, b"a"), 1, (2, Some(30)), false);
         trackers.changed(&[], 20);
-        assert_eq!(told(&mut hears), ["b"]);
+        assert_eq!(invalidated(&mut hears), ["b"]);
         trackers.all_changed(Some(50));
         trackers.changed(&[], 100);
-        assert_eq!(told(&mut hears), ["*"]);
+        assert_eq!(invalidated(&mut hears), ["*"]);
         assert_eq!(trackers.from(), Some(50));
         trackers.leave(1);
         assert_eq!(trackers.from(), None);

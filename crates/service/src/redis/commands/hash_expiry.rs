@@ -229,7 +229,7 @@ impl Options {
     fn read(s: &Context, args: Args<'_>, command: &str) -> Result<Self, CommandError> {
         let (mut change, mut key, mut fields, mut at) = (None, None, None, 2);
         let writes = command == "hsetex";
-        let set = |place: &mut Option<bool>, wanted| match place.replace(wanted) {
+        let set = |slot: &mut Option<bool>, wanted| match slot.replace(wanted) {
             None => Ok(()),
             Some(_) => Err(SYNTAX),
         };
@@ -265,8 +265,8 @@ impl Options {
                         ))
                     };
                     let value = int(args.get(at))?;
-                    let moment = unit.moment(value, s.time_ms()).filter(|_| value >= 0);
-                    let at = moment.map(|moment| moment.at_ms);
+                    let deadline = unit.expiry(value, s.time_ms()).filter(|_| value >= 0);
+                    let at = deadline.map(|deadline| deadline.at_ms);
                     let at = at.filter(|at| *at < MAX_EXPIRY_MS).ok_or_else(invalid)?;
                     Some(ExpiryChange::At(at))
                 }

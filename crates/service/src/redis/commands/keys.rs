@@ -138,7 +138,7 @@ fn expire_with(s: &mut Context, args: Args<'_>, unit: Unit, command: &str) -> Co
     let options = ExpireOptions::read(args.from(3))?;
     let value = int(args.get(2))?;
     let now = s.time_ms();
-    let Some(expiry) = unit.moment(value, now) else {
+    let Some(expiry) = unit.expiry(value, now) else {
         return Err(command_error_with(format!(
             "ERR invalid expire time in '{command}' command"
         )));
@@ -332,7 +332,7 @@ fn database_or_new(s: &Context, db: usize) -> Result<ScopedNamespace, CommandErr
         return Ok(ns);
     }
     s.need_blocking_pool()?;
-    Ok(s.service().place_or_create(&database_name(db))?)
+    Ok(s.service().namespace_or_create(&database_name(db))?)
 }
 
 /// Calls `run` with another database selected, and passes it the client's own namespace.
@@ -419,9 +419,9 @@ pub(crate) fn scan_range(
 ) -> CommandResult {
     s.needs_fresh_state
         .store(true, std::sync::atomic::Ordering::Relaxed);
-    let overlay = s.overlay.as_ref();
+    let write_set = s.write_set.as_ref();
     let now = s.time_ms();
-    let own = overlay.map(|o| o.within(ns.id(), &bounds, now));
+    let own = write_set.map(|o| o.within(ns.id(), &bounds, now));
     let (start, end) = bounds;
     let options = ScanOptions {
         start,
@@ -429,7 +429,7 @@ pub(crate) fn scan_range(
         reverse,
         keys_only,
     };
-    let is_emptied = overlay.is_some_and(|overlay| overlay.is_emptied(ns.id()));
+    let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
     let mut steps = s.service().iter_range(ns, options, own)?;
     if is_emptied {
         // The permission check above still applies: the pending writes may be another user's.
@@ -437,7 +437,8 @@ pub(crate) fn scan_range(
     }
     while let Some(entry) = steps.next()? {
         let is_stored = entry.version != 0;
-        if is_stored && overlay.is_some_and(|overlay| overlay.is_range_deleted(ns.id(), entry.key))
+        if is_stored
+            && write_set.is_some_and(|write_set| write_set.is_range_deleted(ns.id(), entry.key))
         {
             continue;
         }
@@ -709,7 +710,7 @@ pub(crate) fn select(s: &mut Context, args: Args<'_>) -> CommandResult {
     let index = database_index(args.get(1))?;
     if !s.select(index) {
         s.need_blocking_pool()?;
-        s.service().place_or_create(&database_name(index))?;
+        s.service().namespace_or_create(&database_name(index))?;
         s.select(index);
     }
     s.out.ok();

@@ -57,11 +57,11 @@ impl Unit {
         if value <= 0 {
             return Err(invalid());
         }
-        self.moment(value, now_ms).ok_or_else(invalid)
+        self.expiry(value, now_ms).ok_or_else(invalid)
     }
 
     /// Converts a number to an expiry, which is in the past if the number is negative. Returns `None` on overflow.
-    pub(crate) fn moment(self, value: i64, now_ms: u64) -> Option<Expiry> {
+    pub(crate) fn expiry(self, value: i64, now_ms: u64) -> Option<Expiry> {
         let ms = match self.seconds {
             true => value.checked_mul(1_000)?,
             false => value,
@@ -238,7 +238,7 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> CommandResult {
     if options.is_blind() {
         return blind_set(s, key, value, expires_at);
     }
-    s.need_lock()?;
+    s.need_transaction()?;
     let found = s.fetch(key)?;
     let looks = options.get || matches!(options.condition, Some(c) if c.compares());
     if looks && found.as_ref().is_some_and(|found| found.is_typed) {
@@ -395,7 +395,7 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         s.charge_replies()
     };
-    if s.overlay.is_some() {
+    if s.write_set.is_some() {
         s.out.array(keys.len());
         for key in keys.iter() {
             get_one(s, key)?;

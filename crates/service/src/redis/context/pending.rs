@@ -16,12 +16,12 @@ impl Context {
     /// Writes a string without reading it, as a plain write if possible. Call [`Context::end_plain_write`] after the
     /// last one.
     pub fn blind_put(&mut self, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
-        if self.overlay.is_some() {
+        if self.write_set.is_some() {
             return self.put(key, value, expiry);
         }
         if self.notify_flags & notify::NEW != 0 {
             // The `new` notification requires reading the key.
-            return self.need_lock();
+            return self.need_transaction();
         }
         self.check_size(key, value.len())?;
         self.note_write(key);
@@ -31,7 +31,7 @@ impl Context {
 
     /// Ends a command's plain writes. Call before writing its reply.
     pub fn end_plain_write(&mut self) {
-        if self.overlay.is_some() {
+        if self.write_set.is_some() {
             return;
         }
         if self.plain.commands == 0 {
@@ -70,8 +70,8 @@ impl Context {
         let ticket = self
             .service
             .submit(&mut self.plain.batch, self.durability)?;
-        if let (Some(wrote), Some(commit)) = (&self.wrote, ticket.commit()) {
-            wrote.record(commit);
+        if let (Some(recent_writes), Some(commit)) = (&self.recent_writes, ticket.commit()) {
+            recent_writes.record(commit);
         }
         let (from, replies) = self.plain.from;
         self.note_ticket(ticket, from, replies);

@@ -13,7 +13,7 @@ use crate::txn::write_set;
 #[derive(Debug)]
 pub(super) struct Savepoint {
     /// `None` outside a transaction.
-    overlay: Option<write_set::Savepoint>,
+    write_set: Option<write_set::Savepoint>,
     batch: batch::Savepoint,
     plain: batch::Savepoint,
     plain_commands: usize,
@@ -31,7 +31,7 @@ impl Context {
         // Only writes outside a transaction touch watched keys, and savepoints nest only inside one.
         self.newly_touched.clear();
         Savepoint {
-            overlay: self.overlay.as_mut().map(write_set::WriteSet::savepoint),
+            write_set: self.write_set.as_mut().map(write_set::WriteSet::savepoint),
             batch: self.batch.savepoint(),
             plain: self.plain.batch.savepoint(),
             plain_commands: self.plain.commands,
@@ -46,16 +46,16 @@ impl Context {
     /// Keeps what the command did.
     #[inline]
     pub(super) fn release(&mut self, savepoint: Savepoint) {
-        if let (Some(overlay), Some(savepoint)) = (&mut self.overlay, savepoint.overlay) {
-            overlay.release(savepoint);
+        if let (Some(write_set), Some(savepoint)) = (&mut self.write_set, savepoint.write_set) {
+            write_set.release(savepoint);
         }
     }
 
     /// Undoes the command's writes, events and partial reply.
     #[cold]
     pub(super) fn rollback(&mut self, savepoint: Savepoint) {
-        if let (Some(overlay), Some(savepoint)) = (&mut self.overlay, savepoint.overlay) {
-            overlay.rollback(savepoint);
+        if let (Some(write_set), Some(savepoint)) = (&mut self.write_set, savepoint.write_set) {
+            write_set.rollback(savepoint);
         }
         self.batch.rollback_to(savepoint.batch);
         self.plain.batch.rollback_to(savepoint.plain);

@@ -14,14 +14,14 @@ impl Context {
     #[inline]
     pub(crate) fn enter(&mut self, txn: &mut Txn) {
         std::mem::swap(&mut self.batch, &mut txn.batch);
-        self.overlay = Some(std::mem::take(&mut txn.writes));
-        (self.may_block, self.holds_locks) = (txn.may_block, txn.is_latched);
+        self.write_set = Some(std::mem::take(&mut txn.writes));
+        (self.may_block, self.is_latched) = (txn.may_block, txn.is_latched);
     }
 
     #[inline]
     pub(crate) fn leave(&mut self, txn: &mut Txn) {
         std::mem::swap(&mut self.batch, &mut txn.batch);
-        txn.writes = self.overlay.take().unwrap_or_default();
+        txn.writes = self.write_set.take().unwrap_or_default();
         txn.needs_fresh_state |= std::mem::take(self.needs_fresh_state.get_mut());
     }
 
@@ -29,10 +29,10 @@ impl Context {
     pub(crate) fn discard_results(&mut self) {
         self.out.bytes.clear();
         self.events.clear();
-        self.ran.clear();
+        self.script_calls.clear();
         self.errors = ErrorStats::default();
         self.answer_version = false;
-        self.rows = None;
+        self.subkey_namespace_cache = None;
         self.meter.unfinished.clear();
         self.reset_work();
     }
@@ -44,9 +44,9 @@ impl Context {
         run: impl FnOnce(&mut Self) -> CommandResult,
     ) -> CommandResult {
         self.known_keys.clear();
-        (self.moment, self.script_event_bytes) = (None, [0; 2]);
+        (self.script_clock, self.script_event_bytes) = (None, [0; 2]);
         let (savepoint, reply_at) = (self.savepoint(), self.out.bytes.len());
-        let done = run(self).and_then(|()| match &mut self.overlay {
+        let done = run(self).and_then(|()| match &mut self.write_set {
             Some(writes) => Ok(writes.emit(&mut self.batch)?),
             None => Ok(()),
         });
@@ -79,7 +79,7 @@ impl Context {
 
     /// Stops the command, to be rerun in the next attempt, if it needs the version of a write that has none yet.
     pub(crate) fn need_version(&self, key: &[u8]) -> CommandResult {
-        match &self.overlay {
+        match &self.write_set {
             Some(writes) if writes.is_written_earlier(self.ns.id(), key) => Err(Wait::Ack.into()),
             _ => Ok(()),
         }
@@ -106,7 +106,7 @@ impl Context {
             ns.need(Right::Read, key)?;
         }
         if let Some(known) = self
-            .overlay
+            .write_set
             .as_ref()
             .and_then(|writes| writes.get(ns.id(), key, || self.time_ms()))
         {
@@ -118,7 +118,7 @@ impl Context {
             Condition::VersionEquals(entry.version)
         });
         let found = entry.map(KeyEntry::from);
-        if let Some(writes) = &mut self.overlay {
+        if let Some(writes) = &mut self.write_set {
             if !self.skips_read_set {
                 self.batch.require(ns, key, condition)?;
             }

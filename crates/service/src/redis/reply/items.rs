@@ -146,7 +146,7 @@ impl Context {
         scan: impl FnMut(&mut Self, &mut Items) -> CommandResult,
     ) -> CommandResult {
         // A snapshot is taken only after the client's writes were acknowledged.
-        let is_final = are_last && self.overlay.is_none() && self.snapshot.is_some();
+        let is_final = are_last && self.write_set.is_none() && self.snapshot.is_some();
         let stream = self.out.stream.as_ref().filter(|_| is_final);
         let can_stream = stream.is_some();
         let is_for_earlier_reply = stream.is_some_and(|stream| stream.reply != self.replies);

@@ -165,7 +165,7 @@ fn run(s: &mut Context, args: Args<'_>, may: Allowed) -> CommandResult {
     let done = s.run(command.run, command, args);
     match &done {
         Ok(()) => s.record_call(row, CallOutcome::Ok),
-        Err(CommandError::Hold(_)) => {}
+        Err(CommandError::Wait(_)) => {}
         Err(_) => s.record_call(row, CallOutcome::Failed),
     }
     done
@@ -312,7 +312,7 @@ pub(crate) fn is_permitted(s: &Context, args: &MultiValue) -> Result<bool, Strin
     if !command.accepts_arity(args.len()) {
         return Err("Wrong number of args for redis.acl_check_cmd()".to_owned());
     }
-    let namespace = service.default_place();
+    let namespace = service.default_namespace();
     let may_use = command
         .uses(args)
         .all(|(right, key)| namespace.need(right, key).is_ok());

@@ -128,10 +128,10 @@ impl Catalog {
 /// Runs `run` in the namespace of libraries, without keyspace notifications.
 fn within<T>(
     s: &mut Context,
-    place: &ScopedNamespace,
+    scoped: &ScopedNamespace,
     run: impl FnOnce(&mut Context) -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
-    let own = std::mem::replace(&mut s.ns, place.clone());
+    let own = std::mem::replace(&mut s.ns, scoped.clone());
     let wanted = std::mem::take(&mut s.notify_flags);
     let done = run(s);
     (s.ns, s.notify_flags) = (own, wanted);
@@ -202,11 +202,11 @@ fn load_library(vm: &Vm, code: &[u8]) -> Result<Rc<Library>, CommandError> {
 
 /// Makes the interpreter load the current libraries. Adds the stamp to the read set.
 fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
-    let Some(place) = s.service().system_place(LIBRARIES)? else {
+    let Some(scoped) = s.service().system_namespace(LIBRARIES)? else {
         vm.libraries = Cache::default();
         return Ok(());
     };
-    let stamp = within(s, &place, |s| s.fetch(b""))?;
+    let stamp = within(s, &scoped, |s| s.fetch(b""))?;
     let version = stamp.map_or(0, |stamp| stamp.version);
     // Version 0: there is no stamp, or this transaction has written it.
     if version == 0 || vm.libraries.catalog.version != version {
@@ -219,7 +219,7 @@ fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
     }
     let mut sources = Vec::new();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    scan_range(s, &place, all, false, false, |met| {
+    scan_range(s, &scoped, all, false, false, |met| {
         if !met.key.is_empty() {
             sources.push(met.value.unwrap_or_default().to_vec());
         }
@@ -282,9 +282,9 @@ pub(crate) fn fcall_ro(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 /// Writes the difference between two catalogs, and a new stamp.
 fn store(s: &mut Context, before: &Catalog, after: &Catalog) -> CommandResult {
-    let place = s.service().make_system_place(LIBRARIES)?;
+    let scoped = s.service().create_system_namespace(LIBRARIES)?;
     let stamp = s.random().to_le_bytes();
-    within(s, &place, |s| {
+    within(s, &scoped, |s| {
         if before.version == 0 {
             // `catalog` did not read the stamp if the namespace was missing.
             s.fetch(b"")?;
@@ -382,10 +382,10 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     // Runs no library, so that it also removes one that no longer loads.
-    if let Some(place) = s.service().system_place(LIBRARIES)? {
+    if let Some(scoped) = s.service().system_namespace(LIBRARIES)? {
         let stamp = s.random().to_le_bytes();
-        within(s, &place, |s| {
-            s.empty(&place)?;
+        within(s, &scoped, |s| {
+            s.empty(&scoped)?;
             s.put(b"", &stamp, None)
         })?;
     }
@@ -480,12 +480,12 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
         ));
     }
-    let most = max_bulk(s.service().limits());
+    let max = max_bulk(s.service().limits());
     let mut payload = dump::open(args.get(2)).map_err(command_error)?;
     let mut sources = Vec::new();
     while !payload.0.is_empty() {
         let is_library = payload.byte() == Some(OPCODE);
-        let source = payload.string(most).filter(|_| is_library);
+        let source = payload.string(max).filter(|_| is_library);
         sources.push(source.ok_or(command_error("ERR given type is not a function"))?);
     }
     Vm::with(s, Kind::Function, |vm, s| {

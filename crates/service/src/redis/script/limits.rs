@@ -48,7 +48,7 @@ pub(crate) enum Tier {
 
 impl Tier {
     fn of(context: &Context) -> Self {
-        match (context.may_block, context.holds_locks) {
+        match (context.may_block, context.is_latched) {
             (false, _) => Self::EventLoop,
             (true, true) => Self::Latched,
             (true, false) => Self::Dedicated,

@@ -144,10 +144,10 @@ fn known(s: &Context, id: &ScriptId, caches: bool) -> Result<Option<Known>, Comm
             cached_in: Some(generation),
         }));
     }
-    let Some(place) = core.system_place(SCRIPTS)? else {
+    let Some(ns) = core.system_namespace(SCRIPTS)? else {
         return Ok(None);
     };
-    let Some(entry) = core.row(&place, id.as_bytes())? else {
+    let Some(entry) = core.row(&ns, id.as_bytes())? else {
         return Ok(None);
     };
     let source = Arc::from(&*entry.value);
@@ -196,7 +196,7 @@ const READ_ONLY_FULL: CommandError = command_error(
 );
 
 /// Refuses a new script of `len` bytes that the store has no room for, or that its caller may not add.
-fn need_room(s: &mut Context, place: &ScopedNamespace, len: usize) -> CommandResult {
+fn need_room(s: &mut Context, ns: &ScopedNamespace, len: usize) -> CommandResult {
     if s.service().is_full() {
         return Err(OUT_OF_MEMORY);
     }
@@ -207,7 +207,7 @@ fn need_room(s: &mut Context, place: &ScopedNamespace, len: usize) -> CommandRes
     let fits = |bytes, count| bytes <= READ_ONLY_MAX_BYTES && count <= READ_ONLY_MAX_SCRIPTS;
     scan_range(
         s,
-        place,
+        ns,
         (Bound::Unbounded, Bound::Unbounded),
         false,
         false,
@@ -228,11 +228,11 @@ pub(crate) fn load(s: &mut Context, args: Args<'_>) -> CommandResult {
     Flags::of_script(&source)?;
     Vm::with(s, Kind::Script, |vm, _| vm.compile(&source).map(drop))?;
     let name = ScriptId::of(&source);
-    let place = s.service().make_system_place(SCRIPTS)?;
+    let ns = s.service().create_system_namespace(SCRIPTS)?;
     // Clients load their scripts at every start, also when the store is full.
-    if s.service().row(&place, name.as_bytes())?.is_none() {
-        need_room(s, &place, source.len())?;
-        s.batch.put(&place, name.as_bytes(), &source, None)?;
+    if s.service().row(&ns, name.as_bytes())?.is_none() {
+        need_room(s, &ns, source.len())?;
+        s.batch.put(&ns, name.as_bytes(), &source, None)?;
     }
     // For a later command of this transaction. If the write fails, the script is cached as after `EVAL`.
     s.service().scripts().add(name, source);
@@ -264,8 +264,8 @@ pub(crate) fn flush(s: &mut Context, args: Args<'_>) -> CommandResult {
             ));
         }
     }
-    if let Some(place) = s.service().system_place(SCRIPTS)? {
-        s.batch.delete_range(&place, &[], None)?;
+    if let Some(ns) = s.service().system_namespace(SCRIPTS)? {
+        s.batch.delete_range(&ns, &[], None)?;
     }
     let stored_up_to = s.service().engine().snapshot().seqno();
     s.service().scripts().flush(stored_up_to);

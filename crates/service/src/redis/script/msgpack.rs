@@ -11,8 +11,8 @@ const MAX_PACK_DEPTH: usize = 16;
 const MAX_UNPACK_DEPTH: usize = 200;
 
 fn head(out: &mut Vec<u8>, short: Option<(u8, usize)>, tags: [Option<u8>; 3], len: usize) {
-    if let Some((tag, most)) = short
-        && len <= most
+    if let Some((tag, max)) = short
+        && len <= max
     {
         out.push(tag | len as u8);
         return;

@@ -311,15 +311,15 @@ pub(crate) fn run(
     kind: Kind,
     work: impl FnOnce(&mut Vm, &mut Context) -> CommandResult,
 ) -> CommandResult {
-    let moment = match s.moment {
-        Some(moment) => moment,
+    let clock = match s.script_clock {
+        Some(clock) => clock,
         None => ScriptClock {
             time_ms: s.time_ms(),
             seed: s.service().random(),
         },
     };
-    s.moment = Some(moment);
-    s.seed = Some(moment.seed);
+    s.script_clock = Some(clock);
+    s.seed = Some(clock.seed);
     let done = Vm::with(s, kind, work);
     s.seed = None;
     done

@@ -80,7 +80,7 @@ impl ChunkWriter {
             s.need_blocking_pool()?;
             let subkeys = s.service().make_rows_of(&s.ns)?;
             // A `FLUSHDB` earlier in the transaction would be applied after the chunks. A simulated pool cannot wait.
-            if (s.overlay.as_ref()).is_some_and(|writes| writes.is_emptied(subkeys.id()))
+            if (s.write_set.as_ref()).is_some_and(|writes| writes.is_emptied(subkeys.id()))
                 || s.service().inner.parts.exec.is_stepped()
             {
                 return Ok(false);

@@ -93,7 +93,7 @@ impl Fields {
     pub(crate) fn len(&self) -> u64 {
         match &self.0.rows {
             Rows::Inline(table) => table.len() as u64,
-            Rows::External(apart) => apart.count,
+            Rows::External(external) => external.count,
         }
     }
 

@@ -161,7 +161,7 @@ impl List {
     pub(crate) fn len(&self) -> u64 {
         match &self.c.rows {
             Rows::Inline(table) => table.len() as u64,
-            Rows::External(apart) => apart.count,
+            Rows::External(external) => external.count,
         }
     }
 

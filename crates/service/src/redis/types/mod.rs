@@ -234,7 +234,7 @@ impl Collection {
     pub(crate) fn memory_bytes(&self) -> usize {
         let rows = match &self.rows {
             Rows::Inline(table) => table.memory_bytes(),
-            Rows::External(apart) => apart.prefix.len(),
+            Rows::External(external) => external.prefix.len(),
         };
         size_of::<Self>() + self.key.len() + self.meta.len() + rows
     }
@@ -277,17 +277,17 @@ impl Collection {
                 put_bytes(&mut out, &self.meta);
                 table.encode(&mut out);
             }
-            Rows::External(apart) => {
+            Rows::External(external) => {
                 put_u8(&mut out, 1);
-                put_u64(&mut out, apart.id);
-                match &apart.owner {
+                put_u64(&mut out, external.id);
+                match &external.owner {
                     None => put_u8(&mut out, 0),
                     Some(owner) => {
                         put_u8(&mut out, 1);
                         put_bytes(&mut out, owner);
                     }
                 }
-                put_varint_u64(&mut out, apart.count);
+                put_varint_u64(&mut out, external.count);
                 put_bytes(&mut out, &self.meta);
             }
         }
@@ -342,7 +342,7 @@ impl Collection {
         };
         s.record_read(Some(&found));
         let one = Self::of(key, &found)?;
-        if one.external().is_none() || s.overlay.is_some() || s.snapshot.is_some() {
+        if one.external().is_none() || s.write_set.is_some() || s.snapshot.is_some() {
             return Ok(Some(one));
         }
         // Metadata and subkeys must come from one snapshot.
@@ -352,33 +352,33 @@ impl Collection {
 
     /// The id in the subkey prefix, or `None` for an inline collection.
     pub(crate) fn id(&self) -> Option<u64> {
-        self.external().map(|apart| apart.id)
+        self.external().map(|external| external.id)
     }
 
     pub(crate) fn external(&self) -> Option<&External> {
         match &self.rows {
             Rows::Inline(_) => None,
-            Rows::External(apart) => Some(apart),
+            Rows::External(external) => Some(external),
         }
     }
 
     /// Adjusts the element count of an external collection.
     pub(crate) fn add_count(&mut self, by: i64) {
-        if let Rows::External(apart) = &mut self.rows {
-            apart.count = apart.count.saturating_add_signed(by);
+        if let Rows::External(external) = &mut self.rows {
+            external.count = external.count.saturating_add_signed(by);
         }
     }
 
     /// Sets the element count of an external collection.
     fn set_count(&mut self, count: u64) {
-        if let Rows::External(apart) = &mut self.rows {
-            apart.count = count;
+        if let Rows::External(external) = &mut self.rows {
+            external.count = count;
         }
     }
 
     /// Length in bytes of the subkey prefix.
     fn prefix_len(&self) -> usize {
-        self.external().map_or(0, |apart| apart.prefix.len())
+        self.external().map_or(0, |external| external.prefix.len())
     }
 
     /// Makes the collection external if its inline table is too large. Returns that table, whose rows the caller must
@@ -392,15 +392,15 @@ impl Collection {
             _ => return Ok(None),
         }
         let id = s.service().random();
-        let apart = External::new(&self.key, id, None, 0);
-        if apart.prefix.len() > MAX_PREFIX_BYTES {
+        let external = External::new(&self.key, id, None, 0);
+        if external.prefix.len() > MAX_PREFIX_BYTES {
             return Err(command_error_with(format!(
                 "ERR the encoded key of a large collection needs {} bytes, the limit is {MAX_PREFIX_BYTES}: use a shorter key",
-                apart.prefix.len()
+                external.prefix.len()
             )));
         }
-        let first = apart.prefix.clone();
-        let before = std::mem::replace(&mut self.rows, Rows::External(apart));
+        let first = external.prefix.clone();
+        let before = std::mem::replace(&mut self.rows, Rows::External(external));
         s.put_row(&first, &[0])?;
         match before {
             Rows::Inline(table) => Ok(Some(table)),
@@ -426,11 +426,11 @@ impl Collection {
     }
 
     fn delete_rows(&self, s: &mut Context) -> CommandResult {
-        let Some(apart) = self.external() else {
+        let Some(external) = self.external() else {
             return Ok(());
         };
-        let (start, mut end) = (apart.prefix.clone(), apart.prefix.clone());
-        if apart.count < MIN_RANGE_DELETE_ROWS {
+        let (start, mut end) = (external.prefix.clone(), external.prefix.clone());
+        if external.count < MIN_RANGE_DELETE_ROWS {
             let mut keys = Vec::new();
             s.walk_rows(prefix_bounds(&start), false, true, |row| {
                 keys.push(row.key.to_vec());
@@ -448,24 +448,29 @@ impl Collection {
     // ---- subkeys --------------------------------------------------------------------------------
 
     pub(crate) fn row(&self, s: &mut Context, row: &[u8]) -> Result<Option<Bytes>, CommandError> {
-        let Some(apart) = self.external() else {
+        let Some(external) = self.external() else {
             return Ok(None);
         };
         s.spend(cost::ACCESS)?;
-        let found = s.row(&apart.key(row))?;
+        let found = s.row(&external.key(row))?;
         let len = found.as_ref().map_or(0, |value| value.len());
         s.meter.work.record(cost::bytes(len));
         Ok(found)
     }
 
     pub(crate) fn put_row(&self, s: &mut Context, row: &[u8], value: &[u8]) -> CommandResult {
-        let Some(apart) = self.external() else {
+        let Some(external) = self.external() else {
             return Ok(());
         };
-        let subkey = apart.key(row);
+        let subkey = external.key(row);
         s.spend(cost::ACCESS + cost::bytes(subkey.len() + value.len()))?;
         if let Some(chunks) = &self.chunks
-            && (chunks.lock()).put(s, (&self.key, apart.id, &apart.prefix), &subkey, value)?
+            && (chunks.lock()).put(
+                s,
+                (&self.key, external.id, &external.prefix),
+                &subkey,
+                value,
+            )?
         {
             return Ok(());
         }
@@ -473,17 +478,17 @@ impl Collection {
     }
 
     pub(crate) fn delete_row(&self, s: &mut Context, row: &[u8]) -> CommandResult {
-        let Some(apart) = self.external() else {
+        let Some(external) = self.external() else {
             return Ok(());
         };
         s.spend(cost::ACCESS)?;
-        s.delete_row(&apart.key(row))
+        s.delete_row(&external.key(row))
     }
 
     /// Deletes the subkeys in `start..end`.
     pub(crate) fn delete_range(&self, s: &mut Context, start: &[u8], end: &[u8]) -> CommandResult {
         match self.external() {
-            Some(apart) if start < end => s.delete_rows(apart.key(start), apart.key(end)),
+            Some(external) if start < end => s.delete_rows(external.key(start), external.key(end)),
             _ => Ok(()),
         }
     }
@@ -540,19 +545,19 @@ impl Collection {
         size_hint: u64,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        let Some(apart) = self.external() else {
+        let Some(external) = self.external() else {
             return Ok(());
         };
-        if size_hint.min(apart.count) > MAX_NONBLOCKING_SCAN_ROWS {
+        if size_hint.min(external.count) > MAX_NONBLOCKING_SCAN_ROWS {
             s.need_blocking_pool()?;
         }
         let whole = |bound: Bound<Vec<u8>>| match bound {
-            Bound::Included(row) => Bound::Included(apart.key(&row)),
-            Bound::Excluded(row) => Bound::Excluded(apart.key(&row)),
+            Bound::Included(row) => Bound::Included(external.key(&row)),
+            Bound::Excluded(row) => Bound::Excluded(external.key(&row)),
             Bound::Unbounded => Bound::Unbounded,
         };
         s.spend(2 * cost::ACCESS)?;
-        let (skip, mut work, may_block) = (apart.prefix.len(), s.meter.work, s.may_block);
+        let (skip, mut work, may_block) = (external.prefix.len(), s.meter.work, s.may_block);
         let done = s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
             let value = row.value.unwrap_or_default();
             let bytes = row.key.len() + value.len();
@@ -567,15 +572,15 @@ impl Collection {
     pub(crate) fn renamed(&self, s: &mut Context, to: &[u8]) -> Result<Self, CommandError> {
         let mut other = self.clone();
         other.key = to.to_vec();
-        if let Rows::External(apart) = &mut other.rows {
-            let owner = apart.owner.take().unwrap_or_else(|| self.key.clone());
+        if let Rows::External(external) = &mut other.rows {
+            let owner = external.owner.take().unwrap_or_else(|| self.key.clone());
             let mut first = vec![0];
             if owner != to {
                 first[0] = 1;
                 put_bytes(&mut first, to);
-                apart.owner = Some(owner);
+                external.owner = Some(owner);
             }
-            s.put_row(&apart.prefix, &first)?;
+            s.put_row(&external.prefix, &first)?;
         }
         Ok(other)
     }
@@ -589,11 +594,11 @@ impl Collection {
     ) -> Result<Self, CommandError> {
         let mut other = self.clone();
         other.key = to.to_vec();
-        let Some(apart) = self.external() else {
+        let Some(external) = self.external() else {
             return Ok(other);
         };
         s.need_blocking_pool()?;
-        let copy = External::new(to, s.service().random(), None, apart.count);
+        let copy = External::new(to, s.service().random(), None, external.count);
         s.put_row(&copy.prefix, &[0])?;
         other.rows = Rows::External(copy);
         other.write_in_chunks();
@@ -683,13 +688,13 @@ mod tests {
         if let Rows::Inline(table) = &mut whole.rows {
             table.push(b"f", b"\0v");
         }
-        let mut apart = Collection::new(b"k", Type::List);
-        apart.meta = vec![9];
-        apart.rows = Rows::External(External::new(b"k", 0x0102, Some(b"o".to_vec()), 300));
+        let mut external = Collection::new(b"k", Type::List);
+        external.meta = vec![9];
+        external.rows = Rows::External(External::new(b"k", 0x0102, Some(b"o".to_vec()), 300));
         for (one, bytes) in [
             (whole, &b"\x01\0\0\x01\x01\x02f\0v"[..]),
             (
-                apart,
+                external,
                 b"\x02\x01\x02\x01\0\0\0\0\0\0\x01\x01o\xac\x02\x01\x09",
             ),
         ] {

@@ -13,7 +13,7 @@ pub(crate) struct Ordered(pub(crate) Collection);
 
 impl Ordered {
     /// Binary search for `key` in the inline table.
-    fn place(&self, key: &[u8]) -> Result<usize, usize> {
+    fn position(&self, key: &[u8]) -> Result<usize, usize> {
         let Rows::Inline(table) = &self.0.rows else {
             return Err(0);
         };
@@ -31,17 +31,17 @@ impl Ordered {
 
     pub(crate) fn get(&self, s: &mut Context, key: &[u8]) -> Result<Option<Vec<u8>>, CommandError> {
         match &self.0.rows {
-            Rows::Inline(table) => Ok(self.place(key).ok().map(|at| table.value(at).to_vec())),
+            Rows::Inline(table) => Ok(self.position(key).ok().map(|at| table.value(at).to_vec())),
             Rows::External(_) => Ok(self.0.row(s, key)?.map(|value| value.into_vec())),
         }
     }
 
     pub(crate) fn put(&mut self, s: &mut Context, key: &[u8], value: &[u8]) -> CommandResult {
-        let place = self.place(key);
+        let position = self.position(key);
         let Rows::Inline(table) = &mut self.0.rows else {
             return self.0.put_row(s, key, value);
         };
-        match place {
+        match position {
             Ok(at) => table.set_value(at, value),
             Err(at) => table.insert(at, key, value),
         }
@@ -55,8 +55,8 @@ impl Ordered {
 
     /// Removes a row if it exists.
     pub(crate) fn remove(&mut self, s: &mut Context, key: &[u8]) -> CommandResult {
-        let place = self.place(key);
-        match (&mut self.0.rows, place) {
+        let position = self.position(key);
+        match (&mut self.0.rows, position) {
             (Rows::Inline(table), Ok(at)) => table.remove(at),
             (Rows::Inline(_), Err(_)) => {}
             (Rows::External(_), _) => self.0.delete_row(s, key)?,
@@ -71,8 +71,8 @@ impl Ordered {
         start: &[u8],
         end: &[u8],
     ) -> CommandResult {
-        let at = |place: Result<usize, usize>| place.unwrap_or_else(|at| at);
-        let (from, to) = (at(self.place(start)), at(self.place(end)));
+        let at = |position: Result<usize, usize>| position.unwrap_or_else(|at| at);
+        let (from, to) = (at(self.position(start)), at(self.position(end)));
         match &mut self.0.rows {
             Rows::Inline(table) => (from..to).rev().for_each(|at| table.remove(at)),
             Rows::External(_) => self.0.delete_range(s, start, end)?,
@@ -93,13 +93,13 @@ impl Ordered {
             return self.0.walk(s, (start, end), reverse, size_hint, visit);
         };
         let from = match &start {
-            Bound::Included(key) => self.place(key).unwrap_or_else(|at| at),
-            Bound::Excluded(key) => self.place(key).map_or_else(|at| at, |at| at + 1),
+            Bound::Included(key) => self.position(key).unwrap_or_else(|at| at),
+            Bound::Excluded(key) => self.position(key).map_or_else(|at| at, |at| at + 1),
             Bound::Unbounded => 0,
         };
         let to = match &end {
-            Bound::Included(key) => self.place(key).map_or_else(|at| at, |at| at + 1),
-            Bound::Excluded(key) => self.place(key).unwrap_or_else(|at| at),
+            Bound::Included(key) => self.position(key).map_or_else(|at| at, |at| at + 1),
+            Bound::Excluded(key) => self.position(key).unwrap_or_else(|at| at),
             Bound::Unbounded => table.len(),
         };
         for step in 0..to.saturating_sub(from) {

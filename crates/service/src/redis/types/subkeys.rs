@@ -12,7 +12,7 @@ use crate::txn::write_set::{Bytes, PendingWrite};
 impl Context {
     /// Takes a snapshot for the command's remaining reads. Does nothing inside a transaction.
     pub(crate) fn take_snapshot(&mut self) -> CommandResult {
-        if self.overlay.is_none() && self.snapshot.is_none() {
+        if self.write_set.is_none() && self.snapshot.is_none() {
             self.need_acked()?;
             self.snapshot = Some(self.service().freeze(&self.ns)?);
         }
@@ -20,29 +20,31 @@ impl Context {
     }
 
     /// The hidden namespace with the subkeys of the selected database, if it exists.
-    fn rows_place(&mut self) -> Result<Option<ScopedNamespace>, CommandError> {
+    fn subkey_namespace(&mut self) -> Result<Option<ScopedNamespace>, CommandError> {
         let is_it = |(id, _): &&(u32, ScopedNamespace)| *id == self.ns.id();
-        if let Some((_, place)) = self.rows.as_ref().filter(is_it) {
-            return Ok(Some(place.clone()));
+        if let Some((_, scoped)) = self.subkey_namespace_cache.as_ref().filter(is_it) {
+            return Ok(Some(scoped.clone()));
         }
-        let place = self.service().subkeys_of(&self.ns)?;
-        self.rows = place.clone().map(|place| (self.ns.id(), place));
-        Ok(place)
+        let scoped = self.service().subkeys_of(&self.ns)?;
+        self.subkey_namespace_cache = scoped.clone().map(|scoped| (self.ns.id(), scoped));
+        Ok(scoped)
     }
 
     pub(super) fn row(&mut self, key: &[u8]) -> Result<Option<Bytes>, CommandError> {
-        if let Some(frozen) = &self.snapshot {
-            return Ok(frozen.subkey(key)?.map(|entry| Bytes::Stored(entry.value)));
+        if let Some(snapshot) = &self.snapshot {
+            return Ok(snapshot
+                .subkey(key)?
+                .map(|entry| Bytes::Stored(entry.value)));
         }
-        let Some(place) = self.rows_place()? else {
+        let Some(scoped) = self.subkey_namespace()? else {
             return Ok(None);
         };
-        if let Some(overlay) = &self.overlay
-            && let Some(known) = overlay.get(place.id(), key, || 0)
+        if let Some(write_set) = &self.write_set
+            && let Some(known) = write_set.get(scoped.id(), key, || 0)
         {
             return Ok(known.map(|found| found.value));
         }
-        let entry = self.service().row(&place, key)?;
+        let entry = self.service().row(&scoped, key)?;
         Ok(entry.map(|entry| Bytes::Stored(entry.value)))
     }
 
@@ -54,8 +56,8 @@ impl Context {
                 key.len()
             )));
         }
-        let place = match self.rows_place()? {
-            Some(place) => place,
+        let scoped = match self.subkey_namespace()? {
+            Some(scoped) => scoped,
             None => {
                 self.need_blocking_pool()?;
                 self.service().make_rows_of(&self.ns)?
@@ -65,29 +67,29 @@ impl Context {
             value: Some(value.to_vec()),
             ..PendingWrite::DELETED
         };
-        self.overlay
+        self.write_set
             .as_mut()
-            .ok_or(CommandError::Lock)?
-            .insert(&place, key, write);
-        self.check_overlay()
+            .ok_or(CommandError::NeedsTransaction)?
+            .insert(&scoped, key, write);
+        self.check_write_set()
     }
 
     pub(super) fn delete_row(&mut self, key: &[u8]) -> CommandResult {
-        let Some(place) = self.rows_place()? else {
+        let Some(scoped) = self.subkey_namespace()? else {
             return Ok(());
         };
-        self.overlay
+        self.write_set
             .as_mut()
-            .ok_or(CommandError::Lock)?
-            .insert(&place, key, PendingWrite::DELETED);
+            .ok_or(CommandError::NeedsTransaction)?
+            .insert(&scoped, key, PendingWrite::DELETED);
         Ok(())
     }
 
     pub(super) fn delete_rows(&mut self, start: Vec<u8>, end: Vec<u8>) -> CommandResult {
-        let Some(place) = self.rows_place()? else {
+        let Some(scoped) = self.subkey_namespace()? else {
             return Ok(());
         };
-        self.delete_range(&place, start, Some(end))
+        self.delete_range(&scoped, start, Some(end))
     }
 
     pub(super) fn walk_rows(
@@ -106,19 +108,19 @@ impl Context {
             reverse,
             keys_only,
         };
-        let place = self.rows_place()?;
-        let steps = match (&self.snapshot, &place) {
-            (Some(frozen), _) => {
-                let scan = frozen.scan(options(bounds))?;
+        let scoped = self.subkey_namespace()?;
+        let steps = match (&self.snapshot, &scoped) {
+            (Some(snapshot), _) => {
+                let scan = snapshot.scan(options(bounds))?;
                 scan.map(|scan| RangeIter::of_own(Vec::new(), reverse, keys_only).with(scan))
             }
-            (None, Some(place)) => {
-                let overlay = self.overlay.as_ref();
-                let own = overlay.map_or_else(Vec::new, |o| o.within(place.id(), &bounds, 0));
+            (None, Some(scoped)) => {
+                let write_set = self.write_set.as_ref();
+                let own = write_set.map_or_else(Vec::new, |o| o.within(scoped.id(), &bounds, 0));
                 let steps = RangeIter::of_own(own, reverse, keys_only);
-                Some(match overlay.is_some_and(|o| o.is_emptied(place.id())) {
+                Some(match write_set.is_some_and(|o| o.is_emptied(scoped.id())) {
                     true => steps,
-                    false => steps.with(self.service().scan_rows(place, options(bounds))?),
+                    false => steps.with(self.service().scan_rows(scoped, options(bounds))?),
                 })
             }
             (None, None) => None,
@@ -126,12 +128,12 @@ impl Context {
         let Some(mut steps) = steps else {
             return Ok(());
         };
-        let id = place.map_or(0, |place| place.id());
+        let id = scoped.map_or(0, |scoped| scoped.id());
         while let Some(row) = steps.next()? {
             let is_stored = row.version != 0;
             if is_stored
                 && self
-                    .overlay
+                    .write_set
                     .as_ref()
                     .is_some_and(|o| o.is_range_deleted(id, row.key))
             {

@@ -137,7 +137,7 @@ impl SortedSet {
     pub(crate) fn len(&self) -> u64 {
         match &self.0.rows {
             Rows::Inline(table) => table.len() as u64,
-            Rows::External(apart) => apart.count,
+            Rows::External(external) => external.count,
         }
     }
 
@@ -189,8 +189,8 @@ impl SortedSet {
                 table.remove(at);
             }
             let number = ordered(number_of(score));
-            let place = |(key, value): (&[u8], &[u8])| (value, key) < (&number[..], member);
-            let at = table.iter().take_while(|row| place(*row)).count();
+            let is_before = |(key, value): (&[u8], &[u8])| (value, key) < (&number[..], member);
+            let at = table.iter().take_while(|row| is_before(*row)).count();
             table.insert(at, member, &number);
             if let Some(table) = self.0.externalize_if_large(s)? {
                 for (member, score) in table.iter() {

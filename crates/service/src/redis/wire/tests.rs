@@ -35,11 +35,11 @@ pub(crate) fn core() -> Core {
 }
 
 pub(crate) fn call(commands: &[&[&str]]) -> CommandRequest {
-    let mut program = CommandList::default();
+    let mut list = CommandList::default();
     for words in commands {
-        program.add(words).unwrap();
+        list.add(words).unwrap();
     }
-    CommandRequest::of(program)
+    CommandRequest::of(list)
 }
 
 async fn replies(service: &Service, call: CommandRequest) -> String {
@@ -65,7 +65,7 @@ async fn commands_run_alone_and_as_a_transaction() {
     let mut old = call(&[&["set", "n", "9"]]);
     old.form = Form::Transaction;
     old.watched.push(Watched {
-        ns: service.default_place(),
+        ns: service.default_namespace(),
         key: b"n".to_vec(),
         version: None,
         touched: false,
@@ -92,7 +92,7 @@ async fn a_request_round_trips_in_both_versions() {
     // A placeholder for a command that the front end runs.
     sent.commands.push(u16::MAX, ArgBuffer::default().args());
     sent.watched.push(Watched {
-        ns: core.serve(caller.clone()).default_place(),
+        ns: core.serve(caller.clone()).default_namespace(),
         key: b"w".to_vec(),
         version: Some(SeqNo(7)),
         touched: false,
@@ -133,7 +133,7 @@ async fn a_request_round_trips_in_both_versions() {
     // The watched key's namespace no longer exists.
     sent.watched[0].ns = core
         .serve(Caller::UNRESTRICTED)
-        .place_or_create("db4")
+        .namespace_or_create("db4")
         .unwrap();
     let bytes = encode_request(&caller, &sent, Delivery::default());
     core.engine().drop_namespace("db4").unwrap();

@@ -22,7 +22,7 @@ struct Trim {
     keep: Keep,
     is_approximate: bool,
     /// `LIMIT`: maximum entries to remove. `None` selects Redis's default.
-    most: Option<u64>,
+    max: Option<u64>,
 }
 
 impl Trim {
@@ -45,7 +45,7 @@ impl Trim {
             false => Keep::From(Id::parse(args.get(at), 0)?),
         };
         at += 1;
-        let mut most = None;
+        let mut max = None;
         if args.get(at).eq_ignore_ascii_case(b"limit") && at + 1 < args.len() {
             if !is_approximate {
                 return Err(command_error(
@@ -55,14 +55,14 @@ impl Trim {
             let limit = int(args.get(at + 1))?;
             let limit = u64::try_from(limit)
                 .map_err(|_| command_error("ERR The LIMIT argument must be >= 0."))?;
-            most = Some(if limit == 0 { u64::MAX } else { limit });
+            max = Some(if limit == 0 { u64::MAX } else { limit });
             at += 2;
         }
         Ok((
             Self {
                 keep,
                 is_approximate,
-                most,
+                max,
             },
             at,
         ))
@@ -72,24 +72,24 @@ impl Trim {
     /// nodes of entries.
     fn run(self, s: &mut Context, stream: &mut Stream) -> Result<u64, CommandError> {
         let node = s.service().encodings().stream_node().max(1);
-        let most = match self.is_approximate {
-            true => self.most.unwrap_or(node.saturating_mul(100)),
+        let max = match self.is_approximate {
+            true => self.max.unwrap_or(node.saturating_mul(100)),
             false => u64::MAX,
         };
         let mut excess = match self.keep {
             Keep::Entries(len) => stream.len.saturating_sub(len),
             Keep::From(least) => {
                 let mut count = 0;
-                stream.each(s, Id::ZERO, Id::MAX, false, most, |id, _| {
+                stream.each(s, Id::ZERO, Id::MAX, false, max, |id, _| {
                     count += u64::from(id < least);
-                    Ok(id < least && count < most)
+                    Ok(id < least && count < max)
                 })?;
                 count
             }
         };
         if self.is_approximate {
             let gone = stream.added.saturating_sub(stream.len);
-            excess = (gone.saturating_add(excess.min(most)) / node * node).saturating_sub(gone);
+            excess = (gone.saturating_add(excess.min(max)) / node * node).saturating_sub(gone);
         }
         stream.cut(s, excess)?;
         Ok(excess)
@@ -243,18 +243,18 @@ fn range(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
         (6, b"count") => int(args.get(5))?,
         _ => return Err(SYNTAX),
     };
-    let most = if count < 0 {
+    let max = if count < 0 {
         if args.len() == 4 { u64::MAX } else { 0 }
     } else {
         count as u64
     };
     let stream = Stream::view(s, args.get(1))?;
-    if stream.is_some() && most == 0 {
+    if stream.is_some() && max == 0 {
         s.out.null_array();
         return Ok(());
     }
     match stream {
-        Some(stream) => stream.write_range(s, ids, reverse, most, true)?,
+        Some(stream) => stream.write_range(s, ids, reverse, max, true)?,
         None => s.out.array(0),
     }
     Ok(())

@@ -218,22 +218,22 @@ impl Stream {
         })
     }
 
-    /// Up to `most` pending IDs of a consumer, starting at `from`.
+    /// Up to `max` pending IDs of a consumer, starting at `from`.
     pub(crate) fn own_pending(
         &self,
         s: &mut Context,
         (group, consumer): (&[u8], &[u8]),
         from: Id,
-        most: u64,
+        max: u64,
     ) -> Result<Vec<Id>, CommandError> {
         let start = rows_of(b'q', &[group, consumer]);
         let (_, end) = all_of(&start);
         let first = std::ops::Bound::Included(own_row(group, consumer, from));
         let (mut found, memory) = (Vec::new(), s.memory());
-        self.rows.walk(s, (first, end), false, most, |row, _| {
+        self.rows.walk(s, (first, end), false, max, |row, _| {
             memory.add(size_of::<Id>())?;
             found.push(Id::read(&row[start.len()..]));
-            Ok((found.len() as u64) < most)
+            Ok((found.len() as u64) < max)
         })?;
         Ok(found)
     }

@@ -63,7 +63,7 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
     }
     let stream = view(s, args.get(2))?;
     let groups = stream.groups(s)?;
-    let Some(most) = full else {
+    let Some(max) = full else {
         s.out.map(10);
         write_head(s, &stream);
         s.out.bulk(b"groups");
@@ -81,22 +81,17 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.map(9);
     write_head(s, &stream);
     s.out.bulk(b"entries");
-    stream.write_range(s, (Id::ZERO, Id::MAX), false, most, false)?;
+    stream.write_range(s, (Id::ZERO, Id::MAX), false, max, false)?;
     s.out.bulk(b"groups");
     s.out.array(groups.len());
     for group in &groups {
-        write_group_in_full(s, &stream, group, most)?;
+        write_group_in_full(s, &stream, group, max)?;
         s.charge_replies()?;
     }
     Ok(())
 }
 
-fn write_group_in_full(
-    s: &mut Context,
-    stream: &Stream,
-    group: &Group,
-    most: u64,
-) -> CommandResult {
+fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64) -> CommandResult {
     let (mut pending, memory) = (Vec::new(), s.memory());
     stream.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |id, one| {
         memory.add_element(one.consumer.len())?;
@@ -115,7 +110,7 @@ fn write_group_in_full(
     s.out.bulk(b"pel-count");
     s.out.count(pending.len());
     s.out.bulk(b"pending");
-    let shown = usize::try_from(most)
+    let shown = usize::try_from(max)
         .unwrap_or(usize::MAX)
         .min(pending.len());
     s.out.array(shown);
@@ -146,7 +141,7 @@ fn write_group_in_full(
         s.out.bulk(b"pel-count");
         s.out.count(own.len());
         s.out.bulk(b"pending");
-        let shown = usize::try_from(most).unwrap_or(usize::MAX).min(own.len());
+        let shown = usize::try_from(max).unwrap_or(usize::MAX).min(own.len());
         s.out.array(shown);
         for (id, one) in own.into_iter().take(shown) {
             s.out.array(3);
