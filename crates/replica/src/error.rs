@@ -25,6 +25,9 @@ pub enum Error {
     Unknown(String),
     /// Too many requests are pending. Nothing was written. Retry later.
     Overloaded,
+    /// The leader did not propose a forwarded write, because a transaction has priority on its keys.
+    /// [`Replicator::propose`](crate::Replicator::propose) retries, and never returns this error.
+    Delayed,
     /// Too many nodes have full disks. Nothing was written. Deletes are still accepted and free space.
     DiskFull,
     /// Another node sent an invalid response.
@@ -49,6 +52,9 @@ impl fmt::Display for Error {
             Self::NoQuorum => f.write_str("no quorum responded in time; nothing was written"),
             Self::Unknown(detail) => write!(f, "the outcome of the write is unknown: {detail}"),
             Self::Overloaded => f.write_str("too many requests in flight; nothing was written"),
+            Self::Delayed => {
+                f.write_str("a transaction has priority on the keys; nothing was written")
+            }
             Self::DiskFull => f.write_str(
                 "the disks of too many nodes are full: puts are refused until space is freed; \
                  deletes are still accepted",

@@ -65,7 +65,7 @@ use crate::message::{Refusal, Response};
 use crate::node::disk_space::DiskSpace;
 use crate::node::reads::PendingRead;
 use crate::node::stall_detector::StallDetector;
-use crate::node::writes::{Proposed, Writes};
+use crate::node::writes::{Source, Writes};
 use crate::raft::config::{Types, log_id, membership};
 use crate::raft::machine::RaftMachine;
 use crate::raft::rt::LocalInstant;
@@ -390,11 +390,6 @@ impl Node {
         }
     }
 
-    /// Queues writes and waits for their outcomes.
-    async fn submit(&self, writes: Vec<Write>, is_forwarded: bool) -> Proposed {
-        self.inner.submit(writes, is_forwarded).await
-    }
-
     /// Retries `attempt` until it succeeds, fails permanently or times out. Never retries after an error that leaves
     /// the outcome of a write unknown. Returns `late` if the timeout interrupts an attempt.
     async fn retry<T, F: Future<Output = Result<T>>>(
@@ -568,9 +563,16 @@ impl Inner {
 impl Replicator for Node {
     fn propose(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
         Box::pin(async move {
-            let attempt = || self.submit(vec![write.clone()], false);
-            let late = Error::Unknown("timed out".into());
-            let (id, outcomes) = self.retry(attempt, late).await?;
+            let mut source = Source::Local;
+            let (id, outcomes) = loop {
+                let attempt = || self.inner.submit(vec![write.clone()], source);
+                let late = Error::Unknown("timed out".into());
+                match self.retry(attempt, late).await {
+                    // The leader is alive, so the time limit starts over.
+                    Err(Error::Delayed) => source = Source::Delayed,
+                    outcome => break outcome?,
+                }
+            };
             let outcome = outcomes.into_iter().next();
             let outcome = outcome.ok_or(Error::Protocol("the write returned no outcome".into()))?;
             Ok(Written { id, outcome })

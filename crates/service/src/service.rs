@@ -208,6 +208,17 @@ impl Core {
         self.inner.store.node().is_some()
     }
 
+    /// Corrects the error of a read from a closed database. Unless the server is shutting down, the store is replacing
+    /// its database, and the client may retry.
+    pub(crate) fn explain_closed(&self, error: Error) -> Error {
+        match error.code {
+            Code::ShuttingDown if !self.is_draining() => {
+                self.inner.store.closed_error().unwrap_or(error)
+            }
+            _ => error,
+        }
+    }
+
     /// The authentication state.
     #[inline]
     pub fn access(&self) -> &Access {

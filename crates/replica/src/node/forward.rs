@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
 use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
-use crate::node::{Inner, Leader, Node};
+use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, Node};
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 
 /// Handler for calls from other nodes. Returns `None` if the outcome is unknown.
@@ -25,6 +26,10 @@ pub type WriteGate = Arc<dyn Fn(&[Write]) -> Option<BoxFuture<'static, ()>> + Se
 const VERSION: u16 = 2;
 /// How long calls to a leader are suspended after one failed to reach it.
 const FORWARD_BACKOFF: Duration = Duration::from_secs(1);
+/// How long the gate holds a request with several writes, of which perhaps only one must wait.
+const MAX_SHARED_DELAY: Duration = Duration::from_millis(50);
+/// The timeout of a slow call while the leader stays the same.
+const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(240);
 /// Maximum number of queued broadcasts per peer, and the timeout for each.
 const BROADCAST_QUEUE_LEN: usize = 1 << 10;
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,18 +52,25 @@ impl Node {
 
     /// Forwards a call to the leader. Returns `None` if it was not executed because it was undeliverable or refused.
     ///
+    /// A call that `may_be_slow` outlasts the request timeout, unless this node loses sight of that leader.
+    ///
     /// # Errors
     /// The outcome of the call is unknown.
-    pub async fn forward(&self, call: Bytes) -> Result<Option<Bytes>> {
+    pub async fn forward(&self, call: Bytes, may_be_slow: bool) -> Result<Option<Bytes>> {
         let Some(leader) = self.inner.forward_target() else {
             return Ok(None);
         };
         let request = Request::Forward(call).encode().into();
-        let (transport, limit) = (
-            &self.inner.world.transport,
-            self.inner.options.request_timeout,
-        );
-        let answer = match transport.call(&leader, Class::Call, request, limit).await {
+        let (transport, limit) = (&self.inner.world.transport, self.request_timeout());
+        let answer = match may_be_slow {
+            false => transport.call(&leader, Class::Call, request, limit).await,
+            true => tokio::select! {
+                biased;
+                answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
+                () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
+            },
+        };
+        let answer = match answer {
             Ok(answer) => answer,
             Err(TransportError::Unreachable(_)) => {
                 // Pre-release builds negotiate the same protocol version but do not support calls.
@@ -115,14 +127,25 @@ impl Node {
 
 impl Inner {
     /// Waits until the gate admits forwarded writes. Refuses them well before their sender times out, so that it knows
-    /// their outcome.
+    /// their outcome. It then sends each write again by itself.
     pub(super) async fn pass_write_gate(&self, writes: &[Write]) -> Result<()> {
         let gate = self.write_gate.lock().clone();
         let Some(admitted) = gate.and_then(|gate| gate(writes)) else {
             return Ok(());
         };
-        let waited = tokio::time::timeout(self.options.request_timeout / 2, admitted);
-        waited.await.map_err(|_| Error::Overloaded)
+        let limit = match writes {
+            [_] => self.options.request_timeout / 2,
+            _ => MAX_SHARED_DELAY,
+        };
+        timeout(limit, admitted).await.map_err(|_| Error::Delayed)
+    }
+
+    /// Resolves when `delay` has passed and `leader` is not known to lead.
+    async fn leader_lost_after(&self, leader: &Peer, delay: Duration) {
+        sleep(delay).await;
+        while matches!(self.leader(), Leader::Other(peer) if peer.id == leader.id) {
+            sleep(MAINTENANCE_INTERVAL).await;
+        }
     }
 
     async fn send_broadcasts(self: Arc<Self>, mut receiver: mpsc::Receiver<(Peer, Bytes)>) {

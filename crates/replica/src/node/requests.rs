@@ -18,6 +18,7 @@ use crate::message::{
 };
 use crate::node::Inner;
 use crate::node::reads::PendingRead;
+use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
 use crate::raft::errors::{raft_vote_request, refusal, vote_answer};
 use crate::raft::machine::raft_snapshot;
@@ -69,7 +70,7 @@ impl Inner {
                 if let Err(error) = self.pass_write_gate(&writes).await {
                     return Response::Refused(refusal(error));
                 }
-                match self.submit(writes, true).await {
+                match self.submit(writes, Source::Forwarded).await {
                     Ok((id, outcomes)) => Response::Propose(id, outcomes),
                     Err(error) => Response::Refused(refusal(error)),
                 }

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
+use crate::node::writes::Source;
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, TIME_STEP};
 use crate::time::ClockSample;
 use crate::transport::{Class, Peer};
@@ -204,7 +205,7 @@ impl Inner {
             return index;
         }
         let time_limit = self.options.timing.election_max;
-        match timeout(time_limit, self.submit(Vec::new(), true)).await {
+        match timeout(time_limit, self.submit(Vec::new(), Source::Forwarded)).await {
             Ok(Ok((id, _))) => index.max(id.index),
             // A leader that cannot write still serves reads. Spare later reads the same wait.
             _ => {

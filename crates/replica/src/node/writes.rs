@@ -1,4 +1,4 @@
-//! The write queue. The leader batches queued writes into entries (see [`gather`](crate::batching)), and a follower
+//! The write queue. The leader batches queued writes into entries (see [`batching`](crate::batching)), and a follower
 //! forwards them to the leader.
 
 use std::sync::Arc;
@@ -34,12 +34,23 @@ const INLINE_BYTES: usize = 256 << 10;
 pub(super) type Proposed = Result<(LogId, Vec<Outcome>)>;
 type Called = BoxFuture<'static, std::result::Result<Bytes, TransportError>>;
 
+/// Where queued writes come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// A client of this node.
+    Local,
+    /// Likewise, after the leader's write gate has refused them. They are forwarded in a request of their own, so that
+    /// writes of other keys do not wait with them.
+    Delayed,
+    /// Another node. They are not forwarded again.
+    Forwarded,
+}
+
 /// A group of writes that must go into the same entry.
 pub(super) struct PendingWrite {
     writes: Vec<Write>,
     bytes: usize,
-    /// Whether another node forwarded the writes. They are not forwarded again.
-    is_forwarded: bool,
+    source: Source,
     pub(super) answer: oneshot::Sender<Proposed>,
 }
 
@@ -90,7 +101,7 @@ impl Writes {
         self.queue.push(PendingWrite {
             writes: Vec::new(),
             bytes: 0,
-            is_forwarded: true,
+            source: Source::Forwarded,
             answer,
         });
     }
@@ -108,7 +119,7 @@ impl Writes {
 
 impl Inner {
     /// Queues writes and waits for their outcomes.
-    pub(super) async fn submit(&self, mut writes: Vec<Write>, is_forwarded: bool) -> Proposed {
+    pub(super) async fn submit(&self, mut writes: Vec<Write>, source: Source) -> Proposed {
         if planted::is(Bug::WallMoments) {
             let wall_ms = self.time.wall_ms();
             writes = writes
@@ -131,7 +142,7 @@ impl Inner {
         self.writes.queue.push(PendingWrite {
             writes,
             bytes,
-            is_forwarded,
+            source,
             answer,
         });
         if self.is_closed.load(Ordering::Acquire) {
@@ -372,7 +383,7 @@ impl Inner {
     fn forward_writes(self: &Arc<Self>, leader: &Peer, pending: Vec<PendingWrite>) {
         let (own, forwarded): (Vec<_>, Vec<_>) = pending
             .into_iter()
-            .partition(|pending| !pending.is_forwarded);
+            .partition(|pending| pending.source != Source::Forwarded);
         for pending in forwarded {
             let outcome = Error::NotLeader {
                 leader: Some(leader.id),
@@ -479,7 +490,10 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 }
             }
             Leader::Other(peer) => {
-                let pending = inner.take_writes();
+                let mut pending = inner.take_writes();
+                for delayed in pending.extract_if(.., |pending| pending.source == Source::Delayed) {
+                    inner.forward_writes(&peer, vec![delayed]);
+                }
                 // The leader accepts or rejects a request as a whole. When space is low, send deletes separately,
                 // because they must not be rejected for a full disk.
                 let (alone, others) = pending

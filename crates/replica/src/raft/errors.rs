@@ -9,6 +9,10 @@ use crate::error::Error;
 use crate::message::{Refusal, Response, VoteRequest, VoteResponse};
 use crate::raft::config::{Types, log_id, raft_log_id, raft_vote, vote};
 
+/// The text of the [`Refusal::Failed`] that stands for [`Error::Delayed`]. Older builds retry such a refusal too, until
+/// their request times out. **Sent between nodes: never change it.**
+const DELAYED: &str = "delayed";
+
 /// Converts a redirect to the leader.
 pub(crate) fn not_leader(forward: &ForwardToLeader<Types>) -> Error {
     Error::NotLeader {
@@ -46,6 +50,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::Unknown(detail) => Error::Unknown(detail),
         Refusal::Overloaded => Error::Overloaded,
         Refusal::Malformed(detail) => Error::Protocol(detail),
+        Refusal::Failed(detail) if detail == DELAYED => Error::Delayed,
         // The failed node wrote nothing, and another node will become leader.
         Refusal::Failed(_) => Error::NotLeader { leader: None },
     }
@@ -59,6 +64,7 @@ pub(crate) fn refusal(error: Error) -> Refusal {
         Error::Unknown(detail) => Refusal::Unknown(detail),
         // Older builds know no disk-full refusal, so ask them to retry. The leader announces full disks separately.
         Error::Overloaded | Error::DiskFull => Refusal::Overloaded,
+        Error::Delayed => Refusal::Failed(DELAYED.into()),
         Error::InvalidArgument(detail) => Refusal::Malformed(detail),
         error => Refusal::Failed(error.to_string()),
     }

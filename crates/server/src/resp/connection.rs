@@ -466,8 +466,10 @@ impl Socket {
     /// Writes all replies; messages that arrived meanwhile follow.
     async fn write(&mut self, session: &mut Session) -> io::Result<()> {
         let may_read_ahead = !session.is_unauthenticated();
+        session.hold_replies();
         self.write_bytes(&session.out.bytes, may_read_ahead).await?;
         session.out.bytes.clear();
+        session.release_replies();
         self.send_messages(session).await
     }
 

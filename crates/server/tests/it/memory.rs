@@ -6,7 +6,7 @@ use checks::{ELEMENTS, element, fill};
 use firn_engine::Durability;
 
 use crate::resp_client::{Reply, Resp, ok};
-use crate::support::Running;
+use crate::support::{Running, until};
 
 async fn start() -> (Running, Resp) {
     let server = Running::start_with(|config| {
@@ -70,6 +70,52 @@ async fn what_cannot_stream_is_refused_by_name() {
     let reply = server.send("POST", "/v1/command", &[], body).await;
     reply.problem(400, "invalid_argument");
     assert_eq!(server.service.budget().used_bytes(), 0);
+    server.stop().await;
+}
+
+/// Starts a server whose budget has room for one reply of the value under `large`, and for one more as the overdraft.
+async fn start_with_large_value() -> (Running, Resp) {
+    let server = Running::start_with(|config| {
+        config.limits.value_bytes = 24 << 20;
+        config.limits.body_bytes = 24 << 20;
+        config.limits.inflight_bytes = 32 << 20;
+    });
+    let server = server.await;
+    let client = Resp::connect(server.resp.unwrap()).await;
+    server
+        .service
+        .engine()
+        .put(b"large", &vec![b'x'; 20_000_001])
+        .unwrap();
+    (server, client)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_that_clients_do_not_read_count_against_the_budget() {
+    let (server, mut client) = start_with_large_value().await;
+    let used = || server.service.budget().used_bytes();
+    let mut stalled = Vec::new();
+    for bytes in [16 << 20, 22 << 20] {
+        let mut reader = Resp::connect(server.resp.unwrap()).await;
+        reader.send(b"GET large\r\n").await;
+        until("the reply is counted", async || used() > bytes).await;
+        stalled.push(reader);
+    }
+    for line in ["GET large", "GETEX large PERSIST"] {
+        assert!(
+            client
+                .line(line)
+                .await
+                .error()
+                .contains("limits.inflight_bytes")
+        );
+    }
+    assert!(client.line("SET small v").await == ok());
+    for mut reader in stalled {
+        assert_eq!(reader.reply().await.text().len(), 20_000_001);
+    }
+    until("the replies are released", async || used() == 0).await;
+    assert_eq!(client.line("GET large").await.text().len(), 20_000_001);
     server.stop().await;
 }
 

@@ -632,9 +632,15 @@ impl Context {
         let savepoint = self.savepoint();
         self.depth += 1;
         self.meter.begin_command();
-        let done = run(self, args);
-        self.meter.end_command();
+        let reply_at = self.out.bytes.len();
+        let mut done = run(self, args);
         self.depth -= 1;
+        // A script consumes the replies of its commands, and a transaction counts its own.
+        let is_large = self.depth == 0 && self.out.bytes.len() > reply_at + UNCOUNTED_BYTES;
+        if is_large && done.is_ok() {
+            done = self.charge_finished_reply();
+        }
+        self.meter.end_command(is_large && done.is_ok());
         match done {
             Ok(()) => self.release(savepoint),
             Err(_) => self.rollback(savepoint),

@@ -258,8 +258,10 @@ impl Service {
     ) -> Result<Option<Bytes>, Error> {
         loop {
             let leader = node.status().leader;
-            let mut call =
-                node.forward(wire::encode_request(self.caller(), request, tries.delivery).into());
+            // A script can run more than once, and wait for others, so no timeout fits it.
+            let may_be_slow = request.commands.scripts().next().is_some();
+            let message = wire::encode_request(self.caller(), request, tries.delivery);
+            let mut call = node.forward(message.into(), may_be_slow);
             let called = match tries.delivery.id.filter(|_| request.may_wait()) {
                 None => call.await,
                 Some(id) => tokio::select! {
@@ -267,7 +269,7 @@ impl Service {
                     called = &mut call => called,
                     // If the message is lost, the leader ends the wait by itself.
                     () = tries.unblock.wait() => {
-                        let unblock = node.forward(wire::encode_unblock(id).into());
+                        let unblock = node.forward(wire::encode_unblock(id).into(), false);
                         tokio::join!(biased; call, unblock).0
                     }
                 },

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -64,6 +65,8 @@ pub(super) struct CommandJob {
     pub(super) dedup: Option<(Delivery, ScopedNamespace)>,
     /// The monotonic time after which the job no longer starts, because its sender will soon time out.
     pub(super) start_by: Option<Duration>,
+    /// Set by whichever comes first: the job's first run, or its caller withdrawing it at `start_by`.
+    pub(super) is_claimed: Option<Arc<AtomicBool>>,
     /// Whether the job gives up after a conflict if it can be forwarded to a leader instead.
     pub(super) prefers_leader: bool,
     /// Set if a script needs more time than a job with latches may take.
@@ -95,6 +98,7 @@ impl CommandJob {
             run: Run::default(),
             dedup: None,
             start_by: None,
+            is_claimed: None,
             prefers_leader: false,
             is_too_slow: false,
             permit: None,
@@ -393,7 +397,9 @@ impl Job for CommandJob {
                 ..Run::default()
             };
             self.context.discard_results();
-            if self.must_return(txn, clock) {
+            let claim = self.is_claimed.take();
+            let is_withdrawn = claim.is_some_and(|claim| claim.swap(true, Ordering::AcqRel));
+            if is_withdrawn || self.must_return(txn, clock) {
                 return Step::Return;
             }
             if needs_pool && !txn.may_block {

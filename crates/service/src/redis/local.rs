@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -33,6 +34,14 @@ pub(super) struct Origin {
 }
 
 type Returned = (Box<CommandJob>, Option<Receipt>);
+
+/// Resolves if a job still waits for its latches after `wait`. It then never runs.
+async fn withdraw_after(wait: Duration, is_claimed: &AtomicBool) {
+    sleep(wait).await;
+    if is_claimed.swap(true, Ordering::AcqRel) {
+        pending::<()>().await;
+    }
+}
 
 impl Service {
     /// Runs a request here, even if another node is the leader.
@@ -70,17 +79,27 @@ impl Service {
         let latches = self
             .executor()
             .latches_of(request.commands.keys().chain(watched));
-        let (mut job, mut receipt) = match request.blocking.filter(|_| request.may_wait()) {
-            Some(blocking) => {
-                let limit = blocking.limit.min(origin.max_wait.unwrap_or(Duration::MAX));
-                Box::pin(self.wait_for_data(job, latches, options, limit, unblock)).await?
-            }
-            None => {
-                self.executor()
+        let deadline = origin
+            .max_wait
+            .map(|wait| (wait, Arc::clone(job.is_claimed.insert(Arc::default()))));
+        let returned = async {
+            let Some(blocking) = request.blocking.filter(|_| request.may_wait()) else {
+                return self
+                    .executor()
                     .start(job, latches, options)
                     .finished()
-                    .await?
-            }
+                    .await;
+            };
+            let limit = blocking.limit.min(origin.max_wait.unwrap_or(Duration::MAX));
+            Box::pin(self.wait_for_data(job, latches, options, limit, unblock)).await
+        };
+        let (mut job, mut receipt) = match deadline {
+            None => returned.await?,
+            Some((wait, is_claimed)) => tokio::select! {
+                biased;
+                returned = returned => returned?,
+                () = withdraw_after(wait, &is_claimed) => return Ok(None),
+            },
         };
         if job.is_too_slow {
             (job, receipt) = Box::pin(self.run_slow_script(job, options)).await?;

@@ -81,9 +81,11 @@ impl Meter {
     /// Called after every command, whatever its result. A script has no intermediate results of its own, so the end of
     /// one of its commands releases nothing that is still in use.
     #[inline]
-    pub(crate) fn end_command(&mut self) {
+    pub(crate) fn end_command(&mut self, keeps_reply: bool) {
         self.release(Usage::Intermediate);
-        self.release(Usage::Replies);
+        if !keeps_reply {
+            self.release(Usage::Replies);
+        }
     }
 
     pub(crate) fn account(&self, budget: &Budget) -> &Account {

@@ -1,11 +1,12 @@
 //! Point reads, writes and deletes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_engine::key::SeqNo;
 use firn_engine::{Condition as EngineCondition, Db, Entry, Namespace};
-use firn_replica::{Error as ReplicaError, ReadLevel};
 
 use crate::access::Right;
 use crate::error::{Error, Result};
@@ -14,10 +15,6 @@ use crate::limits;
 use crate::redis::types::type_name;
 use crate::service::{Consistency, Core, Service};
 use crate::store::batch::{Batch, OPERATION_BYTES};
-use crate::store::{Node, read_error};
-
-/// Attempts of a lease read before it falls back to a linearizable read.
-const MAX_LEASE_ATTEMPTS: usize = 2;
 
 /// A precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,18 +74,8 @@ impl Service {
     ) -> Result<Option<Entry>> {
         limits::key(self.limits(), &key)?;
         self.scope_of(namespace)?.need(Right::Read, &key)?;
-        if let Some(node) = self.inner.store.node() {
-            let work = move |core: &Core, db: &Db, ns: &Namespace| core.timed_get(db, ns, &key);
-            return self
-                .read_replicated(&**node, consistency, namespace, true, work)
-                .await;
-        }
-        let namespace = self.inner.store.namespace(namespace)?;
-        if self.reads_are_cheap() {
-            return self.timed_get(&self.engine(), &namespace, &key);
-        }
-        let core = Core::clone(self);
-        self.blocking(move || core.timed_get(&core.engine(), &namespace, &key))
+        let work = move |core: &Core, db: &Db, ns: &Namespace| core.timed_get(db, ns, &key);
+        self.read_consistently(namespace, consistency, true, work)
             .await
     }
 
@@ -110,26 +97,23 @@ impl Service {
                 limits::key(self.limits(), key).and_then(|()| scope.need(Right::Read, key));
             allowed.map_err(|e| e.at(index))?;
         }
-        if let Some(node) = self.inner.store.node() {
-            let work = move |core: &Core, db: &Db, ns: &Namespace| {
-                core.multi_get_now(db, ns, keys.clone())
-            };
-            return self
-                .read_replicated(&**node, consistency, namespace, false, work)
-                .await;
-        }
-        let (core, scoped) = (Core::clone(self), self.scoped_namespace(namespace)?);
-        self.blocking(move || core.multi_get_now(&core.engine(), &scoped.namespace, keys))
-            .await
+        let keys = Arc::new(keys);
+        let read = Arc::clone(&keys);
+        let work = move |core: &Core, db: &Db, ns: &Namespace| core.multi_get_now(db, ns, &read);
+        let entries = self
+            .read_consistently(namespace, consistency, false, work)
+            .await?;
+        Ok(Arc::unwrap_or_clone(keys)
+            .into_iter()
+            .zip(entries)
+            .collect())
     }
 
-    /// Runs `work` after a read barrier, and retries if the lease expired in the meantime. `inline` marks a point read,
-    /// which seldom waits for the disk.
-    async fn read_replicated<T, F>(
+    /// Runs `work` on a state that is new enough. `inline` marks a point read, which seldom waits for the disk.
+    async fn read_consistently<T, F>(
         &self,
-        node: &dyn Node,
-        consistency: Consistency,
         namespace: &str,
+        consistency: Consistency,
         inline: bool,
         work: F,
     ) -> Result<T>
@@ -137,36 +121,24 @@ impl Service {
         T: Send + 'static,
         F: Fn(&Core, &Db, &Namespace) -> Result<T> + Clone + Send + 'static,
     {
-        let mut level = consistency.level();
-        for tries in 0.. {
-            if tries == MAX_LEASE_ATTEMPTS {
-                level = ReadLevel::Linearizable;
-            }
-            let point = node.read_barrier(level).await?;
-            let namespace = point.db.namespace(namespace).map_err(read_error)?;
+        let (store, mut attempt) = (&self.inner.store, 0);
+        loop {
+            let point = store.begin_read(namespace, consistency, attempt).await?;
             // Check the read cost after the barrier. Many requests resume together, and if the first ones find the disk
             // slow, the others must move to the blocking pool.
             let value = if inline && self.reads_are_cheap() {
-                work(self, &point.db, &namespace)
+                work(self, &point.db, &point.namespace)
             } else {
-                let (core, db, work) = (Core::clone(self), point.db.clone(), work.clone());
+                let (core, db) = (Core::clone(self), Db::clone(&point.db));
+                let (namespace, work) = (point.namespace.clone(), work.clone());
                 self.blocking(move || work(&core, &db, &namespace)).await
             };
-            let value = value.map_err(|error| match error.code {
-                // A snapshot replaced the database during the read. The server is not shutting down.
-                Code::ShuttingDown if !self.is_draining() => {
-                    read_error(firn_engine::Error::Closed("replaced"))
-                }
-                _ => error,
-            })?;
-            match node.confirm_lease(&point).await {
-                Ok(()) => return Ok(value),
-                Err(ReplicaError::NotLeader { .. } | ReplicaError::NoQuorum)
-                    if tries < MAX_LEASE_ATTEMPTS => {}
-                Err(error) => return Err(error.into()),
+            let value = value.map_err(|error| self.explain_closed(error))?;
+            if store.confirm_read(&point).await? {
+                return Ok(value);
             }
+            attempt += 1;
         }
-        Err(Error::new(Code::Internal, "the read did not complete"))
     }
 
     /// Writes or deletes a key. Deleting a key that does not exist succeeds.
@@ -245,13 +217,13 @@ impl Core {
         &self,
         db: &Db,
         namespace: &Namespace,
-        keys: Vec<Vec<u8>>,
-    ) -> Result<Vec<(Vec<u8>, Option<Entry>)>> {
+        keys: &[Vec<u8>],
+    ) -> Result<Vec<Option<Entry>>> {
         let snapshot = db.snapshot();
         let (max, mut bytes) = (self.limits().body_bytes, 0);
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
-            let entry = snapshot.get_entry(namespace, &key)?;
+            let entry = snapshot.get_entry(namespace, key)?;
             need_string(entry.as_ref()).map_err(|e| e.at(found.len()))?;
             bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;
             let within = limits::within(Code::LimitExceeded, "limits.body_bytes", max, bytes);
@@ -262,7 +234,7 @@ impl Core {
                 ),
                 ..e
             })?;
-            found.push((key, entry));
+            found.push(entry);
         }
         Ok(found)
     }

@@ -26,7 +26,7 @@ use crate::range::Range;
 use crate::redis::types::type_name;
 use crate::request::permit::Permit;
 use crate::service::{Consistency, Core, Service};
-use crate::store::{is_system, read_error};
+use crate::store::is_system;
 
 /// The parameters of a watch.
 #[derive(Clone, Debug, Default)]
@@ -362,10 +362,7 @@ impl Service {
                 start: query.range.start,
                 end: query.range.end,
             });
-            let watch = watch.map_err(|error| match service.is_node() {
-                true if !service.is_draining() => read_error(error),
-                _ => error.into(),
-            })?;
+            let watch = watch.map_err(|error| service.explain_closed(error.into()))?;
             Ok(Feed {
                 sink,
                 progress: watch.next_version().0 - 1,

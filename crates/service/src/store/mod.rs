@@ -15,6 +15,7 @@
 
 pub mod batch;
 mod namespaces;
+pub(crate) mod read_point;
 pub mod ticket;
 pub mod write;
 
@@ -99,8 +100,13 @@ pub trait Node: Replicator + fmt::Debug {
     fn upgrade(&self) -> BoxFuture<'_, firn_replica::Result<u16>>;
     /// Whether another node is the leader and accepts forwarded requests.
     fn can_forward(&self) -> bool;
-    /// Forwards a request to the leader. `None` means that it was not delivered, and so not applied.
-    fn forward(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
+    /// Forwards a request to the leader. `None` means that it was not delivered, and so not applied. A request
+    /// that `may_be_slow` outlasts the request timeout while the leader stays the same.
+    fn forward(
+        &self,
+        call: Bytes,
+        may_be_slow: bool,
+    ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
     /// Broadcasts a message to all other nodes. Unreachable nodes miss it.
     fn broadcast(&self, call: &Bytes);
     /// Registers the handler of requests that other nodes forward.
@@ -150,8 +156,12 @@ impl Node for firn_replica::Node {
         self.broadcast(call);
     }
 
-    fn forward(&self, call: Bytes) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
-        Box::pin(self.forward(call))
+    fn forward(
+        &self,
+        call: Bytes,
+        may_be_slow: bool,
+    ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
+        Box::pin(self.forward(call, may_be_slow))
     }
 
     fn take_calls(&self, serve: CallHandler) {
@@ -334,6 +344,12 @@ impl Store {
             node.wait_applied(index).await?;
         }
         Ok(())
+    }
+
+    /// The error of a read that finds the database closed, if this store closes it at other times than shutdown.
+    pub(crate) fn closed_error(&self) -> Option<Error> {
+        self.node()
+            .map(|_| read_error(firn_engine::Error::Closed("replaced")))
     }
 
     /// Whether the log entry at `index` is applied.

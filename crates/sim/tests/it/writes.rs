@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_io::rng::Rng;
+use firn_replica::transport::BoxFuture;
 use firn_replica::{Error, Replicator};
 use firn_sim::cluster::put;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::scenarios::{booted, follower_of, simulate};
 
@@ -134,5 +135,53 @@ fn what_nobody_waits_for_any_more_is_not_written() {
             assert_eq!(value.as_deref(), Some(&b"new"[..]), "{n}");
         }
         assert_eq!(cluster.watcher.violations(), Vec::<String>::new());
+    });
+}
+
+/// How long a transaction keeps its priority in the tests below: several request timeouts.
+const HELD: Duration = Duration::from_secs(45);
+
+#[test]
+fn a_forwarded_write_outwaits_the_gate_and_delays_no_other_write() {
+    simulate(async {
+        let (cluster, leader) = booted(9, 3).await;
+        let (held, until) = (put(b"held", b"v", None), Instant::now() + HELD);
+        let bytes = held.as_bytes().to_vec();
+        cluster.node(leader).set_write_gate(Arc::new(move |writes| {
+            let is_held = writes.iter().any(|write| write.as_bytes()[..] == bytes[..]);
+            is_held.then(|| Box::pin(sleep_until(until)) as BoxFuture<'static, ()>)
+        }));
+        let node = cluster.node(follower_of(&cluster, leader));
+        let write = async |write| {
+            node.propose(write).await.unwrap();
+            Instant::now()
+        };
+        // Both writes are queued before the node's next turn, so they share a request.
+        let (late, early) = tokio::join!(write(held), write(put(b"other", b"v", None)));
+        assert!(late >= until && early + HELD / 2 < until);
+    });
+}
+
+#[test]
+fn a_slow_call_waits_for_its_leader_but_not_for_a_lost_one() {
+    simulate(async {
+        let (cluster, leader) = booted(10, 3).await;
+        cluster.node(leader).set_call_handler(Arc::new(|call| {
+            Box::pin(async move {
+                sleep(HELD).await;
+                Some(call)
+            })
+        }));
+        let node = cluster.node(follower_of(&cluster, leader));
+        node.propose(put(b"first", b"v", None)).await.unwrap();
+        assert_eq!(node.forward("a".into(), true).await.unwrap().unwrap(), "a");
+        let timed_out = node.forward("b".into(), false).await;
+        assert!(matches!(timed_out, Err(Error::Unknown(_))), "{timed_out:?}");
+        let cut_off = async {
+            sleep(Duration::from_secs(1)).await;
+            cluster.partition(&[leader].into());
+        };
+        let (lost, ()) = tokio::join!(timeout(HELD / 2, node.forward("c".into(), true)), cut_off);
+        assert!(matches!(lost, Ok(Err(Error::Unknown(_)))), "{lost:?}");
     });
 }

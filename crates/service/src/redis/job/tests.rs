@@ -1,9 +1,20 @@
+use std::sync::mpsc;
+
 use firn_engine::Durability;
 
 use super::*;
 use crate::access::{Caller, Grant};
+use crate::forwarding::Unblock;
+use crate::redis::local::Origin;
 use crate::redis::wire::tests::{call, core};
 use crate::txn::job::JobOptions;
+
+const OPTIONS: JobOptions = JobOptions {
+    durability: Durability::Sync,
+    is_fresh: false,
+    is_slow: false,
+    waits_since_ms: None,
+};
 
 /// Runs a job, and lets another writer set `counter` to 1 between its first run and the commit.
 struct Interrupted(Box<CommandJob>, Option<Service>);
@@ -33,16 +44,10 @@ async fn a_command_runs_again_if_the_cause_of_its_error_has_changed() {
     for (commands, reply) in cases {
         service.engine().put(b"counter", b"text").unwrap();
         let job = Box::new(CommandJob::new(&service, &Arc::new(call(commands))));
-        let options = JobOptions {
-            durability: Durability::Sync,
-            is_fresh: false,
-            is_slow: false,
-            waits_since_ms: None,
-        };
         let job = Box::new(Interrupted(job, Some(service.clone())));
         let (job, receipt) = service
             .executor()
-            .start(job, Vec::new(), options)
+            .start(job, Vec::new(), OPTIONS)
             .finished()
             .await
             .unwrap();
@@ -70,4 +75,40 @@ fn a_scan_needs_permission_for_the_pending_writes_of_other_users() {
         &[&["keys", "*"], &["get", "secret"]],
     );
     assert_eq!(replies.matches("-NOPERM").count(), 2, "{replies}");
+}
+
+/// Holds its latches until it receives a message.
+struct Holder(mpsc::Receiver<()>);
+
+impl Job for Holder {
+    fn step(&mut self, txn: &mut Txn, _: bool) -> Step {
+        match txn.may_block {
+            true => self
+                .0
+                .recv_timeout(Duration::from_secs(60))
+                .map(|()| Step::Done)
+                .unwrap(),
+            false => Step::NeedsPool,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_forwarded_command_behind_busy_latches_goes_back_to_its_sender_and_never_runs() {
+    let service = core().serve(Caller::UNRESTRICTED);
+    let (executor, (release, released)) = (service.executor(), mpsc::channel());
+    let latches = executor.latches_of([&b"counter"[..]].into_iter());
+    let mut holder = executor.start(Box::new(Holder(released)), latches, OPTIONS);
+    let request = Arc::new(call(&[&["incr", "counter"]]));
+    let origin = Origin {
+        max_wait: Some(Duration::from_millis(1)),
+        ..Origin::default()
+    };
+    let answer = service
+        .execute_here(&request, origin, &Unblock::default())
+        .await;
+    assert!(matches!(answer, Ok(None)), "{answer:?}");
+    release.send(()).unwrap();
+    holder.finished().await.unwrap();
+    assert_eq!(service.call(request).await.unwrap().reply, b":1\r\n");
 }

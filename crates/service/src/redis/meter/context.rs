@@ -25,6 +25,30 @@ impl Context {
         self.meter.account(self.service().budget()).clone()
     }
 
+    /// Counts a large reply that is complete, until [`Context::release_replies`]. A value that is larger than the whole
+    /// budget, which may have been lowered, can still be read when little else is in flight.
+    #[cold]
+    pub(crate) fn charge_finished_reply(&self) -> CommandResult {
+        let limit = usize::try_from(self.service().limits().inflight_bytes).unwrap_or(usize::MAX);
+        Ok(self
+            .memory()
+            .raise(Usage::Replies, self.out.unsent_len().min(limit))?)
+    }
+
+    /// Counts the replies that wait for the client, as far as the budget allows. It is too late to refuse them.
+    #[inline]
+    pub fn hold_replies(&self) {
+        if self.out.unsent_len() > UNCOUNTED_BYTES {
+            let _ = self.charge_finished_reply();
+        }
+    }
+
+    /// Releases the memory of replies that were sent.
+    #[inline]
+    pub fn release_replies(&self) {
+        self.meter.release(Usage::Replies);
+    }
+
     /// Counts the buffered replies against the budget. Call it in loops that write values of any size.
     #[inline]
     pub(crate) fn charge_replies(&self) -> CommandResult {
