@@ -14,7 +14,7 @@ use crate::base::event::{EventListener, LevelStats, LogStats, MemoryStats, Names
 use crate::base::formats;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::base::options::{LEVELS, MAX_NAMESPACE_BYTES, Options};
-use crate::commit::{Ticket, WriteOptions};
+use crate::commit::{Caller, Ticket, WriteOptions};
 use crate::compaction::scheduler;
 use crate::core::Core;
 use crate::integrity::checkpoint;
@@ -360,23 +360,34 @@ impl Db {
     /// Assigns a batch its position in the write order without waiting for the acknowledgement. Errors as
     /// [`Db::write`].
     pub fn submit(&self, mut batch: WriteBatch, options: &WriteOptions) -> Result<Ticket> {
-        self.core().submit(&mut batch, options, false)
+        self.core().submit(&mut batch, options)
     }
 
     /// Like [`Db::submit`], but borrows the batch, so that it can be reused or submitted again.
     pub fn submit_reusing(&self, batch: &mut WriteBatch, options: &WriteOptions) -> Result<Ticket> {
-        self.core().submit(batch, options, false)
+        self.core().submit(batch, options)
     }
 
     /// Like [`Db::submit_reusing`], but a failed condition is reported at once, although the write that it conflicts
     /// with may not be durable yet. The caller must retry, and must not reveal the failure.
+    ///
+    /// If the caller has read all conditions from keys that do not expire, `holds_at` may be the latest version before
+    /// its first read. The conditions are then checked only if something was written since.
     #[doc(hidden)]
     pub fn submit_optimistic(
         &self,
         batch: &mut WriteBatch,
         options: &WriteOptions,
+        holds_at: Option<SeqNo>,
     ) -> Result<Ticket> {
-        self.core().submit(batch, options, true)
+        self.core()
+            .submit_as(batch, options, Caller::Optimistic { holds_at })
+    }
+
+    /// The version of the latest acknowledged write.
+    #[doc(hidden)]
+    pub fn last_seqno(&self) -> SeqNo {
+        self.core().snapshots.published()
     }
 
     /// Makes everything written so far durable, buffered writes too.
@@ -430,6 +441,18 @@ impl Db {
         let state = namespace.0.state();
         let snapshot = core.snapshots.published();
         core.multi_get_at(&namespace.0, &state, keys, snapshot)
+    }
+
+    /// Loads into the CPU caches what reads and writes of these keys need from the active memtable. Searching for many
+    /// keys at once overlaps the cache misses.
+    #[doc(hidden)]
+    pub fn warm_up(&self, namespace: &Namespace, keys: &[&[u8]]) {
+        let (state, mut descents) = (namespace.0.state(), Vec::with_capacity(keys.len()));
+        state
+            .active
+            .get_many(keys, SeqNo::MAX, &mut descents, |_, found| {
+                std::hint::black_box(found);
+            });
     }
 
     /// Opens a scan over a snapshot of the current state.

@@ -41,7 +41,7 @@ impl Core {
         options: &WriteOptions,
     ) -> Result<Commit> {
         let write = Write {
-            looks: self.prepare(batch, options)?,
+            reads: self.prepare(batch, options, true)?,
             batch: std::mem::take(batch),
             result: None,
         };
@@ -178,8 +178,8 @@ impl Core {
         write: &mut Write,
         done: &mut GroupResult,
     ) {
-        let Write { batch, looks, .. } = write;
-        let placed = self.append_locked(commit, batch, looks, Durability::Sync);
+        let Write { batch, reads, .. } = write;
+        let placed = self.append_locked(commit, batch, reads, Durability::Sync);
         done.results.push(placed.map(|(placed, rotated)| {
             done.rotated |= rotated;
             done.end = Some(placed.lsn);

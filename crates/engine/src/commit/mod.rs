@@ -81,6 +81,18 @@ impl WriteOptions {
     }
 }
 
+/// How the caller of a write treats its conditions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// It may reveal a failed condition.
+    Plain,
+    /// It retries, so a failed condition need not wait for an fsync.
+    Optimistic {
+        /// A version at which all conditions hold, at any time.
+        holds_at: Option<SeqNo>,
+    },
+}
+
 /// A submitted batch that is ordered and in the WAL but may not be acknowledged yet. Dropping the ticket does not
 /// cancel the write.
 #[derive(Clone, Debug)]
@@ -150,7 +162,7 @@ impl Core {
         if options.durability == Durability::Sync && !batch.is_empty() {
             return self.write_durably(batch, options);
         }
-        let placed = self.append_batch(batch, options, false)?;
+        let placed = self.append_batch(batch, options, Caller::Plain)?;
         if options.durability == Durability::Buffered {
             // `submit` does not yield: its callers must not wait, and may hold locks.
             self.maybe_yield(placed.commit);
@@ -167,15 +179,22 @@ impl Core {
         Ok(placed.commit)
     }
 
-    /// Appends a batch to the WAL and inserts it into the memtables, without waiting for an fsync. With
-    /// `retries_conflicts` the caller reveals no failed condition, so that error does not wait for an fsync either.
+    /// Appends a batch to the WAL and inserts it into the memtables, without waiting for an fsync.
     pub fn submit(
         self: &Arc<Self>,
         batch: &mut WriteBatch,
         options: &WriteOptions,
-        retries_conflicts: bool,
     ) -> Result<Ticket> {
-        let placed = self.append_batch(batch, options, retries_conflicts)?;
+        self.submit_as(batch, options, Caller::Plain)
+    }
+
+    pub(crate) fn submit_as(
+        self: &Arc<Self>,
+        batch: &mut WriteBatch,
+        options: &WriteOptions,
+        caller: Caller,
+    ) -> Result<Ticket> {
+        let placed = self.append_batch(batch, options, caller)?;
         Ok(Ticket {
             core: Arc::clone(self),
             placed,
@@ -186,14 +205,26 @@ impl Core {
         self: &Arc<Self>,
         batch: &mut WriteBatch,
         options: &WriteOptions,
-        retries_conflicts: bool,
+        caller: Caller,
     ) -> Result<Appended> {
-        let looks = self.prepare(batch, options)?;
+        let holds_at = match caller {
+            Caller::Plain => None,
+            Caller::Optimistic { holds_at } => {
+                holds_at.filter(|at| *at == self.snapshots.published())
+            }
+        };
+        // While nothing has been written since all conditions held, `reads` stays empty and none is checked.
+        let mut reads = self.prepare(batch, options, holds_at.is_none())?;
         let mut commit = self.commit.lock();
-        let result = self.append_locked(&mut commit, batch, &looks, options.durability);
+        if holds_at.is_some_and(|at| at != commit.last_seqno) {
+            drop(commit);
+            reads = self.read_conditions(batch.requirements())?;
+            commit = self.commit.lock();
+        }
+        let result = self.append_locked(&mut commit, batch, &reads, options.durability);
         drop(commit);
         let (placed, rotated) = result.map_err(|error| match error {
-            Error::ConditionFailed { .. } if retries_conflicts => error,
+            Error::ConditionFailed { .. } if caller != Caller::Plain => error,
             error => self.on_rejected(batch, error),
         })?;
         if rotated {
@@ -210,12 +241,16 @@ impl Core {
         self: &Arc<Self>,
         batch: &WriteBatch,
         options: &WriteOptions,
+        reads_conditions: bool,
     ) -> Result<Vec<ConditionRead>> {
         self.check_open()?;
         self.log()?;
-        let looks = self.read_conditions(batch.requirements())?;
+        let reads = match reads_conditions {
+            true => self.read_conditions(batch.requirements())?,
+            false => Vec::new(),
+        };
         self.throttle(batch, options)?;
-        Ok(looks)
+        Ok(reads)
     }
 
     /// Checks a batch's conditions and writes it, under the commit lock. Also returns whether background work may be
@@ -224,11 +259,11 @@ impl Core {
         self: &Arc<Self>,
         commit: &mut CommitState,
         batch: &mut WriteBatch,
-        looks: &[ConditionRead],
+        reads: &[ConditionRead],
         durability: Durability,
     ) -> Result<(Appended, bool)> {
         self.check_usable()?;
-        self.check_conditions(batch.requirements(), looks)?;
+        self.check_conditions(batch.requirements(), reads)?;
         if batch.is_empty() {
             let last = commit.last_seqno;
             let placed = Appended {
@@ -492,20 +527,20 @@ impl Core {
             .collect()
     }
 
-    /// Checks conditions under the commit lock. Reuses the result of `look` unless the levels changed or a memtable has
+    /// Checks conditions under the commit lock. Reuses the earlier read unless the levels changed or a memtable has
     /// the key.
     fn check_conditions(
         &self,
         requirements: &[Requirement],
-        looks: &[ConditionRead],
+        reads: &[ConditionRead],
     ) -> Result<()> {
         let trees = self.trees.load();
-        for (index, (requirement, look)) in requirements.iter().zip(looks).enumerate() {
+        for (index, (requirement, read)) in requirements.iter().zip(reads).enumerate() {
             let state = find(&trees, requirement.namespace)?.pin_state();
-            let settled = Arc::ptr_eq(&state.levels, &look.state.levels)
+            let settled = Arc::ptr_eq(&state.levels, &read.state.levels)
                 && !self.memtables_know(&state, &requirement.key);
             let version = if settled {
-                look.version
+                read.version
             } else {
                 self.version_at(&state, &requirement.key, SeqNo::MAX)?
             };

@@ -34,7 +34,7 @@ pub(crate) struct ConditionRead {
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) batch: WriteBatch,
-    pub(crate) looks: Vec<ConditionRead>,
+    pub(crate) reads: Vec<ConditionRead>,
     pub(crate) result: Option<Result<Commit>>,
 }
 

@@ -54,6 +54,7 @@ impl Service {
         let executor = self.executor();
         executor.reservations.admit(&mut batch, None).await;
         let submit = WriteMode {
+            holds_at: None,
             durability,
             is_optimistic: false,
             may_block: bytes > INLINE_WRITE_BYTES || has_conditions,

@@ -16,6 +16,7 @@ use crate::expiry::Expiry;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, Wait};
 use crate::redis::event::notify;
+use crate::redis::prefetch;
 use crate::redis::request::{Answer, Blocked, CommandRequest, CommandResponse, Delivery, Form};
 use crate::redis::script::limits;
 use crate::redis::spec::{DataCommand, ExecMode};
@@ -184,6 +185,25 @@ impl CommandJob {
         Ok(None)
     }
 
+    /// Prepares the CPU caches for the next commands of a pipeline.
+    fn warm_up(&self) {
+        let commands = &self.request.commands;
+        let next = self.run.steps..commands.len().min(self.run.steps + prefetch::MAX_KEYS);
+        if next.len() >= prefetch::MIN_KEYS {
+            let first_key = |at| {
+                let (command, args) = commands.get(at);
+                command?.key_positions(args).next().map(|at| args.get(at))
+            };
+            let mut keys = Vec::with_capacity(next.len());
+            keys.extend(next.filter_map(first_key));
+            keys.dedup();
+            if keys.len() >= prefetch::MIN_KEYS {
+                let db = self.context.service().engine();
+                db.warm_up(&self.context.ns.namespace, &keys);
+            }
+        }
+    }
+
     /// Runs the next command, or the whole transaction.
     fn run_commands(&mut self) -> CommandResult {
         let (context, request, ends) = (&mut self.context, &*self.request, &mut self.run.ends);
@@ -333,6 +353,10 @@ impl CommandJob {
             *self.context.needs_fresh_state.get_mut() |= answer.is_err();
             self.run.answer = Some(answer.map(Some));
             return Step::Done;
+        }
+        if self.run.steps.is_multiple_of(prefetch::MAX_KEYS) && self.request.form == Form::Pipeline
+        {
+            self.warm_up();
         }
         let reply_at = self.context.out.bytes.len();
         let result = self.run_commands();

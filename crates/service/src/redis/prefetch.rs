@@ -9,7 +9,7 @@ use crate::service::Service;
 use crate::store::ScopedNamespace;
 
 /// Minimum number of keys for which prefetching pays off.
-const MIN_KEYS: usize = 4;
+pub(super) const MIN_KEYS: usize = 4;
 /// Maximum number of keys per prefetch. Bounds the memory held by unconsumed results.
 pub const MAX_KEYS: usize = 32;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::batch::Requirement;
-use firn_engine::{Commit, Db, Durability, WriteOptions};
+use firn_engine::{Commit, Db, Durability, SeqNo, WriteOptions};
 use firn_replica::Write;
 use firn_replica::command::MAX_REQUIREMENTS;
 use tokio::sync::oneshot;
@@ -29,6 +29,8 @@ pub(crate) struct WriteMode {
     pub(crate) is_optimistic: bool,
     /// Whether [`Store::begin_write`] must run on the blocking pool.
     pub(crate) may_block: bool,
+    /// A result of [`Store::version`] at which all conditions of an optimistic batch hold, at any time.
+    pub(crate) holds_at: Option<SeqNo>,
 }
 
 /// A write between its two steps.
@@ -73,22 +75,29 @@ impl Store {
         Ok(Ticket::Node(receiver))
     }
 
+    /// The latest version, if knowing it saves the store from checking conditions.
+    #[inline]
+    pub(crate) fn version(&self) -> Option<SeqNo> {
+        match self {
+            Self::Local { db, .. } => Some(db.last_seqno()),
+            Self::Node(_) => None,
+        }
+    }
+
+    /// Writes a batch in one step, unless this store has to wait for the outcome of a write.
+    #[inline]
+    pub(crate) fn write_now(&self, batch: &mut Batch, mode: WriteMode) -> Option<Result<Receipt>> {
+        match self {
+            Self::Local { db, .. } if !mode.may_block => Some(append(db, batch, mode)),
+            _ => None,
+        }
+    }
+
     /// Appends a batch to the local WAL, or encodes it for the cluster. Never waits for backpressure: it fails as
     /// overloaded, with a delay after which to retry.
     pub(crate) fn begin_write(&self, batch: &mut Batch, mode: WriteMode) -> Result<PendingCommit> {
         let receipt = match self {
-            Self::Local { db, .. } => {
-                let options = options(mode.durability);
-                let ticket = match mode.is_optimistic {
-                    true => db.submit_optimistic(&mut batch.0, &options)?,
-                    false => db.submit_reusing(&mut batch.0, &options)?,
-                };
-                Receipt {
-                    commit: ticket.commit(),
-                    index: None,
-                    ack: Some(ticket),
-                }
-            }
+            Self::Local { db, .. } => append(db, batch, mode)?,
             Self::Node(node) if mode.is_optimistic && batch.is_empty() => Receipt {
                 commit: validate(&node.db(), batch.conditions())?,
                 index: None,
@@ -135,6 +144,19 @@ impl Store {
             Self::Node(node) => Ok(node.sync_log()?),
         }
     }
+}
+
+fn append(db: &Db, batch: &mut Batch, mode: WriteMode) -> Result<Receipt> {
+    let options = options(mode.durability);
+    let ticket = match mode.is_optimistic {
+        true => db.submit_optimistic(&mut batch.0, &options, mode.holds_at)?,
+        false => db.submit_reusing(&mut batch.0, &options)?,
+    };
+    Ok(Receipt {
+        commit: ticket.commit(),
+        index: None,
+        ack: Some(ticket),
+    })
 }
 
 fn options(durability: Durability) -> WriteOptions {

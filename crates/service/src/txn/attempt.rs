@@ -3,6 +3,7 @@
 //! After each step, the jobs that wait for the keys that it wrote run in the same attempt, longest waiter first. So a
 //! push serves a blocked client before the pusher's next command runs, and both share one log entry.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -51,7 +52,24 @@ pub(super) struct Attempt {
     is_late: bool,
 }
 
+thread_local! {
+    /// The memory of the last group that ended on this thread. It holds no job, key or handle.
+    static SPARE: Cell<Option<Box<Attempt>>> = const { Cell::new(None) };
+}
+
 impl Attempt {
+    /// An attempt without jobs.
+    pub(super) fn new() -> Box<Self> {
+        SPARE.take().unwrap_or_default()
+    }
+
+    /// Keeps the memory for the next group. All jobs must have left.
+    pub(super) fn recycle(mut self: Box<Self>) {
+        self.txn.clear();
+        self.is_single_step = false;
+        SPARE.set(Some(self));
+    }
+
     /// Discards all results. The group's own jobs will run again, and woken jobs wait again.
     pub(super) fn reset(&mut self, waiters: &Waiters) {
         for member in self.done.drain(..).chain(self.blocked.drain(..)).rev() {
@@ -62,14 +80,9 @@ impl Attempt {
         }
     }
 
-    /// Runs the pending jobs on `txn`.
-    pub(super) fn run(
-        &mut self,
-        txn: Txn,
-        waiters: &Waiters,
-        clock: &dyn Clock,
-    ) -> Result<(), Abort> {
-        (self.txn, self.steps) = (txn, 0);
+    /// Runs the pending jobs.
+    pub(super) fn run(&mut self, waiters: &Waiters, clock: &dyn Clock) -> Result<(), Abort> {
+        self.steps = 0;
         (self.began, self.is_late) = (clock.monotonic(), false);
         while !self.is_full()
             && let Some(member) = self.pending.pop_front()

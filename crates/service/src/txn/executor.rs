@@ -23,7 +23,7 @@ use crate::pool::Pool;
 use crate::store::Store;
 use crate::store::batch::Batch;
 use crate::store::write::{PendingCommit, Receipt, WriteMode};
-use crate::txn::group;
+use crate::txn::group::Group;
 use crate::txn::job::{Finished, Job, JobOptions, Member, Step, Turn, Txn};
 use crate::txn::latch::Latches;
 use crate::txn::reservation::Reservations;
@@ -80,8 +80,11 @@ impl Drop for Latched {
             let (executor, latched) =
                 (Arc::clone(&self.executor), self.executor.latched(next_keys));
             // The runtime of a caller that still waits is still running.
-            runtime
-                .spawn(async move { group::run(executor, members, Some(latched.start())).await });
+            runtime.spawn(async move {
+                Group::new(executor, members, Some(latched.start()))
+                    .run()
+                    .await
+            });
             return;
         }
     }
@@ -174,8 +177,8 @@ impl Executor {
             is_woken: false,
         };
         // Run the group on this task as far as it gets without waiting, which on a single server is usually to its end.
-        if let Some(group) = self.admit(member, latches) {
-            let mut group = Box::pin(group);
+        if let Some(group) = self.admit(member, latches).and_then(Group::run_inline) {
+            let mut group = Box::pin(group.run());
             if group
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()))
@@ -193,11 +196,7 @@ impl Executor {
     }
 
     /// Returns a new group for a job whose latches are free, or queues the job.
-    fn admit(
-        self: &Arc<Self>,
-        mut member: Member,
-        keys: Vec<u64>,
-    ) -> Option<impl Future<Output = ()> + use<>> {
+    fn admit(self: &Arc<Self>, mut member: Member, keys: Vec<u64>) -> Option<Group> {
         let mut latched = None;
         if !member.options.is_slow {
             let mut latches = self.latches.lock();
@@ -208,7 +207,7 @@ impl Executor {
             }
             latched = Some(self.latched(keys).start());
         }
-        Some(group::run(Arc::clone(self), vec![member], latched))
+        Some(Group::new(Arc::clone(self), [member], latched))
     }
 
     fn latched(self: &Arc<Self>, keys: Vec<u64>) -> Latched {
@@ -303,7 +302,7 @@ impl Executor {
                 is_woken: false,
             };
             if let Some(group) = self.admit(member, latches) {
-                tokio::spawn(group);
+                tokio::spawn(group.run());
             }
         }
     }

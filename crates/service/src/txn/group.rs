@@ -15,51 +15,20 @@ use crate::store::batch::Batch;
 use crate::store::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use crate::txn::attempt::{Abort, Attempt};
 use crate::txn::executor::{Executor, Latched};
-use crate::txn::job::{Member, Txn};
+use crate::txn::job::Member;
 
-/// Initial capacity of an attempt's batch, in bytes.
-const BATCH_BYTES: usize = 1 << 10;
 /// How long a finished attempt waits for the reservations of others before it is repeated.
 const RESERVATION_POLL: Duration = Duration::from_millis(500);
 
-/// Jobs that run together.
-struct Group {
+/// Jobs that run together, until each has a result or is blocked.
+pub(super) struct Group {
     executor: Arc<Executor>,
-    attempt: Attempt,
+    attempt: Box<Attempt>,
+    /// A slow job has no latches.
+    latched: Option<Latched>,
     is_slow: bool,
-}
-
-/// Runs jobs until each has a result or is blocked. A slow job has no latches.
-pub(super) async fn run(
-    executor: Arc<Executor>,
-    members: Vec<Member>,
-    mut latched: Option<Latched>,
-) {
-    let mut group = Group {
-        executor,
-        attempt: Attempt::default(),
-        is_slow: latched.is_none(),
-    };
-    group.attempt.pending = members.into();
-    loop {
-        let outcome = group.commit().await;
-        let finished = group.settle(&outcome);
-        let is_over = group.attempt.pending.is_empty();
-        if is_over {
-            // The next group starts before any client can send its next command.
-            drop(latched.take());
-        }
-        group
-            .executor
-            .recheck(std::mem::take(&mut group.attempt.recheck));
-        for member in finished {
-            member.complete(outcome.clone().map(Some));
-        }
-        if is_over {
-            return;
-        }
-        tokio::task::yield_now().await;
-    }
+    /// The result of the first attempt, if [`Group::run_inline`] has made it.
+    first: Option<Result<(), Abort>>,
 }
 
 /// Whether an error is caused by what a batch contains, and so may not apply to each of its steps.
@@ -68,22 +37,119 @@ pub(crate) fn is_caused_by_content(error: &Error) -> bool {
 }
 
 impl Group {
+    pub(super) fn new(
+        executor: Arc<Executor>,
+        members: impl IntoIterator<Item = Member>,
+        latched: Option<Latched>,
+    ) -> Self {
+        let mut attempt = Attempt::new();
+        attempt.pending.extend(members);
+        Self {
+            executor,
+            attempt,
+            is_slow: latched.is_none(),
+            latched,
+            first: None,
+        }
+    }
+
+    /// Makes the first attempt, and commits it if nothing has to be waited for, which is the usual case on a single
+    /// server. Otherwise returns the group, to be [`run`](Group::run).
+    pub(super) fn run_inline(mut self) -> Option<Self> {
+        if self.is_slow {
+            return Some(self);
+        }
+        self.begin_attempt(0, false);
+        let ran = self
+            .attempt
+            .run(&self.executor.waiters, &*self.executor.clock);
+        let (executor, mode) = (&self.executor, self.write_mode());
+        let written = (ran.is_ok() && !self.needs_barrier() && !executor.reservations.any())
+            .then(|| executor.store.write_now(&mut self.attempt.txn.batch, mode));
+        match written.flatten() {
+            // The batch was not written, so the retry loop can submit it again and handle the error.
+            Some(Err(error)) if error.code == Code::Overloaded || is_caused_by_content(&error) => {}
+            Some(outcome) => {
+                self.end_attempt();
+                return self.complete(&outcome);
+            }
+            None => {}
+        }
+        self.first = Some(ran);
+        Some(self)
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            let outcome = self.commit().await;
+            let Some(rest) = self.complete(&outcome) else {
+                return;
+            };
+            self = rest;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Gives the jobs of the last attempt their outcome. Returns the group if other jobs are left.
+    fn complete(mut self, outcome: &Result<Receipt>) -> Option<Self> {
+        self.settle(outcome);
+        let is_over = self.attempt.pending.is_empty();
+        if is_over {
+            // The next group starts before any client can send its next command.
+            self.latched = None;
+        }
+        if !self.attempt.recheck.is_empty() {
+            self.executor
+                .recheck(std::mem::take(&mut self.attempt.recheck));
+        }
+        for member in self.attempt.done.drain(..) {
+            member.complete(outcome.clone().map(Some));
+        }
+        if !is_over {
+            return Some(self);
+        }
+        self.attempt.recycle();
+        None
+    }
+
+    /// A commit proves that the read set is current. Anything else needs a read barrier.
+    fn needs_barrier(&self) -> bool {
+        let Attempt { txn, done, .. } = &*self.attempt;
+        (txn.batch.is_empty() || txn.needs_fresh_state)
+            && done.iter().any(|member| !member.options.is_fresh)
+    }
+
+    fn write_mode(&self) -> WriteMode {
+        let Attempt { txn, done, .. } = &*self.attempt;
+        let is_sync = done
+            .iter()
+            .any(|member| member.options.durability == Durability::Sync);
+        WriteMode {
+            durability: if is_sync {
+                Durability::Sync
+            } else {
+                Durability::Buffered
+            },
+            is_optimistic: true,
+            may_block: txn.may_block || txn.batch.encoded_len() > INLINE_WRITE_BYTES,
+            holds_at: txn.holds_at(),
+        }
+    }
+
     /// Runs attempts until one commits or fails.
     async fn commit(&mut self) -> Result<Receipt> {
         let executor = Arc::clone(&self.executor);
         let (mut reservation, mut conflicts) = (None, 0);
         loop {
             self.attempt(conflicts).await?;
+            let (needs_barrier, mode) = (self.needs_barrier(), self.write_mode());
             let Attempt {
                 txn,
                 done,
                 pending,
                 blocked,
                 ..
-            } = &mut self.attempt;
-            // A commit proves that the read set is current. Anything else needs a read barrier.
-            let needs_barrier = (txn.batch.is_empty() || txn.needs_fresh_state)
-                && done.iter().any(|member| !member.options.is_fresh);
+            } = &mut *self.attempt;
             if needs_barrier {
                 executor.store.read_barrier(false, None).await?;
                 for member in done.iter_mut().chain(&mut *pending).chain(blocked) {
@@ -93,18 +159,6 @@ impl Group {
                     continue;
                 }
             }
-            let is_sync = done
-                .iter()
-                .any(|member| member.options.durability == Durability::Sync);
-            let mode = WriteMode {
-                durability: if is_sync {
-                    Durability::Sync
-                } else {
-                    Durability::Buffered
-                },
-                is_optimistic: true,
-                may_block: txn.may_block || txn.batch.encoded_len() > INLINE_WRITE_BYTES,
-            };
             let (reservations, own) = (&executor.reservations, reservation.as_ref());
             if reservations.any() && reservations.blocks(txn.batch.reader(), own) {
                 // Meanwhile clients leave and deadlines pass, which only a new attempt notices.
@@ -148,32 +202,21 @@ impl Group {
 
     /// Runs one attempt, on the blocking pool if a job asks for it.
     async fn attempt(&mut self, conflicts: u32) -> Result<()> {
-        let (is_latched, mut may_block) = (!self.is_slow, self.is_slow);
+        let mut may_block = self.is_slow;
         loop {
-            self.attempt.reset(&self.executor.waiters);
-            let mut txn = Txn {
-                batch: Batch::with_capacity(BATCH_BYTES),
-                may_block,
-                is_latched,
-                conflicts,
-                ..Txn::default()
+            let ran = match self.first.take() {
+                Some(ran) => ran,
+                None => {
+                    self.begin_attempt(conflicts, may_block);
+                    match may_block {
+                        true => self.attempt_on_pool().await?,
+                        false => self
+                            .attempt
+                            .run(&self.executor.waiters, &*self.executor.clock),
+                    }
+                }
             };
-            if conflicts > 0 && planted::is(Bug::KeptWriteSet) {
-                txn.writes = std::mem::take(&mut self.attempt.txn.writes);
-            }
-            let ran = match may_block {
-                true => self.attempt_on_pool(txn).await?,
-                false => self
-                    .attempt
-                    .run(txn, &self.executor.waiters, &*self.executor.clock),
-            };
-            self.attempt
-                .returned
-                .drain(..)
-                .for_each(|member| member.complete(Ok(None)));
-            if self.executor.waiters.any() {
-                self.executor.follow_changefeed();
-            }
+            self.end_attempt();
             match ran {
                 Ok(()) => return Ok(()),
                 Err(Abort::NeedsPool) if !may_block => may_block = true,
@@ -188,7 +231,30 @@ impl Group {
         }
     }
 
-    async fn attempt_on_pool(&mut self, txn: Txn) -> Result<Result<(), Abort>> {
+    fn begin_attempt(&mut self, conflicts: u32, may_block: bool) {
+        self.attempt.reset(&self.executor.waiters);
+        let txn = &mut self.attempt.txn;
+        let kept = (conflicts > 0 && planted::is(Bug::KeptWriteSet))
+            .then(|| std::mem::take(&mut txn.writes));
+        txn.clear();
+        if let Some(kept) = kept {
+            txn.writes = kept;
+        }
+        (txn.may_block, txn.is_latched, txn.conflicts) = (may_block, !self.is_slow, conflicts);
+        txn.version = self.executor.store.version();
+    }
+
+    fn end_attempt(&mut self) {
+        self.attempt
+            .returned
+            .drain(..)
+            .for_each(|member| member.complete(Ok(None)));
+        if self.executor.waiters.any() {
+            self.executor.follow_changefeed();
+        }
+    }
+
+    async fn attempt_on_pool(&mut self) -> Result<Result<(), Abort>> {
         let (executor, mut attempt) = (
             Arc::clone(&self.executor),
             std::mem::take(&mut self.attempt),
@@ -197,7 +263,7 @@ impl Group {
         let slow = attempt.pending.front_mut().filter(|_| self.is_slow);
         let mut reply = slow.and_then(|member| member.reply.take());
         let run = self.executor.pool.run(move || {
-            let ran = attempt.run(txn, &executor.waiters, &*executor.clock);
+            let ran = attempt.run(&executor.waiters, &*executor.clock);
             (attempt, ran)
         });
         let (attempt, ran) = match &mut reply {
@@ -214,7 +280,7 @@ impl Group {
             pending,
             returned,
             ..
-        } = &mut self.attempt;
+        } = &mut *self.attempt;
         if let Some(slow) = done
             .iter_mut()
             .chain(pending)
@@ -226,10 +292,10 @@ impl Group {
         Ok(ran)
     }
 
-    /// Parks the jobs that stay blocked, and returns those that get `outcome`.
-    fn settle(&mut self, outcome: &Result<Receipt>) -> Vec<Member> {
-        let (attempt, waiters) = (&mut self.attempt, &self.executor.waiters);
-        let mut finished = std::mem::take(&mut attempt.done);
+    /// Parks the jobs that stay blocked, and leaves in `done` only those that get `outcome`.
+    fn settle(&mut self, outcome: &Result<Receipt>) {
+        let (attempt, waiters) = (&mut *self.attempt, &self.executor.waiters);
+        let finished = &mut attempt.done;
         match outcome {
             Ok(_) => {
                 for member in attempt.blocked.drain(..) {
@@ -265,7 +331,6 @@ impl Group {
                 }
             }
         }
-        finished
     }
 }
 

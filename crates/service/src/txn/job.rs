@@ -30,6 +30,27 @@ pub(crate) struct Txn {
     pub(crate) result_bytes: usize,
     /// Set by a step to have the jobs run that wait for these keys, each with the name of its namespace.
     pub(crate) recheck: Vec<(String, Vec<u8>)>,
+    /// The store's version before the first read.
+    pub(super) version: Option<SeqNo>,
+}
+
+impl Txn {
+    /// Discards the state of an attempt. Keeps its memory if it ran on an event loop, where it cannot have grown large.
+    pub(super) fn clear(&mut self) {
+        if self.may_block {
+            *self = Self::default();
+        }
+        self.batch.clear();
+        self.writes.clear();
+        self.recheck.clear();
+        (self.needs_fresh_state, self.result_bytes) = (false, 0);
+    }
+
+    /// A version at which all conditions hold at any time, if each of them stands for a read.
+    pub(super) fn holds_at(&self) -> Option<SeqNo> {
+        self.version
+            .filter(|_| self.writes.lasting_reads == self.batch.conditions().len())
+    }
 }
 
 /// The result of a step. Only `More` and `Done` may leave writes.

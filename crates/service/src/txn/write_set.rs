@@ -189,9 +189,21 @@ pub struct WriteSet {
     /// Changes since the outermost open savepoint, oldest first.
     undo: Vec<Undo>,
     savepoints: usize,
+    /// The number of reads whose result does not change with time.
+    pub(super) lasting_reads: usize,
 }
 
 impl WriteSet {
+    /// Forgets everything, and keeps the memory.
+    pub(super) fn clear(&mut self) {
+        self.spaces.clear();
+        self.slots.clear();
+        self.dirty.clear();
+        self.changed.clear();
+        self.undo.clear();
+        (self.bytes, self.savepoints, self.lasting_reads) = (0, 0, 0);
+    }
+
     /// Opens a savepoint. Savepoints end in reverse order, by [`WriteSet::release`] or [`WriteSet::rollback`].
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         self.savepoints += 1;
@@ -339,6 +351,8 @@ impl WriteSet {
     ) {
         let slot = self.slot_index(namespace, key);
         self.slots[slot].state = State::Read(found.clone());
+        self.lasting_reads +=
+            usize::from(found.as_ref().is_none_or(|found| found.expiry.is_none()));
     }
 
     /// The attempt's writes within a range, in key order.

@@ -55,7 +55,7 @@ const HERE: NamespaceId = NamespaceId(0);
 /// Builds the queue items for these batches.
 fn queued(db: &Db, batches: Vec<WriteBatch>) -> Vec<Write> {
     let batches = batches.into_iter().map(|batch| Write {
-        looks: db.core().read_conditions(batch.requirements()).unwrap(),
+        reads: db.core().read_conditions(batch.requirements()).unwrap(),
         batch,
         result: None,
     });

@@ -112,3 +112,40 @@ async fn a_forwarded_command_behind_busy_latches_goes_back_to_its_sender_and_nev
     holder.finished().await.unwrap();
     assert_eq!(service.call(request).await.unwrap().reply, b":1\r\n");
 }
+
+/// Runs a job, and then waits until the key that it has read has expired.
+struct Outlasting(Box<CommandJob>, Service);
+
+impl Job for Outlasting {
+    fn step(&mut self, txn: &mut Txn, is_first: bool) -> Step {
+        let step = self.0.step(txn, is_first);
+        let deadline = self.1.clock().monotonic() + Duration::from_secs(60);
+        while self.1.engine().get(b"lease").unwrap().is_some() {
+            assert!(self.1.clock().monotonic() < deadline);
+            self.1.clock().sleep(Duration::from_millis(5));
+        }
+        step
+    }
+}
+
+#[tokio::test]
+async fn a_key_that_expires_before_the_commit_is_a_conflict_although_nothing_was_written() {
+    let service = core().serve(Caller::UNRESTRICTED);
+    let request = |words| Arc::new(call(&[words]));
+    service
+        .call(request(&["set", "lease", "v", "px", "200"]))
+        .await
+        .unwrap();
+    let job = Box::new(CommandJob::new(&service, &request(&["persist", "lease"])));
+    let job = Box::new(Outlasting(job, service.clone()));
+    let (job, receipt) = service
+        .executor()
+        .start(job, Vec::new(), OPTIONS)
+        .finished()
+        .await
+        .unwrap();
+    assert_eq!(
+        job.0.into_answer(receipt).await.unwrap().unwrap().reply,
+        b":0\r\n"
+    );
+}

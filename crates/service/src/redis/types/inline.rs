@@ -9,6 +9,8 @@ use firn_io::codec::{Reader, put_varint_u64};
 /// A table with more rows or more bytes than these limits moves to subkeys.
 const MAX_ROWS: usize = 128;
 const MAX_BYTES: usize = 4 << 10;
+/// Room for a small row in a decoded table, which saves a reallocation.
+const SPARE_BYTES: usize = 64;
 
 #[derive(Clone, Copy, Debug)]
 struct Row {
@@ -38,7 +40,8 @@ impl InlineTable {
             used += own.take(key as usize + value as usize)?.len();
             rows.push(Row { at, key, value });
         }
-        let bytes = r.take(own.position())?.to_vec();
+        let mut bytes = Vec::with_capacity(own.position() + SPARE_BYTES);
+        bytes.extend_from_slice(r.take(own.position())?);
         Some(Self { bytes, rows, used })
     }
 
@@ -104,6 +107,10 @@ impl InlineTable {
 
     pub(crate) fn set_value(&mut self, index: usize, value: &[u8]) {
         let old = self.rows[index];
+        if old.value as usize == value.len() {
+            let at = (old.at + old.key) as usize;
+            return self.bytes[at..at + value.len()].copy_from_slice(value);
+        }
         let key = self.key(index).to_vec();
         self.used -= (old.key + old.value) as usize;
         self.rows[index] = self.row_of(&key, value);

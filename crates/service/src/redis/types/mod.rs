@@ -269,7 +269,7 @@ impl Collection {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(64);
         put_u8(&mut out, self.kind as u8);
         match &self.rows {
             Rows::Inline(table) => {
