@@ -32,6 +32,8 @@ use crate::txn::write_set::PendingWrite;
 
 /// A pipeline ends once its replies have this many bytes.
 const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// Room for the reply of most writes.
+const TYPICAL_REPLY_BYTES: usize = 16;
 /// The approximate cost of an in-memory update of a collection, in point reads.
 const READS_PER_COLLECTION_UPDATE: u32 = 4;
 /// Commands with replies of at least this many bytes are not used to estimate the read cost.
@@ -59,7 +61,7 @@ struct Run {
 /// Runs the commands of a request.
 #[derive(Debug)]
 pub(super) struct CommandJob {
-    request: Arc<CommandRequest>,
+    pub(super) request: Arc<CommandRequest>,
     pub(super) context: Context,
     run: Run,
     /// The identity of a forwarded request, and the namespace of cached replies.
@@ -421,6 +423,7 @@ impl Job for CommandJob {
                 ..Run::default()
             };
             self.context.discard_results();
+            self.context.out.bytes.reserve(steps * TYPICAL_REPLY_BYTES);
             let claim = self.is_claimed.take();
             let is_withdrawn = claim.is_some_and(|claim| claim.swap(true, Ordering::AcqRel));
             if is_withdrawn || self.must_return(txn, clock) {

@@ -36,11 +36,14 @@ pub(super) struct Origin {
 type Returned = (Box<CommandJob>, Option<Receipt>);
 
 /// Resolves if a job still waits for its latches after `wait`. It then never runs.
-async fn withdraw_after(wait: Duration, is_claimed: &AtomicBool) {
-    sleep(wait).await;
-    if is_claimed.swap(true, Ordering::AcqRel) {
-        pending::<()>().await;
+async fn withdraw_after(wait: Option<Duration>, is_claimed: &AtomicBool) {
+    if let Some(wait) = wait {
+        sleep(wait).await;
+        if !is_claimed.swap(true, Ordering::AcqRel) {
+            return;
+        }
     }
+    pending().await
 }
 
 impl Service {
@@ -79,32 +82,53 @@ impl Service {
         let latches = self
             .executor()
             .latches_of(request.commands.keys().chain(watched));
-        let deadline = origin
-            .max_wait
-            .map(|wait| (wait, Arc::clone(job.is_claimed.insert(Arc::default()))));
+        let (mut job, mut receipt) = if origin.max_wait.is_none() && !request.may_wait() {
+            self.executor()
+                .start(job, latches, options)
+                .finished()
+                .await?
+        } else {
+            // Boxed, because the future of every request would otherwise have room for its timers.
+            let waiting = self.run_with_timers(job, latches, options, origin.max_wait, unblock);
+            let Some(returned) = Box::pin(waiting).await? else {
+                return Ok(None);
+            };
+            returned
+        };
+        if job.is_too_slow {
+            (job, receipt) = Box::pin(self.run_slow_script(job, options)).await?;
+        }
+        job.into_answer(receipt).await
+    }
+
+    /// Runs a job that may wait for data, or that is withdrawn if it has not started after `max_wait`.
+    async fn run_with_timers(
+        &self,
+        mut job: Box<CommandJob>,
+        latches: Vec<u64>,
+        options: JobOptions,
+        max_wait: Option<Duration>,
+        unblock: &Unblock,
+    ) -> Result<Option<Returned>> {
+        let is_claimed = Arc::clone(job.is_claimed.insert(Arc::default()));
+        let blocking = job.request.blocking.filter(|_| job.request.may_wait());
         let returned = async {
-            let Some(blocking) = request.blocking.filter(|_| request.may_wait()) else {
+            let Some(blocking) = blocking else {
                 return self
                     .executor()
                     .start(job, latches, options)
                     .finished()
                     .await;
             };
-            let limit = blocking.limit.min(origin.max_wait.unwrap_or(Duration::MAX));
-            Box::pin(self.wait_for_data(job, latches, options, limit, unblock)).await
+            let limit = blocking.limit.min(max_wait.unwrap_or(Duration::MAX));
+            self.wait_for_data(job, latches, options, limit, unblock)
+                .await
         };
-        let (mut job, mut receipt) = match deadline {
-            None => returned.await?,
-            Some((wait, is_claimed)) => tokio::select! {
-                biased;
-                returned = returned => returned?,
-                () = withdraw_after(wait, &is_claimed) => return Ok(None),
-            },
-        };
-        if job.is_too_slow {
-            (job, receipt) = Box::pin(self.run_slow_script(job, options)).await?;
+        tokio::select! {
+            biased;
+            returned = returned => returned.map(Some),
+            () = withdraw_after(max_wait, &is_claimed) => Ok(None),
         }
-        job.into_answer(receipt).await
     }
 
     /// Runs a blocking command, and waits for data until its timeout, `limit` or `unblock`.

@@ -189,6 +189,8 @@ pub struct WriteSet {
     /// Changes since the outermost open savepoint, oldest first.
     undo: Vec<Undo>,
     savepoints: usize,
+    /// The slot of the user's key that was used last.
+    recent: usize,
     /// The number of reads whose result does not change with time.
     pub(super) lasting_reads: usize,
 }
@@ -265,20 +267,29 @@ impl WriteSet {
     /// The index of a key in `slots`, to which it is added if necessary.
     fn slot_index(&mut self, namespace: &ScopedNamespace, key: &[u8]) -> usize {
         let space = self.space_index(namespace);
-        // A command usually writes the key that it has just read.
-        let is_last = |last: &Slot| last.space == space && *last.key == *key;
-        if self.slots.last().is_some_and(is_last) {
-            return self.slots.len() - 1;
+        if let Some(slot) = self.recent_slot(namespace.id(), key) {
+            return slot;
         }
         let (key, slots) = (Arc::<[u8]>::from(key), &mut self.slots);
-        *self.spaces[space]
+        let slot = *self.spaces[space]
             .keys
             .entry(Arc::clone(&key))
             .or_insert_with(|| {
                 let state = State::Unknown;
                 slots.push(Slot { space, key, state });
                 slots.len() - 1
-            })
+            });
+        if !self.spaces[space].is_system {
+            self.recent = slot;
+        }
+        slot
+    }
+
+    /// Saves a search: a command usually writes the key that it has just read, and a hot key is read again.
+    #[inline]
+    fn recent_slot(&self, id: u32, key: &[u8]) -> Option<usize> {
+        let slot = self.slots.get(self.recent)?;
+        (*slot.key == *key && self.spaces[slot.space].namespace.id() == id).then_some(self.recent)
     }
 
     fn set(&mut self, slot: usize, state: State) {
@@ -309,7 +320,10 @@ impl WriteSet {
         now_ms: impl FnOnce() -> u64,
     ) -> Option<Option<KeyEntry>> {
         let space = self.space(id)?;
-        match space.keys.get(key).map(|&slot| &self.slots[slot].state) {
+        let slot = self
+            .recent_slot(id, key)
+            .or_else(|| space.keys.get(key).copied());
+        match slot.map(|slot| &self.slots[slot].state) {
             Some(State::Dirty(write) | State::Clean(write)) => {
                 Some(write.found(write.expiry.map_or(0, |_| now_ms())))
             }
