@@ -55,12 +55,12 @@ fn refused(build: &Path, dir: &Path, flags: &[&str]) -> Ended {
 /// Raises the format version through a follower, and waits until every node has it.
 fn raise(cluster: &Cluster) {
     let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
-    assert!(raised.stderr.contains("format version 3"), "{raised:?}");
+    assert!(raised.stderr.contains("format version 4"), "{raised:?}");
     raised.ok();
     upgrade(cluster, 0).ok();
     for at in 0..3 {
         let begun = Instant::now();
-        while cluster.ask(at).unwrap()["level"] != 3 {
+        while cluster.ask(at).unwrap()["level"] != 4 {
             assert!(begun.elapsed() < TIMEOUT, "node {at} stays behind");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -90,7 +90,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     raise(&cluster);
     cluster.stop(2);
     cluster.start(2, &[]);
-    assert_eq!(cluster.ask(2).unwrap()["level"], 3);
+    assert_eq!(cluster.ask(2).unwrap()["level"], 4);
     put_and_get(&cluster, "b");
 }
 
@@ -103,7 +103,7 @@ fn only_a_new_cluster_is_raised_automatically() {
     let mut new = Cluster::alone();
     new.start_all();
     until("a new cluster stays at format version 1", || {
-        (new.ask(0)?["level"] == 3).then_some(())
+        (new.ask(0)?["level"] == 4).then_some(())
     });
     assert_eq!(existing.ask(0).unwrap()["level"], 1);
 }

@@ -14,13 +14,16 @@
 //! | 1 | everything that predates format versions |
 //! | 2 | the version number itself: in manifests, in a node's `HOME` file and in the replicated log |
 //! | 3 | typed values (kinds 6 and 7), which store Redis collections |
+//! | 4 | rank indexes and counters in Redis collections |
 
 /// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
 /// The newest format version that this build supports.
-pub const NEWEST: u16 = 3;
+pub const NEWEST: u16 = 4;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
+/// The format version that introduced rank indexes and counters in collections, which older builds would not update.
+pub const INDEXED: u16 = 4;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Version negotiation between different builds.
 
 use firn_peer::frame::Kind;
-use firn_peer::handshake::{Hello, Welcome};
+use firn_peer::handshake::{Hello, MAX_VERSION, Welcome};
 use firn_replica::transport::{Class, Transport as _};
 
 use crate::common::{End, echo, options, peer, why};
@@ -36,7 +36,7 @@ async fn two_builds_negotiate_their_common_version() {
             client.peers.negotiated_version(2),
             server.peers.negotiated_version(1)
         ),
-        (Some(3), Some(3))
+        (Some(MAX_VERSION), Some(MAX_VERSION))
     );
 }
 
@@ -47,10 +47,10 @@ async fn a_connection_from_before_the_cluster_was_raised_carries_nothing_more() 
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     let to = peer(2, &address);
     client.ask(&to, Class::Log, b"before").await.unwrap();
-    client.peers.raise_min_version(4);
+    client.peers.raise_min_version(MAX_VERSION + 1);
     let refused = why(client.ask(&to, Class::Log, b"after").await);
     assert!(
-        refused.contains("upgraded to format version 4"),
+        refused.contains(&format!("upgraded to format version {}", MAX_VERSION + 1)),
         "{refused}"
     );
 }

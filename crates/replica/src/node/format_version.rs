@@ -34,8 +34,15 @@ impl Node {
     /// Upgrades the cluster to the newest format version that this build supports. Returns that version once this node
     /// has applied the upgrade. Leader only, and irreversible.
     pub async fn upgrade(&self) -> Result<u16> {
+        self.upgrade_to_at_least(formats::NEWEST).await
+    }
+
+    /// Like [`Node::upgrade`], but to the newest format version that all members support, which must not be below
+    /// `needed`. Does nothing if the cluster already has the version `needed`.
+    pub async fn upgrade_to_at_least(&self, needed: u16) -> Result<u16> {
         let inner = Arc::clone(&self.inner);
-        self.on_runtime(async move { inner.upgrade().await }).await
+        self.on_runtime(async move { inner.upgrade(needed).await })
+            .await
     }
 }
 
@@ -47,26 +54,30 @@ impl Inner {
         }
     }
 
-    async fn upgrade(&self) -> Result<u16> {
+    async fn upgrade(&self, needed: u16) -> Result<u16> {
         let status = self.status();
         if status.leader != Some(self.id) {
             return Err(Error::NotLeader {
                 leader: status.leader,
             });
         }
-        if self.machine.level() >= formats::NEWEST {
+        if self.machine.level() >= needed {
             return Ok(self.machine.level());
         }
         if self.room.is_full() {
             return Err(Error::DiskFull);
         }
+        let mut level = formats::NEWEST;
         if !planted::is(Bug::BlindUpgrade) {
-            self.check_builds(formats::NEWEST).await?;
+            self.check_builds(needed).await?;
+            for id in self.status().membership.nodes.keys() {
+                level = level.min(self.knows(*id).unwrap_or(needed).max(needed));
+            }
             // From here on, refuse any node that restarts with an older build.
-            self.world.transport.raise_min_version(formats::NEWEST);
+            self.world.transport.raise_min_version(level);
         }
         // Upgrade in one entry, so that a caller who is told that nothing was written can still downgrade to any build.
-        let raised = self.propose_upgrade(formats::NEWEST).await;
+        let raised = self.propose_upgrade(level).await;
         if matches!(raised, Err(Error::NotLeader { .. })) {
             self.world.transport.set_min_version(self.machine.level());
         }

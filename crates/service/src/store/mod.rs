@@ -96,7 +96,7 @@ pub trait Node: Replicator + fmt::Debug {
     /// The timeout of requests to the cluster.
     fn request_timeout(&self) -> Duration;
     /// Upgrades the cluster to the latest format version, if this node is the leader and all members support it.
-    fn upgrade(&self) -> BoxFuture<'_, firn_replica::Result<u16>>;
+    fn upgrade(&self, needed: u16) -> BoxFuture<'_, firn_replica::Result<u16>>;
     /// Whether another node is the leader and accepts forwarded requests.
     fn can_forward(&self) -> bool;
     /// Forwards a request to the leader. `None` means that it was not delivered, and so not applied.
@@ -138,8 +138,8 @@ impl Node for firn_replica::Node {
         self.request_timeout()
     }
 
-    fn upgrade(&self) -> BoxFuture<'_, firn_replica::Result<u16>> {
-        Box::pin(self.upgrade())
+    fn upgrade(&self, needed: u16) -> BoxFuture<'_, firn_replica::Result<u16>> {
+        Box::pin(self.upgrade_to_at_least(needed))
     }
 
     fn can_forward(&self) -> bool {

@@ -55,7 +55,7 @@ impl Store {
     pub(crate) fn require_format_version(&self, level: u16) -> Result<()> {
         let raised = self.db().need_format_level(level);
         if let (Err(EngineError::FormatLevel { .. }), Self::Node(node)) = (&raised, self) {
-            match Handle::current().block_on(node.upgrade()) {
+            match Handle::current().block_on(node.upgrade(level)) {
                 // Return the engine's error, which explains how to upgrade the cluster.
                 Err(ReplicaError::NotLeader { .. }) => {}
                 upgraded => return Ok(upgraded.map(drop)?),

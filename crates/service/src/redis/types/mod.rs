@@ -35,6 +35,7 @@
 
 pub(crate) mod chunks;
 pub(crate) mod cursor;
+mod format;
 pub(crate) mod hash;
 pub(crate) mod inline;
 pub(crate) mod list;

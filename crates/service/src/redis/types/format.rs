@@ -1,0 +1,28 @@
+//! Decides whether a command may write the stored forms of format version 4: rank indexes and counters.
+//!
+//! These forms only make commands faster, so their absence is never an error. A collection that already has one must
+//! keep it up to date without asking: the store had the version when the form was written, and a version is never
+//! lowered.
+
+use firn_engine::formats;
+
+use crate::redis::context::Context;
+use crate::redis::error::CommandError;
+
+impl Context {
+    /// Whether the running command may add a form of [`formats::INDEXED`] to a collection. Call it only just before
+    /// writing one, because it upgrades a standalone store. A cluster is upgraded by its operator, who may still want
+    /// to roll back.
+    pub(crate) fn may_write_indexed(&self) -> Result<bool, CommandError> {
+        let service = self.service();
+        if service.engine().format_level() >= formats::INDEXED {
+            return Ok(true);
+        }
+        if service.inner.store.node().is_some() {
+            return Ok(false);
+        }
+        self.need_blocking_pool()?;
+        // If the manifest cannot be written, the command's own write reports the cause, or succeeds in the old form.
+        Ok(service.require_format_version(formats::INDEXED).is_ok())
+    }
+}
