@@ -15,6 +15,7 @@ mod log;
 mod manifest;
 pub mod mutate;
 mod peer;
+mod ranks;
 mod replica;
 mod resp;
 mod script;
@@ -36,6 +37,7 @@ pub use crate::http::{dialects, grpc, http, text};
 pub use crate::log::{batch, log_frames, log_segment};
 pub use crate::manifest::{current, manifest, manifest_edits, version_edit};
 pub use crate::peer::peer;
+pub use crate::ranks::rank_index;
 pub use crate::replica::{replica_command, replica_entry, replica_message};
 pub use crate::resp::resp;
 pub use crate::script::script;
@@ -68,6 +70,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("grpc", grpc),
     ("resp", resp),
     ("script", script),
+    ("rank_index", rank_index),
     ("backup_base", backup_base),
     ("backup_log", backup_log),
     ("backup_times", backup_times),

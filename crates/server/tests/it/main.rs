@@ -30,6 +30,7 @@ mod permissions;
 mod proto;
 mod protocols;
 mod range;
+mod ranks;
 mod rate;
 mod redis;
 mod resp;

@@ -31,7 +31,7 @@ pub(crate) fn float(text: &[u8]) -> Option<f64> {
     (!number.is_nan()).then_some(number)
 }
 
-fn store(s: &mut Context, set: &SortedSet, event: &'static str) -> CommandResult {
+fn store(s: &mut Context, set: &mut SortedSet, event: &'static str) -> CommandResult {
     set.store(s)?;
     s.event(notify::SORTED_SET, event, &set.0.key);
     if set.len() == 0 {
@@ -130,7 +130,7 @@ pub(crate) fn add(
         }
     }
     if changed > 0 {
-        store(s, &set, if options.incr { "zincr" } else { "zadd" })?;
+        store(s, &mut set, if options.incr { "zincr" } else { "zadd" })?;
     }
     match last {
         _ if !options.incr => s.out.int(if options.ch { changed } else { added }),
@@ -218,7 +218,7 @@ fn remove(
             false => set.remove(s, member, *score)?,
         }
     }
-    store(s, &set, event)
+    store(s, &mut set, event)
 }
 
 pub(crate) fn zrem(s: &mut Context, args: Args<'_>) -> CommandResult {
@@ -266,12 +266,7 @@ fn remove_range(s: &mut Context, args: Args<'_>, by: By, event: &'static str) ->
         }
     }
     s.out.count(found.len());
-    let mut first = None;
-    set.each(s, &MemberRange::All, false, 1, |member, _| {
-        first = Some(member.to_vec());
-        Ok(false)
-    })?;
-    let are_first = found.first().map(|(member, _)| member) == first.as_ref();
+    let are_first = query.starts_at_first(set.len());
     remove(s, set, &found, are_first, event)
 }
 
@@ -475,17 +470,38 @@ impl Query {
         })
     }
 
-    /// The members of `set` to scan and those of them to use. `None`: there are none.
-    fn window(&self, set: &SortedSet) -> Option<(&MemberRange, Window)> {
-        let span = self.span.as_ref()?;
-        if *span == MemberRange::All {
-            let (skip, last) = range_of(self.ranks.0, self.ranks.1, set.len())?;
-            let left = last - skip + 1;
-            return Some((span, Window { skip, left }));
+    /// Whether a query without options starts at the lowest member of any set with `len` members.
+    fn starts_at_first(&self, len: u64) -> bool {
+        match &self.span {
+            Some(MemberRange::All) => {
+                matches!(range_of(self.ranks.0, self.ranks.1, len), Some((0, _)))
+            }
+            Some(MemberRange::Scores(min, _)) => *min == Bound::Included(f64::NEG_INFINITY),
+            Some(MemberRange::Members(min, _)) => *min == Bound::Unbounded,
+            Some(MemberRange::Rows(..)) | None => false,
         }
-        let skip = u64::try_from(self.offset).ok()?;
-        let left = u64::try_from(self.count).unwrap_or(u64::MAX);
-        (left > 0).then_some((span, Window { skip, left }))
+    }
+
+    /// The members of `set` to scan and those of them to use. `None`: there are none.
+    fn window(
+        &self,
+        s: &mut Context,
+        set: &SortedSet,
+    ) -> Result<Option<(MemberRange, Window)>, CommandError> {
+        let Some(span) = &self.span else {
+            return Ok(None);
+        };
+        let wanted = match span {
+            MemberRange::All => range_of(self.ranks.0, self.ranks.1, set.len())
+                .map(|(first, last)| (first, last - first + 1)),
+            _ => (u64::try_from(self.offset).ok())
+                .map(|skip| (skip, u64::try_from(self.count).unwrap_or(u64::MAX))),
+        };
+        let Some((skip, left @ 1..)) = wanted else {
+            return Ok(None);
+        };
+        let (span, skip) = set.skip(s, span, self.reverse, skip)?;
+        Ok(Some((span, Window { skip, left })))
     }
 
     /// Visits the members that the query selects.
@@ -495,11 +511,11 @@ impl Query {
         set: &SortedSet,
         mut visit: impl FnMut(&[u8], f64) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        let Some((span, mut window)) = self.window(set) else {
+        let Some((span, mut window)) = self.window(s, set)? else {
             return Ok(());
         };
         let size_hint = window.skip.saturating_add(window.left);
-        set.each(s, span, self.reverse, size_hint, |member, score| {
+        set.each(s, &span, self.reverse, size_hint, |member, score| {
             window.step(|| visit(member, score))
         })
     }
@@ -620,7 +636,7 @@ pub(crate) fn replace(
     set.0.write_in_chunks();
     fill(s, &mut set)?;
     if s.clear_destination(key, set.len())? {
-        store(s, &set, event)?;
+        store(s, &mut set, event)?;
     }
     s.out.number(set.len());
     Ok(())
@@ -631,9 +647,9 @@ pub(crate) fn zrangestore(s: &mut Context, args: Args<'_>) -> CommandResult {
     let source = SortedSet::fetch(s, args.get(2))?;
     replace(s, args.get(1), "zrangestore", |s, result| {
         if let Some(source) = &source
-            && let Some((span, mut window)) = query.window(source)
+            && let Some((span, mut window)) = query.window(s, source)?
         {
-            source.each_paged(s, span, query.reverse, |s, member, score| {
+            source.each_paged(s, &span, query.reverse, |s, member, score| {
                 window.step(|| result.put(s, member, score, None).map(|()| true))
             })?;
         }
@@ -643,14 +659,11 @@ pub(crate) fn zrangestore(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 fn count(s: &mut Context, args: Args<'_>, by: By) -> CommandResult {
     let query = Query::read(args.get(2), args.get(3), by)?;
-    let mut count = 0;
-    if let (Some(set), Some(span)) = (SortedSet::view(s, args.get(1))?, &query.span) {
-        set.each(s, span, false, u64::MAX, |_, _| {
-            count += 1;
-            Ok(true)
-        })?;
-    }
-    s.out.int(count);
+    let count = match (SortedSet::view(s, args.get(1))?, &query.span) {
+        (Some(set), Some(span)) => set.count(s, span)?,
+        _ => 0,
+    };
+    s.out.number(count);
     Ok(())
 }
 
@@ -702,27 +715,19 @@ fn rank(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
         _ => return Err(SYNTAX),
     };
     let set = SortedSet::view(s, args.get(1))?;
-    let mut rank = 0;
     let mut found = None;
     if let Some(set) = &set
-        && set.score(s, args.get(2))?.is_some()
+        && let Some(score) = set.score(s, args.get(2))?
     {
-        set.each(s, &MemberRange::All, reverse, u64::MAX, |member, score| {
-            if member == args.get(2) {
-                found = Some(score);
-                return Ok(false);
-            }
-            rank += 1;
-            Ok(true)
-        })?;
+        found = Some((set.rank(s, args.get(2), score, reverse)?, score));
     }
     match found {
-        Some(score) if with_score => {
+        Some((rank, score)) if with_score => {
             s.out.array(2);
-            s.out.int(rank);
+            s.out.number(rank);
             s.out.double(score);
         }
-        Some(_) => s.out.int(rank),
+        Some((rank, _)) => s.out.number(rank),
         None if with_score => s.out.null_array(),
         None => s.out.null(),
     }
@@ -799,6 +804,7 @@ fn aggregate(how: &[u8], a: f64, b: f64) -> f64 {
 /// The options of a union, intersection or difference.
 #[derive(Debug)]
 struct JoinOptions {
+    join: Join,
     weights: Vec<f64>,
     aggregate: Vec<u8>,
     with_scores: bool,
@@ -807,8 +813,12 @@ struct JoinOptions {
 impl JoinOptions {
     /// Combines the scores that a member has in the inputs.
     fn score(&self, scores: &Scores) -> f64 {
-        let weigh = |(at, score): &(usize, f64)| aggregate(b"sum", score * self.weights[*at], 0.0);
-        let weighed = scores.iter().map(weigh);
+        // Infinity times 0 is NaN. Redis counts it as 0, except in the later inputs of an intersection.
+        let weigh = |(nth, (at, score)): (usize, &(usize, f64))| match score * self.weights[*at] {
+            weighed if nth > 0 && self.join == Join::Inter => weighed,
+            weighed => aggregate(b"sum", weighed, 0.0),
+        };
+        let weighed = scores.iter().enumerate().map(weigh);
         let score = weighed.reduce(|a, b| aggregate(&self.aggregate, a, b));
         score.unwrap_or_default()
     }
@@ -861,6 +871,7 @@ fn joined(
         at += 1;
     }
     let options = JoinOptions {
+        join,
         weights,
         aggregate: how,
         with_scores,

@@ -8,14 +8,14 @@
 //! ```
 //!
 //! All elements have positions in `first..end`. Until a list becomes *uneven*, each of these positions has exactly one
-//! element, so an index lookup needs no scan.
+//! element, so an index lookup needs no scan. An uneven list has a [rank index](super::ranked) instead.
 //!
 //! **Repair.** Earlier releases could leave an uneven list with wrong bounds or a wrong count. They ignore the byte
 //! `verified` and drop it when they change a list. So an uneven list without that byte is counted whenever it is
 //! loaded. A read uses the result without writing, and the next write stores it. A write also recounts a list if a
 //! subkey that the metadata implies is missing.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use firn_io::codec::{Reader, put_u8, put_u64};
 
@@ -23,6 +23,8 @@ use crate::range::Bounds;
 use crate::redis::context::{Context, max_request};
 use crate::redis::error::{CommandError, CommandResult};
 use crate::redis::types::position::{PLAIN_BYTES, TAG, between, position_of, row_at, spaced_row};
+use crate::redis::types::ranked::Extent;
+use crate::redis::types::tombstones::Deletions;
 use crate::redis::types::{Collection, DAMAGED, Rows, Type, prefix_bounds};
 
 /// Position of a new list's first element, which leaves room to push on both sides.
@@ -138,6 +140,7 @@ impl List {
 
     /// Counts the list and deletes the rows that are not part of it, so that a later push cannot expose them.
     fn repair(&mut self, s: &mut Context) -> CommandResult {
+        self.c.drop_index(s)?;
         if self.recount(s)? {
             self.c.delete_range(s, &[TAG], &row_at(self.first))?;
             self.c.delete_range(s, &row_at(self.end), &[TAG + 1])?;
@@ -165,6 +168,32 @@ impl List {
         }
     }
 
+    /// The range of the rows of a large list.
+    fn extent(&self) -> Extent {
+        (row_at(self.first), row_at(self.end))
+    }
+
+    /// Prepares a large list for an insertion or removal in the middle.
+    fn make_uneven(&mut self, s: &mut Context) -> CommandResult {
+        let first = self.first;
+        match std::mem::replace(&mut self.is_uneven, true) {
+            true => Ok(()),
+            false => self.c.index_known_rows(s, |index| row_at(first + index)),
+        }
+    }
+
+    /// Writes the row of a new element.
+    fn add_row(&mut self, s: &mut Context, row: &[u8], element: &[u8]) -> CommandResult {
+        self.c.count_row(row, 1);
+        self.c.put_row(s, row, element)
+    }
+
+    /// Deletes the row of an element.
+    fn remove_row(&mut self, s: &mut Context, row: &[u8]) -> CommandResult {
+        self.c.count_row(row, -1);
+        self.c.delete_row(s, row)
+    }
+
     /// Moves the elements to subkeys if the inline table has grown too large.
     fn externalize_if_large(&mut self, s: &mut Context) -> CommandResult {
         if let Some(table) = self.c.externalize_if_large(s)? {
@@ -187,8 +216,7 @@ impl List {
                 self.end - 1
             }
         };
-        self.c.add_count(1);
-        self.c.put_row(s, &row_at(at), element)
+        self.add_row(s, &row_at(at), element)
     }
 
     pub(crate) fn push(&mut self, s: &mut Context, end: End, element: &[u8]) -> CommandResult {
@@ -223,11 +251,10 @@ impl List {
         if self.len() == 0 {
             return Ok(None);
         }
-        let Some((row, element)) = self.or_repair(s, |list, s| list.nth(s, end, 0))? else {
+        let Some((row, element)) = self.or_repair(s, |list, s| list.outermost(s, end))? else {
             return Ok(None);
         };
-        self.c.delete_row(s, &row)?;
-        self.c.add_count(-1);
+        self.remove_row(s, &row)?;
         match (end, self.is_uneven) {
             (End::Left, false) => self.first += 1,
             (End::Right, false) => self.end -= 1,
@@ -238,45 +265,33 @@ impl List {
         Ok(Some(element))
     }
 
-    /// The element of a large list that has `skip` others between it and one end.
-    fn nth(
-        &self,
-        s: &mut Context,
-        from: End,
-        mut skip: u64,
-    ) -> Result<Option<RowEntry>, CommandError> {
+    /// The element at one end of a large list.
+    fn outermost(&self, s: &mut Context, end: End) -> Result<Option<RowEntry>, CommandError> {
         if !self.is_uneven {
-            let row = row_at(match from {
-                End::Left => self.first + skip,
-                End::Right => self.end - 1 - skip,
-            });
-            let found = self.c.row(s, &row)?;
-            return Ok(found.map(|element| (row, element.into_vec())));
+            return self.find(s, if end == End::Left { 0 } else { self.len() - 1 });
         }
         let (bounds, mut found) = (rows_between(self.first, self.end), None);
-        let reverse = from == End::Right;
-        self.c.walk(s, bounds, reverse, skip + 1, |row, element| {
-            match skip {
-                0 => found = Some((row.to_vec(), element.to_vec())),
-                _ => skip -= 1,
-            }
-            Ok(found.is_none())
-        })?;
+        self.c
+            .walk(s, bounds, end == End::Right, 1, |row, element| {
+                found = Some((row.to_vec(), element.to_vec()));
+                Ok(false)
+            })?;
         Ok(found)
     }
 
-    /// The element of a large list at an index below its length, looked up from the nearer end.
+    /// The element of a large list at an index below its length.
     fn find(&self, s: &mut Context, index: u64) -> Result<Option<RowEntry>, CommandError> {
-        match self.len() - 1 - index {
-            behind if behind < index => self.nth(s, End::Right, behind),
-            _ => self.nth(s, End::Left, index),
-        }
+        let Some(row) = self.row_of(s, index)? else {
+            return Ok(None);
+        };
+        let found = self.c.row(s, &row)?;
+        Ok(found.map(|element| (row, element.into_vec())))
     }
 
     /// The subkey at an index below the list's length. Reads nothing unless the list is uneven.
     fn row_of(&self, s: &mut Context, index: u64) -> Result<Option<Vec<u8>>, CommandError> {
         match self.is_uneven {
-            true => Ok(self.find(s, index)?.map(|(row, _)| row)),
+            true => self.c.ranks(s, self.extent()).row_at(index),
             false => Ok(Some(row_at(self.first + index))),
         }
     }
@@ -295,7 +310,12 @@ impl List {
         }
         let mut left = (to - from).saturating_add(1);
         let (mut skip, bounds) = match self.is_uneven {
-            true => (from, rows_between(self.first, self.end)),
+            true => {
+                let (start, skip) = self.c.ranks(s, self.extent()).skip(&[], false, from)?;
+                let (first, end) = self.extent();
+                let bounds = (Bound::Included(start.max(first)), Bound::Excluded(end));
+                (skip, bounds)
+            }
             false => {
                 let first = self.first + from;
                 let end = self.end.min(first.saturating_add(left));
@@ -405,8 +425,7 @@ impl List {
         match (is_found, before, behind) {
             (false, _, _) => return Ok(false),
             (true, Some(before), Some(behind)) => {
-                self.is_uneven = true;
-                self.c.add_count(1);
+                self.make_uneven(s)?;
                 self.put_between(s, &before, &behind, element)?;
             }
             (true, None, _) => self.push_external(s, End::Left, element)?,
@@ -417,7 +436,7 @@ impl List {
 
     /// Writes an element between two neighbouring rows.
     fn put_between(
-        &self,
+        &mut self,
         s: &mut Context,
         before: &[u8],
         behind: &[u8],
@@ -426,7 +445,7 @@ impl List {
         let row = between(before, behind);
         // A long key is better than a renumbering that makes the transaction too large.
         let budget = match &row {
-            Some(row) if row.len() % RENUMBER_BYTES != 0 => return self.c.put_row(s, row, element),
+            Some(row) if row.len() % RENUMBER_BYTES != 0 => return self.add_row(s, row, element),
             Some(_) => max_request(s.service().limits()) / 4,
             None => usize::MAX,
         };
@@ -441,15 +460,15 @@ impl List {
             Ok(bytes <= budget)
         })?;
         if let Some(row) = row.filter(|_| bytes > budget) {
-            return self.c.put_row(s, &row, element);
+            return self.add_row(s, &row, element);
         }
         for (row, _) in &rows {
-            self.c.delete_row(s, row)?;
+            self.remove_row(s, row)?;
         }
         let at = rows.partition_point(|(row, _)| row.as_slice() <= before);
         rows.insert(at, (Vec::new(), element.to_vec()));
         for (index, (_, value)) in rows.iter().enumerate() {
-            self.c.put_row(s, &spaced_row(position, index), value)?;
+            self.add_row(s, &spaced_row(position, index), value)?;
         }
         Ok(())
     }
@@ -482,7 +501,7 @@ impl List {
         let (mut found, memory) = (Vec::new(), s.memory());
         let bounds = rows_between(self.first, self.end);
         let reverse = from == End::Right;
-        self.c.walk(s, bounds, reverse, u64::MAX, |row, value| {
+        self.c.walk(s, bounds, reverse, limit, |row, value| {
             if value == element {
                 memory.add_element(row.len())?;
                 found.push(row.to_vec());
@@ -490,10 +509,9 @@ impl List {
             Ok((found.len() as u64) < limit)
         })?;
         for row in &found {
-            self.c.delete_row(s, row)?;
+            self.make_uneven(s)?;
+            self.remove_row(s, row)?;
         }
-        self.c.add_count(-(found.len() as i64));
-        self.is_uneven |= !found.is_empty();
         Ok(found.len() as u64)
     }
 
@@ -526,16 +544,26 @@ impl List {
             true => [&last[..], &[0]].concat(),
             false => row_at(end),
         };
-        self.cut(s, &row_at(self.first), &first, from)?;
-        self.cut(s, &behind_last, &row_at(self.end), self.len() - 1 - to)?;
+        self.cut(s, &behind_last, &row_at(self.end), to + 1..self.len())?;
+        self.cut(s, &row_at(self.first), &first, 0..from)?;
         (self.first, self.end) = (position_of(&first), end);
         self.c.set_count(to - from + 1);
         Ok(true)
     }
 
-    /// Deletes the `count` rows from `start` up to but not including `end`.
-    fn cut(&self, s: &mut Context, start: &[u8], end: &[u8], count: u64) -> CommandResult {
+    /// Deletes the rows from `start` up to but not including `end`, which have these indexes.
+    fn cut(
+        &mut self,
+        s: &mut Context,
+        start: &[u8],
+        end: &[u8],
+        indexes: Range<u64>,
+    ) -> CommandResult {
+        let count = indexes.end - indexes.start;
         if count >= MIN_RANGE_DELETE_ROWS {
+            let index = self.c.ranks(s, self.extent()).without(indexes)?;
+            self.c.replace_index(index);
+            self.c.add_count(-(count as i64));
             return self.c.delete_range(s, start, end);
         }
         let mut rows = Vec::new();
@@ -551,7 +579,16 @@ impl List {
                 Ok(true)
             })?;
         }
-        rows.iter().try_for_each(|row| self.c.delete_row(s, row))
+        rows.iter().try_for_each(|row| self.remove_row(s, row))
+    }
+
+    /// Moves the bounds of an uneven list to its first and last element.
+    fn update_bounds(&mut self, s: &mut Context) -> CommandResult {
+        let mut ranks = self.c.ranks(s, self.extent());
+        if let (Some(first), Some(last)) = (ranks.row_at(0)?, ranks.row_at(self.len() - 1)?) {
+            (self.first, self.end) = (position_of(&first), position_of(&last) + 1);
+        }
+        Ok(())
     }
 
     /// Writes the metadata, or deletes the list if it is empty.
@@ -559,6 +596,16 @@ impl List {
         if self.is_uneven && self.len() == 0 {
             // A count that is too low must not take the remaining elements with it.
             self.repair(s)?;
+        }
+        if self.is_uneven && self.len() > 0 {
+            if self.c.should_update_bounds() {
+                self.update_bounds(s)?;
+            }
+            let extent = self.extent();
+            self.c.update_index(s, |_| extent)?;
+        } else {
+            // All tombstones are outside the bounds.
+            self.c.deletions.set(Deletions::default());
         }
         self.c.meta.clear();
         if self.c.external().is_some() {

@@ -12,6 +12,7 @@
 //! ```text
 //! metadata := type u8 | 0 u8 | meta bytes | table                                 (inline)
 //!           | type u8 | 1 u8 | id u64 | owner | count varint | meta bytes         (external)
+//!           | type u8 | 2 u8 | the same fields | index                            (external, with a rank index)
 //! owner    := 0 u8: the metadata's key | 1 u8, the key bytes under which the subkeys are stored
 //! subkey   := encoded owner key | id, big-endian | type-specific suffix -> type-specific value
 //! marker   := encoded owner key | id -> 0 u8 | 1 u8, the metadata's key bytes, if it differs from the owner
@@ -29,6 +30,9 @@
 //!
 //! `COPY` and the `*STORE` commands write the subkeys of a large result ahead of its metadata, in [`chunks`].
 //!
+//! Sorted sets and lists find ranks with an index ([`ranked`]). A small collection with many deletions is moved to a
+//! new id now and then, away from its [`tombstones`].
+//!
 //! Subkeys that start with two zero bytes are the [TTL index of hash fields](ttl_index).
 //!
 //! `RENAME` writes the metadata under the new key. The subkeys do not move, and the marker points to the new key.
@@ -40,12 +44,16 @@ pub(crate) mod hash;
 pub(crate) mod inline;
 pub(crate) mod list;
 mod position;
+mod rank_index;
+mod ranked;
 pub(crate) mod stream;
 mod subkeys;
+mod tombstones;
 pub(crate) mod ttl_index;
 pub(crate) mod unfinished;
 pub(crate) mod zset;
 
+use std::cell::{Cell, OnceCell};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -62,6 +70,8 @@ use crate::redis::event::notify;
 use crate::redis::meter::cost;
 use crate::redis::types::chunks::ChunkWriter;
 use crate::redis::types::cursor::{Cursor, PAGE_BYTES};
+use crate::redis::types::rank_index::RankIndex;
+use crate::redis::types::tombstones::Deletions;
 use crate::store::ScopedNamespace;
 use crate::txn::write_set::Bytes;
 
@@ -70,6 +80,8 @@ pub(crate) use inline::InlineTable;
 const DAMAGED: CommandError = command_error("ERR the collection cannot be read: verify the store");
 /// Maximum length of the subkey prefix. A longer one would leave no room for the suffix.
 const MAX_PREFIX_BYTES: usize = 60_000;
+/// The usual size of the metadata of an external collection, without an index.
+const EXTERNAL_METADATA_BYTES: usize = 64;
 /// A collection with fewer elements is deleted subkey by subkey, because range tombstones slow down every scan.
 const MIN_RANGE_DELETE_ROWS: u64 = 64;
 /// A scan over more subkeys must run on the blocking pool.
@@ -120,31 +132,59 @@ pub(crate) fn type_name(value: &[u8], is_typed: bool) -> &'static str {
     }
 }
 
-/// Location and size of an external collection.
+/// Where the subkeys of an external collection are.
 #[derive(Clone, Debug)]
-pub(crate) struct External {
+struct Location {
     id: u64,
-    /// The key under which the subkeys are stored, if it differs from the metadata's key.
-    owner: Option<Vec<u8>>,
-    /// Number of elements.
-    pub(crate) count: u64,
     /// Common prefix of the subkeys.
     prefix: Vec<u8>,
 }
 
+impl Location {
+    fn new(owner: &[u8], id: u64) -> Self {
+        let prefix = prefix_of(owner, id);
+        Self { id, prefix }
+    }
+}
+
+/// Location and size of an external collection.
+#[derive(Clone, Debug)]
+pub(crate) struct External {
+    location: Location,
+    /// Replaces `location` once the command has moved the subkeys away from their [`tombstones`].
+    moved: OnceCell<Location>,
+    /// The key under which the subkeys are stored, if it differs from the metadata's key.
+    owner: Option<Vec<u8>>,
+    /// Number of elements.
+    pub(crate) count: u64,
+    /// The rank index of a sorted set or list.
+    index: Option<RankIndex>,
+    /// Number of elements that the command has added to a sorted set or list.
+    added: u64,
+}
+
 impl External {
     fn new(key: &[u8], id: u64, owner: Option<Vec<u8>>, count: u64) -> Self {
-        let prefix = prefix_of(owner.as_deref().unwrap_or(key), id);
         Self {
-            id,
+            location: Location::new(owner.as_deref().unwrap_or(key), id),
+            moved: OnceCell::new(),
             owner,
             count,
-            prefix,
+            index: None,
+            added: 0,
         }
     }
 
+    fn id(&self) -> u64 {
+        self.moved.get().unwrap_or(&self.location).id
+    }
+
+    fn prefix(&self) -> &[u8] {
+        &self.moved.get().unwrap_or(&self.location).prefix
+    }
+
     fn key(&self, row: &[u8]) -> Vec<u8> {
-        [&self.prefix, row].concat()
+        [self.prefix(), row].concat()
     }
 }
 
@@ -210,6 +250,7 @@ pub(crate) struct Collection {
     pub(crate) rows: Rows,
     /// Set by [`Collection::write_in_chunks`].
     chunks: Option<Arc<Mutex<ChunkWriter>>>,
+    deletions: Cell<Deletions>,
 }
 
 impl Collection {
@@ -222,6 +263,7 @@ impl Collection {
             meta: Vec::new(),
             rows: Rows::Inline(InlineTable::default()),
             chunks: None,
+            deletions: Cell::default(),
         }
     }
 
@@ -235,7 +277,7 @@ impl Collection {
     pub(crate) fn memory_bytes(&self) -> usize {
         let rows = match &self.rows {
             Rows::Inline(table) => table.memory_bytes(),
-            Rows::External(external) => external.prefix.len(),
+            Rows::External(external) => external.prefix().len(),
         };
         size_of::<Self>() + self.key.len() + self.meta.len() + rows
     }
@@ -245,17 +287,18 @@ impl Collection {
         let kind = Type::from_u8(r.u8()?)?;
         let (meta, rows) = match r.u8()? {
             0 => (r.bytes()?, Rows::Inline(InlineTable::decode(&mut r)?)),
-            1 => {
+            form @ (1 | 2) => {
                 let id = r.u64()?;
                 let owner = match r.u8()? {
                     0 => None,
                     _ => Some(r.bytes()?.to_vec()),
                 };
-                let count = r.varint_u64()?;
-                (
-                    r.bytes()?,
-                    Rows::External(External::new(key, id, owner, count)),
-                )
+                let mut external = External::new(key, id, owner, r.varint_u64()?);
+                let meta = r.bytes()?;
+                if form == 2 {
+                    external.index = Some(RankIndex::decode(&mut r)?);
+                }
+                (meta, Rows::External(external))
             }
             _ => return None,
         };
@@ -266,6 +309,7 @@ impl Collection {
             meta: meta.to_vec(),
             rows,
             chunks: None,
+            deletions: Cell::new(Deletions::new(found.version)),
         })
     }
 
@@ -279,8 +323,9 @@ impl Collection {
                 table.encode(&mut out);
             }
             Rows::External(external) => {
-                put_u8(&mut out, 1);
-                put_u64(&mut out, external.id);
+                out.reserve(EXTERNAL_METADATA_BYTES);
+                put_u8(&mut out, 1 + u8::from(external.index.is_some()));
+                put_u64(&mut out, external.id());
                 match &external.owner {
                     None => put_u8(&mut out, 0),
                     Some(owner) => {
@@ -290,6 +335,9 @@ impl Collection {
                 }
                 put_varint_u64(&mut out, external.count);
                 put_bytes(&mut out, &self.meta);
+                if let Some(index) = &external.index {
+                    index.encode(&mut out);
+                }
             }
         }
         out
@@ -353,7 +401,7 @@ impl Collection {
 
     /// The id in the subkey prefix, or `None` for an inline collection.
     pub(crate) fn id(&self) -> Option<u64> {
-        self.external().map(|external| external.id)
+        self.external().map(External::id)
     }
 
     pub(crate) fn external(&self) -> Option<&External> {
@@ -379,7 +427,8 @@ impl Collection {
 
     /// Length in bytes of the subkey prefix.
     fn prefix_len(&self) -> usize {
-        self.external().map_or(0, |external| external.prefix.len())
+        self.external()
+            .map_or(0, |external| external.prefix().len())
     }
 
     /// Makes the collection external if its inline table is too large. Returns that table, whose rows the caller must
@@ -394,13 +443,13 @@ impl Collection {
         }
         let id = s.service().random();
         let external = External::new(&self.key, id, None, 0);
-        if external.prefix.len() > MAX_PREFIX_BYTES {
+        if external.prefix().len() > MAX_PREFIX_BYTES {
             return Err(command_error_with(format!(
                 "ERR the encoded key of a large collection needs {} bytes, the limit is {MAX_PREFIX_BYTES}: use a shorter key",
-                external.prefix.len()
+                external.prefix().len()
             )));
         }
-        let first = external.prefix.clone();
+        let first = external.prefix().to_vec();
         let before = std::mem::replace(&mut self.rows, Rows::External(external));
         s.put_row(&first, &[0])?;
         match before {
@@ -417,6 +466,7 @@ impl Collection {
         if let Some(chunks) = &self.chunks {
             chunks.lock().finish(s)?;
         }
+        self.move_if_due(s)?;
         s.put_as(&self.key, self.encode(), self.expiry, true)
     }
 
@@ -430,7 +480,7 @@ impl Collection {
         let Some(external) = self.external() else {
             return Ok(());
         };
-        let (start, mut end) = (external.prefix.clone(), external.prefix.clone());
+        let (start, mut end) = (external.prefix().to_vec(), external.prefix().to_vec());
         if external.count < MIN_RANGE_DELETE_ROWS {
             let mut keys = Vec::new();
             s.walk_rows(prefix_bounds(&start), false, true, |row| {
@@ -468,7 +518,7 @@ impl Collection {
         if let Some(chunks) = &self.chunks
             && (chunks.lock()).put(
                 s,
-                (&self.key, external.id, &external.prefix),
+                (&self.key, external.id(), external.prefix()),
                 &subkey,
                 value,
             )?
@@ -483,7 +533,9 @@ impl Collection {
             return Ok(());
         };
         s.spend(cost::ACCESS)?;
-        s.delete_row(&external.key(row))
+        let subkey = external.key(row);
+        self.deletions.set(self.deletions.get().with(&subkey));
+        s.delete_row(&subkey)
     }
 
     /// Deletes the subkeys in `start..end`.
@@ -558,7 +610,7 @@ impl Collection {
             Bound::Unbounded => Bound::Unbounded,
         };
         s.spend(2 * cost::ACCESS)?;
-        let (skip, mut work, may_block) = (external.prefix.len(), s.meter.work, s.may_block);
+        let (skip, mut work, may_block) = (external.prefix().len(), s.meter.work, s.may_block);
         let done = s.walk_rows((whole(start), whole(end)), reverse, keys_only, |row| {
             let value = row.value.unwrap_or_default();
             let bytes = row.key.len() + value.len();
@@ -581,7 +633,7 @@ impl Collection {
                 put_bytes(&mut first, to);
                 external.owner = Some(owner);
             }
-            s.put_row(&external.prefix, &first)?;
+            s.put_row(external.prefix(), &first)?;
         }
         Ok(other)
     }
@@ -599,8 +651,9 @@ impl Collection {
             return Ok(other);
         };
         s.need_blocking_pool()?;
-        let copy = External::new(to, s.service().random(), None, external.count);
-        s.put_row(&copy.prefix, &[0])?;
+        let mut copy = External::new(to, s.service().random(), None, external.count);
+        copy.index.clone_from(&external.index);
+        s.put_row(copy.prefix(), &[0])?;
         other.rows = Rows::External(copy);
         other.write_in_chunks();
         // Every suffix starts with a tag below 0xff. The empty one is the marker.
@@ -692,8 +745,16 @@ mod tests {
         let mut external = Collection::new(b"k", Type::List);
         external.meta = vec![9];
         external.rows = Rows::External(External::new(b"k", 0x0102, Some(b"o".to_vec()), 300));
+        let mut indexed = Collection::new(b"k", Type::SortedSet);
+        indexed.rows = Rows::External(External::new(b"k", 0x0102, None, 300));
+        indexed.replace_index(RankIndex::decode(&mut Reader::new(b"\x05\0\0")));
+        indexed.count_row(b"sa", 1);
         for (one, bytes) in [
-            (whole, &b"\x01\0\0\x01\x01\x02f\0v"[..]),
+            (
+                indexed,
+                &b"\x04\x02\x02\x01\0\0\0\0\0\0\0\xad\x02\0\x05\0\x04\x02\x02sa"[..],
+            ),
+            (whole, b"\x01\0\0\x01\x01\x02f\0v"),
             (
                 external,
                 b"\x02\x01\x02\x01\0\0\0\0\0\0\x01\x01o\xac\x02\x01\x09",

@@ -9,6 +9,8 @@
 //! score := 8 bytes that sort in numeric order
 //! ```
 //!
+//! The score subkeys have a [rank index](super::ranked).
+//!
 //! `meta` is a lower bound for the first score subkey, so that scans skip the tombstones of popped or trimmed members.
 //! Members longer than 1 KiB that share their score and their first 1 KiB are in unspecified order.
 
@@ -20,7 +22,9 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult};
 use crate::redis::meter::cost;
 use crate::redis::types::hash::row_of;
-use crate::redis::types::{Collection, Rows, Type, from_ordered, ordered, prefix_bounds};
+use crate::redis::types::rank_index::END;
+use crate::redis::types::ranked::Extent;
+use crate::redis::types::{Collection, Rows, Type, from_ordered, ordered};
 
 /// A range of subkeys.
 type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
@@ -35,6 +39,8 @@ pub(crate) enum MemberRange {
     Scores(Bound<f64>, Bound<f64>),
     /// A lexicographic range. Assumes that all members have the same score.
     Members(Bound<Vec<u8>>, Bound<Vec<u8>>),
+    /// The score subkeys in `start..end`. Only [`SortedSet::skip`] returns this, and only for an external set.
+    Rows(Vec<u8>, Vec<u8>),
 }
 
 impl MemberRange {
@@ -48,6 +54,7 @@ impl MemberRange {
                 Bound::Included(max) | Bound::Excluded(max),
             ) => min >= max,
             Self::Scores(..) => false,
+            Self::Rows(start, end) => start >= end,
             Self::Members(start, end) => crate::range::is_empty(&(start.clone(), end.clone())),
         }
     }
@@ -56,6 +63,7 @@ impl MemberRange {
         use std::ops::RangeBounds as _;
         match self {
             Self::All => true,
+            Self::Rows(start, end) => (start..end).contains(&&scored_row(number_of(score), member)),
             Self::Scores(min, max) => (*min, *max).contains(&score),
             Self::Members(start, end) => {
                 let is_behind = match start {
@@ -117,6 +125,11 @@ fn read_scored_row<'r>(row: &'r [u8], value: &'r [u8]) -> (&'r [u8], f64) {
     (member, row.get(1..).map_or(0.0, read_score))
 }
 
+/// The range of the score subkeys.
+fn extent(set: &Collection) -> Extent {
+    (set.meta.as_slice().max(b"s").to_vec(), b"t".to_vec())
+}
+
 /// A sorted set.
 #[derive(Clone, Debug)]
 pub(crate) struct SortedSet(pub(crate) Collection);
@@ -173,6 +186,7 @@ impl SortedSet {
         } else {
             &[]
         };
+        self.0.count_row(&row, 1);
         self.0.put_row(s, &row, rest)
     }
 
@@ -196,7 +210,6 @@ impl SortedSet {
                 for (member, score) in table.iter() {
                     self.write(s, member, read_score(score))?;
                 }
-                self.0.add_count(table.len() as i64);
             }
             return Ok(());
         }
@@ -205,8 +218,9 @@ impl SortedSet {
             Some(old) => {
                 let row = scored_row(number_of(old), member);
                 self.0.delete_row(s, &row)?;
+                self.0.count_row(&row, -1);
             }
-            None => self.0.add_count(1),
+            None => {}
         }
         self.write(s, member, score)
     }
@@ -222,7 +236,7 @@ impl SortedSet {
         self.0.delete_row(s, &row_of(member).0)?;
         let row = scored_row(number_of(score), member);
         self.0.delete_row(s, &row)?;
-        self.0.add_count(-1);
+        self.0.count_row(&row, -1);
         Ok(())
     }
 
@@ -240,50 +254,102 @@ impl SortedSet {
         Ok(())
     }
 
-    fn bounds(&self, s: &mut Context, span: &MemberRange) -> Result<Bounds, CommandError> {
+    /// The score subkeys of `span`, as `start..end`. A side without a bound is empty or [`END`].
+    fn rows(&self, s: &mut Context, span: &MemberRange) -> Result<Extent, CommandError> {
         let score_row = |number: u64| scored_row(number, b"");
-        let (start, end) = prefix_bounds(b"s");
-        let bounds = match span {
-            MemberRange::All => (start, end),
+        Ok(match span {
+            MemberRange::All => (Vec::new(), END.to_vec()),
+            MemberRange::Rows(start, end) => (start.clone(), end.clone()),
             MemberRange::Scores(min, max) => {
-                let start = match min {
-                    Bound::Included(min) => Bound::Included(score_row(number_of(*min))),
-                    Bound::Excluded(min) => Bound::Included(score_row(number_of(*min) + 1)),
-                    Bound::Unbounded => start,
+                let start = match *min {
+                    Bound::Included(f64::NEG_INFINITY) | Bound::Unbounded => Vec::new(),
+                    Bound::Included(min) => score_row(number_of(min)),
+                    Bound::Excluded(min) => score_row(number_of(min) + 1),
                 };
-                let end = match max {
-                    Bound::Included(max) => Bound::Excluded(score_row(number_of(*max) + 1)),
-                    Bound::Excluded(max) => Bound::Excluded(score_row(number_of(*max))),
-                    Bound::Unbounded => end,
+                let end = match *max {
+                    Bound::Included(f64::INFINITY) | Bound::Unbounded => END.to_vec(),
+                    Bound::Included(max) => score_row(number_of(max) + 1),
+                    Bound::Excluded(max) => score_row(number_of(max)),
                 };
                 (start, end)
             }
             MemberRange::Members(from, to) => {
-                let mut first = None;
+                let mut number = 0;
                 self.each(s, &MemberRange::All, false, 1, |_, score| {
-                    first = Some(number_of(score));
+                    number = number_of(score);
                     Ok(false)
                 })?;
-                let number = first.unwrap_or(0);
-                let row = |member: &Vec<u8>| scored_row(number, member);
+                let behind = |member: &[u8]| [scored_row(number, member), vec![0]].concat();
                 let start = match from {
-                    Bound::Unbounded => start,
-                    bound => bound.as_ref().map(row),
+                    Bound::Included(member) => scored_row(number, member),
+                    Bound::Excluded(member) => behind(member),
+                    Bound::Unbounded => Vec::new(),
                 };
                 let end = match to {
-                    Bound::Unbounded => end,
-                    bound => bound.as_ref().map(row),
+                    Bound::Included(member) => behind(member),
+                    Bound::Excluded(member) => scored_row(number, member),
+                    Bound::Unbounded => END.to_vec(),
                 };
                 (start, end)
             }
-        };
-        let first = &self.0.meta;
-        Ok(match bounds {
-            (Bound::Included(start) | Bound::Excluded(start), end) if start < *first => {
-                (Bound::Included(first.clone()), end)
-            }
-            bounds => bounds,
         })
+    }
+
+    fn bounds(&self, s: &mut Context, span: &MemberRange) -> Result<Bounds, CommandError> {
+        let ((start, end), (first, last)) = (self.rows(s, span)?, extent(&self.0));
+        Ok((
+            Bound::Included(start.max(first)),
+            Bound::Excluded(end.min(last)),
+        ))
+    }
+
+    /// The number of members in `span`.
+    pub(crate) fn count(&self, s: &mut Context, span: &MemberRange) -> Result<u64, CommandError> {
+        if self.0.external().is_some() && !span.is_empty() {
+            let (start, end) = self.rows(s, span)?;
+            return self.0.ranks(s, extent(&self.0)).count(&start, &end);
+        }
+        let mut count = 0;
+        self.each(s, span, false, u64::MAX, |_, _| {
+            count += 1;
+            Ok(true)
+        })?;
+        Ok(count)
+    }
+
+    /// The rank of a member that has this score, counted from the highest score if `reverse`.
+    pub(crate) fn rank(
+        &self,
+        s: &mut Context,
+        member: &[u8],
+        score: f64,
+        reverse: bool,
+    ) -> Result<u64, CommandError> {
+        let Rows::Inline(table) = &self.0.rows else {
+            let row = scored_row(number_of(score), member);
+            return self.0.ranks(s, extent(&self.0)).rank(&row, reverse);
+        };
+        let at = table.find(member).unwrap_or(0);
+        Ok(if reverse { table.len() - 1 - at } else { at } as u64)
+    }
+
+    /// Shortens a scan of `span` that ignores its first `skip` members. Returns the members to scan instead, and how
+    /// many of those to ignore.
+    pub(crate) fn skip(
+        &self,
+        s: &mut Context,
+        span: &MemberRange,
+        reverse: bool,
+        skip: u64,
+    ) -> Result<(MemberRange, u64), CommandError> {
+        if skip == 0 || self.0.external().is_none() || span.is_empty() {
+            return Ok((span.clone(), skip));
+        }
+        let (mut start, mut end) = self.rows(s, span)?;
+        let edge = if reverse { &mut end } else { &mut start };
+        let rest;
+        (*edge, rest) = self.0.ranks(s, extent(&self.0)).skip(edge, reverse, skip)?;
+        Ok((MemberRange::Rows(start, end), rest))
     }
 
     /// Visits the members in `span` until `visit` returns `false`. `size_hint` estimates how many it will visit.
@@ -346,7 +412,14 @@ impl SortedSet {
     }
 
     /// Writes the metadata, or deletes the sorted set if it is empty.
-    pub(crate) fn store(&self, s: &mut Context) -> CommandResult {
+    pub(crate) fn store(&mut self, s: &mut Context) -> CommandResult {
+        if self.len() > 0
+            && self.0.should_update_bounds()
+            && let Some(first) = self.0.ranks(s, extent(&self.0)).row_at(0)?
+        {
+            self.0.meta = first;
+        }
+        self.0.update_index(s, extent)?;
         self.0.store(s, self.len() == 0)
     }
 }
