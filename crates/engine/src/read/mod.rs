@@ -457,7 +457,11 @@ impl Core {
             end,
             reverse: options.reverse,
         };
-        let merge = MergingIter::with_tombstones(sources, tombstones, snapshot);
+        let mut merge = MergingIter::with_tombstones(sources, tombstones, snapshot);
+        let far_bound = if view.reverse { &view.start } else { &view.end };
+        if let Bound::Included(key) | Bound::Excluded(key) = far_bound {
+            merge.end_after(key);
+        }
         let mut inner = VisibleIter::new(merge, view);
         inner.pause_after(PAUSE_INTERVAL);
         Ok(Scan {

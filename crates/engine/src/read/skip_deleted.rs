@@ -15,6 +15,8 @@ use crate::tree::deleted_ranges::{Discovery, Range, SkipTarget, after};
 pub(super) const PAUSE_INTERVAL: u64 = 128;
 /// Upper limit of the pause interval, in keys. The interval grows while no skip is possible.
 const MAX_PAUSE_INTERVAL: u64 = 1 << 16;
+/// A scan at a snapshot discovers ranges only if at most this many operations were published since.
+const MAX_SNAPSHOT_AGE: u64 = 1 << 16;
 
 /// State that a scan keeps between its pauses.
 #[derive(Debug)]
@@ -91,9 +93,11 @@ impl Scan {
         } = *self.inner.view();
         let at = self.inner.position();
         let leap = || self.tree.voids.leap(at, reverse, snapshot, now_ms);
-        // A scan that ignores expiry (`now_ms == 0`) sees keys that the probe would not. For a scan at an old snapshot,
-        // probing the newest state is not worth the cost.
-        let may_learn = now_ms > 0 && self.pin.is_none() && self.core.schedule.is_some();
+        // A scan that ignores expiry (`now_ms == 0`) sees keys that the probe would not. A scan at an old snapshot
+        // cannot use what a probe of the newest state finds, and is no sign that later scans will need it.
+        let age = (self.core.snapshots.published().0).saturating_sub(snapshot.0);
+        let is_recent = self.pin.is_none() || age <= MAX_SNAPSHOT_AGE;
+        let may_learn = now_ms > 0 && is_recent && self.core.schedule.is_some();
         leap().or_else(|| {
             if !may_learn || !self.discover_range(self.pauses.skipped_to.as_deref().unwrap_or(at)) {
                 return None;

@@ -288,6 +288,53 @@ fn the_first_key_behind_many_deleted_ones_costs_few_steps() {
     }
 }
 
+#[test]
+fn a_scan_does_not_cross_a_deleted_range_outside_its_bounds() {
+    let world = World::new(3);
+    let options = Options {
+        memory_bytes: 256 << 20,
+        memtable_bytes: Some(32 << 20),
+        ..Options::default()
+    };
+    let db = world.open(options).unwrap();
+    let space = db.default_namespace();
+    fill(&db, 0..2_000, b"", None);
+    let mut batch = WriteBatch::new();
+    batch.delete_range(&space, &key(0), &key(1_000)).unwrap();
+    (batch.delete_range(&space, &key(1_002), &key(2_000))).unwrap();
+    db.write(batch, &WriteOptions::buffered()).unwrap();
+    let range = ScanOptions::range(key(990), key(1_010));
+    for options in [range.clone(), range.reverse()] {
+        assert_eq!(db.scan(&space, options).unwrap().into_iter().count(), 2);
+    }
+    let stats = db.stats().counters;
+    assert_eq!((stats.flushes, stats.scan_skipped), (0, 0));
+}
+
+/// The same queue, read only through short-lived snapshots.
+#[test]
+fn scans_of_recent_snapshots_record_deleted_ranges() {
+    const KEYS: u64 = 5_000;
+    let world = World::new(3);
+    let options = Options {
+        memory_bytes: 256 << 20,
+        memtable_bytes: Some(32 << 20),
+        ..Options::default()
+    };
+    let db = world.open(options).unwrap();
+    let space = db.default_namespace();
+    for n in 0..KEYS {
+        db.put(&key(n), b"job").unwrap();
+        let mut scan = db.snapshot().scan(&space, ScanOptions::all()).unwrap();
+        assert!(scan.next().unwrap() && scan.key() == key(n));
+        db.delete(&key(n)).unwrap();
+    }
+    let stats = db.stats().counters;
+    assert_eq!(stats.flushes, 0);
+    let each = stats.scan_skipped / stats.scans;
+    assert!(each < 1000, "{each} steps for a scan");
+}
+
 /// After a concurrent write, a scan's snapshot is too old to use the deleted range that it discovers. The scan must not
 /// search for the end of that range repeatedly.
 #[test]

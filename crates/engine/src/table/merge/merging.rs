@@ -104,6 +104,8 @@ pub struct MergingIter<I> {
     paused: Vec<Slot>,
     /// The current key during a change of direction. Also scratch space for seeks.
     pivot: Vec<u8>,
+    /// See [`MergingIter::end_after`].
+    last_key: Option<Vec<u8>>,
 }
 
 impl<I: InternalIterator> MergingIter<I> {
@@ -141,8 +143,15 @@ impl<I: InternalIterator> MergingIter<I> {
             pauses: false,
             paused: Vec::new(),
             pivot: Vec::new(),
+            last_key: None,
             children,
         }
+    }
+
+    /// Lets the iterator end at a deleted entry beyond `key`, for a reader that moves in one direction and needs
+    /// nothing beyond `key`. Otherwise its last step would cross any number of deleted entries outside its range.
+    pub(crate) fn end_after(&mut self, key: &[u8]) {
+        self.last_key = (!self.sets.is_empty()).then(|| key.to_vec());
     }
 
     /// Sets the budget of deleted entries and ranges to skip. Once it is [spent](Self::is_spent), the iterator stops
@@ -402,8 +411,16 @@ impl<I: InternalIterator> MergingIter<I> {
         while !self.order.is_empty() && self.budget > 0 {
             let coverage = self.coverage(self.top);
             let child = &mut self.children[self.top];
+            let is_beyond = |last: &Vec<u8>| match self.reverse {
+                false => child.key() > &last[..],
+                true => child.key() < &last[..],
+            };
             match coverage {
                 Coverage::Live => break,
+                _ if self.last_key.as_ref().is_some_and(is_beyond) => {
+                    self.order.clear();
+                    break;
+                }
                 Coverage::Deleted if self.reverse => child.prev()?,
                 // The tombstone also deletes the key's older versions.
                 Coverage::Deleted => child.next_key()?,
