@@ -19,7 +19,8 @@ struct Session {
 impl Session {
     async fn of(server: Running) -> Self {
         let mut client = Resp::connect(server.resp.unwrap()).await;
-        assert_eq!(client.line("FIRN.DURABILITY buffered").await, ok());
+        let durability = client.line("FIRN.DURABILITY buffered").await;
+        assert_eq!(durability.text(), "buffered");
         Self { server, client }
     }
 
@@ -325,5 +326,42 @@ async fn small_collections_leave_their_tombstones_behind() {
         t.run("DEL k".into()).await;
         assert_eq!(t.subkeys(), Vec::<Vec<u8>>::new());
     }
+    t.server.stop().await;
+}
+
+/// These members differ only after the part that is stored in their subkeys.
+#[tokio::test(flavor = "multi_thread")]
+async fn long_members_are_in_order() {
+    let (mut t, mut rng) = (Session::of(Running::start().await).await, Rng::new(7));
+    let member = |n: usize| {
+        let tail = if n % 10 == 0 {
+            String::new()
+        } else {
+            (n % 10).to_string()
+        };
+        format!("{:03}{}{tail}", n / 10, "x".repeat(1_021))
+    };
+    let mut all: Vec<String> = (0..300).map(member).collect();
+    t.run(format!("ZADD z 50 {}", all.join(" 50 "))).await;
+    for _ in 0..12 {
+        let scores = all.iter().map(|member| (member.clone(), 50)).collect();
+        t.check_set("z", &scores, &mut rng).await;
+        let (first, end) = (rng.index(100), 100 + rng.index(150));
+        let (min, max) = (format!("[{}", all[first]), format!("({}", all[end]));
+        let count = t.run(format!("ZLEXCOUNT z {min} {max}")).await;
+        assert_eq!(count.int(), (end - first) as i64);
+        let skip = rng.index(80);
+        let mut inside = all[first..end].to_vec();
+        for range in [format!("{min} {max}"), format!("{max} {min} REV")] {
+            let found = t.names(format!("ZRANGE z {range} BYLEX LIMIT {skip} 15"));
+            let expected: Vec<_> = inside.iter().skip(skip).take(15).cloned().collect();
+            assert!(found.await == expected);
+            inside.reverse();
+        }
+        assert!(t.run("ZPOPMIN z".into()).await.items()[0].text() == all.remove(0));
+        assert!(t.run("ZPOPMAX z".into()).await.items()[0].text() == all.pop().unwrap());
+    }
+    t.run("ZRANGESTORE part z 45 52".into()).await;
+    assert!(t.names("ZRANGE part 0 -1".into()).await == all[45..=52]);
     t.server.stop().await;
 }

@@ -43,6 +43,7 @@ mod format;
 pub(crate) mod hash;
 pub(crate) mod inline;
 pub(crate) mod list;
+mod long_members;
 mod position;
 mod rank_index;
 mod ranked;

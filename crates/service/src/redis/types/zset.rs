@@ -12,7 +12,7 @@
 //! The score subkeys have a [rank index](super::ranked).
 //!
 //! `meta` is a lower bound for the first score subkey, so that scans skip the tombstones of popped or trimmed members.
-//! Members longer than 1 KiB that share their score and their first 1 KiB are in unspecified order.
+//! Members that differ only after their first 1 KiB are [sorted when they are read](super::long_members).
 
 use std::ops::Bound;
 
@@ -22,14 +22,15 @@ use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult};
 use crate::redis::meter::cost;
 use crate::redis::types::hash::row_of;
+use crate::redis::types::long_members::{
+    HEAD_BYTES, MAX_MEMBER_IN_KEY_BYTES, RUN_PREFIX_BYTES, Sorter, run_of,
+};
 use crate::redis::types::rank_index::END;
 use crate::redis::types::ranked::Extent;
 use crate::redis::types::{Collection, Rows, Type, from_ordered, ordered};
 
 /// A range of subkeys.
 type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
-
-const MAX_MEMBER_IN_KEY_BYTES: usize = 1 << 10;
 
 /// The members that a scan visits.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,7 +40,7 @@ pub(crate) enum MemberRange {
     Scores(Bound<f64>, Bound<f64>),
     /// A lexicographic range. Assumes that all members have the same score.
     Members(Bound<Vec<u8>>, Bound<Vec<u8>>),
-    /// The score subkeys in `start..end`. Only [`SortedSet::skip`] returns this, and only for an external set.
+    /// The sort keys in `start..end`. Only [`SortedSet::skip`] returns this, and only for an external set.
     Rows(Vec<u8>, Vec<u8>),
 }
 
@@ -63,7 +64,7 @@ impl MemberRange {
         use std::ops::RangeBounds as _;
         match self {
             Self::All => true,
-            Self::Rows(start, end) => (start..end).contains(&&scored_row(number_of(score), member)),
+            Self::Rows(start, end) => (start..end).contains(&&sort_key(number_of(score), member)),
             Self::Scores(min, max) => (*min, *max).contains(&score),
             Self::Members(start, end) => {
                 let is_behind = match start {
@@ -116,13 +117,15 @@ fn scored_row(number: u64, member: &[u8]) -> Vec<u8> {
     row
 }
 
-/// Decodes a score subkey and its value into the member and the score.
-fn read_scored_row<'r>(row: &'r [u8], value: &'r [u8]) -> (&'r [u8], f64) {
-    let member = match row.len() > 9 + MAX_MEMBER_IN_KEY_BYTES {
-        true => value,
-        false => row.get(9..).unwrap_or_default(),
-    };
-    (member, row.get(1..).map_or(0.0, read_score))
+/// The [sort key](super::long_members) of a member.
+fn sort_key(number: u64, member: &[u8]) -> Vec<u8> {
+    [&b"s"[..], &ordered(number), member].concat()
+}
+
+/// Decodes a sort key into the member and the score.
+fn read_sort_key(key: &[u8]) -> (&[u8], f64) {
+    let member = key.get(HEAD_BYTES..).unwrap_or_default();
+    (member, key.get(1..).map_or(0.0, read_score))
 }
 
 /// The range of the score subkeys.
@@ -250,12 +253,13 @@ impl SortedSet {
         self.remove(s, member, score)?;
         if self.0.external().is_some() {
             self.0.meta = scored_row(number_of(score), member);
+            self.0.meta.truncate(RUN_PREFIX_BYTES);
         }
         Ok(())
     }
 
-    /// The score subkeys of `span`, as `start..end`. A side without a bound is empty or [`END`].
-    fn rows(&self, s: &mut Context, span: &MemberRange) -> Result<Extent, CommandError> {
+    /// The sort keys of `span`, as `start..end`. A side without a bound is empty or [`END`].
+    fn sort_keys(&self, s: &mut Context, span: &MemberRange) -> Result<Extent, CommandError> {
         let score_row = |number: u64| scored_row(number, b"");
         Ok(match span {
             MemberRange::All => (Vec::new(), END.to_vec()),
@@ -279,15 +283,15 @@ impl SortedSet {
                     number = number_of(score);
                     Ok(false)
                 })?;
-                let behind = |member: &[u8]| [scored_row(number, member), vec![0]].concat();
+                let behind = |member: &[u8]| [sort_key(number, member), vec![0]].concat();
                 let start = match from {
-                    Bound::Included(member) => scored_row(number, member),
+                    Bound::Included(member) => sort_key(number, member),
                     Bound::Excluded(member) => behind(member),
                     Bound::Unbounded => Vec::new(),
                 };
                 let end = match to {
                     Bound::Included(member) => behind(member),
-                    Bound::Excluded(member) => scored_row(number, member),
+                    Bound::Excluded(member) => sort_key(number, member),
                     Bound::Unbounded => END.to_vec(),
                 };
                 (start, end)
@@ -295,19 +299,51 @@ impl SortedSet {
         })
     }
 
-    fn bounds(&self, s: &mut Context, span: &MemberRange) -> Result<Bounds, CommandError> {
-        let ((start, end), (first, last)) = (self.rows(s, span)?, extent(&self.0));
-        Ok((
+    /// The bounds of the subkeys to scan for `span`, and what puts them into order.
+    fn open(
+        &self,
+        s: &mut Context,
+        span: &MemberRange,
+        reverse: bool,
+    ) -> Result<(Bounds, Sorter), CommandError> {
+        let (keys, (first, last)) = (self.sort_keys(s, span)?, extent(&self.0));
+        let start = run_of(&keys.0).map_or_else(|| keys.0.clone(), |run| run.0);
+        let end = run_of(&keys.1).map_or_else(|| keys.1.clone(), |run| run.1);
+        let bounds = (
             Bound::Included(start.max(first)),
             Bound::Excluded(end.min(last)),
-        ))
+        );
+        Ok((bounds, Sorter::new(keys, reverse, s.memory())))
+    }
+
+    /// Moves a sort key out of its run: to the run's start, or to its end if `is_up`. Returns the result, which is a
+    /// valid bound for subkeys, and the number of members that it has passed.
+    fn leave_run(
+        &self,
+        s: &mut Context,
+        key: Vec<u8>,
+        is_up: bool,
+    ) -> Result<(Vec<u8>, u64), CommandError> {
+        let Some((start, end)) = run_of(&key) else {
+            return Ok((key, 0));
+        };
+        let (member, mut passed) = (read_sort_key(&key).0, 0);
+        let bounds = (Bound::Included(start.clone()), Bound::Excluded(end.clone()));
+        self.0.walk(s, bounds, false, 1, |_, other| {
+            passed += u64::from((other >= member) == is_up);
+            Ok(true)
+        })?;
+        Ok((if is_up { end } else { start }, passed))
     }
 
     /// The number of members in `span`.
     pub(crate) fn count(&self, s: &mut Context, span: &MemberRange) -> Result<u64, CommandError> {
         if self.0.external().is_some() && !span.is_empty() {
-            let (start, end) = self.rows(s, span)?;
-            return self.0.ranks(s, extent(&self.0)).count(&start, &end);
+            let (start, end) = self.sort_keys(s, span)?;
+            let (start, below_start) = self.leave_run(s, start, false)?;
+            let (end, below_end) = self.leave_run(s, end, false)?;
+            let count = self.0.ranks(s, extent(&self.0)).count(&start, &end)?;
+            return Ok((count + below_end).saturating_sub(below_start));
         }
         let mut count = 0;
         self.each(s, span, false, u64::MAX, |_, _| {
@@ -326,8 +362,12 @@ impl SortedSet {
         reverse: bool,
     ) -> Result<u64, CommandError> {
         let Rows::Inline(table) = &self.0.rows else {
-            let row = scored_row(number_of(score), member);
-            return self.0.ranks(s, extent(&self.0)).rank(&row, reverse);
+            let (row, below) = self.leave_run(s, sort_key(number_of(score), member), false)?;
+            let rank = self.0.ranks(s, extent(&self.0)).rank(&row, reverse)?;
+            return Ok(match reverse {
+                false => rank + below,
+                true => rank.saturating_sub(below),
+            });
         };
         let at = table.find(member).unwrap_or(0);
         Ok(if reverse { table.len() - 1 - at } else { at } as u64)
@@ -345,10 +385,20 @@ impl SortedSet {
         if skip == 0 || self.0.external().is_none() || span.is_empty() {
             return Ok((span.clone(), skip));
         }
-        let (mut start, mut end) = self.rows(s, span)?;
+        let (mut start, mut end) = self.sort_keys(s, span)?;
         let edge = if reverse { &mut end } else { &mut start };
-        let rest;
-        (*edge, rest) = self.0.ranks(s, extent(&self.0)).skip(edge, reverse, skip)?;
+        let (row, passed) = self.leave_run(s, std::mem::take(edge), reverse)?;
+        let mut ranks = self.0.ranks(s, extent(&self.0));
+        let mut rest;
+        (*edge, rest) = ranks.skip(&row, reverse, skip.saturating_add(passed))?;
+        // The order of subkeys within a run means nothing, so the scan begins with the whole run.
+        if let Some((run_start, run_end)) = run_of(edge) {
+            let (passed, outer) = match reverse {
+                false => (ranks.count(&run_start, edge)?, run_start),
+                true => (ranks.count(edge, &run_end)?, run_end),
+            };
+            (*edge, rest) = (outer, rest.saturating_add(passed));
+        }
         Ok((MemberRange::Rows(start, end), rest))
     }
 
@@ -365,11 +415,15 @@ impl SortedSet {
             return Ok(());
         }
         let Rows::Inline(table) = &self.0.rows else {
-            let bounds = self.bounds(s, span)?;
-            return self.0.walk(s, bounds, reverse, size_hint, |row, value| {
-                let (member, score) = read_scored_row(row, value);
+            let (bounds, mut sorter) = self.open(s, span, reverse)?;
+            let mut visit = |key: &[u8]| {
+                let (member, score) = read_sort_key(key);
                 visit(member, score)
-            });
+            };
+            self.0.walk(s, bounds, reverse, size_hint, |row, value| {
+                sorter.push(row, value, &mut visit)
+            })?;
+            return sorter.finish(visit).map(drop);
         };
         let len = table.len();
         s.spend(len.min(usize::try_from(size_hint).unwrap_or(len)) * cost::ELEMENT)?;
@@ -392,11 +446,15 @@ impl SortedSet {
         mut visit: impl FnMut(&mut Context, &[u8], f64) -> Result<bool, CommandError>,
     ) -> CommandResult {
         if self.0.external().is_some() && !span.is_empty() {
-            let bounds = self.bounds(s, span)?;
-            return self.0.walk_paged(s, bounds, reverse, |s, row, value| {
-                let (member, score) = read_scored_row(row, value);
+            let (bounds, mut sorter) = self.open(s, span, reverse)?;
+            let mut visit = |s: &mut Context, key: &[u8]| {
+                let (member, score) = read_sort_key(key);
                 visit(s, member, score)
-            });
+            };
+            self.0.walk_paged(s, bounds, reverse, |s, row, value| {
+                sorter.push(row, value, |key| visit(s, key))
+            })?;
+            return sorter.finish(|key| visit(s, key)).map(drop);
         }
         let mut inline = Vec::new();
         self.each(s, span, reverse, u64::MAX, |member, score| {
