@@ -40,6 +40,7 @@ pub(crate) struct Node {
 fn read_number(bytes: &[u8]) -> u64 {
     match *bytes {
         [byte] => byte.into(),
+        [low, high] => u16::from_le_bytes([low, high]).into(),
         _ => (bytes.iter().rev()).fold(0, |number, &byte| number << 8 | u64::from(byte)),
     }
 }
@@ -66,9 +67,16 @@ impl Node {
         }
         let mut keys = Vec::with_capacity(len + 1);
         keys.push(end);
-        for at in 0..len {
-            end += read_number(&bytes[HEADER_BYTES + at * lengths..][..lengths]) as usize;
-            keys.push(end);
+        let mut next_end = |key_bytes: u64| {
+            end += key_bytes as usize;
+            end
+        };
+        let column = &bytes[HEADER_BYTES..][..len * lengths];
+        match lengths {
+            1 => keys.extend(column.iter().map(|&byte| next_end(byte.into()))),
+            _ => keys.extend(
+                (0..len).map(|at| next_end(read_number(&column[at * lengths..][..lengths]))),
+            ),
         }
         (end == bytes.len()).then_some(Self {
             bytes,
@@ -129,6 +137,16 @@ impl Node {
 
     pub(super) fn counts(&self) -> impl Iterator<Item = u64> {
         (0..self.children_len()).map(|at| self.count(at))
+    }
+
+    /// The sum of the counts. It cannot overflow unless the index is inconsistent.
+    pub(super) fn total(&self) -> u64 {
+        match self.columns[COUNTS] {
+            (offset, 1) => (self.bytes[offset..][..self.children_len()].iter())
+                .map(|&count| u64::from(count))
+                .sum(),
+            _ => self.counts().fold(0, u64::wrapping_add),
+        }
     }
 
     pub(super) fn number(&self, at: usize) -> u32 {

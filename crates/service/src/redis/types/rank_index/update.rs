@@ -101,11 +101,6 @@ fn sum(changes: &[Change<'_>]) -> i64 {
     (changes.iter()).fold(0, |sum, (_, rows)| sum.wrapping_add(*rows))
 }
 
-/// The number of rows in these children. It cannot overflow unless the index is inconsistent.
-fn total(counts: impl Iterator<Item = u64>) -> u64 {
-    counts.fold(0, u64::wrapping_add)
-}
-
 /// The shortest key that is greater than `before` and not greater than `row`.
 fn separator(before: &[u8], row: &[u8]) -> Vec<u8> {
     let common = before.iter().zip(row).take_while(|(a, b)| a == b).count();
@@ -117,7 +112,7 @@ impl<S: Storage> Update<'_, S> {
     fn root(&mut self, mut changes: Vec<Change<'_>>, len: u64) -> Result<bool, Fault<S::Error>> {
         changes.sort_unstable();
         let root = load(self.storage, ROOT, None)?;
-        if total(root.counts()).wrapping_add_signed(sum(&changes)) != len {
+        if root.total().wrapping_add_signed(sum(&changes)) != len {
             return Err(Fault::Inconsistent);
         }
         let mut level = root.level();
@@ -185,7 +180,7 @@ impl<S: Storage> Update<'_, S> {
                 0 => self.split(range, count)?,
                 _ => {
                     let child = load(self.storage, node.number(at), Some(level - 1))?;
-                    if total(child.counts()) != node.count(at) {
+                    if child.total() != node.count(at) {
                         return Err(Fault::Inconsistent);
                     }
                     self.apply(node.number(at), child, range, own)?
@@ -349,7 +344,7 @@ impl<S: Storage> Update<'_, S> {
             self.storage.put_node(number, &Node::encode(level, part))?;
             written.push(Child {
                 start: part[0].start.clone(),
-                count: total(part.iter().map(|child| child.count)),
+                count: (part.iter()).fold(0, |sum, child| child.count.wrapping_add(sum)),
                 number,
             });
         }
