@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -15,6 +16,7 @@ use crate::expiry::Expiry;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, Wait};
 use crate::redis::event::notify;
+use crate::redis::prefetch;
 use crate::redis::request::{Answer, Blocked, CommandRequest, CommandResponse, Delivery, Form};
 use crate::redis::script::limits;
 use crate::redis::spec::{DataCommand, ExecMode};
@@ -64,6 +66,8 @@ pub(super) struct CommandJob {
     pub(super) dedup: Option<(Delivery, ScopedNamespace)>,
     /// The monotonic time after which the job no longer starts, because its sender will soon time out.
     pub(super) start_by: Option<Duration>,
+    /// Set by whichever comes first: the job's first run, or its caller withdrawing it at `start_by`.
+    pub(super) is_claimed: Option<Arc<AtomicBool>>,
     /// Whether the job gives up after a conflict if it can be forwarded to a leader instead.
     pub(super) prefers_leader: bool,
     /// Set if a script needs more time than a job with latches may take.
@@ -95,6 +99,7 @@ impl CommandJob {
             run: Run::default(),
             dedup: None,
             start_by: None,
+            is_claimed: None,
             prefers_leader: false,
             is_too_slow: false,
             permit: None,
@@ -178,6 +183,25 @@ impl CommandJob {
             }
         }
         Ok(None)
+    }
+
+    /// Prepares the CPU caches for the next commands of a pipeline.
+    fn warm_up(&self) {
+        let commands = &self.request.commands;
+        let next = self.run.steps..commands.len().min(self.run.steps + prefetch::MAX_KEYS);
+        if next.len() >= prefetch::MIN_KEYS {
+            let first_key = |at| {
+                let (command, args) = commands.get(at);
+                command?.key_positions(args).next().map(|at| args.get(at))
+            };
+            let mut keys = Vec::with_capacity(next.len());
+            keys.extend(next.filter_map(first_key));
+            keys.dedup();
+            if keys.len() >= prefetch::MIN_KEYS {
+                let db = self.context.service().engine();
+                db.warm_up(&self.context.ns.namespace, &keys);
+            }
+        }
     }
 
     /// Runs the next command, or the whole transaction.
@@ -330,6 +354,10 @@ impl CommandJob {
             self.run.answer = Some(answer.map(Some));
             return Step::Done;
         }
+        if self.run.steps.is_multiple_of(prefetch::MAX_KEYS) && self.request.form == Form::Pipeline
+        {
+            self.warm_up();
+        }
         let reply_at = self.context.out.bytes.len();
         let result = self.run_commands();
         self.run.writes.end = self.context.batch.len();
@@ -393,7 +421,9 @@ impl Job for CommandJob {
                 ..Run::default()
             };
             self.context.discard_results();
-            if self.must_return(txn, clock) {
+            let claim = self.is_claimed.take();
+            let is_withdrawn = claim.is_some_and(|claim| claim.swap(true, Ordering::AcqRel));
+            if is_withdrawn || self.must_return(txn, clock) {
                 return Step::Return;
             }
             if needs_pool && !txn.may_block {
