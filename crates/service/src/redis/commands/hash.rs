@@ -15,12 +15,9 @@ use crate::redis::rdb::{ExpiringField, Object};
 use crate::redis::reply::{Proto, ReplyBuffer};
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::scan_options::{PageOptions, write_page};
-use crate::redis::types::hash::{Fields, Pair};
+use crate::redis::types::hash::Fields;
 use crate::redis::types::{Collection, Type, ttl_index};
 use crate::store::ScopedNamespace;
-
-/// Maximum attempts of `HRANDFIELD` to pick a field that has not expired.
-const MAX_RANDOM_ATTEMPTS: usize = 100;
 
 /// Decodes a stored field value. Returns `None` if the field has expired.
 pub(crate) fn value_of(stored: &[u8], now_ms: u64) -> Option<&[u8]> {
@@ -55,8 +52,43 @@ pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, Comma
     Fields::fetch(s, key, Type::Hash)
 }
 
+/// Loads a hash to add fields to it, or creates one.
 pub(crate) fn fetch_or_new(s: &mut Context, key: &[u8]) -> Result<Fields, CommandError> {
-    Ok(fetch(s, key)?.unwrap_or_else(|| Fields::new(key, Type::Hash)))
+    let found = match fetch(s, key)? {
+        // New fields must not inherit the expiry of a hash that has ended.
+        Some(hash) if hash.0.expiry.is_some() => unless_ended(s, hash)?,
+        found => found,
+    };
+    Ok(found.unwrap_or_else(|| Fields::new(key, Type::Hash)))
+}
+
+/// Returns the hash, or deletes it if all its fields have expired.
+pub(crate) fn unless_ended(s: &mut Context, hash: Fields) -> Result<Option<Fields>, CommandError> {
+    let (now, mut is_alive) = (s.time_ms(), hash.0.meta.is_empty());
+    if !is_alive {
+        is_alive = hash.any(s, |stored| value_of(stored, now).is_some())?;
+    }
+    if !is_alive {
+        hash.0.delete(s)?;
+        s.event(notify::GENERIC, "del", &hash.0.key);
+    }
+    Ok(is_alive.then_some(hash))
+}
+
+/// Writes a hash from which fields may have been removed, and emits `events`.
+pub(crate) fn store_with(
+    s: &mut Context,
+    hash: &Fields,
+    events: &[(bool, &'static str)],
+) -> CommandResult {
+    hash.store(s)?;
+    for (_, event) in events.iter().filter(|(has_happened, _)| *has_happened) {
+        s.event(notify::HASH, event, &hash.0.key);
+    }
+    if hash.len() == 0 {
+        s.event(notify::GENERIC, "del", &hash.0.key);
+    }
+    Ok(())
 }
 
 pub(crate) fn view(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, CommandError> {
@@ -89,25 +121,37 @@ pub(crate) fn field_of(
     }
 }
 
+/// Writes a field without an expiry. Returns whether it is new, or had expired.
 pub(crate) fn put(
     s: &mut Context,
     hash: &mut Fields,
     field: &[u8],
     value: &[u8],
 ) -> Result<bool, CommandError> {
-    forget_expiry(s, hash, field)?;
-    hash.put(s, field, &stored(value, None))
+    let has_expired = forget_expiry(s, hash, field)?;
+    Ok(hash.put(s, field, &stored(value, None))? || has_expired)
 }
 
-/// Removes a field's TTL index entry. Call before deleting the field or overwriting it without an expiry.
-fn forget_expiry(s: &mut Context, hash: &Fields, field: &[u8]) -> CommandResult {
+/// Removes a field. Returns whether it existed and had not expired.
+pub(crate) fn remove(
+    s: &mut Context,
+    hash: &mut Fields,
+    field: &[u8],
+) -> Result<bool, CommandError> {
+    let has_expired = forget_expiry(s, hash, field)?;
+    Ok(hash.remove(s, field)? && !has_expired)
+}
+
+/// Removes a field's TTL index entry, before the field is deleted or overwritten. Returns whether it has expired.
+fn forget_expiry(s: &mut Context, hash: &Fields, field: &[u8]) -> Result<bool, CommandError> {
     if hash.0.meta.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
-    match hash.get(s, field)?.as_deref().and_then(expiry_of) {
-        Some(at) => ttl_index::remove(s, (&hash.0.key, field), at),
-        None => Ok(()),
-    }
+    let Some(at) = hash.get(s, field)?.as_deref().and_then(expiry_of) else {
+        return Ok(false);
+    };
+    ttl_index::remove(s, (&hash.0.key, field), at)?;
+    Ok(at <= s.time_ms())
 }
 
 /// Writes a field with an optional expiry, unless it has already expired.
@@ -236,16 +280,12 @@ pub(crate) fn hsetnx(s: &mut Context, args: Args<'_>) -> CommandResult {
 pub(crate) fn hdel(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut deleted = 0;
     if let Some(mut hash) = fetch(s, args.get(1))? {
+        let len = hash.len();
         for field in args.from(2).iter() {
-            forget_expiry(s, &hash, field)?;
-            deleted += i64::from(hash.remove(s, field)?);
+            deleted += i64::from(remove(s, &mut hash, field)?);
         }
-        if deleted > 0 {
-            hash.store(s)?;
-            s.event(notify::HASH, "hdel", args.get(1));
-            if hash.len() == 0 {
-                s.event(notify::GENERIC, "del", args.get(1));
-            }
+        if hash.len() < len {
+            store_with(s, &hash, &[(deleted > 0, "hdel")])?;
         }
     }
     s.out.int(deleted);
@@ -399,19 +439,13 @@ pub(crate) fn hscan(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn hrandfield(s: &mut Context, args: Args<'_>) -> CommandResult {
     let hash = view(s, args.get(1))?;
+    let now = s.time_ms();
+    let is_alive = |stored: &[u8]| value_of(stored, now).is_some();
     if args.len() == 2 {
-        let (now, mut found) = (s.time_ms(), None);
-        if let Some(hash) = &hash {
-            // Skip expired fields that are not deleted yet.
-            for _ in 0..MAX_RANDOM_ATTEMPTS {
-                found = hash.random(s)?;
-                let is_unexpired = |(_, stored): &Pair| value_of(stored, now).is_some();
-                if found.as_ref().is_none_or(is_unexpired) {
-                    break;
-                }
-                found = None;
-            }
-        }
+        let found = match &hash {
+            Some(hash) => hash.sample_repeating_where(s, 1, is_alive)?.pop(),
+            None => None,
+        };
         s.out
             .bulk_or_null(found.as_ref().map(|(field, _)| field.as_slice()));
         return Ok(());
@@ -426,11 +460,13 @@ pub(crate) fn hrandfield(s: &mut Context, args: Args<'_>) -> CommandResult {
         return Err(command_error("ERR value is out of range"));
     }
     let found = match &hash {
-        Some(hash) if count >= 0 => hash.sample_distinct(s, count.unsigned_abs())?,
-        Some(hash) => hash.sample_repeating(s, count.unsigned_abs())?,
+        Some(hash) if count >= 0 => {
+            hash.sample_distinct_where(s, count.unsigned_abs(), is_alive)?
+        }
+        Some(hash) => hash.sample_repeating_where(s, count.unsigned_abs(), is_alive)?,
         None => Vec::new(),
     };
-    let found = unexpired(found, s.time_ms());
+    let found = unexpired(found, now);
     let is_nested = with_values && s.out.proto == Proto::V3;
     let each = if with_values && !is_nested { 2 } else { 1 };
     s.out.array(found.len() * each);

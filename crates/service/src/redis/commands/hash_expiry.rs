@@ -2,7 +2,8 @@
 
 use crate::redis::args::Args;
 use crate::redis::commands::hash::{
-    expiry_of, fetch, fetch_or_new, index_expiry, put, stored, value_of, view,
+    expiry_of, fetch, fetch_or_new, index_expiry, put, remove, store_with, stored, unless_ended,
+    value_of, view,
 };
 use crate::redis::commands::strings::{Unit, int};
 use crate::redis::context::Context;
@@ -10,7 +11,7 @@ use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, co
 use crate::redis::event::notify;
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::types::hash::Fields;
-use crate::redis::types::ttl_index;
+use crate::redis::types::{Type, ttl_index};
 
 /// Exclusive upper bound of a field's expiry time, in Unix milliseconds.
 const MAX_EXPIRY_MS: u64 = 1 << 46;
@@ -78,7 +79,7 @@ fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> Comman
         if !allows(if has_condition { &condition } else { b"" }, old, at) {
             s.out.int(0);
         } else if at <= now {
-            hash.remove(s, field)?;
+            remove(s, &mut hash, field)?;
             is_deleted = true;
             s.out.int(2);
         } else {
@@ -89,13 +90,7 @@ fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> Comman
         }
     }
     if is_changed || is_deleted {
-        hash.store(s)?;
-    }
-    if is_deleted {
-        s.event(notify::HASH, "hdel", args.get(1));
-    }
-    if is_changed {
-        s.event(notify::HASH, "hexpire", args.get(1));
+        store_with(s, &hash, &[(is_deleted, "hdel"), (is_changed, "hexpire")])?;
     }
     Ok(())
 }
@@ -127,11 +122,7 @@ pub(crate) fn purge(s: &mut Context, args: Args<'_>) -> CommandResult {
             }
         }
         if purged > 0 {
-            hash.store(s)?;
-            s.event(notify::HASH, "hexpired", args.get(1));
-            if hash.len() == 0 {
-                s.event(notify::GENERIC, "del", args.get(1));
-            }
+            store_with(s, &hash, &[(true, "hexpired")])?;
         }
     }
     s.out.int(purged);
@@ -304,13 +295,14 @@ fn write_field(
     change: ExpiryChange,
 ) -> CommandResult {
     let old = hash.get(s, field)?.as_deref().and_then(expiry_of);
+    let now = s.time_ms();
     let at = match change {
         ExpiryChange::At(at) => Some(at),
-        ExpiryChange::Keep => old,
+        ExpiryChange::Keep => old.filter(|old| *old > now),
         ExpiryChange::Persist => None,
     };
-    if at.is_some_and(|at| at <= s.time_ms()) {
-        hash.remove(s, field)?;
+    if at.is_some_and(|at| at <= now) {
+        remove(s, hash, field)?;
         return Ok(());
     }
     hash.put(s, field, &stored(value, at))?;
@@ -325,12 +317,11 @@ fn write_field(
 pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = Options::read(s, args, "hsetex")?;
     let pairs = counted(args, options.at, 2)?;
-    let (found, now) = (fetch(s, args.get(1))?, s.time_ms());
-    let mut is_refused = options.key.is_some_and(|wanted| wanted != found.is_some());
-    let mut hash = match found {
-        Some(hash) => hash,
-        None => fetch_or_new(s, args.get(1))?,
-    };
+    let (mut hash, now) = (fetch_or_new(s, args.get(1))?, s.time_ms());
+    if options.key.is_some() && hash.len() > 0 {
+        hash = unless_ended(s, hash)?.unwrap_or_else(|| Fields::new(args.get(1), Type::Hash));
+    }
+    let mut is_refused = options.key.is_some_and(|wanted| wanted != (hash.len() > 0));
     for at in (0..pairs.len()).step_by(2) {
         s.check_size(&[], pairs.get(at + 1).len())?;
         if let Some(wanted) = options.fields {
@@ -344,11 +335,8 @@ pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
         for at in (0..pairs.len()).step_by(2) {
             write_field(s, &mut hash, (pairs.get(at), pairs.get(at + 1)), change)?;
         }
-        hash.store(s)?;
-        s.event(notify::HASH, "hset", args.get(1));
-        if matches!(change, ExpiryChange::At(_)) {
-            s.event(notify::HASH, "hexpire", args.get(1));
-        }
+        let expires = matches!(change, ExpiryChange::At(_));
+        store_with(s, &hash, &[(true, "hset"), (expires, "hexpire")])?;
     }
     s.out.int(i64::from(!is_refused));
     Ok(())
@@ -376,10 +364,9 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     if is_changed {
-        hash.store(s)?;
         let is_taken = options.change == Some(ExpiryChange::Persist);
         let name = if is_taken { "hpersist" } else { "hexpire" };
-        s.event(notify::HASH, name, args.get(1));
+        store_with(s, &hash, &[(true, name)])?;
     }
     Ok(())
 }
@@ -400,16 +387,13 @@ pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
         let value = found.as_deref().and_then(|stored| value_of(stored, now));
         s.out.bulk_or_null(value);
         s.charge_replies()?;
-        if let (Some(hash), true) = (&mut hash, found.is_some()) {
-            is_changed |= hash.remove(s, field)?;
+        if let (Some(hash), true) = (&mut hash, value.is_some()) {
+            remove(s, hash, field)?;
+            is_changed = true;
         }
     }
     if let Some(hash) = hash.filter(|_| is_changed) {
-        hash.store(s)?;
-        s.event(notify::HASH, "hdel", args.get(1));
-        if hash.len() == 0 {
-            s.event(notify::GENERIC, "del", args.get(1));
-        }
+        store_with(s, &hash, &[(true, "hdel")])?;
     }
     Ok(())
 }

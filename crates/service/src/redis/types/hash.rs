@@ -26,6 +26,9 @@ const MAX_NAME_IN_KEY_BYTES: usize = 1 << 10;
 /// Random sampling picks one of this many subkeys after a random position, to even out the gaps between hashes.
 const SAMPLE_WINDOW: u64 = 16;
 
+/// Random sampling reads all elements after this many consecutive draws of elements that it may not return.
+const MAX_REJECTED_DRAWS: u32 = 64;
+
 /// A hash or a set.
 #[derive(Clone, Debug)]
 pub(crate) struct Fields(pub(crate) Collection);
@@ -238,12 +241,40 @@ impl Fields {
         Ok(())
     }
 
+    /// Whether `is_wanted` accepts the value of any element.
+    pub(crate) fn any(
+        &self,
+        s: &mut Context,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<bool, CommandError> {
+        if let Rows::Inline(table) = &self.0.rows {
+            return Ok(table.iter().any(|(_, value)| is_wanted(value)));
+        }
+        let mut is_found = false;
+        self.0
+            .walk(s, prefix_bounds(b"m"), false, 1, |row, value| {
+                is_found = read_row(row, value).is_some_and(|(_, value)| is_wanted(value));
+                Ok(!is_found)
+            })?;
+        Ok(is_found)
+    }
+
     /// Returns all elements.
     pub(crate) fn all(&self, s: &mut Context) -> Result<Vec<Pair>, CommandError> {
+        self.all_where(s, |_| true)
+    }
+
+    fn all_where(
+        &self,
+        s: &mut Context,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<Pair>, CommandError> {
         let (mut all, memory) = (Vec::new(), s.memory());
         self.each(s, |name, value| {
-            memory.add_element(size_of::<Pair>() + name.len() + value.len())?;
-            all.push((name.to_vec(), value.to_vec()));
+            if is_wanted(value) {
+                memory.add_element(size_of::<Pair>() + name.len() + value.len())?;
+                all.push((name.to_vec(), value.to_vec()));
+            }
             Ok(true)
         })?;
         Ok(all)
@@ -311,28 +342,55 @@ impl Fields {
         Ok(found)
     }
 
+    /// Returns a random element whose value `is_wanted` accepts, or `None` if such elements are rare.
+    fn random_where(
+        &self,
+        s: &mut Context,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<Pair>, CommandError> {
+        for _ in 0..MAX_REJECTED_DRAWS {
+            let drawn = self.random(s)?;
+            if drawn.as_ref().is_none_or(|(_, value)| is_wanted(value)) {
+                return Ok(drawn);
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns up to `count` distinct random elements.
     pub(crate) fn sample_distinct(
         &self,
         s: &mut Context,
         count: u64,
     ) -> Result<Vec<Pair>, CommandError> {
+        self.sample_distinct_where(s, count, |_| true)
+    }
+
+    /// Like [`Fields::sample_distinct`], among the elements whose value `is_wanted` accepts.
+    pub(crate) fn sample_distinct_where(
+        &self,
+        s: &mut Context,
+        count: u64,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<Pair>, CommandError> {
         let len = self.len();
         if count.saturating_mul(3) < len && self.0.external().is_some() {
             let (mut seen, mut found, memory) = (BTreeSet::new(), Vec::new(), s.memory());
-            // Two of three draws find a new element, unless a damaged collection has fewer elements than its count.
+            // Two of three draws find a new element, unless few are wanted or the collection is damaged.
             for _ in 0..count.saturating_mul(4).saturating_add(32) {
                 if found.len() as u64 == count {
                     return Ok(found);
                 }
-                let Some(one) = self.random(s)? else { break };
+                let Some(one) = self.random_where(s, &is_wanted)? else {
+                    break;
+                };
                 if seen.insert(one.0.clone()) {
                     memory.add_element(2 * (size_of::<Pair>() + one.0.len()) + one.1.len())?;
                     found.push(one);
                 }
             }
         }
-        let mut all = self.all(s)?;
+        let mut all = self.all_where(s, is_wanted)?;
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(all.len());
         if count < all.len() {
             for at in 0..count {
@@ -350,17 +408,33 @@ impl Fields {
         s: &mut Context,
         count: u64,
     ) -> Result<Vec<Pair>, CommandError> {
+        self.sample_repeating_where(s, count, |_| true)
+    }
+
+    /// Like [`Fields::sample_repeating`], among the elements whose value `is_wanted` accepts.
+    pub(crate) fn sample_repeating_where(
+        &self,
+        s: &mut Context,
+        count: u64,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<Pair>, CommandError> {
         let (mut found, mut bytes, memory) = (Vec::new(), 0, s.memory());
         let max_bytes = max_request(s.service().limits());
-        let all = match self.len() <= count {
-            true => self.all(s)?,
-            false => Vec::new(),
-        };
+        let mut all = None;
         for _ in 0..count {
-            let one = match all.len() as u64 {
-                0 => self.random(s)?,
-                len => all.get((s.random() % len) as usize).cloned(),
-            };
+            let mut one = None;
+            if all.is_none() && count < self.len() {
+                one = self.random_where(s, &is_wanted)?;
+            }
+            if one.is_none() {
+                let all: &Vec<Pair> = match &mut all {
+                    Some(all) => all,
+                    unread => unread.insert(self.all_where(s, &is_wanted)?),
+                };
+                one = all
+                    .get((s.random() % all.len().max(1) as u64) as usize)
+                    .cloned();
+            }
             let Some(one) = one else { break };
             bytes += one.0.len() + one.1.len() + 48;
             if bytes > max_bytes {
