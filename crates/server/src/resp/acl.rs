@@ -5,6 +5,8 @@
 //! `@dangerous`, and likewise for writes. A user who may run every command on all keys has every permission.
 //! Administrative commands require the `admin` permission as well as a rule that allows them.
 
+use std::collections::BTreeMap;
+
 use firn_service::access::{Grant, Right, User, secret};
 use firn_service::error::Error;
 use firn_service::redis::spec::{CATEGORIES, ExecMode};
@@ -263,11 +265,26 @@ fn rules(user: &User) -> Vec<String> {
     rules
 }
 
-pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
+/// The users by name. With access control off, every client is the user `default`, as in Redis.
+fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
     let service = s.service().clone();
-    let book = wait(s, service.users())?;
-    s.out.array(book.user.len());
-    for (name, user) in &book.user {
+    let mut users = wait(s, service.users())?.user.clone();
+    if !s.shared.core.access().is_on() {
+        users.entry("default".into()).or_insert_with(|| User {
+            nopass: true,
+            keys: vec!["~*".into()],
+            channels: vec!["*".into()],
+            commands: vec!["+@all".into()],
+            ..User::default()
+        });
+    }
+    Ok(users)
+}
+
+pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
+    let users = all_users(s)?;
+    s.out.array(users.len());
+    for (name, user) in &users {
         let line = format!("user {name} {}", rules(user).join(" "));
         s.out.bulk(line.as_bytes());
     }
@@ -275,19 +292,17 @@ pub(crate) fn list(s: &mut Session, _: Args<'_>) -> Done {
 }
 
 pub(crate) fn users(s: &mut Session, _: Args<'_>) -> Done {
-    let service = s.service().clone();
-    let book = wait(s, service.users())?;
-    s.out.array(book.user.len());
-    for name in book.user.keys() {
+    let users = all_users(s)?;
+    s.out.array(users.len());
+    for name in users.keys() {
         s.out.bulk(name.as_bytes());
     }
     Ok(())
 }
 
 pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> Done {
-    let (service, name) = (s.service().clone(), text(args.get(2))?);
-    let book = wait(s, service.users())?;
-    let Some(user) = book.user.get(name) else {
+    let (name, users) = (text(args.get(2))?, all_users(s)?);
+    let Some(user) = users.get(name) else {
         s.out.null();
         return Ok(());
     };

@@ -365,6 +365,22 @@ impl<R> Command<R> {
         self.name.split_once('|').map(|(container, _)| container)
     }
 
+    /// The position of the key after the last `STORE` or `STOREDIST` option.
+    fn store_position(&self, args: Args<'_>) -> Option<usize> {
+        // The options follow the required arguments.
+        let (mut at, mut found) = (self.arity.unsigned_abs() as usize, None);
+        while at + 1 < args.len() {
+            let is = |option: &str| args.get(at).eq_ignore_ascii_case(option.as_bytes());
+            let is_store = is("store") || is("storedist");
+            if is_store {
+                found = Some(at + 1);
+            }
+            // Skip a key or pattern, which may be spelled like an option.
+            at += 1 + usize::from(is_store || is("by") || is("get"));
+        }
+        found
+    }
+
     /// The positions of the keys in `args`.
     ///
     /// If `keys` has a first position but a last position of 0, the step selects a layout:
@@ -373,20 +389,14 @@ impl<R> Command<R> {
     /// * 2: a destination key, then a key count and the keys.
     /// * 3: the keys follow `STREAMS`.
     /// * 4: one key at the first position, and one after `STORE`.
+    ///
+    /// `GEORADIUS` and `GEORADIUSBYMEMBER` also have the last layout, but declare only their first key, as in Redis.
     pub fn key_positions(&self, args: Args<'_>) -> impl Iterator<Item = usize> + Clone + use<R> {
         let (mut first, mut last, mut step) = self.keys;
         let len = args.len() as i64;
         let mut target = None;
-        if step == 4 {
-            // The destination follows the last `STORE`.
-            let word = args
-                .iter()
-                .enumerate()
-                .filter(|(_, arg)| arg.eq_ignore_ascii_case(b"store"));
-            let at = word
-                .last()
-                .map(|(at, _)| at as i64 + 1)
-                .filter(|at| *at < len);
+        if step == 4 || self.arity <= -5 && matches!(self.name, "georadius" | "georadiusbymember") {
+            let at = self.store_position(args).map(|at| at as i64);
             target = Some(first as usize);
             (first, last, step) = at.map_or((0, 0, 0), |at| (at, at, 1));
         } else if step == 3 {

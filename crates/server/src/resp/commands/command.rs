@@ -264,6 +264,8 @@ pub(crate) fn command_getkeys(s: &mut Session, args: Args<'_>) -> Done {
 fn key_flags(command: &Command, is_first: bool) -> &'static [&'static str] {
     match (command.tells, is_first) {
         _ if !command.flags.writes => &["RO", "access"],
+        (KeyAccess::Values, true) if command.group == "geo" => &["RO", "access"],
+        (KeyAccess::Values, false) if command.group == "geo" => &["OW", "update"],
         (KeyAccess::Moves, true) => &["RW", "access", "delete"],
         (KeyAccess::Moves, false) => &["RW", "insert"],
         (KeyAccess::Copies, true) | (KeyAccess::Gathers, false) => &["RO", "access"],

@@ -278,11 +278,7 @@ impl Field {
         }
     }
 
-    fn set(self, value: &mut Vec<u8>, number: i64) {
-        let needed_bytes = ((self.at + u64::from(self.bits)).div_ceil(8)) as usize;
-        if value.len() < needed_bytes {
-            value.resize(needed_bytes, 0);
-        }
+    fn set(self, value: &mut [u8], number: i64) {
         for i in 0..self.bits {
             let bit = number as u64 >> (self.bits - 1 - i) & 1 == 1;
             set_bit(value, self.at + u64::from(i), bit);
@@ -357,14 +353,26 @@ fn operations(
 pub(crate) fn bitfield(s: &mut Context, args: Args<'_>) -> CommandResult {
     let operations = operations(s, args)?;
     let (mut value, expiry) = bytes_of(s.fetch_string(args.get(1))?);
-    let mut is_changed = false;
+    // The value grows to hold every field that is written, even if that write then fails.
+    let writes = operations
+        .iter()
+        .filter(|(_, operation, _)| *operation != Operation::Get);
+    let ends = writes.map(|(field, _, _)| (field.at + u64::from(field.bits)).div_ceil(8) as usize);
+    let needed_bytes = ends.max().unwrap_or(0);
+    let mut is_changed = value.len() < needed_bytes;
+    value.resize(value.len().max(needed_bytes), 0);
     s.out.array(operations.len());
     for (field, operation, overflow) in operations {
         let old = field.get(&value);
         let (new, answer) = match operation {
             Operation::Get => (None, Some(old)),
             Operation::Set(number) => {
-                let new = field.fit(i128::from(number), overflow);
+                // An unsigned field takes the argument as unsigned too, so a negative one is too large.
+                let number = match field.signed {
+                    true => i128::from(number),
+                    false => i128::from(number as u64),
+                };
+                let new = field.fit(number, overflow);
                 (new, new.map(|_| old))
             }
             Operation::Add(by, overflow) => {
@@ -373,10 +381,9 @@ pub(crate) fn bitfield(s: &mut Context, args: Args<'_>) -> CommandResult {
             }
         };
         if let Some(new) = new {
-            let before = value.len();
             field.set(&mut value, new);
             let is_set = matches!(operation, Operation::Set(_));
-            is_changed |= !is_set || new != old || value.len() != before;
+            is_changed |= !is_set || new != old;
         }
         match answer {
             Some(answer) => s.out.int(answer),

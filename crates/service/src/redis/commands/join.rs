@@ -28,7 +28,7 @@ pub(crate) enum Join {
     Diff,
 }
 
-/// The scores of a member, each with the position of its key in the command, in that order.
+/// The scores of a member, each with the position of its key in the command. Those of smaller inputs come first.
 pub(crate) type Scores = [(usize, f64)];
 
 /// A key of the command that exists.
@@ -71,6 +71,8 @@ pub(crate) struct Joined {
     join: Join,
     /// Empty if the result is known to be empty. The first one is scanned, except in a union.
     inputs: Vec<Input>,
+    /// The number of members of each key of the command.
+    lens: Vec<u64>,
 }
 
 impl Joined {
@@ -104,13 +106,20 @@ impl Joined {
                 None => is_empty |= join == Join::Inter || join == Join::Diff && position == 0,
             }
         }
+        let mut lens = vec![0; keys.len()];
+        for input in &inputs {
+            input
+                .positions
+                .iter()
+                .for_each(|at| lens[*at] = input.set.len());
+        }
         if is_empty || join == Join::Diff && inputs[0].positions.len() > 1 {
             inputs.clear();
         }
         if join == Join::Inter {
             inputs.sort_by_key(|input| input.set.len());
         }
-        Ok(Self { join, inputs })
+        Ok(Self { join, inputs, lens })
     }
 
     /// Visits each member of the result until `visit` returns `false`.
@@ -121,8 +130,8 @@ impl Joined {
     ) -> CommandResult {
         let visit = |s: &mut Context, member: &[u8], scores: &mut Scores| {
             s.spend(cost::ELEMENT + scores.len() * cost::COMPARISON)?;
-            // The order of a floating-point sum changes its result.
-            scores.sort_unstable_by_key(|(position, _)| *position);
+            // The order of a floating-point sum changes its result. Redis starts with the smallest input.
+            scores.sort_unstable_by_key(|(position, _)| (self.lens[*position], *position));
             visit(s, member, scores)
         };
         match self.join {

@@ -126,6 +126,9 @@ fn elements(
             {
                 list.each(s, 0, last, keep)?;
             }
+            if options.reverse && !is_sorted {
+                all.reverse();
+            }
         }
         Type::Set => {
             Fields(found).each(s, |member, _| keep(member))?;
@@ -201,10 +204,7 @@ fn sort_with(s: &mut Context, args: Args<'_>, may_store: bool) -> CommandResult 
                 false => a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal),
             };
             // Break ties between equal weights by comparing the elements. `ALPHA` without `BY` has no weights.
-            let order = order.then_with(|| match options.by.is_some() || options.alpha {
-                true => a.2.cmp(&b.2),
-                false => Ordering::Equal,
-            });
+            let order = order.then_with(|| a.2.cmp(&b.2));
             if options.reverse {
                 order.reverse()
             } else {
