@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use firn_io::codec::get_u64;
 
 use crate::redis::args::Args;
-use crate::redis::context::{Context, KeyEntry};
+use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, command_error};
 use crate::redis::event::notify;
 use crate::redis::meter::cost;
@@ -273,14 +273,9 @@ impl Sketch {
     }
 
     fn read(value: &[u8]) -> Result<Self, CommandError> {
-        let mut registers = Vec::with_capacity(REGISTERS);
-        match Body::of(value)? {
-            Body::Dense(body) => registers.extend(dense_registers(body)),
-            Body::Sparse(body) => each_run(body, |register, len| {
-                registers.resize(registers.len() + len, register)
-            })?,
-        }
-        Ok(Self(registers))
+        let mut sketch = Self::new();
+        sketch.merge(value)?;
+        Ok(sketch)
     }
 
     fn sparse(&self) -> Option<Vec<u8>> {
@@ -314,10 +309,22 @@ impl Sketch {
         is_more
     }
 
-    fn merge(&mut self, other: &Self) {
-        for (own, other) in self.0.iter_mut().zip(&other.0) {
-            *own = (*own).max(*other);
+    /// Raises the registers to those of an encoded value.
+    fn merge(&mut self, value: &[u8]) -> CommandResult {
+        let raise = |(own, other): (&mut u8, u8)| *own = other.max(*own);
+        let mut at = 0;
+        match Body::of(value)? {
+            Body::Dense(body) => self.0.iter_mut().zip(dense_registers(body)).for_each(raise),
+            Body::Sparse(body) => each_run(body, |register, len| {
+                if register > 0 {
+                    self.0[at..at + len]
+                        .iter_mut()
+                        .for_each(|own| raise((own, register)));
+                }
+                at += len;
+            })?,
         }
+        Ok(())
     }
 
     fn count(&self) -> u64 {
@@ -372,10 +379,6 @@ fn tau(mut x: f64) -> f64 {
     }
 }
 
-fn read(found: Option<&KeyEntry>) -> Result<Sketch, CommandError> {
-    found.map_or_else(|| Ok(Sketch::new()), |found| Sketch::read(&found.value))
-}
-
 pub(crate) fn pfadd(s: &mut Context, args: Args<'_>) -> CommandResult {
     let key = args.get(1);
     let found = s.fetch_string(key)?;
@@ -411,7 +414,9 @@ pub(crate) fn pfcount(s: &mut Context, args: Args<'_>) -> CommandResult {
     for key in args.from(1).iter() {
         let found = s.view_string(key)?;
         s.spend(REGISTERS)?;
-        all.merge(&read(found.as_ref())?);
+        if let Some(found) = &found {
+            all.merge(&found.value)?;
+        }
     }
     s.out.number(all.count());
     Ok(())
@@ -422,7 +427,9 @@ pub(crate) fn pfmerge(s: &mut Context, args: Args<'_>) -> CommandResult {
     for (at, key) in args.from(1).iter().enumerate() {
         let found = s.fetch_string(key)?;
         s.spend(REGISTERS)?;
-        all.merge(&read(found.as_ref())?);
+        if let Some(found) = &found {
+            all.merge(&found.value)?;
+        }
         if at == 0 {
             expiry = found.and_then(|found| found.expiry);
         }
