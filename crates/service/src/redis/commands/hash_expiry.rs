@@ -1,13 +1,13 @@
 //! Commands for the expiry of hash fields.
 
-use crate::redis::args::Args;
+use crate::redis::args::{Args, integer};
 use crate::redis::commands::hash::{
     expiry_of, fetch, fetch_or_new, index_expiry, put, remove, store_with, stored, unless_ended,
     value_of, view,
 };
 use crate::redis::commands::strings::{Unit, int};
 use crate::redis::context::Context;
-use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
+use crate::redis::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::redis::event::notify;
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::types::hash::Fields;
@@ -16,12 +16,14 @@ use crate::redis::types::{Type, ttl_index};
 /// Exclusive upper bound of a field's expiry time, in Unix milliseconds.
 const MAX_EXPIRY_MS: u64 = 1 << 46;
 
+const NO_FIELDS: CommandError =
+    command_error("ERR Mandatory argument FIELDS is missing or not at the right position");
+const NEGATIVE_TIME: CommandError = command_error("ERR invalid expire time, must be >= 0");
+
 /// Parses `FIELDS count` at `at` and returns the fields that follow.
 fn listed<'a>(args: Args<'a>, at: usize) -> Result<Args<'a>, CommandError> {
     if !args.get(at).eq_ignore_ascii_case(b"fields") {
-        return Err(command_error(
-            "ERR Mandatory argument FIELDS is missing or not at the right position",
-        ));
+        return Err(NO_FIELDS);
     }
     let count = int(args.get(at + 1)).ok().filter(|count| *count > 0);
     let count = count.ok_or(command_error(
@@ -49,11 +51,10 @@ fn allows(condition: &[u8], old: Option<u64>, new: u64) -> bool {
 
 fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> CommandResult {
     let now = s.time_ms();
-    let invalid = || command_error("ERR invalid expire time, must be >= 0");
-    let given = int(args.get(2))
-        .ok()
-        .filter(|given| *given >= 0)
-        .ok_or_else(invalid)?;
+    let given = int(args.get(2))?;
+    if given < 0 {
+        return Err(NEGATIVE_TIME);
+    }
     let at = given.checked_mul(ms);
     let at = at.and_then(|at| at.checked_add(if is_relative { now as i64 } else { 0 }));
     let at = at
@@ -204,86 +205,87 @@ enum ExpiryChange {
     At(u64),
 }
 
-/// The options before `FIELDS`.
+/// The options of `HSETEX` and `HGETEX`, which may come in any order.
 #[derive(Debug)]
-struct Options {
+struct Options<'a> {
     change: Option<ExpiryChange>,
     /// Whether the key must exist (`XX`) or must not (`NX`).
     key: Option<bool>,
     /// Whether all fields must exist (`FXX`) or none may (`FNX`).
     fields: Option<bool>,
-    /// Index of the argument `FIELDS`.
-    at: usize,
+    /// The arguments after `FIELDS count`.
+    listed: Args<'a>,
 }
 
-impl Options {
-    fn read(s: &Context, args: Args<'_>, command: &str) -> Result<Self, CommandError> {
-        let (mut change, mut key, mut fields, mut at) = (None, None, None, 2);
-        let writes = command == "hsetex";
-        let set = |slot: &mut Option<bool>, wanted| match slot.replace(wanted) {
-            None => Ok(()),
-            Some(_) => Err(SYNTAX),
+impl<'a> Options<'a> {
+    fn read(s: &Context, args: Args<'a>, command: &str) -> Result<Self, CommandError> {
+        let (mut change, mut key, mut fields, mut listed) = (None, None, None, None);
+        let (mut rest, writes) = (args.from(2), command == "hsetex");
+        let only_one = |is_repeated: bool, of: &str| match is_repeated {
+            true => Err(command_error_with(format!(
+                "ERR Only one of {of} arguments can be specified"
+            ))),
+            false => Ok(()),
         };
-        loop {
-            let option = args.get(at).to_ascii_lowercase();
-            let new = match option.as_slice() {
-                b"fields" => break,
-                b"nx" if writes => {
-                    set(&mut key, false)?;
-                    None
+        let changes = match writes {
+            true => "EX, PX, EXAT, PXAT or KEEPTTL",
+            false => "EX, PX, EXAT, PXAT or PERSIST",
+        };
+        while !rest.is_empty() {
+            let (option, mut len) = (rest.get(0).to_ascii_lowercase(), 1);
+            match option.as_slice() {
+                b"fields" if listed.is_none() => {
+                    let count = integer(rest.get(1)).and_then(|count| usize::try_from(count).ok());
+                    let count = count.filter(|count| *count > 0);
+                    let count = count.ok_or(command_error("ERR invalid number of fields"))?;
+                    let count = count.saturating_mul(1 + usize::from(writes));
+                    if count > rest.len() - 2 {
+                        return Err(command_error("ERR wrong number of arguments"));
+                    }
+                    (listed, len) = (Some(rest.from(2).to(count)), 2 + count);
                 }
-                b"xx" if writes => {
-                    set(&mut key, true)?;
-                    None
+                b"nx" | b"xx" if writes => {
+                    only_one(key.replace(option == b"xx").is_some(), "XX or NX")?
                 }
-                b"fnx" if writes => {
-                    set(&mut fields, false)?;
-                    None
+                b"fnx" | b"fxx" if writes => {
+                    only_one(fields.replace(option == b"fxx").is_some(), "FXX or FNX")?
                 }
-                b"fxx" if writes => {
-                    set(&mut fields, true)?;
-                    None
+                b"keepttl" if writes => {
+                    only_one(change.replace(ExpiryChange::Keep).is_some(), changes)?
                 }
-                b"keepttl" if writes => Some(ExpiryChange::Keep),
-                b"persist" if !writes => Some(ExpiryChange::Persist),
+                b"persist" if !writes => {
+                    only_one(change.replace(ExpiryChange::Persist).is_some(), changes)?
+                }
                 _ => {
-                    let unit = Unit::of(&option).filter(|_| at + 1 < args.len());
-                    let unit = unit.ok_or(SYNTAX)?;
-                    at += 1;
-                    let invalid = || {
+                    let Some(unit) = Unit::of(&option).filter(|_| rest.len() > 1) else {
+                        let option = String::from_utf8_lossy(rest.get(0));
+                        return Err(command_error_with(format!(
+                            "ERR unknown argument: {option}"
+                        )));
+                    };
+                    only_one(change.is_some(), changes)?;
+                    let value = int(rest.get(1))?;
+                    if value < 0 {
+                        return Err(NEGATIVE_TIME);
+                    }
+                    let at = unit.expiry(value, s.time_ms()).map(|expiry| expiry.at_ms);
+                    let at = at.filter(|at| *at < MAX_EXPIRY_MS).ok_or_else(|| {
                         command_error_with(format!(
                             "ERR invalid expire time in '{command}' command"
                         ))
-                    };
-                    let value = int(args.get(at))?;
-                    let deadline = unit.expiry(value, s.time_ms()).filter(|_| value >= 0);
-                    let at = deadline.map(|deadline| deadline.at_ms);
-                    let at = at.filter(|at| *at < MAX_EXPIRY_MS).ok_or_else(invalid)?;
-                    Some(ExpiryChange::At(at))
+                    })?;
+                    (change, len) = (Some(ExpiryChange::At(at)), 2);
                 }
-            };
-            if new.is_some() && std::mem::replace(&mut change, new).is_some() {
-                return Err(SYNTAX);
             }
-            at += 1;
+            rest = rest.from(len);
         }
+        let listed = listed.ok_or(NO_FIELDS)?;
         Ok(Self {
             change,
             key,
             fields,
-            at,
+            listed,
         })
-    }
-}
-
-/// Returns the arguments after `FIELDS count`. Each field takes `each` arguments.
-fn counted(args: Args<'_>, at: usize, each: usize) -> Result<Args<'_>, CommandError> {
-    let (count, fields) = (int(args.get(at + 1))?, args.from(at + 2));
-    match count > 0 && fields.len() as i64 == count.saturating_mul(each as i64) {
-        true => Ok(fields),
-        false => Err(command_error(
-            "ERR numfields should be greater than 0 and match the provided number of fields",
-        )),
     }
 }
 
@@ -316,7 +318,7 @@ fn write_field(
 
 pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = Options::read(s, args, "hsetex")?;
-    let pairs = counted(args, options.at, 2)?;
+    let pairs = options.listed;
     let (mut hash, now) = (fetch_or_new(s, args.get(1))?, s.time_ms());
     if options.key.is_some() && hash.len() > 0 {
         hash = unless_ended(s, hash)?.unwrap_or_else(|| Fields::new(args.get(1), Type::Hash));
@@ -344,7 +346,7 @@ pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
     let options = Options::read(s, args, "hgetex")?;
-    let fields = counted(args, options.at, 1)?;
+    let fields = options.listed;
     let (hash, now) = (fetch(s, args.get(1))?, s.time_ms());
     s.out.array(fields.len());
     let Some(mut hash) = hash else {
@@ -372,10 +374,7 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
-    if !args.get(2).eq_ignore_ascii_case(b"fields") {
-        return Err(SYNTAX);
-    }
-    let fields = counted(args, 2, 1)?;
+    let fields = listed(args, 2)?;
     let (mut hash, now) = (fetch(s, args.get(1))?, s.time_ms());
     s.out.array(fields.len());
     let mut is_changed = false;
