@@ -44,6 +44,11 @@ impl Encodings {
         self.limit(10)
     }
 
+    /// The value of `stream-node-max-bytes`.
+    pub(crate) fn stream_node_bytes(&self) -> u64 {
+        self.limit(9)
+    }
+
     /// All parameters with their values, including the legacy aliases.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, i64)> {
         let both = PARAMETERS

@@ -24,8 +24,8 @@
 //! | [`request`] | get, write, batch, scan, watch, namespaces, administration |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `message`, `limits`,
-//! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `encodings`, `scripts`, `dedup`, `forwarding`,
-//! `access`, `expiry`, `range`, `store`, `txn`, `service`, `data`, `redis`, `request`.
+//! `budget`, `pool`, `maxmemory`, `temp_checkpoints`, `cursors`, `key_counts`, `encodings`, `scripts`, `dedup`,
+//! `forwarding`, `access`, `expiry`, `range`, `store`, `txn`, `service`, `data`, `redis`, `request`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -37,6 +37,7 @@ pub(crate) mod encodings;
 pub mod error;
 pub mod expiry;
 pub mod forwarding;
+pub(crate) mod key_counts;
 pub mod limits;
 pub mod maxmemory;
 pub mod message;

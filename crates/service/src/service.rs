@@ -36,6 +36,7 @@ use crate::encodings::Encodings;
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, checked_expiry};
 use crate::forwarding::Forwarding;
+use crate::key_counts::KeyCounts;
 use crate::limits::Watches;
 use crate::maxmemory::MaxMemory;
 use crate::message::Message;
@@ -112,6 +113,7 @@ pub(crate) struct Inner {
     pool: Pool,
     executor: Arc<TxnExecutor>,
     cursors: Cursors,
+    pub(crate) key_counts: KeyCounts,
     /// The number of this server's clients that wait in a blocking command.
     pub(crate) blocked_clients: AtomicUsize,
     encodings: Encodings,
@@ -168,6 +170,7 @@ impl Core {
             pool,
             executor: Arc::new(executor),
             cursors: Cursors::default(),
+            key_counts: KeyCounts::default(),
             blocked_clients: AtomicUsize::new(0),
             encodings: Encodings::default(),
             ceiling: MaxMemory::default(),

@@ -15,6 +15,7 @@ mod atomicity;
 mod backups;
 mod executor;
 mod expiry;
+mod large_keys;
 mod login;
 mod memory;
 mod nodes;
@@ -32,6 +33,7 @@ mod resp_client;
 mod rpc;
 mod sandbox;
 mod scripts;
+mod stream_groups;
 #[allow(dead_code, reason = "shared with the `it` tests")]
 #[path = "../it/support.rs"]
 mod support;

@@ -7,6 +7,7 @@ use firn_engine::{Entry, Namespace, Scan, ScanOptions, SeqNo, Snapshot};
 use crate::access::Right;
 use crate::data::system::rows_name;
 use crate::error::Result;
+use crate::key_counts::KeyCount;
 use crate::limits;
 use crate::range::{PendingEntry, RangeIter, is_empty};
 use crate::service::{Core, Service};
@@ -156,6 +157,41 @@ impl Service {
         ns.scope.need_range(Right::Read, &[], None)?;
         let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
         Ok(db.approximate_count(&namespace))
+    }
+
+    /// Counts the keys of a namespace. The scan is skipped if nothing was written or has expired since the last one.
+    ///
+    /// # Errors
+    /// Permission denied, namespace not found, corruption, I/O.
+    pub(crate) fn exact_count(&self, ns: &ScopedNamespace) -> Result<u64> {
+        ns.scope.need_range(Right::Read, &[], None)?;
+        let (db, namespace) = self.inner.store.pinned(&ns.namespace)?;
+        let snapshot = db.snapshot();
+        let (counts, version) = (&self.inner.key_counts, snapshot.seqno());
+        if let Some(keys) = counts.get(ns.id(), version, self.time_ms()) {
+            return Ok(keys);
+        }
+        let mut scan = snapshot
+            .scan(&namespace, ScanOptions::all().keys_only())
+            .map_err(read_error)?;
+        let (mut keys, mut first_expiry_ms) = (0, None);
+        while scan.next().map_err(read_error)? {
+            keys += 1;
+            first_expiry_ms = scan
+                .expires_at_ms()
+                .into_iter()
+                .chain(first_expiry_ms)
+                .min();
+        }
+        counts.insert(
+            ns.id(),
+            KeyCount {
+                keys,
+                version,
+                first_expiry_ms,
+            },
+        );
+        Ok(keys)
     }
 
     /// Scans the published state of a range, or in a transaction the newest state merged with its `pending` writes.

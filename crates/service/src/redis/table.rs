@@ -9,9 +9,10 @@
 use std::sync::LazyLock;
 
 use crate::redis::args::Args;
-use crate::redis::commands::stream::{entries, groups, info};
+use crate::redis::commands::stream::{delete, entries, groups, info, trim};
 use crate::redis::commands::{
-    bitmap, firn, geo, hash, hash_expiry, hyperloglog, keys, lcs, list, set, sort, strings, zset,
+    bitmap, firn, geo, hash, hash_expiry, hyperloglog, keys, lcs, list, memory_usage, set, sort,
+    strings, zset,
 };
 use crate::redis::context::Context;
 use crate::redis::error::CommandResult;
@@ -179,7 +180,7 @@ commands! {
     "object|freq" 3 "readonly" Read (2 2 1) "generic" "4.0.0" "key"
         "Replies as Redis does without an LFU policy, because access frequency is not recorded." keys::object_freq;
     "memory|usage" -3 "readonly" Read (2 2 1) "server" "4.0.0" "key [SAMPLES count]"
-        "Estimates the bytes used by a key and its value, including overhead." keys::memory_usage;
+        "Estimates the bytes used by a key and its value, from a sample of a collection's elements." memory_usage::memory_usage;
     "select" 2 "loading stale fast" Direct (0 0 0) "connection" "1.0.0" "index"
         "Selects a database. Database 0 is the namespace `default`; database n is `db<n>`, created on first use." keys::select;
 
@@ -398,12 +399,16 @@ commands! {
         "Writes the first sorted set minus the others to a destination key." zset::zdiffstore;
 
     // Streams.
-    "xadd" -5 "write denyoom fast" Modify (1 1 1) "stream" "5.0.0" "key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value [field value ...]"
+    "xadd" -5 "write denyoom fast" Modify (1 1 1) "stream" "5.0.0" "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value [field value ...]"
         "Appends an entry to a stream, and optionally trims the stream." entries::xadd;
-    "xtrim" -4 "write" Modify (1 1 1) "stream" "5.0.0" "key MAXLEN | MINID [= | ~] threshold [LIMIT count]"
-        "Removes the oldest entries of a stream, by length or by minimum ID." entries::xtrim;
+    "xtrim" -4 "write" Modify (1 1 1) "stream" "5.0.0" "key MAXLEN | MINID [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]"
+        "Removes the oldest entries of a stream, by length or by minimum ID." trim::xtrim;
     "xdel" -3 "write fast" Modify (1 1 1) "stream" "5.0.0" "key id [id ...]"
-        "Deletes stream entries by ID." entries::xdel;
+        "Deletes stream entries by ID." delete::xdel;
+    "xdelex" -5 "write fast" Modify (1 1 1) "stream" "8.2.0" "key [KEEPREF | DELREF | ACKED] IDS numids id [id ...]"
+        "Deletes stream entries by ID, with a choice of how to treat those that consumer groups still refer to." delete::xdelex;
+    "xackdel" -6 "write fast" Modify (1 1 1) "stream" "8.2.0" "key group [KEEPREF | DELREF | ACKED] IDS numids id [id ...]"
+        "Acknowledges entries for a consumer group and deletes them from the stream." delete::xackdel;
     "xlen" 2 "readonly fast" Read (1 1 1) "stream" "5.0.0" "key"
         "Returns how many entries a stream has." entries::xlen;
     "xrange" -4 "readonly" Read (1 1 1) "stream" "5.0.0" "key start end [COUNT count]"

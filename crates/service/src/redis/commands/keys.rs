@@ -585,22 +585,18 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
 pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     let ns = s.ns.clone();
     let about = s.service().approximate_count(&ns)?;
-    let mut count = 0;
-    if about > MAX_EXACT_COUNT {
-        count = about;
+    let count = if about > MAX_EXACT_COUNT {
+        about
+    } else if s.write_set.is_none() {
+        s.service().exact_count(&ns)?
     } else {
-        scan_range(
-            s,
-            &ns,
-            (Bound::Unbounded, Bound::Unbounded),
-            false,
-            true,
-            |_| {
-                count += 1;
-                Ok(true)
-            },
-        )?;
-    }
+        let (all, mut count) = ((Bound::Unbounded, Bound::Unbounded), 0);
+        scan_range(s, &ns, all, false, true, |_| {
+            count += 1;
+            Ok(true)
+        })?;
+        count
+    };
     s.out.int(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
 }
@@ -631,7 +627,7 @@ pub(crate) fn flushall(s: &mut Context, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-// ---- OBJECT and MEMORY --------------------------------------------------------------------------
+// ---- OBJECT -------------------------------------------------------------------------------------
 
 /// Replies through `answer` if the key exists, and with null otherwise.
 fn about(
@@ -674,22 +670,6 @@ pub(crate) fn object_freq(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.",
         ))
     })
-}
-
-pub(crate) fn memory_usage(s: &mut Context, args: Args<'_>) -> CommandResult {
-    if args.len() == 5 && args.get(3).eq_ignore_ascii_case(b"samples") {
-        if int(args.get(4))? < 0 {
-            return Err(SYNTAX);
-        }
-    } else if args.len() != 3 {
-        return Err(SYNTAX);
-    }
-    match s.view(args.get(2))? {
-        // Key, value, and the approximate overhead per entry.
-        Some(found) => s.out.count(args.get(2).len() + found.value.len() + 24),
-        None => s.out.null(),
-    }
-    Ok(())
 }
 
 /// Parses a database index.

@@ -10,6 +10,7 @@ mod join;
 pub(crate) mod keys;
 pub(crate) mod lcs;
 pub(crate) mod list;
+pub(crate) mod memory_usage;
 pub(crate) mod set;
 pub(crate) mod sort;
 pub(crate) mod stream;

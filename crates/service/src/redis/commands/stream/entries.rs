@@ -2,6 +2,7 @@
 
 use crate::redis::args::{ArgBuffer, Args};
 use crate::redis::commands::stream::id::Id;
+use crate::redis::commands::stream::trim::Trim;
 use crate::redis::commands::stream::{Entry, Stream, write_entries};
 use crate::redis::commands::strings::int;
 use crate::redis::context::Context;
@@ -9,92 +10,6 @@ use crate::redis::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::redis::event::notify;
 use crate::redis::reply_limit::RepeatLimit;
 use crate::redis::wait::WaitKind;
-
-/// The trimming threshold: `MAXLEN` or `MINID`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Keep {
-    Entries(u64),
-    From(Id),
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Trim {
-    keep: Keep,
-    is_approximate: bool,
-    /// `LIMIT`: maximum entries to remove. `None` selects Redis's default.
-    max: Option<u64>,
-}
-
-impl Trim {
-    /// Parses the trimming options at `at`. Returns them and the index of the next argument.
-    fn read(args: Args<'_>, mut at: usize) -> Result<(Self, usize), CommandError> {
-        let by_len = args.get(at).eq_ignore_ascii_case(b"maxlen");
-        at += 1;
-        let is_approximate = args.get(at) == b"~";
-        at += usize::from(is_approximate || args.get(at) == b"=");
-        if at >= args.len() {
-            return Err(SYNTAX);
-        }
-        let keep = match by_len {
-            true => {
-                let len = int(args.get(at))?;
-                let len = u64::try_from(len)
-                    .map_err(|_| command_error("ERR The MAXLEN argument must be >= 0."))?;
-                Keep::Entries(len)
-            }
-            false => Keep::From(Id::parse(args.get(at), 0)?),
-        };
-        at += 1;
-        let mut max = None;
-        if args.get(at).eq_ignore_ascii_case(b"limit") && at + 1 < args.len() {
-            if !is_approximate {
-                return Err(command_error(
-                    "ERR syntax error, LIMIT cannot be used without the special ~ option",
-                ));
-            }
-            let limit = int(args.get(at + 1))?;
-            let limit = u64::try_from(limit)
-                .map_err(|_| command_error("ERR The LIMIT argument must be >= 0."))?;
-            max = Some(if limit == 0 { u64::MAX } else { limit });
-            at += 2;
-        }
-        Ok((
-            Self {
-                keep,
-                is_approximate,
-                max,
-            },
-            at,
-        ))
-    }
-
-    /// Trims the stream and returns the number of entries removed. With `~`, imitates Redis, which removes only whole
-    /// nodes of entries.
-    fn run(self, s: &mut Context, stream: &mut Stream) -> Result<u64, CommandError> {
-        let node = s.service().encodings().stream_node().max(1);
-        let max = match self.is_approximate {
-            true => self.max.unwrap_or(node.saturating_mul(100)),
-            false => u64::MAX,
-        };
-        let mut excess = match self.keep {
-            Keep::Entries(len) => stream.len.saturating_sub(len),
-            Keep::From(least) => {
-                let mut count = 0;
-                stream.each(s, Id::ZERO, Id::MAX, false, max, |id, _| {
-                    count += u64::from(id < least);
-                    Ok(id < least && count < max)
-                })?;
-                count
-            }
-        };
-        if self.is_approximate {
-            let gone = stream.added.saturating_sub(stream.len);
-            excess = (gone.saturating_add(excess.min(max)) / node * node).saturating_sub(gone);
-        }
-        stream.cut(s, excess)?;
-        Ok(excess)
-    }
-}
 
 /// The id of a new entry.
 fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, CommandError> {
@@ -139,25 +54,18 @@ fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, CommandError> {
 }
 
 pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let (mut trim, mut may_create, mut at) = (None, true, 2);
-    loop {
-        match args.get(at).to_ascii_lowercase().as_slice() {
-            b"nomkstream" => {
-                may_create = false;
-                at += 1;
-            }
-            b"maxlen" | b"minid" if trim.is_some() => {
-                return Err(command_error(
-                    "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
-                ));
-            }
-            b"maxlen" | b"minid" => {
-                let (read, next) = Trim::read(args, at)?;
-                (trim, at) = (Some(read), next);
-            }
-            _ => break,
+    let (mut trim, mut may_create, mut at) = (Trim::default(), true, 2);
+    while args.get(at) != b"*" {
+        if args.get(at).eq_ignore_ascii_case(b"nomkstream") {
+            (may_create, at) = (false, at + 1);
+            continue;
+        }
+        match trim.read_option(args.from(at))? {
+            0 => break,
+            len => at += len,
         }
     }
+    trim.validate(false)?;
     let fields: Vec<&[u8]> = args.from(at + 1).iter().collect();
     if fields.is_empty() || fields.len() % 2 == 1 {
         return Err(command_error(
@@ -179,53 +87,12 @@ pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
     let id = new_id(s, id, stream.last)?;
     stream.add(s, id, &fields)?;
     s.event(notify::STREAM, "xadd", args.get(1));
-    if let Some(trim) = trim
-        && trim.run(s, &mut stream)? > 0
-    {
+    let bytes = fields.iter().map(|field| field.len() as u64 + 1).sum();
+    if trim.run(s, &mut stream, Some(bytes))? > 0 {
         s.event(notify::STREAM, "xtrim", args.get(1));
     }
     stream.store(s)?;
     s.out.bulk(id.to_string().as_bytes());
-    Ok(())
-}
-
-pub(crate) fn xtrim(s: &mut Context, args: Args<'_>) -> CommandResult {
-    if !matches!(
-        args.get(2).to_ascii_lowercase().as_slice(),
-        b"maxlen" | b"minid"
-    ) {
-        return Err(SYNTAX);
-    }
-    let (trim, end) = Trim::read(args, 2)?;
-    if end < args.len() {
-        return Err(SYNTAX);
-    }
-    let mut removed = 0;
-    if let Some(mut stream) = Stream::fetch(s, args.get(1))? {
-        removed = trim.run(s, &mut stream)?;
-        if removed > 0 {
-            stream.store(s)?;
-            s.event(notify::STREAM, "xtrim", args.get(1));
-        }
-    }
-    s.out.number(removed);
-    Ok(())
-}
-
-pub(crate) fn xdel(s: &mut Context, args: Args<'_>) -> CommandResult {
-    let ids: Result<Vec<Id>, CommandError> =
-        args.from(2).iter().map(|id| Id::parse(id, 0)).collect();
-    let (ids, mut deleted) = (ids?, 0);
-    if let Some(mut stream) = Stream::fetch(s, args.get(1))? {
-        for id in ids {
-            deleted += i64::from(stream.delete(s, id)?);
-        }
-        if deleted > 0 {
-            stream.store(s)?;
-            s.event(notify::STREAM, "xdel", args.get(1));
-        }
-    }
-    s.out.int(deleted);
     Ok(())
 }
 
@@ -286,7 +153,7 @@ pub(crate) fn xsetid(s: &mut Context, args: Args<'_>) -> CommandResult {
                         "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
                     ));
                 }
-                max_deleted = Some(deleted);
+                max_deleted = Some(deleted).filter(|deleted| *deleted != Id::ZERO);
             }
             _ => return Err(SYNTAX),
         }
@@ -299,8 +166,10 @@ pub(crate) fn xsetid(s: &mut Context, args: Args<'_>) -> CommandResult {
         ));
     }
     if stream.len > 0 {
-        let last = stream.range(s, (Id::ZERO, Id::MAX), true, 1)?;
-        if last.first().is_some_and(|(last, _)| id < *last) {
+        if stream
+            .end_id(s, Id::ZERO, true)?
+            .is_some_and(|last| id < last)
+        {
             return Err(command_error(
                 "ERR The ID specified in XSETID is smaller than the target stream top item",
             ));
@@ -381,9 +250,12 @@ impl<'a> ReadOptions<'a> {
                 b"streams" if left > 1 => {
                     let rest = args.from(at + 1);
                     if rest.len() % 2 == 1 {
-                        let command = if is_group { "xreadgroup" } else { "xread" };
+                        let (command, ids) = match is_group {
+                            true => ("xreadgroup", "an ID or '>'"),
+                            false => ("xread", "an ID, '+', or '$'"),
+                        };
                         return Err(crate::redis::error::command_error_with(format!(
-                            "ERR Unbalanced '{command}' list of streams: for each stream key an ID or '$' must be specified."
+                            "ERR Unbalanced '{command}' list of streams: for each stream key {ids} must be specified."
                         )));
                     }
                     let (keys, ids) = (rest.to(rest.len() / 2), rest.from(rest.len() / 2));
@@ -439,7 +311,7 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
     for (key, after) in &options.streams {
         let stream = Stream::view(s, key)?;
         match *after {
-            b"$" => retry_with.push(
+            b"$" | b"+" => retry_with.push(
                 stream
                     .as_ref()
                     .map_or(Id::ZERO, |stream| stream.last)
@@ -448,26 +320,24 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
             ),
             after => retry_with.push(after),
         }
+        // `None` selects the last entry.
         let after = match *after {
             b"$" => continue,
+            b"+" => None,
             b">" => {
                 return Err(command_error(
                     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
                 ));
             }
-            after => Id::parse(after, 0)?,
+            after => Some(Id::parse(after, 0)?),
         };
-        if let Some(stream) = stream.filter(|stream| after < stream.last) {
-            // The reply starts with the number of streams that have entries.
-            let mut first = None;
-            stream.each(s, after.next(), Id::MAX, false, 1, |id, _| {
-                first = Some(id);
-                Ok(false)
-            })?;
-            if let Some(first) = first {
-                s.memory().add(stream.rows.0.memory_bytes())?;
-                found.push((*key, stream, first));
-            }
+        // The reply starts with the number of streams that have entries.
+        if let Some(stream) = stream.filter(|stream| after < Some(stream.last))
+            && let Some(first) =
+                stream.end_id(s, after.map_or(Id::ZERO, Id::next), after.is_none())?
+        {
+            s.memory().add(stream.rows.0.memory_bytes())?;
+            found.push((*key, stream, first));
         }
     }
     if let Some(wait) = &mut s.wait {

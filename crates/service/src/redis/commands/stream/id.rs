@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::redis::args::Args;
 use crate::redis::error::{CommandError, command_error};
 use crate::redis::types::{from_ordered, ordered};
 
@@ -81,6 +82,11 @@ impl Id {
             None => Self::number(text).map(|ms| (ms, missing)),
         };
         id.map(|(ms, seq)| Self { ms, seq }).ok_or(INVALID)
+    }
+
+    /// Parses a list of IDs.
+    pub(crate) fn parse_all(texts: Args<'_>) -> Result<Vec<Self>, CommandError> {
+        texts.iter().map(|text| Self::parse(text, 0)).collect()
     }
 
     /// Parses the start of a range.

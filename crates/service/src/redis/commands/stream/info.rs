@@ -1,9 +1,7 @@
 //! `XINFO`: introspection of streams, groups and consumers.
 
-use std::collections::BTreeMap;
-
 use crate::redis::args::Args;
-use crate::redis::commands::stream::groups::Group;
+use crate::redis::commands::stream::group::Group;
 use crate::redis::commands::stream::id::Id;
 use crate::redis::commands::stream::{Stream, write_entry};
 use crate::redis::commands::strings::int;
@@ -92,12 +90,13 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64) -> CommandResult {
-    let (mut pending, memory) = (Vec::new(), s.memory());
-    stream.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |id, one| {
+    let (all, mut pending, memory) = ((Id::ZERO, Id::MAX), Vec::new(), s.memory());
+    stream.each_pending(s, group, all, |id, one| {
         memory.add_element(one.consumer.len())?;
         pending.push((id, one));
-        Ok(true)
+        Ok((pending.len() as u64) < max)
     })?;
+    let consumers = stream.consumers(s, group)?;
     s.out.map(7);
     s.out.bulk(b"name");
     s.out.bulk(&group.name);
@@ -108,13 +107,10 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
     s.out.bulk(b"lag");
     write_number_or_null(s, group.lag(stream));
     s.out.bulk(b"pel-count");
-    s.out.count(pending.len());
+    s.out.number(consumers.values().map(|c| c.pending).sum());
     s.out.bulk(b"pending");
-    let shown = usize::try_from(max)
-        .unwrap_or(usize::MAX)
-        .min(pending.len());
-    s.out.array(shown);
-    for (id, one) in pending.iter().take(shown) {
+    s.out.array(pending.len());
+    for (id, one) in &pending {
         s.out.array(4);
         s.out.bulk(id.to_string().as_bytes());
         s.out.bulk(&one.consumer);
@@ -122,15 +118,14 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
         s.out.number(one.delivery_count);
     }
     s.out.bulk(b"consumers");
-    let consumers = stream.consumers(s, &group.name)?;
     s.out.array(consumers.len());
-    let mut by_consumer = BTreeMap::<_, Vec<_>>::new();
-    for entry in &pending {
-        let own = by_consumer.entry(&entry.1.consumer).or_default();
-        own.push(entry);
-    }
     for (name, consumer) in &consumers {
-        let own = by_consumer.remove(name).unwrap_or_default();
+        let mut own = Vec::new();
+        stream.each_own_pending(s, group, name, all, max, |id, one| {
+            memory.add_element(one.consumer.len())?;
+            own.push((id, one));
+            Ok((own.len() as u64) < max)
+        })?;
         s.out.map(5);
         s.out.bulk(b"name");
         s.out.bulk(name);
@@ -139,11 +134,10 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
         s.out.bulk(b"active-time");
         s.out.int(consumer.active_ms.map_or(-1, |ms| ms as i64));
         s.out.bulk(b"pel-count");
-        s.out.count(own.len());
+        s.out.number(consumer.pending);
         s.out.bulk(b"pending");
-        let shown = usize::try_from(max).unwrap_or(usize::MAX).min(own.len());
-        s.out.array(shown);
-        for (id, one) in own.into_iter().take(shown) {
+        s.out.array(own.len());
+        for (id, one) in own {
             s.out.array(3);
             s.out.bulk(id.to_string().as_bytes());
             s.out.number(one.delivered_ms);
@@ -158,18 +152,15 @@ pub(crate) fn groups(s: &mut Context, args: Args<'_>) -> CommandResult {
     let groups = stream.groups(s)?;
     s.out.array(groups.len());
     for group in &groups {
-        let (consumers, mut pending) = (stream.consumers(s, &group.name)?.len(), 0);
-        stream.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |_, _| {
-            pending += 1;
-            Ok(true)
-        })?;
+        let consumers = stream.consumer_count(s, group)?;
+        let pending = stream.pending_count(s, group)?;
         s.out.map(6);
         s.out.bulk(b"name");
         s.out.bulk(&group.name);
         s.out.bulk(b"consumers");
-        s.out.count(consumers);
+        s.out.number(consumers);
         s.out.bulk(b"pending");
-        s.out.int(pending);
+        s.out.number(pending);
         s.out.bulk(b"last-delivered-id");
         s.out.bulk(group.last.to_string().as_bytes());
         s.out.bulk(b"entries-read");
@@ -183,22 +174,21 @@ pub(crate) fn groups(s: &mut Context, args: Args<'_>) -> CommandResult {
 pub(crate) fn consumers(s: &mut Context, args: Args<'_>) -> CommandResult {
     let stream = view(s, args.get(2))?;
     let name = args.get(3);
-    if stream.group(s, name)?.is_none() {
+    let Some(group) = stream.group(s, name)? else {
         return Err(command_error_with(format!(
             "NOGROUP No such consumer group '{}' for key name '{}'",
             String::from_utf8_lossy(name),
             String::from_utf8_lossy(args.get(2))
         )));
-    }
-    let (consumers, now) = (stream.consumers(s, name)?, s.time_ms());
+    };
+    let (consumers, now) = (stream.consumers(s, &group)?, s.time_ms());
     s.out.array(consumers.len());
     for (consumer, known) in &consumers {
-        let pending = stream.own_pending(s, (name, consumer), Id::ZERO, u64::MAX)?;
         s.out.map(4);
         s.out.bulk(b"name");
         s.out.bulk(consumer);
         s.out.bulk(b"pending");
-        s.out.count(pending.len());
+        s.out.number(known.pending);
         s.out.bulk(b"idle");
         s.out.number(now.saturating_sub(known.seen_ms));
         s.out.bulk(b"inactive");

@@ -3,26 +3,34 @@
 //! ```text
 //! meta     := last id | greatest deleted id | lower bound of ids | length varint | entries added varint
 //! 'x' id                            -> fields: n varint | n * bytes
-//! 'g' group bytes                   -> last id | entries read varint, plus 1 (0: unknown)
-//! 'c' group bytes | consumer bytes  -> seen u64 | active u64, plus 1 (0: never)          (Unix milliseconds)
+//! 'g' group bytes                   -> last id | entries read varint, plus 1 (0: unknown) | [counters]
+//! 'c' group bytes | consumer bytes  -> seen u64 | active u64, plus 1 (0: never) | [pending varint]
 //! 'p' group bytes | id              -> consumer bytes | delivered u64 | times varint
 //! 'q' group bytes | consumer bytes | id -> empty: index of a consumer's pending entries
 //! id       := milliseconds u64 | sequence u64, big-endian
+//! counters := consumers varint | pending varint | lower bound of pending ids | [first id that is not counted]
 //! ```
+//!
+//! Times are Unix milliseconds. The parts in brackets are optional, and belong to format version 4.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `id` | stream IDs |
 //! | `entries` | the commands on entries |
+//! | `delete`, `trim` | `XDEL`, `XDELEX`, `XACKDEL`; trimming |
+//! | `group` | storage of consumer groups |
 //! | `groups` | `XGROUP`, `XREADGROUP`, `XACK`, `XPENDING`, `XCLAIM`, `XAUTOCLAIM` |
 //! | `info` | `XINFO` |
 //! | `object` | whole streams, for `DUMP` and `RESTORE` |
 
+pub(crate) mod delete;
 pub(crate) mod entries;
+mod group;
 pub(crate) mod groups;
 mod id;
 pub(crate) mod info;
 mod object;
+pub(crate) mod trim;
 
 use std::ops::Bound;
 
@@ -70,7 +78,7 @@ fn read_fields(value: &[u8]) -> Vec<Vec<u8>> {
 }
 
 impl Stream {
-    fn of(c: Collection) -> Self {
+    pub(crate) fn of(c: Collection) -> Self {
         let mut r = Reader::new(&c.meta);
         let mut id = || r.take(16).map_or(Id::ZERO, Id::read);
         let (last, max_deleted, first) = (id(), id(), id());
@@ -134,29 +142,43 @@ impl Stream {
         Ok(Some(fields))
     }
 
-    /// Removes an entry. Returns whether it existed.
+    fn has(&self, s: &mut Context, id: Id) -> Result<bool, CommandError> {
+        Ok(self.rows.get(s, &entry_row(id))?.is_some())
+    }
+
+    /// Deletes an entry. Returns whether it existed.
     pub(crate) fn delete(&mut self, s: &mut Context, id: Id) -> Result<bool, CommandError> {
-        let row = entry_row(id);
-        let exists = self.rows.get(s, &row)?.is_some();
+        let exists = self.has(s, id)?;
         if exists {
-            self.rows.remove(s, &row)?;
-            self.len = self.len.saturating_sub(1);
+            self.remove(s, id)?;
             self.max_deleted = self.max_deleted.max(id);
             if id == self.first {
-                self.first = self.next_id(s, id)?;
+                self.find_first(s)?;
             }
         }
         Ok(exists)
     }
 
-    /// The ID of the first entry after `id`, or `id` itself if there is none.
-    fn next_id(&self, s: &mut Context, id: Id) -> Result<Id, CommandError> {
-        let mut next = None;
-        self.each(s, id.next(), Id::MAX, false, 1, |id, _| {
-            next = Some(id);
+    /// Removes an entry that exists. If it may be the first one, call [`Stream::find_first`] afterwards.
+    fn remove(&mut self, s: &mut Context, id: Id) -> CommandResult {
+        self.len = self.len.saturating_sub(1);
+        self.rows.remove(s, &entry_row(id))
+    }
+
+    /// Advances `first` to the first entry, if there is one.
+    fn find_first(&mut self, s: &mut Context) -> CommandResult {
+        self.first = self.end_id(s, Id::ZERO, false)?.unwrap_or(self.first);
+        Ok(())
+    }
+
+    /// The ID of the first entry from `from` on, or with `reverse` of the last one.
+    fn end_id(&self, s: &mut Context, from: Id, reverse: bool) -> Result<Option<Id>, CommandError> {
+        let mut found = None;
+        self.each(s, from, Id::MAX, reverse, 1, |id, _| {
+            found = Some(id);
             Ok(false)
         })?;
-        Ok(next.unwrap_or(id))
+        Ok(found)
     }
 
     /// Visits the entries in `from..=to` until `visit` returns `false`.
@@ -179,6 +201,18 @@ impl Stream {
         );
         self.rows.walk(s, bounds, reverse, limit, |row, value| {
             visit(Id::read(&row[1..]), value)
+        })
+    }
+
+    /// Visits the stored size of each entry until `visit` returns `false`.
+    pub(crate) fn each_size(
+        &self,
+        s: &mut Context,
+        size_hint: u64,
+        mut visit: impl FnMut(usize) -> Result<bool, CommandError>,
+    ) -> CommandResult {
+        self.each(s, Id::ZERO, Id::MAX, false, size_hint, |_, value| {
+            visit(size_of::<Id>() + value.len())
         })
     }
 
@@ -264,10 +298,7 @@ impl Stream {
 
     /// Whether an entry between an id and the last one may have been deleted.
     fn has_gaps(&self, from: Id) -> bool {
-        self.len > 0
-            && self.max_deleted != Id::ZERO
-            && from <= self.max_deleted
-            && self.max_deleted <= self.last
+        self.len > 0 && self.max_deleted != Id::ZERO && from <= self.max_deleted
     }
 
     /// Number of entries ever added up to and including `id`, if known.
@@ -277,6 +308,9 @@ impl Stream {
         }
         if self.len == 0 && id <= self.last {
             return Some(self.added);
+        }
+        if id != Id::ZERO && id < self.max_deleted {
+            return None;
         }
         if id >= self.last {
             return (id == self.last).then_some(self.added);

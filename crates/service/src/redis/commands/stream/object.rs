@@ -2,11 +2,13 @@
 
 use crate::expiry::Expiry;
 use crate::redis::commands::stream::Stream;
-use crate::redis::commands::stream::groups::{Consumer, Group, Pending};
+use crate::redis::commands::stream::group::{Group, Pending};
 use crate::redis::commands::stream::id::Id;
 use crate::redis::context::Context;
 use crate::redis::error::{CommandError, CommandResult, command_error};
 use crate::redis::rdb::{GroupObject, PendingObject, StreamObject};
+
+const BAD_DATA: CommandError = command_error("ERR Bad data format");
 
 fn pair(id: Id) -> (u64, u64) {
     (id.ms, id.seq)
@@ -22,7 +24,7 @@ impl Stream {
         let mut groups = Vec::new();
         for group in self.groups(s)? {
             let (mut pending, memory) = (Vec::new(), s.memory());
-            self.each_pending(s, &group.name, (Id::ZERO, Id::MAX), |id, one| {
+            self.each_pending(s, &group, (Id::ZERO, Id::MAX), |id, one| {
                 memory.add_element(one.consumer.len())?;
                 pending.push(PendingObject {
                     id: pair(id),
@@ -32,7 +34,7 @@ impl Stream {
                 });
                 Ok(true)
             })?;
-            let consumers = self.consumers(s, &group.name)?.into_iter();
+            let consumers = self.consumers(s, &group)?.into_iter();
             groups.push(GroupObject {
                 consumers: consumers
                     .map(|(name, c)| (name, c.seen_ms, c.active_ms))
@@ -64,7 +66,7 @@ impl Stream {
         // Repeated or unordered ids would give a length and bounds that disagree with the entries.
         let ids = || object.entries.iter().map(|(id, _)| *id);
         if !ids().is_sorted_by(|a, b| a < b) || ids().next_back() > Some(object.last) {
-            return Err(command_error("ERR Bad data format"));
+            return Err(BAD_DATA);
         }
         let mut stream = Self::new(key);
         stream.rows.0.expiry = expiry;
@@ -74,32 +76,27 @@ impl Stream {
         }
         (stream.last, stream.max_deleted) = (id(object.last), id(object.max_deleted));
         stream.added = object.added;
-        for group in &object.groups {
-            let name = &group.name;
-            stream.put_group(
-                s,
-                &Group {
-                    name: name.clone(),
-                    last: id(group.last),
-                    read: group.read,
-                },
-            )?;
-            for (consumer, seen_ms, active_ms) in &group.consumers {
-                let (seen_ms, active_ms) = (*seen_ms, *active_ms);
-                stream.put_consumer(s, name, consumer, Consumer { seen_ms, active_ms })?;
+        for given in &object.groups {
+            if stream.group(s, &given.name)?.is_some() {
+                return Err(BAD_DATA);
             }
-            for one in &group.pending {
-                stream.put_pending(
-                    s,
-                    name,
-                    id(one.id),
-                    &Pending {
-                        consumer: one.consumer.clone(),
-                        delivered_ms: one.delivered_ms,
-                        delivery_count: one.delivery_count,
-                    },
-                )?;
+            let mut group = Group::new(&given.name, id(given.last), given.read);
+            // Start the counters while the group is empty.
+            stream.save_group(s, &mut group)?;
+            for (name, seen_ms, active_ms) in &given.consumers {
+                let (consumer, _) = stream.consumer_mut(s, &mut group, name)?;
+                (consumer.seen_ms, consumer.active_ms) = (*seen_ms, *active_ms);
             }
+            for one in &given.pending {
+                let pending = Pending {
+                    consumer: one.consumer.clone(),
+                    delivered_ms: one.delivered_ms,
+                    delivery_count: one.delivery_count,
+                };
+                let old = stream.pending(s, &group, id(one.id))?;
+                stream.put_pending(s, &mut group, id(one.id), old.as_ref(), &pending)?;
+            }
+            stream.save_group(s, &mut group)?;
         }
         stream.store(s)
     }

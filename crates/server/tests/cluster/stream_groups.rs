@@ -1,0 +1,140 @@
+//! The counters of consumer groups, also of groups that were stored without them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use firn_engine::{Db, Options, ScanOptions, WriteBatch, WriteOptions};
+use firn_io::rng::Rng;
+
+use crate::resp_client::{Reply, Resp, bulk};
+use crate::support::Running;
+
+const ENTRIES: u64 = 3_500;
+/// Size of a stored group without counters, if it has read between 128 and 16,382 entries.
+const OLD_GROUP_BYTES: usize = 18;
+const OLD_CONSUMER_BYTES: usize = 16;
+
+/// Checks the statistics of the group `g` against `owners`, the consumer of each pending entry.
+async fn check(client: &mut Resp, key: &str, owners: &BTreeMap<u64, &str>) {
+    let mut counts = BTreeMap::<_, i64>::new();
+    owners
+        .values()
+        .for_each(|owner| *counts.entry(*owner).or_default() += 1);
+    let id = |ms: Option<&u64>| bulk(&format!("{}-0", ms.unwrap()));
+    let row =
+        |(name, count): (&&str, &i64)| Reply::Array(vec![bulk(name), bulk(&count.to_string())]);
+    let total = Reply::Int(owners.len() as i64);
+    let summary = [
+        total.clone(),
+        id(owners.keys().next()),
+        id(owners.keys().next_back()),
+        Reply::Array(counts.iter().map(row).collect()),
+    ];
+    assert_eq!(
+        client.line(&format!("XPENDING {key} g")).await.items(),
+        summary
+    );
+    let consumers = client.line(&format!("XINFO CONSUMERS {key} g")).await;
+    for consumer in consumers.items() {
+        let (name, count) = (consumer.items()[1].text(), consumer.items()[3].int());
+        assert_eq!(
+            count,
+            counts.get(name.as_str()).copied().unwrap_or(0),
+            "{name}"
+        );
+    }
+    let groups = client.line(&format!("XINFO GROUPS {key}")).await;
+    let group = groups.items()[0].items();
+    assert_eq!(
+        (group[3].int(), &group[5]),
+        (consumers.items().len() as i64, &total)
+    );
+}
+
+/// Cuts the counters off the group and the consumers of the stream `s`. Returns the bytes cut off the group.
+fn remove_counters(data: &Path) -> usize {
+    let (db, mut cut) = (Db::open(data, Options::default()).unwrap(), 0);
+    for namespace in db.namespaces() {
+        let mut batch = WriteBatch::new();
+        let mut scan = db
+            .scan(&namespace, ScanOptions::prefix(b"s\0\x01"))
+            .unwrap();
+        while scan.next().unwrap() {
+            // The tag follows the encoded key and the id of the collection.
+            let len = match scan.key().get(11) {
+                Some(b'g') => OLD_GROUP_BYTES,
+                Some(b'c') => OLD_CONSUMER_BYTES,
+                _ => continue,
+            };
+            if len == OLD_GROUP_BYTES {
+                cut = scan.value().len() - len;
+            }
+            batch
+                .put(&namespace, scan.key(), &scan.value()[..len])
+                .unwrap();
+        }
+        db.write(batch, &WriteOptions::default()).unwrap();
+    }
+    db.close().unwrap();
+    cut
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_without_counters_gains_them_while_it_is_used() {
+    let server = Running::start().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    let fill = format!("for i = 1, {ENTRIES} do redis.call('XADD', 's', i, 'f', 'v') end");
+    client.run(&["EVAL", &fill, "1", "s"]).await;
+    let read = |name| format!("XREADGROUP GROUP g {name} COUNT 2000 STREAMS s >");
+    client
+        .pipeline(&["XGROUP CREATE s g 0", &read("a"), &read("bb")])
+        .await;
+    let owner = |id| (id, if id <= 2_000 { "a" } else { "bb" });
+    let mut owners: BTreeMap<_, _> = (1..=ENTRIES).map(owner).collect();
+    check(&mut client, "s", &owners).await;
+    drop(client);
+
+    let dir = server.stop().await;
+    // Two consumers, the number of pending entries in two bytes, and the first pending ID.
+    assert_eq!(remove_counters(&dir.path().join("data")), 1 + 2 + 16);
+    let server = Running::start_in(dir, |_| {}).await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    check(&mut client, "s", &owners).await;
+    // Each write counts 1,000 more entries, and changes entries on both sides of that boundary.
+    let mut rng = Rng::new(1);
+    for round in 0..6 {
+        let mut ids: Vec<_> = (0..30).map(|_| 1 + rng.next_u64() % ENTRIES).collect();
+        ids.extend([round + 1, 1_000 * round + 1, ENTRIES - round]);
+        let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
+        if round % 2 == 0 {
+            client.line(&format!("XACK s g {list}")).await;
+            owners.retain(|id, _| !ids.contains(id));
+        } else {
+            client.line(&format!("XCLAIM s g c 0 {list} JUSTID")).await;
+            let claimed = owners.iter_mut().filter(|(id, _)| ids.contains(id));
+            claimed.for_each(|(_, owner)| *owner = "c");
+        }
+        check(&mut client, "s", &owners).await;
+    }
+    let own = client.line("XPENDING s g - + 9999 a").await;
+    assert_eq!(
+        own.items().len(),
+        owners.values().filter(|owner| **owner == "a").count()
+    );
+    client.line("XGROUP DELCONSUMER s g a").await;
+    owners.retain(|_, owner| *owner != "a");
+
+    let Reply::Bulk(payload) = client.line("DUMP s").await else {
+        panic!("no payload");
+    };
+    client
+        .run_bytes(&[b"RESTORE", b"restored", b"0", &payload])
+        .await;
+    client.line("COPY s copied").await;
+    for key in ["s", "restored", "copied"] {
+        check(&mut client, key, &owners).await;
+    }
+    drop(client);
+    let dir = server.stop().await;
+    assert_eq!(remove_counters(&dir.path().join("data")), 1 + 2 + 16);
+}
