@@ -13,6 +13,7 @@
 mod address;
 mod atomicity;
 mod backups;
+mod differential;
 mod executor;
 mod expiry;
 mod large_keys;
